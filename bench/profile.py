@@ -22,8 +22,8 @@ import time
 from pathlib import Path
 
 from bench import stacks
-from bench.figures import ROWS, markdown, number, with_needs
 from bench.mounts import Cfs
+from bench.tables import ROWS, markdown, number, with_needs
 
 FSBENCH = Path(__file__).with_name("fsbench.py")
 SAMPLES_PER_S = 100

@@ -22,7 +22,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from bench import figures, gluster, moosefs
+from bench import gluster, moosefs, tables
 from bench.mounts import Cfs, Local, OneMaster, PassthroughMount, SystemFailedError
 from bench.probe import probe
 from bench.profile import FSBENCH, profile
@@ -76,7 +76,7 @@ def run_once(system, options):
         "key": system.key,
         "taken": time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime()),
         "scale": options.scale,
-        "rates": figures.added(runs),
+        "rates": tables.added(runs),
         "before": before,
         "after": after,
     }
@@ -117,7 +117,7 @@ def summary(systems, records):
         f"{machine()} All systems with all their nodes on one disk; medians of {rounds} "
         "interleaved rounds.\n"
     )
-    return f"{caption}\n{figures.rates_table(runs, labels)}"
+    return f"{caption}\n{tables.rates_table(runs, labels)}"
 
 
 def report(systems, records, failed, profiles):
@@ -134,7 +134,7 @@ def report(systems, records, failed, profiles):
         ),
         *(f"{labels[k]} failed: {why}\n" for k, why in failed.items()),
         "## Figures\n",
-        figures.figures_table(runs, labels),
+        tables.results_table(runs, labels),
         (
             "The floors: sequential write and read reach gluster disperse; no other row is "
             "below a third of it; rows of metadata reach 0.9 of the better of gluster replica 3 "
@@ -142,15 +142,15 @@ def report(systems, records, failed, profiles):
             "same rounds, the row is reported and not chased.\n"
         ),
         "## Lowest and highest\n",
-        figures.spread_table(runs, labels),
+        tables.spread_table(runs, labels),
         "## What fsync means\n",
-        figures.markdown(
+        tables.markdown(
             ["system", "version", "when fsync returns"],
             [[s.label, s.version(), s.fsync] for s in systems],
             left=3,
         ),
         "## The machine, before → after each run\n",
-        figures.probe_table(records, labels),
+        tables.probe_table(records, labels),
     ]
     if profiles:
         parts += ["## Bottlenecks of the worst rows\n", *profiles]
@@ -177,10 +177,10 @@ def machine():
 def profiles_of(systems, records, options):
     """Profile the rows farthest below their targets, and return the report sections."""
     medians = {
-        system.key: figures.medians([r["rates"] for r in records if r["key"] == system.key])
+        system.key: tables.medians([r["rates"] for r in records if r["key"] == system.key])
         for system in systems
     }
-    rows = figures.worst(medians, options.profiles)
+    rows = tables.worst(medians, options.profiles)
     sections = []
     cluster = systems[0]
     try:
@@ -199,7 +199,7 @@ def profiles_of(systems, records, options):
 def write(text, options):
     """Put the table of medians into the page."""
     old = options.output.read_text() if options.output.exists() else "# Performance\n"
-    options.output.write_text(figures.between(old, BEGIN, END, text))
+    options.output.write_text(tables.between(old, BEGIN, END, text))
 
 
 def parse():
@@ -219,9 +219,9 @@ def parse():
     options = parser.parse_args()
     options.peers = [p for p in options.peers.split(",") if p]
     rows = [r for r in options.only.split(",") if r]
-    options.only = figures.with_needs(rows) if rows else []
+    options.only = tables.with_needs(rows) if rows else []
     options.profile_scale = options.profile_scale or min(options.scale, 0.5)
-    for name, valid in ((rows, figures.ROWS), (options.peers, PEERS)):
+    for name, valid in ((rows, tables.ROWS), (options.peers, PEERS)):
         if unknown := set(name) - set(valid):
             parser.error(f"unknown: {', '.join(sorted(unknown))}; known: {', '.join(valid)}")
     return options

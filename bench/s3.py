@@ -30,8 +30,8 @@ from urllib.parse import urlsplit
 import boto3
 from botocore.config import Config
 
-from bench.figures import paired_ratio
 from bench.mounts import CFS, Cfs, run, until
+from bench.tables import paired_ratio
 from cfs.cli.commands.up import free_port
 
 MIB = 1 << 20

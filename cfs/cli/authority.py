@@ -20,11 +20,11 @@ from cfs.fs.node.configuration import LogSection
 from cfs.fs.node.process import Process
 
 STEPS = (
-    (admin.AuthorityRotate(), "trusted", "the new CA is trusted"),
-    (admin.AuthoritySwitch(), "in force", "the new CA issues certificates"),
-    (admin.AuthorityRetire(), "alone", "the old CA is retired"),
+    (admin.CaRotate(), "trusted", "the new CA is trusted"),
+    (admin.CaSwitch(), "in force", "the new CA issues certificates"),
+    (admin.CaRetire(), "alone", "the old CA is retired"),
 )
-ASK_S = 20.0
+CALL_TIMEOUT_S = 20.0
 POLL_S = 0.5
 SETTLE_S = 5.0
 """Time for running mounts to renew their certificates before the old CA is retired."""
@@ -37,7 +37,7 @@ def rotate(directory: Path, *, wait_s: float) -> Iterator[tuple[str, int, str]]:
     """
     logs.configure(LogSection(level="warning"))
     for command, event, meaning in STEPS:
-        if isinstance(command, admin.AuthorityRetire):
+        if isinstance(command, admin.CaRetire):
             time.sleep(SETTLE_S)
         yield event, trio.run(_step, directory, command, wait_s), meaning
 
@@ -66,7 +66,9 @@ async def _call_until_accepted(
     while True:
         failure: CfsError
         try:
-            reply = await process.leader.ask("root.admin", admin.pack(command), timeout_s=ASK_S)
+            reply = await process.leader.call(
+                "root.admin", admin.pack(command), timeout_s=CALL_TIMEOUT_S
+            )
         except (Refused, Retryable) as error:
             failure = error
         else:

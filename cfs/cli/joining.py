@@ -15,7 +15,7 @@ import trio
 import typer
 
 from cfs.cli.output.report import report
-from cfs.cli.output.screen import typed
+from cfs.cli.output.screen import quoted
 from cfs.core.api.cluster import Role
 from cfs.core.errors import CfsError, Refused
 from cfs.fs.membership.directory import Membership, NodeDirectory
@@ -29,7 +29,7 @@ from cfs.fs.node.configuration import (
     StorageSection,
     write_configuration,
 )
-from cfs.fs.node.quantity import host_of, name_of, port_of
+from cfs.fs.node.quantity import check_port, parse_host, parse_name
 from cfs.fs.node.saved_text import read_secret, without_typography
 from cfs.net.token import Token
 
@@ -38,7 +38,7 @@ PORTS = {Role.META: 7001, Role.STORAGE: 7101}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Joining:
+class JoinOptions:
     """The options of a node or client that joins the cluster."""
 
     name: str
@@ -49,15 +49,15 @@ class Joining:
     log_file: str = ""
 
 
-def enrol(token: Token, directory: Path, options: Joining) -> Membership:
+def enrol(token: Token, directory: Path, options: JoinOptions) -> Membership:
     """Enrol one role and write its configuration. Raises CfsError.
 
     An enrolment of the same name that was interrupted is finished.
     """
-    name, host, port = name_of(options.name), options.host, options.port
+    name, host, port = parse_name(options.name), options.host, options.port
     port = port or PORTS.get(Role(token.role), 0)
     if host and port:
-        host, port = host_of(host), port_of(port)
+        host, port = parse_host(host), check_port(port)
     home = NodeDirectory(directory)
     if (directory / FILE_NAME).exists() or not _is_member(home, token, name):
         member = trio.run(_join, token, directory, name, host, port, options)
@@ -79,7 +79,7 @@ def enrol(token: Token, directory: Path, options: Joining) -> Membership:
 
 
 async def _join(
-    token: Token, directory: Path, name: str, host: str, port: int, options: Joining
+    token: Token, directory: Path, name: str, host: str, port: int, options: JoinOptions
 ) -> Membership:
     return await join(
         token.encode(), directory, name=name, host=host, port=port, domain=options.domain,
@@ -88,21 +88,21 @@ async def _join(
 
 
 def enrol_machine(
-    tokens: tuple[Token, ...], directory: Path, options: Joining, *, as_json: bool = False
+    tokens: tuple[Token, ...], directory: Path, options: JoinOptions, *, as_json: bool = False
 ) -> None:
     """Enrol each role in a subdirectory of `directory`, and report the results."""
     if NodeDirectory(directory).exists():
         raise Refused(
             f"{directory} holds a node; specify its parent: each role gets a subdirectory"
         )
-    options = replace(options, name=name_of(options.name))
+    options = replace(options, name=parse_name(options.name))
     for token in tokens:
         home = NodeDirectory(directory / token.role)
         role_options = _options_for_role(Role(token.role), options)
         message = f"{token.role} {role_options.name} has already joined"
         if not (home.path / FILE_NAME).exists() or not _is_member(home, token, role_options.name):
             enrol(token, home.path, role_options)
-            message = f"joined as {token.role} {role_options.name}, in {typed(home.path)}"
+            message = f"joined as {token.role} {role_options.name}, in {quoted(home.path)}"
         about = {"name": role_options.name, "role": token.role, "directory": home.path}
         report("joined", message, as_json=as_json, **about)
 
@@ -131,14 +131,14 @@ def storage_shortage(homes: Iterable[Path]) -> str:
     )
 
 
-def _options_for_role(role: Role, options: Joining) -> Joining:
+def _options_for_role(role: Role, options: JoinOptions) -> JoinOptions:
     """Derive one role's join options: its own name and port, the machine's failure domain."""
     serves = role in PORTS
     port = options.port + PORTS[role] - PORTS[Role.META] if serves and options.port else 0
     log = Path(options.log_file)
     if log.is_absolute():  # a relative path is already inside each role's directory
         log = log.with_name(f"{role}-{log.name}")
-    return Joining(
+    return JoinOptions(
         name={Role.META: options.name, Role.STORAGE: f"{options.name}-disk"}.get(
             role, f"{options.name}-{role}"
         ),

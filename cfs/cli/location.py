@@ -14,9 +14,9 @@ Each location is an identity directory, or contains some, as `/var/lib/cfs` cont
 location searched. Unreadable directories are skipped. So are the clusters whose ids are in
 `CFS_EXCLUDE_CLUSTERS`, which only 1. and 2. can select.
 
-A command gets this behaviour from the type of its parameter: `Administrator`, `Anybody` or
-`Client`, with `= ADMIN` if Python callers may omit it. `MadeHere` is the state directory of `cfs
-up`. `Beside` is for commands whose path argument identifies the cluster.
+A command gets this behaviour from the type of its parameter: `Administrator`, `AnyMember` or
+`Client`, with `= ADMIN` if Python callers may omit it. `ExistingState` is the state of `cfs
+up`. `ImpliedByPath` is for commands whose path argument identifies the cluster.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from typing import Annotated, Any
 
 import typer
 
-from cfs.cli.output.screen import typed
+from cfs.cli.output.screen import quoted
 from cfs.core.api.cluster import Role
 from cfs.core.errors import CfsError
 from cfs.fs.membership.directory import Membership, NodeDirectory
@@ -47,7 +47,7 @@ ADMIN = STATE / "admin"
 MACHINE = (Path("/etc/cfs"), Path("/var/lib/cfs"))
 MOUNTS = Path("/proc/self/mountinfo")
 KINDS = ("cfs", "fuse.cfs")
-FOUND = "found automatically, see cfs(1)"
+DEFAULT_TEXT = "found automatically, see cfs(1)"
 _PATH_PARAMETERS = ("path", "tree")
 """Command parameters whose path may identify the cluster through its mount."""
 
@@ -55,7 +55,7 @@ _STANDALONE_PARAMETERS = ("on", "nodes")
 """Command parameters that make an identity directory unnecessary."""
 
 ADMINISTRATORS = (Role.ADMIN,)
-EVERYBODY = (Role.ADMIN, Role.CLIENT, Role.READER, Role.META, Role.STORAGE, Role.GATEWAY)
+ALL_ROLES = (Role.ADMIN, Role.CLIENT, Role.READER, Role.META, Role.STORAGE, Role.GATEWAY)
 CLIENTS = (Role.CLIENT, Role.READER)
 
 
@@ -225,8 +225,8 @@ def _select(candidates: list[Identity], roles: tuple[str, ...], place: Path) -> 
         of_role = [i.directory for i in candidates if i.member.role == role]
         if place in of_role:
             return place
-        if len(of_role) > 1 and roles != EVERYBODY:
-            names = ", ".join(map(typed, of_role))
+        if len(of_role) > 1 and roles != ALL_ROLES:
+            names = ", ".join(map(quoted, of_role))
             raise ConfigurationError(
                 f"{place} holds several identities: {names}; choose with --dir"
             )
@@ -272,7 +272,7 @@ def _finder(roles: tuple[str, ...]) -> Callable[[typer.Context, typer.CallbackPa
         given = [context.params.get(name) for name in _PATH_PARAMETERS]
         directory, reason = find(roles, tuple(Path(path) for path in given if path))
         if context.find_root().params.get("verbose"):
-            typer.echo(f"{typed(directory)}: {reason}", err=True)
+            typer.echo(f"{quoted(directory)}: {reason}", err=True)
         return directory
 
     return directory_of
@@ -302,7 +302,7 @@ def _option(description: str, roles: tuple[str, ...], **more: Any) -> Any:
         "--state",
         help=description,
         callback=_finder(roles),
-        show_default=FOUND,
+        show_default=DEFAULT_TEXT,
         readable=False,
         **more,
     )
@@ -315,23 +315,23 @@ OneAdministrator = Annotated[
     _option("The administrator's directory.", ADMINISTRATORS, default_factory=lambda: ADMIN),
 ]
 """The --dir option for an administrator, for parameters without a default."""
-Anybody = Annotated[Path, _option("Directory of any identity of the cluster.", EVERYBODY)]
+AnyMember = Annotated[Path, _option("Directory of any identity of the cluster.", ALL_ROLES)]
 Client = Annotated[
     Path, _option("Directory of the client.", CLIENTS, default_factory=lambda: STATE / "client")
 ]
-MadeHere = Annotated[
+ExistingState = Annotated[
     Path,
     typer.Option("--state", "--dir", help="The state directory of `cfs up`.", callback=_state_of),
 ]
 """The --state option for an existing single-machine cluster; use with `= STATE`."""
-MakeHere = Annotated[
+UpState = Annotated[
     Path,
     typer.Option(
         "--state", "--dir", help="Directory for all cluster data.", callback=_state_for_up
     ),
 ]
 """The --state option of `cfs up`; use with `= STATE`."""
-Beside = Annotated[
+ImpliedByPath = Annotated[
     Path | None,
     typer.Option(
         "--dir", "--state", hidden=True, help="Not needed: the path identifies the cluster."

@@ -20,7 +20,7 @@ import typer
 
 from cfs.cli import completion
 from cfs.cli.examples import add_examples
-from cfs.cli.output.report import for_programs, report_failure
+from cfs.cli.output.report import json_requested, report_failure
 from cfs.cli.output.screen import guard
 from cfs.cli.sections import SectionedGroup
 from cfs.core.errors import CfsError, DeadlineExceeded, Retryable, cause_of
@@ -99,7 +99,7 @@ def main() -> None:
     """Run the command line; see the module for exit codes."""
     gc.set_threshold(*GC_THRESHOLDS)
     guard()
-    as_json = for_programs()
+    as_json = json_requested()
     try:
         if completion.VARIABLE in os.environ:
             completion.complete()

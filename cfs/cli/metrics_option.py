@@ -6,13 +6,13 @@ from typing import Annotated
 
 import typer
 
-from cfs.fs.node.quantity import address_of
+from cfs.fs.node.quantity import parse_address
 
 
 def _checked(text: str) -> str:
     """Validate the listen address before anything starts. Raises ConfigurationError."""
     if text:
-        address_of(text)
+        parse_address(text)
     return text
 
 

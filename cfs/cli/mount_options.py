@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from cfs.fs.gateway.fuse.attachment import KERNEL_FLAGS
-from cfs.fs.node.quantity import ConfigurationError, seconds_of
+from cfs.fs.node.quantity import ConfigurationError, parse_duration
 
 VARIABLE = "CFS_MOUNT_OPTIONS"
 """The environment variable that passes `Startup` options, in fstab syntax."""
@@ -152,7 +152,7 @@ def startup_from_environment() -> Startup:
 
 def parse_wait(text: str) -> int:
     """Return the seconds in `90`, `90s` or `5m`. Raises ConfigurationError."""
-    return int(text) if text.isascii() and text.isdigit() else seconds_of(text)
+    return int(text) if text.isascii() and text.isdigit() else parse_duration(text)
 
 
 def _apply(option: str, values: dict[str, Any]) -> bool:

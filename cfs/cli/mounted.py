@@ -14,14 +14,14 @@ SNAPSHOTS = ".snapshots"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Place:
+class MountedPath:
     """A path on a mount."""
 
     path: Path
     """The absolute local path."""
     root: Path
     """The mount point."""
-    bound: str = "/"
+    bind_root: str = "/"
     """For a bind mount, the directory of the original mount that it exposes."""
     subdirectory: str = ""
     """The CFS directory that the original mount exposes (`cfs mount --subdir`)."""
@@ -29,23 +29,23 @@ class Place:
     @property
     def inside(self) -> str:
         """The path from the root of the CFS file system."""
-        return _path(self.subdirectory, self.seen)
+        return _path(self.subdirectory, self.served)
 
     @property
-    def seen(self) -> str:
+    def served(self) -> str:
         """The path from the root that the mount daemon serves."""
-        return _path(self.bound, str(self.path.relative_to(self.root)))
+        return _path(self.bind_root, str(self.path.relative_to(self.root)))
 
     def at(self, inside: str) -> Path:
         """Return the local path at which this mount exposes a CFS path."""
-        return self.root / os.path.relpath(inside, _path(self.subdirectory, self.bound))
+        return self.root / os.path.relpath(inside, _path(self.subdirectory, self.bind_root))
 
 
 def _path(*parts: str) -> str:
     return "/" + "/".join(n for part in parts for n in part.split("/") if n not in ("", "."))
 
 
-def place_of(path: Path) -> Place:
+def locate(path: Path) -> MountedPath:
     """Find the mount a path is on; the path itself need not exist. Raises Refused.
 
     A symbolic link in the last component is not followed.
@@ -61,13 +61,13 @@ def place_of(path: Path) -> Place:
             f"{path} is not on a mounted CFS; run 'cfs mount' and use a path on the mount"
         )
     subdirectory = mount.source.partition("/")[2]
-    return Place(path=inside, root=root, bound=mount.root, subdirectory=subdirectory)
+    return MountedPath(path=inside, root=root, bind_root=mount.root, subdirectory=subdirectory)
 
 
-def mount_here() -> Path:
+def default_mount() -> Path:
     """Return the CFS mount of the working directory, or else the only one. Raises Refused."""
     with contextlib.suppress(Refused):
-        return place_of(Path.cwd()).root
+        return locate(Path.cwd()).root
     points = sorted({mount.point for mount in mounts() if mount.kind == KIND})
     if len(points) == 1:
         return Path(points[0])
@@ -85,13 +85,13 @@ def related(first: str, second: str) -> bool:
 
 def directory_of(path: Path) -> tuple[int, str]:
     """Return the inode number and CFS path of a directory on a mount. Raises Refused."""
-    place = place_of(path)
+    place = locate(path)
     if not place.path.is_dir():
         raise Refused(f"{path} is not a directory; snapshots apply to directory trees")
     return place.path.stat().st_ino, place.inside
 
 
-def in_snapshot(place: Place, name: str) -> Path:
+def in_snapshot(place: MountedPath, name: str) -> Path:
     """Return a path's location in a snapshot, through its nearest existing ancestor.
 
     Raises Refused.

@@ -13,7 +13,7 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from cfs.cli.mounted import Place
+from cfs.cli.mounted import MountedPath
 
 ACCESS_ACL = "system.posix_acl_access"
 _OPEN = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
@@ -69,7 +69,7 @@ def admits_more(directory: int | Path, former: Path) -> bool:
     return bool(wider) or now.st_gid != original.st_gid or _acl(directory) != acl
 
 
-def recreate_parents(place: Place, former: Path) -> None:
+def recreate_parents(place: MountedPath, former: Path) -> None:
     """Recreate a path's missing parent directories from their versions in a snapshot."""
     missing = [
         (path, model)

@@ -20,7 +20,7 @@ from cfs.fs.gateway.fuse import user_table
 
 _LOG = structlog.get_logger()
 
-NOTE = "mountpoint"
+MOUNTPOINT_FILE = "mountpoint"
 """The file in a client's directory that records its last mount point."""
 
 
@@ -77,16 +77,16 @@ async def _defer_signals(
 
 def announce(directory: Path, point: str, source: str) -> None:
     """Record where a client is mounted, for `cfs down` and unmounting, and notify systemd."""
-    (directory / NOTE).write_bytes(os.fsencode(point))
+    (directory / MOUNTPOINT_FILE).write_bytes(os.fsencode(point))
     # A service does its own unmount, after the units that are ordered after it. If the mount were
     # marked as a network file system, shutdown would detach it without regard to them.
-    user_table.tell(point, source, directory, network=not supervisor.in_service())
+    user_table.register(point, source, directory, network=not supervisor.in_service())
     supervisor.notify_ready()
 
 
-def noted(directory: Path) -> Path | None:
+def last_mountpoint(directory: Path) -> Path | None:
     """Return a client's last recorded mount point, if any."""
     try:
-        return Path(os.fsdecode((directory / NOTE).read_bytes()))
+        return Path(os.fsdecode((directory / MOUNTPOINT_FILE).read_bytes()))
     except OSError:
         return None

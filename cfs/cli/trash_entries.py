@@ -24,7 +24,7 @@ PURGE_BATCH = 2000
 class Entry:
     """A deleted file or directory in the trash."""
 
-    held: Path
+    trash_path: Path
     """The entry's path inside the trash directory."""
     ino: int
     path: str
@@ -51,9 +51,9 @@ class Entry:
 
 def all_entries(root: Path) -> list[Entry]:
     """Return all trash entries, oldest first. Raises Refused."""
-    held = root / TRASH
+    trash_path = root / TRASH
     try:
-        entries = list(_read_entries(held))
+        entries = list(_read_entries(trash_path))
     except PermissionError as error:
         raise Refused("only root may read the trash; use sudo") from error
     except FileNotFoundError as error:
@@ -63,7 +63,7 @@ def all_entries(root: Path) -> list[Entry]:
     except OSError as error:
         if error.errno != errno.ENODATA:
             raise
-        entries = list(_read_entries_singly(held))
+        entries = list(_read_entries_singly(trash_path))
     return sorted(entries, key=lambda entry: entry.removed_ns)
 
 
@@ -82,7 +82,7 @@ def _purge(entries: Sequence[Entry]) -> None:
     """Purge one batch of entries, one by one if the mount runs an older release."""
     numbers = b" ".join(b"%d" % entry.ino for entry in entries)
     try:
-        os.setxattr(entries[0].held.parent, "user.cfs.purge", numbers)
+        os.setxattr(entries[0].trash_path.parent, "user.cfs.purge", numbers)
     except OSError as error:
         if error.errno != errno.EROFS:
             raise
@@ -90,30 +90,32 @@ def _purge(entries: Sequence[Entry]) -> None:
         return
     for entry in entries:
         with contextlib.suppress(FileNotFoundError):
-            (entry.held.rmdir if stat.S_ISDIR(entry.mode) else entry.held.unlink)()
+            (entry.trash_path.rmdir if stat.S_ISDIR(entry.mode) else entry.trash_path.unlink)()
 
 
-def _read_entries(held: Path, among: str = "") -> Iterator[Entry]:
+def _read_entries(trash_path: Path, among: str = "") -> Iterator[Entry]:
     """Yield the mount's trash entries, fetched in pages; see `cfs.fs.client.trash`."""
     position = f"0.0.0{among}"
     while position:
-        page = json.loads(os.getxattr(held, f"user.cfs.entries.{position}"))
+        page = json.loads(os.getxattr(trash_path, f"user.cfs.entries.{position}"))
         for fields in page["entries"]:
-            yield _entry(held / fields["entry"], fields)
+            yield _entry(trash_path / fields["entry"], fields)
         position = page["next"]
 
 
-def _read_entries_singly(held: Path) -> Iterator[Entry]:
+def _read_entries_singly(trash_path: Path) -> Iterator[Entry]:
     """Yield the trash entries of a mount whose older release does not support paging."""
-    for name in sorted(path.name for path in held.iterdir()):
+    for name in sorted(path.name for path in trash_path.iterdir()):
         with contextlib.suppress(OSError):  # purged since the listing
-            yield _entry(held / name, json.loads(os.getxattr(held, f"user.cfs.entry.{name}")))
+            yield _entry(
+                trash_path / name, json.loads(os.getxattr(trash_path, f"user.cfs.entry.{name}"))
+            )
 
 
-def _entry(held: Path, fields: dict[str, Any]) -> Entry:
+def _entry(trash_path: Path, fields: dict[str, Any]) -> Entry:
     path = fields["directory"].rstrip("/") + "/" + fields["name"]
     return Entry(
-        held,
+        trash_path,
         fields["ino"],
         path,
         fields["removed_ns"],

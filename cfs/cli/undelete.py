@@ -19,14 +19,14 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from cfs.cli.ask import label_of
-from cfs.cli.asked_mount import AskedMount
-from cfs.cli.mounted import Place
+from cfs.cli.calls import stored_path
+from cfs.cli.mount_control import MountControl
+from cfs.cli.mounted import MountedPath
 from cfs.cli.recreated import admits_more, copy_attributes, create_directory, open_directory
 from cfs.cli.trash_entries import Entry, all_entries, purge, removed_in
 from cfs.core.api.annex import TRASHED_PREFIX
 from cfs.core.errors import NotFound, Refused
-from cfs.fs.gateway.fuse.orders import Order
+from cfs.fs.gateway.fuse.orders import ControlRequest
 
 POLL_S = 0.1
 _SCRATCH = ".cfs-taking-over-"
@@ -57,13 +57,13 @@ class _Directory:
     descriptor: int
 
 
-def undelete_at(place: Place) -> Outcome:
+def undelete_at(place: MountedPath) -> Outcome:
     """Restore the newest entry of each path at and below a place. Raises NotFound, Refused."""
     entries = _single_file(place) or all_entries(place.root)
     return _Undelete(place, entries).run()
 
 
-def _single_file(place: Place) -> list[Entry]:
+def _single_file(place: MountedPath) -> list[Entry]:
     """Return the entry of a lone file whose directory still exists, without reading all others."""
     try:
         entries = removed_in(place.root, place.path.parent.stat().st_ino)
@@ -77,7 +77,7 @@ def _single_file(place: Place) -> list[Entry]:
 class _Undelete:
     """The state of one undelete operation."""
 
-    def __init__(self, place: Place, entries: list[Entry]) -> None:
+    def __init__(self, place: MountedPath, entries: list[Entry]) -> None:
         self._root = place.root
         self._entries = entries
         self._by_ino = {entry.ino: entry for entry in entries}
@@ -191,9 +191,9 @@ class _Undelete:
             now = self._stack[len(_names(former.path))]
             planned = self._plan.get(now.names)
             if planned is not None and _is_unfinished(now.descriptor, planned):
-                wider = planned is not former and admits_more(planned.held, former.held)
+                wider = planned is not former and admits_more(planned.trash_path, former.trash_path)
             else:
-                wider = admits_more(now.descriptor, former.held)
+                wider = admits_more(now.descriptor, former.trash_path)
             exposed = self._exposed[former.ino] = exposed or (former.path if wider else "")
         return exposed
 
@@ -218,7 +218,7 @@ class _Undelete:
                     if entry.had_quota:  # only the cluster can move a quota
                         self._restore_by_job(entry, directory, "")
                 finally:
-                    copy_attributes(entry.held, directory.descriptor)
+                    copy_attributes(entry.trash_path, directory.descriptor)
                 self._outcome.restored += 1
         except (OSError, Refused) as error:
             self._fail(entry, error)
@@ -244,7 +244,7 @@ class _Undelete:
 
     def _move_out(self, entry: Entry, name: str) -> None:
         directory = self._stack[-1]
-        if entry.is_note and entry.held.lstat().st_ino != entry.file:
+        if entry.is_note and entry.trash_path.lstat().st_ino != entry.file:
             self._done.add(entry.ino)
             self._to_purge.append(entry)
             raise Refused("the file of this hard link was replaced or purged; try a snapshot")
@@ -252,11 +252,11 @@ class _Undelete:
         if entry.is_note and last is not None and last.ino not in self._done:
             # The file is about to leave the trash, which would forget its last name.
             inode = os.fstat(directory.descriptor).st_ino
-            order = b"%d %s" % (inode, os.fsencode(last.held.name))
-            os.setxattr(last.held.parent, "user.cfs.note", order)
+            order = b"%d %s" % (inode, os.fsencode(last.trash_path.name))
+            os.setxattr(last.trash_path.parent, "user.cfs.note", order)
             del self._by_ino[last.ino]
         try:
-            os.rename(entry.held, name, dst_dir_fd=directory.descriptor)  # it never replaces
+            os.rename(entry.trash_path, name, dst_dir_fd=directory.descriptor)  # it never replaces
         except OSError as error:
             if error.errno != errno.EXDEV:
                 raise
@@ -278,16 +278,16 @@ class _Undelete:
 
     def _restore_by_job(self, entry: Entry, directory: _Directory, name: str) -> None:
         """Restore an entry with a tree copy job, as from a snapshot. Raises Refused."""
-        mount = AskedMount(self._root.joinpath(*directory.names), directory.descriptor)
-        source = os.fsencode(entry.held.relative_to(self._root))
-        order = Order(
-            source=source, name=os.fsencode(name), path=label_of(entry.path), restore=True
+        mount = MountControl(self._root.joinpath(*directory.names), directory.descriptor)
+        source = os.fsencode(entry.trash_path.relative_to(self._root))
+        order = ControlRequest(
+            source=source, name=os.fsencode(name), path=stored_path(entry.path), restore=True
         )
-        number = mount.ask(order)["id"]
-        while number and (job := mount.ask(Order(job=number)))["state"] != "done":
+        number = mount.call(order)["id"]
+        while number and (job := mount.call(ControlRequest(job=number)))["state"] != "done":
             if job["state"] != "running":
                 if job["state"] == "failed":
-                    mount.ask(Order(job=number, action="cancel"))
+                    mount.call(ControlRequest(job=number, action="cancel"))
                 raise Refused(f"job {number} is {job['state']}: {job['last_error']}")
             time.sleep(POLL_S)
 
@@ -322,4 +322,4 @@ def _is_unfinished(directory: int | Path, entry: Entry) -> bool:
     status = os.fstat(directory) if isinstance(directory, int) else directory.lstat()
     if status.st_mode & 0o777 or not entry.is_directory:
         return False
-    return status.st_uid in {os.geteuid(), entry.held.lstat().st_uid}
+    return status.st_uid in {os.geteuid(), entry.trash_path.lstat().st_uid}

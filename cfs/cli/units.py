@@ -18,7 +18,7 @@ UNITS = {
     Role.META: "cfs-meta", Role.STORAGE: "cfs-storage", Role.CLIENT: "cfs-mount",
     Role.GATEWAY: "cfs-gateway",
 }  # fmt: skip
-PLACE = Path("/var/lib/cfs")
+BASE_DIRECTORY = Path("/var/lib/cfs")
 """Parent of the directories `meta`, `storage`, `client` and `gateway` that the units use."""
 CGROUPS = Path("/sys/fs/cgroup")
 Start = Annotated[bool, typer.Option("--start", help="Enable and start the systemd units.")]
@@ -27,10 +27,10 @@ Start = Annotated[bool, typer.Option("--start", help="Enable and start the syste
 def units_of(homes: dict[str, Path]) -> list[str]:
     """Returnthe systemd units that start these roles in these directories. Raises Refused."""
     for role, home in homes.items():
-        if role not in UNITS or home.absolute() != PLACE / role:
+        if role not in UNITS or home.absolute() != BASE_DIRECTORY / role:
             raise Refused(
                 f"no systemd unit starts a {role} in {home}: omit --start, or use "
-                f"directories in {PLACE} and the roles {', '.join(UNITS)}"
+                f"directories in {BASE_DIRECTORY} and the roles {', '.join(UNITS)}"
             )
     return [UNITS[Role(role)] for role in homes]
 

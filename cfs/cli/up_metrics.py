@@ -15,11 +15,11 @@ import socket
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
-from cfs.cli.output.screen import typed
+from cfs.cli.output.screen import quoted
 from cfs.fs.disk.whole import write_whole
 from cfs.fs.metrics import alerts
 from cfs.fs.node.process import configuration_of
-from cfs.fs.node.quantity import address_of
+from cfs.fs.node.quantity import parse_address
 
 HOST = "127.0.0.1"
 CONFIGURATION = "prometheus.yml"
@@ -55,7 +55,7 @@ class Addresses:
             if configured:
                 self._chosen[name] = configured
             elif name not in self._chosen:
-                taken = {address_of(chosen)[1] for chosen in self._chosen.values()}
+                taken = {parse_address(chosen)[1] for chosen in self._chosen.values()}
                 self._chosen[name] = f"{HOST}:{self._free_port(ports | taken)}"
             addresses[name] = self._chosen[name]
         return addresses
@@ -76,7 +76,7 @@ class Addresses:
         silent = [
             name for name, address in sorted(self._chosen.items()) if not _is_listening(address)
         ]
-        lines = [f"watch: prometheus --config.file={typed(self._state / CONFIGURATION)}"]
+        lines = [f"watch: prometheus --config.file={quoted(self._state / CONFIGURATION)}"]
         if silent:
             lines.append(
                 f"! {', '.join(silent)} already ran without metrics: run cfs down, then "
@@ -86,7 +86,7 @@ class Addresses:
 
 
 def _is_listening(address: str) -> bool:
-    host, port = address_of(address)
+    host, port = parse_address(address)
     try:
         socket.create_connection((host or HOST, port), ANSWER_S).close()
     except OSError:

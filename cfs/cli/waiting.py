@@ -11,7 +11,7 @@ _T = TypeVar("_T")
 PAUSE_S = 0.5
 
 
-def ask_while(query: Callable[[], _T], should_wait: Callable[[_T], bool], timeout_s: float) -> _T:
+def poll_while(query: Callable[[], _T], should_wait: Callable[[_T], bool], timeout_s: float) -> _T:
     """Repeat a query while `should_wait` is true, up to `timeout_s`; return the last result."""
     until = time.monotonic() + timeout_s
     while should_wait(result := query()) and time.monotonic() < until:

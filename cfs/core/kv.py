@@ -55,7 +55,7 @@ class Store(Reader, Protocol):
         ...
 
 
-class Instant(Reader, Protocol):
+class ReadView(Reader, Protocol):
     """A point-in-time view of a store; use it from one thread at a time."""
 
     def close(self) -> None:
@@ -63,10 +63,10 @@ class Instant(Reader, Protocol):
         ...
 
 
-class InstantStore(Store, Protocol):
+class ViewableStore(Store, Protocol):
     """A store that offers point-in-time views while it is being written."""
 
-    def view(self) -> Instant:
+    def view(self) -> ReadView:
         """Open a point-in-time view. If reading it raises Unavailable, open another."""
         ...
 

@@ -11,7 +11,7 @@ that a release of that level cannot read:
 * The effect of an existing command never changes; a new command replaces it instead.
 
 Proposals to the root group pass `check`. A shard that is behind the cluster raises its level first
-(`cfs.fs.meta.shard.led`). A group raises its level with an entry in its own log
+(`cfs.fs.meta.shard.leader`). A group raises its level with an entry in its own log
 (`EntryKind.LEVEL`), so all replicas switch at the same index; a replica that does not support the
 level stops there with an explicit error. `TABLE` lists the features of each level. See
 `cfs.fs.root.upgrade` for raising a cluster's level and `docs/design/formats.md` for adding a field.
@@ -79,7 +79,7 @@ def of_records(level: int) -> int:
     return SITES if level == JOURNALS else level
 
 
-def follow(level: int, what: str) -> int:
+def require_supported(level: int, what: str) -> int:
     """Return `level` if this software supports it; otherwise raise Newer, naming `what`."""
     if level > newest():
         raise Newer(
@@ -165,7 +165,7 @@ def later_fields(kind: type[msgspec.Struct]) -> dict[str, int]:
     return fields
 
 
-def held(kind: Any) -> set[type[msgspec.Struct]]:
+def contained_structs(kind: Any) -> set[type[msgspec.Struct]]:
     """Return the struct types that a value of this type can contain, including itself."""
     structs: set[type[msgspec.Struct]] = set()
     waiting = [kind]
@@ -197,10 +197,10 @@ class _Additions:
         """The name, default and feature level of each added field, last field first."""
         self.inside = any(
             getattr(nested, "LEVEL", OLDEST) > OLDEST or later_fields(nested)
-            for nested in held(kind) - {kind}
+            for nested in contained_structs(kind) - {kind}
         )
         """Whether a nested struct type, or one of its fields, was added after level 1."""
-        self.cuts_inside = any(later_fields(nested) for nested in held(kind) - {kind})
+        self.cuts_inside = any(later_fields(nested) for nested in contained_structs(kind) - {kind})
         """Whether a nested record has added fields, so that encoding must inspect each field."""
         self.tag = () if kind.__struct_config__.tag is None else (kind.__struct_config__.tag,)
         count = len(self.tag) + len(kind.__struct_fields__)

@@ -30,7 +30,7 @@ class StateMachine(Protocol):
         ...
 
 
-def readable(decode: Callable[[bytes], _T], command: bytes, index: int) -> _T:
+def decode_committed(decode: Callable[[bytes], _T], command: bytes, index: int) -> _T:
     """Decode a committed command. Raises Newer if only a newer release can decode it."""
     try:
         return decode(command)

@@ -15,7 +15,7 @@ import outcome
 import trio
 
 from cfs.core.errors import CfsError
-from cfs.net.ports import Told
+from cfs.net.ports import ReplyCallback
 
 CALLS_BYTES_MAX = 64 << 20
 """Limit on the payload bytes of pending calls per connection; see `cfs.net.serving`."""
@@ -24,7 +24,7 @@ CALLS_BYTES_MAX = 64 << 20
 class Call(msgspec.Struct, gc=False):
     """A pending call: its callback, method number, deadline and payload size."""
 
-    on_reply: Told
+    on_reply: ReplyCallback
     method: int
     deadline: float
     size: int

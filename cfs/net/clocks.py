@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import datetime as dt
 
-APART_MS = 60_000
+SKEW_MS_MAX = 60_000
 """Skew above which one clock is considered wrong: ten times the connection setup time."""
 _PARTS = (("d", 86_400), ("h", 3600), ("min", 60), ("s", 1))
 
 
-def moment(time_ms: int) -> str:
+def format_time(time_ms: int) -> str:
     """Format a wall time as a UTC date and time, to the second."""
     try:
         return f"{dt.datetime.fromtimestamp(time_ms // 1000, dt.UTC):%Y-%m-%d %H:%M:%S} UTC"
@@ -20,7 +20,7 @@ def moment(time_ms: int) -> str:
         return f"{time_ms // 1000} s after 1970"
 
 
-def span(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration with its two largest units: `1 h 2 min`."""
     left = round(abs(seconds))
     parts: list[str] = []
@@ -31,11 +31,11 @@ def span(seconds: float) -> str:
     return " ".join(parts) or "0 s"
 
 
-def compared(ours_ms: int, theirs_ms: int, peer_name: str) -> str:
+def describe_clocks(ours_ms: int, theirs_ms: int, peer_name: str) -> str:
     """Describe both machines' clocks, with advice if they differ too much."""
     clocks = [("this machine's clock", ours_ms), (f"{peer_name}'s", theirs_ms)]
-    text = ", ".join(f"{name} says {moment(time_ms)}" for name, time_ms in clocks if time_ms)
-    if not ours_ms or not theirs_ms or abs(ours_ms - theirs_ms) < APART_MS:
+    text = ", ".join(f"{name} says {format_time(time_ms)}" for name, time_ms in clocks if time_ms)
+    if not ours_ms or not theirs_ms or abs(ours_ms - theirs_ms) < SKEW_MS_MAX:
         return text
-    skew = span((ours_ms - theirs_ms) / 1000)
+    skew = format_duration((ours_ms - theirs_ms) / 1000)
     return f"{text}, {skew} apart: correct the wrong clock (timedatectl), then try again"

@@ -82,11 +82,11 @@ class Identity(NamedTuple):
         context.load_verify_locations(cadata=self.ca_bundle.decode("ascii"))
         if server:
             context.num_tickets = 0  # connections are long-lived and never resumed
-        show(context, self.key + self.certificate)
+        load_certificate(context, self.key + self.certificate)
         return context
 
 
-def show(context: ssl.SSLContext, pem: bytes) -> None:
+def load_certificate(context: ssl.SSLContext, pem: bytes) -> None:
     """Load a certificate and its key, both in `pem`, into a TLS context."""
     memory = _memory_file()
     try:  # ssl reads keys from files only; this one has no name on any disk

@@ -56,7 +56,7 @@ class Leaders:
         if self.known.get(group) == node:
             self.known.pop(group, None)
 
-    async def ask(
+    async def call(
         self, group: int, method: str, request: Any, *, deadline: float,
         attempt_s: float | None = None,
     ) -> Any:  # fmt: skip

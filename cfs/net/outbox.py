@@ -104,7 +104,7 @@ class Outbox:
             self.close()
             self._failed(error)
 
-    async def wait_room(self) -> None:
+    async def wait_for_space(self) -> None:
         """Wait until the queue is below its bound, or closed."""
         while self.full and not self._closed:
             await self._space_waiters.park()

@@ -32,12 +32,12 @@ from cfs.net import hello
 from cfs.net.accounts import Account
 from cfs.net.calls import Call, Calls
 from cfs.net.certificates import Subject
-from cfs.net.clocks import APART_MS, compared, moment
+from cfs.net.clocks import SKEW_MS_MAX, describe_clocks, format_time
 from cfs.net.counters import Counters
 from cfs.net.frame import Buffer, Header, Kind, Received, encode
 from cfs.net.handlers import DECODE_REPLY, Service
 from cfs.net.outbox import Outbox
-from cfs.net.ports import Connection, Told
+from cfs.net.ports import Connection, ReplyCallback
 from cfs.net.receiver import Receiver
 from cfs.net.serving import Serving
 from cfs.net.silence import BUSY_SILENCE_S, Silence, Verdict
@@ -62,7 +62,7 @@ class Peer:
     """One RPC connection. Call `greet`, then `run` in a separate task.
 
     `role`, `name` and `serial` come from the peer's certificate, and `software` is its version.
-    `closed` is set when the connection ends. `subject` has the certificate's dates, and `lapsed` is
+    `closed` is set on disconnect. `subject` has the certificate's dates, and `expired` is
     whether it had expired at `now_ms`, the local time of the handshake. `clock_ms` is the peer's
     time then. Transports without certificates provide none of these four.
     """
@@ -75,7 +75,7 @@ class Peer:
         self.name = connection.peer_name
         self.serial = connection.peer_serial
         self.subject: Subject | None = getattr(connection, "peer_subject", None)
-        self.lapsed: bool = getattr(connection, "peer_lapsed", False)
+        self.expired: bool = getattr(connection, "peer_expired", False)
         self.now_ms: int = getattr(connection, "now_ms", 0)
         self.clock_ms = 0
         self.software = ""
@@ -138,7 +138,7 @@ class Peer:
         return answer
 
     def start_call(
-        self, method: str, request: Any, payload: Buffer, on_reply: Told, deadline: float
+        self, method: str, request: Any, payload: Buffer, on_reply: ReplyCallback, deadline: float
     ) -> int:
         """Send a request and return its id; `on_reply` receives the outcome unless this raises.
 
@@ -195,11 +195,11 @@ class Peer:
         """Whether the CA of the peer's certificate was retired after it connected."""
         return getattr(self._connection, "peer_distrusted", False)
 
-    def turn_away(self, error: CfsError) -> None:
+    def refuse(self, error: CfsError) -> None:
         """End the connection before it is served, and tell the peer why."""
         self._reject(error)
 
-    def shut_out(self) -> None:
+    def close_revoked(self) -> None:
         """Close the connection, notifying the peer that its certificate is revoked."""
         self._reject(Refused(f"certificate {self.serial:x} is revoked", reason="revoked"))
 
@@ -208,7 +208,7 @@ class Peer:
         """Whether the peer's software is too old for the cluster's feature level."""
         return self.newest < self._service.level()
 
-    def outdate(self) -> None:
+    def close_outdated(self) -> None:
         """Close the connection, notifying the peer that it is too old for the feature level."""
         self._reject(
             Refused(
@@ -221,25 +221,27 @@ class Peer:
             )
         )
 
-    def lapse(self, *, for_peer: bool = False) -> Refused:
+    def expiry_error(self, *, for_peer: bool = False) -> Refused:
         """Return the error for an expired peer certificate, showing both clocks.
 
         `for_peer` words the message from the peer's point of view.
         """
-        expiry = "" if self.subject is None else f" {moment(self.subject.not_after_s * 1000)}"
+        expiry = "" if self.subject is None else f" {format_time(self.subject.not_after_s * 1000)}"
         ours, theirs = self.now_ms, self.clock_ms
         clocks = (
-            compared(theirs, ours, "the cluster") if for_peer else compared(ours, theirs, self.name)
+            describe_clocks(theirs, ours, "the cluster")
+            if for_peer
+            else describe_clocks(ours, theirs, self.name)
         )
         text = f"the certificate of {self.role} {self.name} expired{expiry}; {clocks}"
-        skewed = bool(theirs) and abs(ours - theirs) >= APART_MS
+        skewed = bool(theirs) and abs(ours - theirs) >= SKEW_MS_MAX
         return Refused(text, reason="clock" if skewed else "lapsed")
 
     async def _wait_credit(self, size: int, method: str, deadline: float) -> None:
         with trio.move_on_at(deadline):
             while self._error is None:
                 if self._outbox.full:
-                    await self._outbox.wait_room()
+                    await self._outbox.wait_for_space()
                 elif not self._calls.may_send(size):
                     await self._calls.wait_credit()
                 else:
@@ -342,7 +344,7 @@ class Peer:
     async def _stall(self) -> None:
         """Read no more from a peer that does not read its answers."""
         with trio.move_on_after(STALL_LIMIT_S) as scope:
-            await self._outbox.wait_room()
+            await self._outbox.wait_for_space()
         if scope.cancelled_caught:
             self.counters.add("connection_stalled")
             self.close(f"the peer read nothing for {STALL_LIMIT_S:.0f} s")
@@ -377,7 +379,7 @@ class Peer:
         calls, receiver = self._calls, self._receiver
         while self._error is None:
             heard = max(receiver.last_heard, self._outbox.last_progress)
-            next_poll = self._silence.next_look(heard, calls.busy_since)
+            next_poll = self._silence.next_poll(heard, calls.busy_since)
             self._watch_scope = trio.CancelScope(deadline=min(next_poll, calls.earliest_deadline))
             with self._watch_scope as scope:
                 await trio.sleep_forever()

@@ -22,7 +22,7 @@ from cfs.net.counters import Counters
 from cfs.net.frame import Buffer, Received
 from cfs.net.handlers import Handler, Service
 from cfs.net.peer import Peer
-from cfs.net.ports import Told, Transport
+from cfs.net.ports import ReplyCallback, Transport
 from cfs.net.tasks import try_start
 
 BACKOFF_S_MIN = 0.05
@@ -125,7 +125,7 @@ class Pool:
         """Disconnect peers that are too old for the feature level; call after a map change."""
         for link in self._links.values():
             if link.peer is not None and link.peer.is_old:
-                link.peer.outdate()
+                link.peer.close_outdated()
 
     async def call(
         self, node: int, method: str, request: Any, payload: Buffer = b"", *, timeout_s: float
@@ -145,7 +145,7 @@ class Pool:
         return await peer.call(method, request, payload, timeout_s=left_s)
 
     def start_call(
-        self, node: int, method: str, request: Any, on_reply: Told, *, timeout_s: float
+        self, node: int, method: str, request: Any, on_reply: ReplyCallback, *, timeout_s: float
     ) -> None:
         """Start an idempotent call without waiting; see `EagerCalls.start_call`.
 
@@ -312,8 +312,8 @@ class Pool:
         peer = Peer(connection, self._service, self.counters)
         self._check(peer, host, port, node)
         await peer.greet()
-        if peer.lapsed:
-            error = peer.lapse()
+        if peer.expired:
+            error = peer.expiry_error()
             peer.close("its certificate has expired")
             raise error
         return peer

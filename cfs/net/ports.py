@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 _Args = TypeVarTuple("_Args")
-Told = Callable[["Outcome[tuple[Any, Any]]"], None]
+ReplyCallback = Callable[["Outcome[tuple[Any, Any]]"], None]
 """A callback for a call's (reply, payload) or CfsError. It must not block or raise."""
 
 
@@ -48,7 +48,7 @@ class EagerCalls(Calls, Protocol):
     """An RPC client that can also start calls without a task."""
 
     def start_call(
-        self, node: int, method: str, request: Any, on_reply: Told, *, timeout_s: float
+        self, node: int, method: str, request: Any, on_reply: ReplyCallback, *, timeout_s: float
     ) -> None:
         """Call a node without waiting; `on_reply` gets the outcome once, after this returns."""
         ...

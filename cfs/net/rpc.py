@@ -18,10 +18,19 @@ from cfs.net.handlers import Context, Handler, Service
 from cfs.net.peer import Peer
 from cfs.net.ports import Connection, Listener
 
-__all__ = ["Buffer", "Context", "Counters", "Handler", "Outgrown", "Peer", "Received", "Server"]
+__all__ = [
+    "Buffer",
+    "Context",
+    "Counters",
+    "Handler",
+    "OutdatedPeers",
+    "Peer",
+    "Received",
+    "Server",
+]
 
 
-class Outgrown(dict[tuple[str, str], str]):
+class OutdatedPeers(dict[tuple[str, str], str]):
     """The software versions of callers that are too old for the cluster, by role and name."""
 
     MAX = 1024
@@ -49,13 +58,13 @@ class Server:
         refused: Callable[[int], bool],
         level: Callable[[], int] = lambda: levels.OLDEST,
         counters: Counters | None = None,
-        outgrown: Outgrown | None = None,
+        outgrown: OutdatedPeers | None = None,
         on_connect: Callable[[Peer], None] | None = None,
         on_disconnect: Callable[[Peer], None] | None = None,
     ) -> None:
         self.counters = counters or Counters()
         self.peers: set[Peer] = set()
-        self.outgrown = Outgrown() if outgrown is None else outgrown
+        self.outgrown = OutdatedPeers() if outgrown is None else outgrown
         self._listener = listener
         self._accounts = Accounts()
         self._refused = refused
@@ -83,16 +92,16 @@ class Server:
         """Disconnect revoked and outdated peers; call after a map change."""
         for peer in list(self.peers):
             if self._refused(peer.serial):
-                peer.shut_out()
+                peer.close_revoked()
             elif peer.is_old:
                 self.outgrown.note(peer)
-                peer.outdate()
+                peer.close_outdated()
 
     async def _serve(self, connection: Connection) -> None:
         try:
             account = self._accounts.enter(connection.peer_role, connection.peer_name)
         except Unavailable as error:
-            Peer(connection, self._service, self.counters).turn_away(error)
+            Peer(connection, self._service, self.counters).refuse(error)
             return
         try:
             await self._serve_peer(Peer(connection, self._service, self.counters, account))
@@ -101,7 +110,7 @@ class Server:
 
     async def _serve_peer(self, peer: Peer) -> None:
         if self._refused(peer.serial):
-            peer.shut_out()
+            peer.close_revoked()
             return
         try:
             await peer.greet()

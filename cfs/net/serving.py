@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 GATHER_TASKS = 4
 """With this many handler tasks running, replies are coalesced to save system calls."""
 
-RETURNING = frozenset({"root.map", "root.renew"})
+RENEWAL_METHODS = frozenset({"root.map", "root.renew"})
 """Methods allowed with an expired certificate: finding the root leader, and renewal."""
 
 _REQUEST, _REPLY, _ERROR = int(Kind.REQUEST), int(Kind.REPLY), int(Kind.ERROR)
@@ -55,8 +55,8 @@ class Serving:
         """Answer a request or one-way message, or start its task. Raises Malformed."""
         served = self._service.table[header.method]
         request_id = header.request if header.kind == _REQUEST else 0
-        if self._peer.lapsed and served.name not in RETURNING:
-            self._reply_error(request_id, self._peer.lapse(for_peer=True))
+        if self._peer.expired and served.name not in RENEWAL_METHODS:
+            self._reply_error(request_id, self._peer.expiry_error(for_peer=True))
             return
         try:
             request = DECODE_REQUEST[served.method.number](message)
@@ -129,7 +129,7 @@ class Serving:
             with scope:
                 result = await answer
                 if self._outbox.full:
-                    await self._outbox.wait_room()
+                    await self._outbox.wait_for_space()
                 self._reply(request_id, result)
             if scope.cancelled_caught and request_id in self._scopes:
                 self._reply_error(request_id, DeadlineExceeded(f"{name}: deadline exceeded"))

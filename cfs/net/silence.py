@@ -46,14 +46,14 @@ class Silence:
             elif now - scheduled > LATE_S:
                 self._pinged_at = now
                 return Verdict.PING
-        if now < self.next_look(heard, busy_since):
+        if now < self.next_poll(heard, busy_since):
             return Verdict.WAIT
         if self._pinged_at is not None:
             return Verdict.GIVE_UP
         self._pinged_at = now
         return Verdict.PING
 
-    def next_look(self, heard: float, busy_since: float | None) -> float:
+    def next_poll(self, heard: float, busy_since: float | None) -> float:
         """Return the time of the next keepalive check."""
         if self._pinged_at is not None:
             return self._pinged_at + (BUSY_PONG_S if busy_since is not None else IDLE_PONG_S)

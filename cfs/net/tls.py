@@ -11,7 +11,7 @@ client that has not yet renewed gets `DISTRUSTED_S` to do so on its existing con
 Certificate dates are checked here, not by OpenSSL. A certificate that is not yet valid is accepted,
 since its issuer's clock was ahead. `standing` decides what an expired certificate allows; by
 default nothing (but see `cfs.fs.membership.member_transport`). A server refuses such a caller. A
-client only sets `peer_lapsed`, and `cfs.net.pool` refuses the server once both clocks are known.
+client only sets `peer_expired`, and `cfs.net.pool` refuses the server once both clocks are known.
 
 The sockets are driven directly because that is fastest: 2.1 GB/s one way at 0.5 s of CPU per GiB on
 each side, against 1.4 to 1.8 GB/s at 0.55 to 0.65 s through memory BIOs, and 0.85 GB/s at 0.8 and
@@ -36,7 +36,7 @@ import trio
 
 from cfs.core.errors import CfsError, Refused, Unavailable
 from cfs.net.certificates import Subject, is_signed_by, subject_of
-from cfs.net.clocks import moment
+from cfs.net.clocks import format_time
 from cfs.net.counters import Counters
 from cfs.net.frame import Kind, encode
 from cfs.net.identity import Identity
@@ -50,7 +50,7 @@ REACH_LIMIT_S = 2.0
 The remote kernel accepts within this time however busy its processes are. Otherwise the link is
 down, and a new attempt gets through sooner than the next SYN retransmission.
 """
-APART_S = 0.25
+ATTEMPT_DELAY_S = 0.25
 """Delay between connection attempts to a host's addresses (RFC 8305)."""
 HANDSHAKE_LIMIT_S = 5.0
 HANDSHAKES_MAX = 256
@@ -71,7 +71,7 @@ _META = "meta"
 _CLIENTS = frozenset({"client", "gateway", "reader"})
 
 
-class Standing(enum.Enum):
+class ExpiredAccess(enum.Enum):
     """The access that an expired certificate still grants."""
 
     REFUSED = enum.auto()
@@ -102,7 +102,7 @@ class TlsConnection:
         """Whether the CA of the peer's certificate was retired after the handshake."""
         self._certificate = certificate
         self._expiry_scope = trio.CancelScope()
-        self.peer_lapsed = False
+        self.peer_expired = False
         """Whether the peer's certificate had already expired at the handshake."""
         self.now_ms = now_ms
         self._sock = sock
@@ -119,7 +119,7 @@ class TlsConnection:
         self._expiry_scope.deadline = trio.current_time() + left_s if left_s >= 0 else math.inf
         return self._expiry_scope
 
-    def judge(self, authorities: Sequence[bytes]) -> bool:
+    def check_trust(self, authorities: Sequence[bytes]) -> bool:
         """Close the connection unless one of these CAs (PEM) signed the peer's certificate.
 
         Clients get a grace period. Returns False if the peer has just become distrusted.
@@ -305,7 +305,7 @@ class TlsTransport:
         counters: Counters | None = None,
         *,
         clock: WallClock | None = None,
-        standing: Callable[[Subject], Standing] = lambda _subject: Standing.REFUSED,
+        standing: Callable[[Subject], ExpiredAccess] = lambda _subject: ExpiredAccess.REFUSED,
     ) -> None:
         self.counters = counters or Counters()
         self.clock = clock or SystemClock()
@@ -324,7 +324,7 @@ class TlsTransport:
         authorities = identity.authorities
         if self._authorities and authorities != self._authorities:
             for connection in list(self._open):
-                if not connection.judge(authorities):
+                if not connection.check_trust(authorities):
                     self.counters.add("connection_distrusted")
         self._authorities = authorities
         for connection in list(self._opened_while_expired):
@@ -377,7 +377,7 @@ class TlsTransport:
             context = self._server if server else self._client
             wrapped = context.wrap_socket(sock, server_side=server, do_handshake_on_connect=False)
             secured = wrapped
-            await shake_hands(wrapped)
+            await handshake(wrapped)
             return await self._admitted(wrapped, server=server)
         except ssl.SSLCertVerificationError as error:
             secured.close()
@@ -413,11 +413,11 @@ class TlsTransport:
         among_metas = self.subject.role == subject.role == _META
         if not server and self.subject.ended(now_s) and not among_metas:
             self._opened_while_expired.add(connection)
-        standing = self._standing(subject) if subject.ended(now_s) else Standing.MEMBER
-        connection.peer_lapsed = standing != Standing.MEMBER
-        if not server or standing != Standing.REFUSED:
+        standing = self._standing(subject) if subject.ended(now_s) else ExpiredAccess.MEMBER
+        connection.peer_expired = standing != ExpiredAccess.MEMBER
+        if not server or standing != ExpiredAccess.REFUSED:
             return None
-        expiry, now = moment(subject.not_after_s * 1000), moment(connection.now_ms)
+        expiry, now = format_time(subject.not_after_s * 1000), format_time(connection.now_ms)
         if subject.role != _ENROL:
             return Refused(f"the certificate of {subject.role} {subject.name} expired {expiry}")
         return Refused(
@@ -430,7 +430,7 @@ class TlsTransport:
         )
 
 
-async def shake_hands(sock: ssl.SSLSocket) -> None:
+async def handshake(sock: ssl.SSLSocket) -> None:
     """Perform the TLS handshake on a non-blocking socket. Raises OSError."""
     while True:
         try:
@@ -474,7 +474,7 @@ async def _resolve(host: str, port: int) -> list[_Address]:
 async def _reach(addresses: list[_Address]) -> socket.socket:
     """Connect to the address that answers first. Raises OSError: why the first one failed.
 
-    Each next one is tried when the one before has failed, or not answered for `APART_S`.
+    Each next one is tried when the one before has failed, or not answered for `ATTEMPT_DELAY_S`.
     """
     reached: list[socket.socket] = []
     failures: list[OSError] = []
@@ -493,7 +493,7 @@ async def _reach(addresses: list[_Address]) -> socket.socket:
             for address in addresses:
                 failed = trio.Event()
                 tasks.start_soon(attempt, address, failed)
-                with trio.move_on_after(APART_S):
+                with trio.move_on_after(ATTEMPT_DELAY_S):
                     await failed.wait()
         if not reached:
             raise failures[0]

@@ -30,8 +30,8 @@ def tree(worker: Worker) -> None:
             top.mkdir()
         expected: dict[str, bytes] = {}
         for number in range(FILES):
-            expected[f"{number}"] = data = worker.chance.randbytes(
-                worker.chance.randrange(SMALL_BYTES_MAX)
+            expected[f"{number}"] = data = worker.rng.randbytes(
+                worker.rng.randrange(SMALL_BYTES_MAX)
             )
             with worker.timed("small file written"):
                 (top / f"{number}").write_bytes(data)
@@ -62,7 +62,7 @@ def large(worker: Worker) -> None:
     directory = worker.base / "large"
     while True:
         worker.pause(REST_S)
-        half = worker.chance.randbytes(LARGE_BYTES // 2)
+        half = worker.rng.randbytes(LARGE_BYTES // 2)
         data = half + worker.word().ljust(64, b".") * (LARGE_BYTES // 128)
         new = directory / f"new.{worker.word().decode()}"
         with worker.timed("4 MiB written, synced"), new.open("wb") as file:
@@ -74,12 +74,12 @@ def large(worker: Worker) -> None:
 
 def _check_one(worker: Worker, directory: Path) -> None:
     names = sorted(p.name for p in directory.iterdir() if not p.name.startswith("new."))
-    chosen = worker.chance.choice(names)
+    chosen = worker.rng.choice(names)
     with contextlib.suppress(FileNotFoundError):  # the other mount removed it
         with worker.timed("4 MiB read"):
             actual = (directory / chosen).read_bytes()
         assert _digest(actual) == chosen, f"large/{chosen}: wrong contents, {len(actual)} bytes"
-    for name in worker.chance.sample(names, max(0, len(names) - LARGE_KEPT)):
+    for name in worker.rng.sample(names, max(0, len(names) - LARGE_KEPT)):
         (directory / name).unlink(missing_ok=True)
 
 

@@ -27,10 +27,10 @@ RESTART_S = 1.0
 class Cluster:
     """All machines of a run."""
 
-    def __init__(self, *, kind: str = "ext4", kept: Path | None = None) -> None:
+    def __init__(self, *, kind: str = "ext4", log_directory: Path | None = None) -> None:
         self.base = Path(tempfile.mkdtemp(prefix="cfs-chaos-"))
         self.kind = kind
-        self.kept = kept
+        self.log_directory = log_directory
         """The directory to which logs are copied at the end, if any."""
         self.wires = Wires(SERVERS + CLIENTS)
         self._guard = Guard(self.wires.space(""), self.base)
@@ -170,8 +170,8 @@ class Cluster:
         if self._supervisor.is_alive():
             self._supervisor.join()
         with self._guard:
-            if self.kept is not None:
-                shutil.rmtree(self.kept, ignore_errors=True)
-                self.kept.mkdir(parents=True)
+            if self.log_directory is not None:
+                shutil.rmtree(self.log_directory, ignore_errors=True)
+                self.log_directory.mkdir(parents=True)
                 for log in self.base.glob("*.log"):
-                    shutil.copy(log, self.kept)
+                    shutil.copy(log, self.log_directory)

@@ -40,7 +40,7 @@ class Journal(History):
         self.held: list[tuple[int, str, float, float]] = []
         """(lock, client, start, end) of each interval in which a lock was certainly held."""
         self.errors: Counter[str] = Counter()
-        self.unjudged: set[str] = set()
+        self.unchecked: set[str] = set()
         """Objects not to check, because a client was notified that it lost their lock."""
         self.times: list[tuple[float, str, float]] = []
         """(start, kind, duration in seconds) of each successful operation."""

@@ -32,7 +32,7 @@ class Relay:
 
     def __init__(self) -> None:
         self.settings = {"delay_ms": 0.0, "jitter_ms": 0.0, "rate": 0.0, "break_every_s": 0.0}
-        self.chance = random.Random(1)
+        self.rng = random.Random(1)
 
     async def run(self) -> None:
         listener = trio.socket.socket()
@@ -75,7 +75,7 @@ class Relay:
         """Reset the connection at a random time, if resets are enabled."""
         while True:
             mean_s = self.settings["break_every_s"]
-            if mean_s and self.chance.random() < 0.1 / mean_s:
+            if mean_s and self.rng.random() < 0.1 / mean_s:
                 for end in (client, server):
                     end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
                 scope.cancel()
@@ -110,9 +110,7 @@ class Relay:
             while piece := await source.recv(PIECE):
                 now = trio.current_time()
                 settings = self.settings
-                wait_s = (
-                    settings["delay_ms"] + settings["jitter_ms"] * self.chance.random()
-                ) / 1000
+                wait_s = (settings["delay_ms"] + settings["jitter_ms"] * self.rng.random()) / 1000
                 if settings["rate"]:
                     last = max(last, now) + len(piece) / settings["rate"]
                 last = max(last, now + wait_s)  # in order, as TCP

@@ -61,17 +61,19 @@ def run_all(names: Iterable[str], *, seconds: float, seed: int) -> Iterator[Repo
         name = left.popleft()
         kind = _kind(name)
         try:
-            with Cluster(kind=kind, kept=LOG_DIRECTORY / name.replace(":", "-")) as cluster:
+            with Cluster(
+                kind=kind, log_directory=LOG_DIRECTORY / name.replace(":", "-")
+            ) as cluster:
                 while True:
                     report = _run_one(cluster, name, seconds=seconds, seed=seed)
                     yield report
                     if report.violations:
                         break
-                    cluster.kept = None
+                    cluster.log_directory = None
                     if not left or _kind(left[0]) != kind:
                         break
                     name = left.popleft()
-                    cluster.kept = LOG_DIRECTORY / name.replace(":", "-")
+                    cluster.log_directory = LOG_DIRECTORY / name.replace(":", "-")
         except (AssertionError, subprocess.TimeoutExpired) as error:
             yield Report(name, [f"the run ended: {error}"[:2000]])
 
@@ -83,12 +85,14 @@ def _kind(name: str) -> str:
 
 def _run_one(cluster: Cluster, name: str, *, seconds: float, seed: int) -> Report:
     scenario = SCENARIOS[name.partition(":")[0]]
-    report = go_through(cluster, Journal(), scenario, KINDS, seconds=seconds, seed=seed, place=name)
+    report = run_scenario(
+        cluster, Journal(), scenario, KINDS, seconds=seconds, seed=seed, directory=name
+    )
     shutil.rmtree(cluster.clients[0].mount / name, ignore_errors=True)
     return report
 
 
-def go_through(
+def run_scenario(
     cluster: Cluster,
     journal: Journal,
     scenario: Callable[[Nemesis], None],
@@ -96,12 +100,12 @@ def go_through(
     *,
     seconds: float,
     seed: int,
-    place: str,
+    directory: str,
 ) -> Report:
-    """Run workloads in directory `place` under a scenario, then heal, read and check."""
-    report = Report(place)
+    """Run workloads in directory `directory` under a scenario, then heal, read and check."""
+    report = Report(directory)
     restarts = cluster.restarts
-    work = Work(cluster.clients, journal, kinds, seed, place)
+    work = Work(cluster.clients, journal, kinds, seed, directory)
     work.start()
     nemesis = Nemesis(cluster, random.Random(seed), seconds)
     try:
@@ -112,7 +116,7 @@ def go_through(
         raise
     work.stop(HANG_S)
     report.violations += work.failures
-    _read_all(cluster, journal, kinds, report, place)
+    _read_all(cluster, journal, kinds, report, directory)
     report.faults, report.restarts = nemesis.counts, cluster.restarts - restarts
     report.errors = journal.errors
     if not nemesis.counts:
@@ -137,11 +141,11 @@ def _heal(cluster: Cluster, report: Report) -> None:
 
 
 def _read_all(
-    cluster: Cluster, journal: Journal, kinds: tuple[str, ...], report: Report, place: str
+    cluster: Cluster, journal: Journal, kinds: tuple[str, ...], report: Report, directory: str
 ) -> None:
     """Read everything on both mounts: the last operations of the history."""
     for client in cluster.clients:
-        base, life = client.mount / place, f"{client.life}.end"
+        base, life = client.mount / directory, f"{client.life}.end"
         for kind, call in (
             ("register", lambda b=base: (b / "register/value").read_bytes()[:REGISTER_BYTES]),
             ("append", lambda b=base: (b / "append/lines").read_bytes()),
@@ -170,7 +174,7 @@ def _check(cluster: Cluster, journal: Journal, report: Report) -> None:
         if name == "set":
             report.violations += sets(ops)[:20]
             continue
-        if name in journal.unjudged:
+        if name in journal.unchecked:
             report.undecided += 1
             continue
         solve = explain_bank if name == "bank" else explain_file

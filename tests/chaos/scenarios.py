@@ -25,36 +25,36 @@ def scenario(function: Callable[[Nemesis], None]) -> Callable[[Nemesis], None]:
 class Nemesis:
     """A scenario's context: the cluster, a random generator, a deadline and fault counts."""
 
-    def __init__(self, cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    def __init__(self, cluster: Cluster, rng: random.Random, seconds: float) -> None:
         self.cluster = cluster
         self.wires = cluster.wires
-        self.chance = chance
+        self.rng = rng
         self.seconds = seconds
         self.until = time.monotonic() + seconds
         self.counts: Counter[str] = Counter()
-        self.mortal = list(cluster.servers)
+        self.killable = list(cluster.servers)
         """Servers that the short faults may kill or leave without power."""
-        self.mortal_clients = list(cluster.clients)
+        self.killable_clients = list(cluster.clients)
         self._stop = threading.Event()
 
     def rounds(self, *, rest_s: float = 3.0) -> Iterator[None]:
         """Yield once per fault round, pausing in between, until the deadline."""
         while time.monotonic() < self.until:
             yield
-            self.sleep(rest_s * (0.5 + self.chance.random()))
+            self.sleep(rest_s * (0.5 + self.rng.random()))
 
     def sleep(self, seconds: float) -> None:
         """Sleep for `seconds`, but not past the scenario's deadline."""
         self._stop.wait(max(0.0, min(seconds, self.until - time.monotonic())))
 
     def length(self, low: float = 1.0, high: float = 8.0) -> float:
-        return low + (high - low) * self.chance.random()
+        return low + (high - low) * self.rng.random()
 
     def server(self) -> Server:
         """Choose a server, preferring the one that leads the most Raft groups."""
-        if self.chance.random() < 0.5:
+        if self.rng.random() < 0.5:
             return self.cluster.leader()
-        return self.chance.choice(self.cluster.servers)
+        return self.rng.choice(self.cluster.servers)
 
     @contextmanager
     def down(self, server: Server) -> Iterator[None]:
@@ -86,31 +86,31 @@ def one_way(nemesis: Nemesis) -> None:
     for _ in nemesis.rounds():
         server = nemesis.server()
         others = [n for n in nemesis.wires.names if n != server.name]
-        for other in nemesis.chance.sample(others, nemesis.chance.randrange(1, len(others))):
+        for other in nemesis.rng.sample(others, nemesis.rng.randrange(1, len(others))):
             nemesis.counts["one-way cuts"] += 1
-            nemesis.wires.deaf(server.name, other)
+            nemesis.wires.drop_from(server.name, other)
         nemesis.sleep(nemesis.length())
-        nemesis.wires.hears_all(server.name)
+        nemesis.wires.stop_dropping(server.name)
 
 
 @scenario
 def bridge(nemesis: Nemesis) -> None:
     """Two servers are partitioned from each other, but both reach the third."""
     for _ in nemesis.rounds():
-        first, other = (s.name for s in nemesis.chance.sample(nemesis.cluster.servers, 2))
+        first, other = (s.name for s in nemesis.rng.sample(nemesis.cluster.servers, 2))
         nemesis.counts["bridging cuts"] += 1
-        nemesis.wires.deaf(first, other)
-        nemesis.wires.deaf(other, first)
+        nemesis.wires.drop_from(first, other)
+        nemesis.wires.drop_from(other, first)
         nemesis.sleep(nemesis.length())
-        nemesis.wires.hears_all(first)
-        nemesis.wires.hears_all(other)
+        nemesis.wires.stop_dropping(first)
+        nemesis.wires.stop_dropping(other)
 
 
 @scenario
 def client_cut(nemesis: Nemesis) -> None:
     """A client's cable is pulled, often longer than its leases last."""
     for _ in nemesis.rounds():
-        client = nemesis.chance.choice(nemesis.cluster.clients)
+        client = nemesis.rng.choice(nemesis.cluster.clients)
         nemesis.counts["client links down"] += 1
         nemesis.wires.link(client.name, up=False)
         nemesis.sleep(nemesis.length())
@@ -122,7 +122,7 @@ def _relayed(nemesis: Nemesis, counter: str, **settings: float) -> None:
         nemesis.cluster.relay(name)
     nemesis.until = time.monotonic() + nemesis.seconds  # starting the relays took a while
     for _ in nemesis.rounds(rest_s=1.0):
-        name = nemesis.chance.choice(nemesis.wires.names)
+        name = nemesis.rng.choice(nemesis.wires.names)
         nemesis.counts[counter] += 1
         nemesis.cluster.relay(name).configure(**settings)
         nemesis.sleep(nemesis.length(3.0))
@@ -187,7 +187,7 @@ def stop(nemesis: Nemesis) -> None:
 def power(nemesis: Nemesis) -> None:
     """One server loses power, or all at once: FS_IOC_SHUTDOWN, no log flush."""
     for _ in nemesis.rounds():
-        everyone = nemesis.chance.random() < 0.4
+        everyone = nemesis.rng.random() < 0.4
         servers = nemesis.cluster.servers if everyone else [nemesis.server()]
         nemesis.counts["all servers without power" if everyone else "servers without power"] += 1
         nemesis.cluster.held.update(s.name for s in servers)
@@ -203,7 +203,7 @@ def full(nemesis: Nemesis) -> None:
     for _ in nemesis.rounds():
         server = nemesis.server()
         nemesis.counts["disks full"] += 1
-        server.fill(leave=nemesis.chance.choice((0, 1 << 20, 70 << 20)))
+        server.fill(leave=nemesis.rng.choice((0, 1 << 20, 70 << 20)))
         nemesis.sleep(nemesis.length(3.0))
         server.unfill()
 
@@ -212,7 +212,7 @@ def full(nemesis: Nemesis) -> None:
 def client_kill(nemesis: Nemesis) -> None:
     """A mount's daemon gets SIGKILL; it is mounted again."""
     for _ in nemesis.rounds():
-        client = nemesis.chance.choice(nemesis.cluster.clients)
+        client = nemesis.rng.choice(nemesis.cluster.clients)
         nemesis.counts["clients killed"] += 1
         client.kill()
         nemesis.sleep(nemesis.length(0.1, 2.0))
@@ -223,7 +223,7 @@ def client_kill(nemesis: Nemesis) -> None:
 def client_stop(nemesis: Nemesis) -> None:
     """A mount's daemon gets SIGSTOP, often longer than its leases last."""
     for _ in nemesis.rounds():
-        client = nemesis.chance.choice(nemesis.cluster.clients)
+        client = nemesis.rng.choice(nemesis.cluster.clients)
         nemesis.counts["clients stopped"] += 1
         client.process.signal(signal.SIGSTOP)
         nemesis.sleep(nemesis.length())
@@ -234,7 +234,7 @@ def client_stop(nemesis: Nemesis) -> None:
 def mixed(nemesis: Nemesis) -> None:
     """Each of the short faults in turn; CI runs this scenario."""
     faults = [cut_once, kill_once, stop_once, power_once, client_once]
-    nemesis.chance.shuffle(faults)
+    nemesis.rng.shuffle(faults)
     for number, _ in enumerate(nemesis.rounds(rest_s=0.8)):
         faults[number % len(faults)](nemesis)
 
@@ -249,12 +249,12 @@ def cut_once(nemesis: Nemesis) -> None:
 
 def kill_once(nemesis: Nemesis) -> None:
     nemesis.counts["servers killed"] += 1
-    nemesis.chance.choice(nemesis.mortal).kill()
+    nemesis.rng.choice(nemesis.killable).kill()
     nemesis.sleep(1.0)
 
 
 def stop_once(nemesis: Nemesis) -> None:
-    server = nemesis.chance.choice(nemesis.cluster.servers)
+    server = nemesis.rng.choice(nemesis.cluster.servers)
     nemesis.counts["servers stopped"] += 1
     server.signal(signal.SIGSTOP)
     nemesis.sleep(nemesis.length(1.0, 3.0))
@@ -262,14 +262,14 @@ def stop_once(nemesis: Nemesis) -> None:
 
 
 def power_once(nemesis: Nemesis) -> None:
-    server = nemesis.chance.choice(nemesis.mortal)
+    server = nemesis.rng.choice(nemesis.killable)
     nemesis.counts["servers without power"] += 1
     with nemesis.down(server):
         server.cut_power()
 
 
 def client_once(nemesis: Nemesis) -> None:
-    client = nemesis.chance.choice(nemesis.mortal_clients)
+    client = nemesis.rng.choice(nemesis.killable_clients)
     nemesis.counts["clients killed"] += 1
     client.kill()
     client.start()

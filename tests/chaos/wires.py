@@ -83,11 +83,11 @@ class Wires:
         """Pull a machine's cable, or put it back."""
         sh("ip", "-n", self.space("hub"), "link", "set", f"v-{name}", "up" if up else "down")
 
-    def deaf(self, name: str, to: str) -> None:
+    def drop_from(self, name: str, to: str) -> None:
         """Drop the packets that machine `name` receives from machine `to`."""
         self.nft(name, f"add rule inet cut in ip saddr {self.address[to]} drop")
 
-    def hears_all(self, name: str) -> None:
+    def stop_dropping(self, name: str) -> None:
         """Stop dropping a machine's incoming packets."""
         self.nft(name, "flush chain inet cut in")
 

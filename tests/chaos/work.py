@@ -123,14 +123,14 @@ class Work:
             if thread.is_alive():
                 self.failures.append(f"{thread.name} hangs after everything was healed")
 
-    def _run(self, kind: str, client: Client, chance: random.Random) -> None:
+    def _run(self, kind: str, client: Client, rng: random.Random) -> None:
         unshare_descriptors()
         with contextlib.suppress(RunEnded):
             while True:
                 while not client.ready.wait(0.2):
                     self._check()
                 self._check()
-                worker = Worker(self._journal, client, chance, self._check, self._directory)
+                worker = Worker(self._journal, client, rng, self._check, self._directory)
                 try:
                     with worker.opened(kind):
                         getattr(worker, kind)()
@@ -168,7 +168,7 @@ class Worker:
         self,
         journal: Journal,
         client: Client,
-        chance: random.Random,
+        rng: random.Random,
         check: Callable[[], None],
         directory: str,
     ):
@@ -176,7 +176,7 @@ class Worker:
         self.client = client
         self.life = client.life
         self.base = client.mount / directory
-        self.chance = chance
+        self.rng = rng
         self._check = check
         self.fd = -1
         self.count = 0
@@ -200,10 +200,12 @@ class Worker:
                 os.close(self.fd)
 
     def pause(self, mean_s: float = PAUSE_S) -> None:
-        time.sleep(self.chance.expovariate(1 / mean_s))
+        time.sleep(self.rng.expovariate(1 / mean_s))
         self._check()
 
-    def did(self, object_: str, kind: str, args: tuple[Any, ...], call: Callable[[], Any]) -> Op:
+    def perform(
+        self, object_: str, kind: str, args: tuple[Any, ...], call: Callable[[], Any]
+    ) -> Op:
         """Run one operation and record its result; errors are recorded and re-raised."""
         op = self.journal.begin(self.life, object_, kind, *args)
         self.doing = kind
@@ -237,7 +239,7 @@ class Worker:
 
     def word(self) -> bytes:
         self.count += 1
-        return f"{self.life}.{self.count}.{self.chance.getrandbits(32):08x}".encode()
+        return f"{self.life}.{self.count}.{self.rng.getrandbits(32):08x}".encode()
 
     # --- workloads
 
@@ -250,55 +252,57 @@ class Worker:
     def register(self) -> None:
         while True:
             self.pause()
-            if self.chance.random() < 0.5:
-                self.did("register", "read", (), lambda: os.pread(self.fd, REGISTER_BYTES, 0))
+            if self.rng.random() < 0.5:
+                self.perform("register", "read", (), lambda: os.pread(self.fd, REGISTER_BYTES, 0))
             else:
                 data = self.word().ljust(REGISTER_BYTES, b".")
-                self.did(
+                self.perform(
                     "register",
                     "replace",
                     (data,),
                     lambda d=data: _assert_full_write(os.pwrite(self.fd, d, 0), d),
                 )
-                if self.chance.random() < 0.3:
+                if self.rng.random() < 0.3:
                     self.sync("register", self.fd)
 
     def append(self) -> None:
         while True:
             self.pause()
-            if self.chance.random() < 0.3:
-                self.did("append", "read", (), lambda: os.pread(self.fd, 1 << 22, 0))
+            if self.rng.random() < 0.3:
+                self.perform("append", "read", (), lambda: os.pread(self.fd, 1 << 22, 0))
             else:
                 data = self.word() + b"\n"
-                self.did(
+                self.perform(
                     "append",
                     "append",
                     (data,),
                     lambda d=data: _assert_full_write(os.write(self.fd, d), d),
                 )
-                if self.chance.random() < 0.3:
+                if self.rng.random() < 0.3:
                     self.sync("append", self.fd)
 
     def set(self) -> None:
         directory = self.base / "set"
         while True:
             self.pause()
-            if self.chance.random() < 0.3:
-                self.did("set", "read", (), lambda: frozenset(p.name for p in directory.iterdir()))
+            if self.rng.random() < 0.3:
+                self.perform(
+                    "set", "read", (), lambda: frozenset(p.name for p in directory.iterdir())
+                )
             else:
                 name = self.word().decode()
-                self.did("set", "create", (name,), (directory / name).touch)
-                if self.chance.random() < 0.3:
+                self.perform("set", "create", (name,), (directory / name).touch)
+                if self.rng.random() < 0.3:
                     self.sync("set", self.fd)
 
     def swap(self) -> None:
         target = self.base / "swap/value"
         while True:
             self.pause()
-            if self.chance.random() < 0.5:
-                self.did("swap", "read", (), target.read_bytes)
+            if self.rng.random() < 0.5:
+                self.perform("swap", "read", (), target.read_bytes)
                 continue
-            data = self.word() * self.chance.choice((1, 20, 2000))
+            data = self.word() * self.rng.choice((1, 20, 2000))
             new = self.base / f"swap/{self.life}.{self.count}"
             with new.open("wb") as file:
 
@@ -307,8 +311,8 @@ class Worker:
                     file.flush()
                     new.rename(target)
 
-                self.did("swap", "replace", (data,), replaced)
-                if self.chance.random() < 0.4:
+                self.perform("swap", "replace", (data,), replaced)
+                if self.rng.random() < 0.4:
                     self.sync("swap", file.fileno())
 
     def lock(self) -> None:
@@ -319,11 +323,11 @@ class Worker:
             except BlockingIOError:
                 continue
             began = until = time.monotonic()
-            for _ in range(self.chance.randrange(1, 6)):
+            for _ in range(self.rng.randrange(1, 6)):
                 probed_at = time.monotonic()
                 os.pwrite(self.fd, b"x", 0)  # fails if the lock was already lost
                 until = probed_at
-                time.sleep(0.03 * self.chance.random())
+                time.sleep(0.03 * self.rng.random())
             self.journal.held.append((0, self.life, began, until))
             fcntl.flock(self.fd, fcntl.LOCK_UN)
 
@@ -341,11 +345,11 @@ class Worker:
             fcntl.flock(self.fd, fcntl.LOCK_UN)
 
     def _transact(self) -> None:
-        if self.chance.random() < 0.3:
-            self.did("bank", "read", (), lambda: tuple(map(self._balance, range(ACCOUNTS))))
+        if self.rng.random() < 0.3:
+            self.perform("bank", "read", (), lambda: tuple(map(self._balance, range(ACCOUNTS))))
             return
-        payer, payee = self.chance.sample(range(ACCOUNTS), 2)
-        amount = self.chance.randrange(1, 20)
+        payer, payee = self.rng.sample(range(ACCOUNTS), 2)
+        amount = self.rng.randrange(1, 20)
         for account, change in ((payer, -amount), (payee, amount)):
             self._move(account, change)
 
@@ -355,7 +359,7 @@ class Worker:
             os.pwrite(self.fd, b"x", 0)
         except OSError:
             if self.client.ready.is_set() and self.client.life == self.life:
-                self.journal.unjudged.add(object_)
+                self.journal.unchecked.add(object_)
             raise
 
     def _balance(self, account: int) -> int:
@@ -373,7 +377,7 @@ class Worker:
             finally:
                 os.close(fd)
 
-        self.did("bank", "write", (account, change), move)
+        self.perform("bank", "write", (account, change), move)
         self.journal.synced(self.life, self.journal.unsynced(self.life, "bank"))
 
 

@@ -8,13 +8,13 @@ from typing import Any
 import trio
 
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role
-from cfs.core.data.pipeline import Sealer
+from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import Unavailable
 from cfs.core.kv import MemoryStore
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.data.uploader import Run, Uploader
 from cfs.fs.disk.memory import MemoryDirectory
-from cfs.fs.store.service import DiskPlace, StorageService
+from cfs.fs.store.service import DiskHandle, StorageService
 
 
 class _FakePorts:
@@ -68,7 +68,7 @@ class _Storage:
                 node_id=n,
                 cluster_id=self.map.cluster_id,
                 disks=[
-                    DiskPlace(
+                    DiskHandle(
                         name="d0",
                         directory=MemoryDirectory(capacity=1 << 28),
                         open_store=lambda _fresh: MemoryStore(),
@@ -98,7 +98,7 @@ class _Storage:
 def test_write_dedupe_and_read_through_the_loss_of_each_node() -> None:
     storage = _Storage()
     data = random.Random(1).randbytes(700_000)
-    sealer = Sealer({1: bytes(32)}, 1)
+    cipher = ChunkCipher({1: bytes(32)}, 1)
     threads = _FakePorts()
 
     async def refresh() -> None:
@@ -108,7 +108,7 @@ def test_write_dedupe_and_read_through_the_loss_of_each_node() -> None:
         return Uploader(
             pool=storage,
             cluster_map=lambda: storage.map,
-            sealer=sealer,
+            cipher=cipher,
             threads=threads,
             session=lambda: session,
             refresh=refresh,
@@ -129,7 +129,7 @@ def test_write_dedupe_and_read_through_the_loss_of_each_node() -> None:
                 fetcher = Fetcher(
                     pool=storage,
                     cluster_map=lambda: storage.map,
-                    sealer=sealer,
+                    cipher=cipher,
                     threads=threads,
                     cache_bytes=1 << 20,
                 )

@@ -24,7 +24,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from tests.crash.crash import KINDS, Choice, run_stem, to_pipe
+from tests.crash.crash import KINDS, Choice, run_cases, to_pipe
 from tests.crash.table import Case, sequences
 from tests.sim.bugs import BUGS
 
@@ -45,10 +45,8 @@ def main(arguments: list[str]) -> int:
 
     def choice(case: Case) -> Choice:
         def keep(point: int, kind: str) -> bool:
-            chance = random.Random(f"{args.seed}/{case}/{point}")
-            return chance.random() < args.share and (
-                not args.one_kind or chance.choice(kinds) == kind
-            )
+            rng = random.Random(f"{args.seed}/{case}/{point}")
+            return rng.random() < args.share and (not args.one_kind or rng.choice(kinds) == kind)
 
         kinds = tuple(args.kind or KINDS)
         return Choice(point=args.point, kinds=kinds, show=args.trace, keep=keep)
@@ -62,7 +60,7 @@ def main(arguments: list[str]) -> int:
     except KeyboardInterrupt:
         print("interrupted: run the command again to resume")
     print(tally.text())
-    return 1 if tally.found else 0
+    return 1 if tally.failures else 0
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -91,7 +89,7 @@ class Tally:
         self.progress = progress
         self.done: set[str] = set()
         self.cases = self.points = self.crashes = 0
-        self.found: list[dict[str, Any]] = []
+        self.failures: list[dict[str, Any]] = []
         self._open: dict[str, list[dict[str, Any]]] = {}
         self._began = time.monotonic()
         self._commit = subprocess.run(
@@ -108,7 +106,7 @@ class Tally:
         case = report["case"]
         lines = self._open.setdefault(case, [])
         if "why" in report:
-            self.found.append(report)
+            self.failures.append(report)
             lines.append(report)
             print(f"FOUND {case} | point {report.get('point')} | crash of {report.get('kind')}: "
                   f"{report['why']}", flush=True)  # fmt: skip
@@ -136,7 +134,7 @@ class Tally:
         """Return a one-line summary of the totals."""
         return (
             f"{self.cases} cases, {self.points} persistence points, {self.crashes} crashes in "
-            f"{time.monotonic() - self._began:.0f} s; found: {len(self.found)}"
+            f"{time.monotonic() - self._began:.0f} s; found: {len(self.failures)}"
         )
 
 
@@ -153,7 +151,7 @@ def run(cases: list[Case], choice: Any, *, at_once: int, limit: float | None
             os.setpgid(0, 0)
             orders = ((case, choice(case)) for case in share
                       if limit is None or time.monotonic() < limit)  # fmt: skip
-            run_stem(orders, to_pipe(writer))
+            run_cases(orders, to_pipe(writer))
             os._exit(1)
         os.close(writer)
         pipes[reader] = pid, bytearray()

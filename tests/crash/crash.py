@@ -22,8 +22,8 @@ import trio
 
 from cfs.core.errors import CfsError
 from tests.crash import points
+from tests.crash.base import CLIENT, READER, BaseCluster
 from tests.crash.model import Tree
-from tests.crash.stem import CLIENT, READER, Stem
 from tests.crash.table import Case, fixed
 from tests.sim import checks
 from tests.sim.engine import simulate
@@ -63,20 +63,20 @@ class Choice:
         )
 
 
-def run_stem(cases: Any, report: Any) -> None:
+def run_cases(cases: Any, report: Any) -> None:
     """Boot the base cluster and run each (case, choice) in a fork; never returns."""
     points.install()
 
     async def main(clock: Any) -> None:
-        stem = Stem(clock)
+        base = BaseCluster(clock)
         structlog.configure(
-            processors=[stem.trace.log], logger_factory=structlog.ReturnLoggerFactory(),
+            processors=[base.trace.log], logger_factory=structlog.ReturnLoggerFactory(),
             cache_logger_on_first_use=False,
         )  # fmt: skip
         async with trio.open_nursery() as nursery:
-            await stem.boot(nursery)
+            await base.boot(nursery)
             for case, choice in cases:
-                running = CaseRun(stem, case, choice, report)
+                running = CaseRun(base, case, choice, report)
                 if in_child(CASE_S, running.ended):
                     active.append(running)
                     await running.run()
@@ -114,8 +114,8 @@ def exit_child(status: int = 0) -> None:
 class CaseRun:
     """The execution of one case in a fork of the base cluster."""
 
-    def __init__(self, stem: Stem, case: Case, choice: Choice, report: Any) -> None:
-        self.stem = stem
+    def __init__(self, base: BaseCluster, case: Case, choice: Choice, report: Any) -> None:
+        self.base = base
         self.case = case
         self.choice = choice
         self.report = report
@@ -138,20 +138,20 @@ class CaseRun:
         return tree
 
     async def run(self) -> None:
-        stem = self.stem
-        stem.layout, stem.before, stem.ops = self.case.layout, self.case.given(), self.case.ops
-        stem.given.set()
-        await stem.prepared.wait()
-        if stem.before:
-            await stem.quiet()
+        base = self.base
+        base.layout, base.before, base.ops = self.case.layout, self.case.given(), self.case.ops
+        base.given.set()
+        await base.prepared.wait()
+        if base.before:
+            await base.quiet()
         points.arm(self._reached)
         self._reached(inside=False)
-        stem.go.set()
+        base.go.set()
         with trio.move_on_after(HEAL_S):
             await self._wait_for_end()
         if not self.kind:
             points.arm(None)
-            if not stem.finished.is_set():
+            if not base.finished.is_set():
                 self.report_failure("the operations did not end")
             self.settled = True
             self._reached(inside=False)
@@ -169,7 +169,7 @@ class CaseRun:
                 nursery.cancel_scope.cancel()
 
             nursery.start_soon(crashed)
-            await self.stem.finished.wait()
+            await self.base.finished.wait()
             await trio.sleep(SETTLE_S)
             nursery.cancel_scope.cancel()
 
@@ -178,7 +178,7 @@ class CaseRun:
         if self.kind:
             return
         self.point += 1
-        sent = self.stem.sent[CLIENT]
+        sent = self.base.sent[CLIENT]
         for kind in self.choice.kinds:
             if kind == "client" and sent == self.sent and not self.settled:
                 continue  # nothing sent since the previous point: an equivalent crash
@@ -204,11 +204,11 @@ class CaseRun:
     # --- in the crashing child
 
     def _crash(self) -> None:
-        stem, cluster = self.stem, self.stem.cluster
+        base, cluster = self.base, self.base.cluster
         points.arm(None)
-        stem.trace.show = self.choice.show
-        self.acked, self.begun = stem.acked, stem.begun
-        stem.trace.line(f"crash of {self.kind} at point {self.point}, {self.acked} of "
+        base.trace.show = self.choice.show
+        self.acked, self.begun = base.acked, base.begun
+        base.trace.line(f"crash of {self.kind} at point {self.point}, {self.acked} of "
                         f"{self.begun} operations answered")  # fmt: skip
         if self.kind in ("client", "all"):
             cluster.machines[CLIENT].kill()
@@ -218,28 +218,28 @@ class CaseRun:
         self.crashed.set()
 
     async def _recover(self) -> None:
-        stem, cluster = self.stem, self.stem.cluster
+        base, cluster = self.base, self.base.cluster
         failures: list[str] = []
         if self.kind == "servers":
             with trio.move_on_after(HEAL_S) as scope:
-                await stem.finished.wait()
-                await stem.files.sync()
+                await base.finished.wait()
+                await base.files.sync()
             if scope.cancelled_caught:
                 failures.append("the client did not finish once the servers were back")
             self.acked = self.begun = len(self.case.ops)
         try:
-            await cluster.whole(HEAL_S)
+            await cluster.wait_healthy(HEAL_S)
         except trio.TooSlowError:
             failures.append(f"not healed: waits for {cluster.waits_for}")
         reader = cluster.new_client(READER)
 
         async def work(files: Any, _life: Any) -> None:
             try:
-                seen, data = await stem.look(files)
+                seen, data = await base.read_tree(files)
             except CfsError as error:
                 failures.append(f"cannot be read: {error!r}")
                 return
-            why = self.model.judge(
+            why = self.model.find_violation(
                 seen, data, acked=self.acked, begun=self.begun,
                 settled=self.settled or self.kind == "servers",
             )  # fmt: skip
@@ -254,12 +254,12 @@ class CaseRun:
         failures += await self._check_consistency()
         for why in failures:
             self.report_failure(why)
-        stem.trace.line(f"recovered: {failures or 'ok'}")
+        base.trace.line(f"recovered: {failures or 'ok'}")
         exit_child()
 
     async def _check_consistency(self) -> list[str]:
         """Wait for quiescence and return the consistency violations."""
-        cluster = self.stem.cluster
+        cluster = self.base.cluster
         limit = trio.current_time() + QUIET_S
         why = checks.unsettled(cluster)
         while why is not None and trio.current_time() < limit:

@@ -209,7 +209,7 @@ class Tree:
 
     # --- checking
 
-    def judge(self, seen: Seen, bytes_of: dict[str, bytes], *, acked: int, begun: int,
+    def find_violation(self, seen: Seen, bytes_of: dict[str, bytes], *, acked: int, begun: int,
               settled: bool) -> str | None:  # fmt: skip
         """Return why an observed state is not allowed after a crash, or None if it is.
 

@@ -72,7 +72,9 @@ def verdict(text, seen_after, *, acked, begun, settled=False):
     observed.begin()
     paths = observed.paths(0)
     data = {p: observed.nodes[i].data for p, i in paths.items() if observed.nodes[i].kind == "f"}
-    return tree.judge(observed.seen(paths), data, acked=acked, begun=begun, settled=settled)
+    return tree.find_violation(
+        observed.seen(paths), data, acked=acked, begun=begun, settled=settled
+    )
 
 
 def test_the_model_allows_only_prefixes_that_include_synced_changes():
@@ -96,7 +98,7 @@ def test_the_model_requires_a_files_data_before_its_rename():
     observed.begin()
     paths = observed.paths(0)
     data = {p: observed.nodes[i].data for p, i in paths.items() if observed.nodes[i].kind == "f"}
-    why = tree.judge(observed.seen(paths), data, acked=2, begun=2, settled=False)
+    why = tree.find_violation(observed.seen(paths), data, acked=2, begun=2, settled=False)
     assert "A/new has 3000 bytes" in why
 
 

@@ -215,7 +215,7 @@ def _check_shard(kv: MemoryStore, inodes: dict[int, r.Inode], *, unlocked: bool)
     assert {k: m.refs for k, m in stored.items()} == {
         k: c for k, c in marks.items() if k[:1] == b"n"
     }
-    kept = {(k[9:17], k[1:9]): len(r.INLINE.decode(v).sealed) for k, v in _all(kv, b"b")}
+    kept = {(k[9:17], k[1:9]): len(r.INLINE.decode(v).ciphertext) for k, v in _all(kv, b"b")}
     by_live = {(k[1:9], k[9:17]): m.stored for k, m in stored.items()}
     assert {k: kept[k] for k in by_live} == by_live
     assert set(kept) == set(by_live) | {(k[:8], k[8:]) for k in of_versions}

@@ -104,7 +104,7 @@ def test_locks_behave_as_a_table_of_bytes(seed: int) -> None:
             hit = max(start, error.detail["start"])
             assert table.bytes[hit][holder] == error.detail["kind"]
             conflict = next(
-                read.locks_in_the_way(
+                read.conflicting_locks(
                     world.kvs[0], ino, session, owner, op.start, op.end, op.kind, flock=flock
                 )
             )

@@ -10,8 +10,8 @@ from cfs.core.api.store import ChunkRef
 from cfs.core.errors import FsError, Refused
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import history, read, trimming, versions
-from cfs.core.meta.commands import DropSnapshot, Relocate, Reseal, TakeSnapshot
-from cfs.core.meta.resealing import Old, old_pages
+from cfs.core.meta.commands import DropSnapshot, Reencrypt, Relocate, TakeSnapshot
+from cfs.core.meta.reencryption import OldKeyQuery, old_pages
 from tests.model.shard_world import check
 from tests.model.test_shard import Machine
 
@@ -19,7 +19,9 @@ from tests.model.test_shard import Machine
 class Frozen(Machine):
     """A frozen copy of the model tree, for comparison with a snapshot."""
 
-    def __init__(self, live: Past, epoch: int) -> None:  # skips the base constructor on purpose
+    def __init__(
+        self, live: SnapshotModel, epoch: int
+    ) -> None:  # skips the base constructor on purpose
         self.random = live.random
         self.world = live.world
         self.epoch = epoch
@@ -30,10 +32,10 @@ class Frozen(Machine):
 
     @property
     def kv(self):
-        return history.past(self.world.kvs[0], self.epoch)
+        return history.snapshot_view(self.world.kvs[0], self.epoch)
 
 
-class Past(Machine):
+class SnapshotModel(Machine):
     """A model test driver that also takes and deletes snapshots."""
 
     def __init__(self, seed: int, *, dirs: int) -> None:
@@ -79,7 +81,7 @@ class Past(Machine):
         self.key_version += 1
         after = b""
         while True:
-            reply = old_pages(self.kv, Old(below=self.key_version, after=after))
+            reply = old_pages(self.kv, OldKeyQuery(below=self.key_version, after=after))
             self.label += 1
             segment = (8).to_bytes(8, "big") + self.label.to_bytes(8, "big")
             chunks = {
@@ -90,7 +92,7 @@ class Past(Machine):
                 for at, e in enumerate(e for page in reply.pages for e in page.extents)
             }  # fmt: skip
             pages = tuple(page.key for page in reply.pages)
-            self.world.one(0, Reseal(pages=pages, chunks=tuple(chunks.items())))
+            self.world.one(0, Reencrypt(pages=pages, chunks=tuple(chunks.items())))
             after = reply.after
             if not after:
                 break
@@ -137,7 +139,7 @@ def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_snapshot_preserves_directory_entries(seed: int) -> None:
     weights = {"create": 6, "unlink": 3, "rmdir": 3, "link": 4, "rename": 8, "attributes": 2,
                "xattr": 3, "reclaim": 1, "unnamed": 1, "snapshot": 1, "drop": 1}  # fmt: skip
-    Past(seed, dirs=12).run(500, weights)
+    SnapshotModel(seed, dirs=12).run(500, weights)
 
 
 @pytest.mark.parametrize("seed", range(8))
@@ -145,4 +147,4 @@ def test_a_snapshot_preserves_file_contents(seed: int) -> None:
     weights = {"create": 1, "unlink": 1, "write": 10, "resize": 4, "pack": 3, "reclaim": 1,
                "copy": 3, "punch": 2, "link": 1, "snapshot": 2, "drop": 1,
                "relocate": 2, "reseal": 1}  # fmt: skip
-    Past(seed, dirs=2).run(250, weights)
+    SnapshotModel(seed, dirs=2).run(250, weights)

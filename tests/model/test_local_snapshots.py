@@ -25,10 +25,10 @@ from cfs.core.meta.commands import (
     Unstage,
 )
 from cfs.core.meta.records import INLINE, INODE
-from cfs.core.meta.resealing import Old, old_pages
+from cfs.core.meta.reencryption import OldKeyQuery, old_pages
 from tests.model.shard_world import World, check
 from tests.model.test_history import Frozen, _small_steps  # noqa: F401 - a fixture
-from tests.model.test_mirror import Followed, settled, shared
+from tests.model.test_mirror import ReplicatedModel, relocated, shared
 
 NAMES = {"create": 6, "unlink": 3, "rmdir": 3, "link": 4, "rename": 8, "attributes": 2, "xattr": 3,
          "reclaim": 2, "unnamed": 1, "snapshot": 1, "drop": 1}  # fmt: skip
@@ -57,7 +57,7 @@ def under(kv: MemoryStore, prefix: bytes) -> dict[bytes, bytes]:
     return dict(kv.scan(prefix, prefix_end(prefix)))
 
 
-class LocalSnapshotModel(Followed):
+class LocalSnapshotModel(ReplicatedModel):
     """A primary and a secondary; the secondary keeps local snapshots, also once it is promoted."""
 
     def __init__(self, seed: int, *, dirs: int) -> None:
@@ -67,7 +67,7 @@ class LocalSnapshotModel(Followed):
 
     def take_local(self) -> None:
         if self.world is not self.follower:
-            self.moment()
+            self.replicate()
         self.local_epoch += 1
         self.follower.one(0, TakeLocalSnapshot(epoch=self.local_epoch))
         frozen = Frozen(self, self.local_epoch)
@@ -96,9 +96,9 @@ class LocalSnapshotModel(Followed):
 
     def resynchronize(self, source: World) -> None:
         """Replace everything at the promoted site by the records of another history."""
-        records = sorted((k, settled(k, v)) for k, v in shared(source.kvs[0]).items())
+        records = sorted((k, relocated(k, v)) for k, v in shared(source.kvs[0]).items())
         self.follower.one(0, Follow())
-        self.follower.one(0, Stage(records=tuple(records), anew=True, whole=True))
+        self.follower.one(0, Stage(records=tuple(records), reset=True, whole=True))
         while self.follower.one(0, Show(count=7)).left:
             pass
 
@@ -114,7 +114,7 @@ def test_local_snapshots_survive_replication_failover_and_resynchronization(
 ) -> None:
     model = LocalSnapshotModel(seed, dirs=dirs)
     old_primary = model.world
-    model._go(100, weights | LOCALLY | {"moment": 2})
+    model._go(100, weights | LOCALLY | {"replicate": 2})
     model.take_local()
     model.take_over()
     model.compare()
@@ -138,7 +138,7 @@ def test_retiring_a_key_leaves_no_data_encrypted_with_it() -> None:
     model._go(150, {"create": 1, "write": 10, "resize": 2, "take_local": 2})
     saved = [value for value in under(model.kv, b"vb").values() if value]
     assert {INLINE.decode(value).key_version for value in saved} == {1}
-    old = old_pages(model.kv, Old(below=2, after=b"v")).pages
+    old = old_pages(model.kv, OldKeyQuery(below=2, after=b"v")).pages
     inline = [e for page in old for e in page.extents if e.kind is ExtentKind.INLINE]
     assert inline
     assert all(extent.inline for extent in inline)
@@ -146,7 +146,7 @@ def test_retiring_a_key_leaves_no_data_encrypted_with_it() -> None:
     model.reseal()
     model.world.one(0, RetireKeys(below=2))
     scan(model.world, lambda after: PurgeRetired(after=after))
-    assert old_pages(model.kv, Old(below=2)).pages == ()
+    assert old_pages(model.kv, OldKeyQuery(below=2)).pages == ()
     assert not any(under(model.kv, b"vb").values())
     model.compare()
     check(model.world)
@@ -168,7 +168,7 @@ def test_a_local_snapshot_is_refused_during_a_switch_or_after_it_was_abandoned()
     world.one(0, DropLocalSnapshot(epoch=LOCAL + 1))
     with pytest.raises(Refused, match="too late"):
         world.one(0, TakeLocalSnapshot(epoch=LOCAL + 1))
-    world.one(0, Stage(records=((keys.inode(7), b"a"), (keys.inode(8), b"b")), anew=True))
+    world.one(0, Stage(records=((keys.inode(7), b"a"), (keys.inode(8), b"b")), reset=True))
     world.one(0, Show(count=1))
     with pytest.raises(Refused, match="switching"):
         world.one(0, TakeLocalSnapshot(epoch=LOCAL + 2))
@@ -179,11 +179,11 @@ def test_the_primary_cannot_send_records_of_local_snapshots() -> None:
     world.one(0, TakeLocalSnapshot(epoch=LOCAL + 1))
     root = keys.inode(ROOT_INO)
     forged = (keys.LOCAL_SNAPSHOTS, b""), (keys.local_version(root, 1), b""), (root, b"")
-    world.one(0, Stage(records=forged, anew=True, whole=True))
+    world.one(0, Stage(records=forged, reset=True, whole=True))
     while world.one(0, Show()).left:
         pass
     assert world.kvs[0].get(root) is None
-    assert read.attr(history.past(world.kvs[0], LOCAL + 1), ROOT_INO).ino == ROOT_INO
+    assert read.attr(history.snapshot_view(world.kvs[0], LOCAL + 1), ROOT_INO).ino == ROOT_INO
 
 
 @pytest.mark.parametrize("whole", [False, True])
@@ -192,11 +192,11 @@ def test_eviction_releases_only_what_the_primary_deleted(*, whole: bool) -> None
     for seed in range(6):
         model = LocalSnapshotModel(seed, dirs=2)
         model._go(80, BYTES | {"create": 4})
-        model.moment()
+        model.replicate()
         model._go(30, BYTES | {"unlink": 8, "reclaim": 8})
         world, kv, now = model.follower, model.follower.kvs[0], shared(model.kv)
-        gone = {} if whole else dict.fromkeys(model.there.keys() - now.keys(), b"")
-        world.one(0, Stage(records=tuple((now | gone).items()), anew=True, whole=whole))
+        gone = {} if whole else dict.fromkeys(model.replicated.keys() - now.keys(), b"")
+        world.one(0, Stage(records=tuple((now | gone).items()), reset=True, whole=whole))
         before = shared(kv)
         evictions += scan(world, lambda after: Evict(number=1, after=after))
         assert scan(world, lambda after: Evict(number=2, after=after)) == 0
@@ -206,7 +206,7 @@ def test_eviction_releases_only_what_the_primary_deleted(*, whole: bool) -> None
             if key != keys.STATE:
                 assert key not in now
                 _assert_deleted(model.kv, key)
-        model.moment()  # compares all records
+        model.replicate()  # compares all records
         assert not under(kv, b"r\xff")
     assert evictions
 

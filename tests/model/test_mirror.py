@@ -12,7 +12,7 @@ from cfs.core.meta import keys, mirror, pages
 from cfs.core.meta.commands import Lead, Show, Stage, Unstage
 from cfs.core.meta.records import since_of
 from tests.model.shard_world import World
-from tests.model.test_history import Past, _small_steps  # noqa: F401 - a fixture
+from tests.model.test_history import SnapshotModel, _small_steps  # noqa: F401 - a fixture
 
 
 def shared(kv: MemoryStore) -> dict[bytes, bytes]:
@@ -20,7 +20,7 @@ def shared(kv: MemoryStore) -> dict[bytes, bytes]:
     return {key: value for key, value in kv.scan(b"\0", b"\xff") if key[0] in mirror.SHARED}
 
 
-def settled(key: bytes, value: bytes) -> bytes:
+def relocated(key: bytes, value: bytes) -> bytes:
     """Rewrite an extent page to refer to segments of the secondary site."""
     if key[:1] != b"e" and key[:2] != b"he":
         return value
@@ -35,48 +35,50 @@ def settled(key: bytes, value: bytes) -> bytes:
     return pages.encode(moved, since_of(value))
 
 
-class Followed(Past):
+class ReplicatedModel(SnapshotModel):
     """A model test driver whose shard is replicated to a secondary and then fails over."""
 
     def __init__(self, seed: int, *, dirs: int) -> None:
         super().__init__(seed, dirs=dirs)
         self.follower = World()
-        self.there: dict[bytes, bytes] = {}
+        self.replicated: dict[bytes, bytes] = {}
         """The records last sent to the secondary."""
 
-    def moment(self) -> None:
-        now = {key: settled(key, value) for key, value in shared(self.kv).items()}
-        whole = not self.there or self.random.random() < 0.2
-        gone = {} if whole else dict.fromkeys(self.there.keys() - now.keys(), b"")
-        sent = now if whole else {k: v for k, v in now.items() if self.there.get(k) != v} | gone
+    def replicate(self) -> None:
+        now = {key: relocated(key, value) for key, value in shared(self.kv).items()}
+        whole = not self.replicated or self.random.random() < 0.2
+        gone = {} if whole else dict.fromkeys(self.replicated.keys() - now.keys(), b"")
+        sent = (
+            now if whole else {k: v for k, v in now.items() if self.replicated.get(k) != v} | gone
+        )
         records = sorted(sent.items())
         half = self.random.randrange(len(records) + 1)
         if self.random.random() < 0.3:  # an abandoned replication pass
-            self.follower.one(0, Stage(records=tuple(records[:half]), anew=True))
-        self.follower.one(0, Stage(records=tuple(records[:half]), anew=True, whole=whole))
+            self.follower.one(0, Stage(records=tuple(records[:half]), reset=True))
+        self.follower.one(0, Stage(records=tuple(records[:half]), reset=True, whole=whole))
         self.follower.one(0, Stage(records=tuple(records[half:])))
         while self.follower.one(0, Show(count=self.random.choice([1, 7, 1000]))).left:
             pass
-        self.there = now
+        self.replicated = now
         here = shared(self.follower.kvs[0])
         assert {k: v for k, v in here.items() if k != keys.STATE} == {
             k: v for k, v in now.items() if k != keys.STATE
         }
 
     def take_over(self) -> None:
-        self.moment()
+        self.replicate()
         self.follower.one(0, Lead())
-        assert not mirror.follows(self.follower.kvs[0])
+        assert not mirror.is_secondary(self.follower.kvs[0])
         self.world = self.follower
         for frozen in self.frozen:
             frozen.world = self.follower
 
     def run_both(self, steps: int, weights: dict[str, int]) -> None:
         """Run random operations, fail over, and continue at the promoted site."""
-        weights = {**weights, "moment": 2}
+        weights = {**weights, "replicate": 2}
         self._go(steps, weights)
         self.take_over()
-        del weights["moment"]
+        del weights["replicate"]
         self.run(steps, weights)
 
     def _go(self, steps: int, weights: dict[str, int]) -> None:
@@ -89,8 +91,8 @@ def test_commands_of_an_earlier_replication_pass_are_refused() -> None:
     """Commands from a deposed leader may reach the shard at any later time."""
     world = World()
     record = keys.inode(77), b"staged"
-    world.one(0, Stage(records=(record,), anew=True, number=7))
-    for late in (Stage(records=(), anew=True, number=6), Unstage(number=6), Show(number=6)):
+    world.one(0, Stage(records=(record,), reset=True, number=7))
+    for late in (Stage(records=(), reset=True, number=6), Unstage(number=6), Show(number=6)):
         with pytest.raises(Refused):
             world.one(0, late)
     assert world.kvs[0].get(keys.STAGED + record[0]) == record[1]
@@ -103,7 +105,7 @@ def test_commands_of_an_earlier_replication_pass_are_refused() -> None:
 def test_directory_entries_survive_a_failover(seed: int) -> None:
     weights = {"create": 6, "unlink": 3, "rmdir": 3, "link": 4, "rename": 8, "attributes": 2,
                "xattr": 3, "reclaim": 1, "unnamed": 1, "snapshot": 1, "drop": 1}  # fmt: skip
-    Followed(seed, dirs=12).run_both(150, weights)
+    ReplicatedModel(seed, dirs=12).run_both(150, weights)
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -111,4 +113,4 @@ def test_file_contents_survive_a_failover(seed: int) -> None:
     weights = {"create": 1, "unlink": 1, "write": 10, "resize": 4, "pack": 3, "reclaim": 1,
                "copy": 3, "punch": 2, "link": 1, "snapshot": 2, "drop": 1,
                "relocate": 2}  # fmt: skip
-    Followed(seed, dirs=2).run_both(100, weights)
+    ReplicatedModel(seed, dirs=2).run_both(100, weights)

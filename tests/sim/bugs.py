@@ -49,16 +49,16 @@ from cfs.fs.meta.log.log_writer import LogWriter
 from cfs.fs.meta.log.wal import Wal
 from cfs.fs.meta.replicas import group as meta_group
 from cfs.fs.meta.replicas import host as meta_host
-from cfs.fs.meta.shard import led, mutation, reaper
-from cfs.fs.meta.shard.changeover import Curtain
+from cfs.fs.meta.shard import leader, mutation, reaper
 from cfs.fs.meta.shard.freezer import Freezer
+from cfs.fs.meta.shard.read_barrier import ReadBarrier
 from cfs.fs.meta.state.state import State
 from cfs.fs.meta.transactions import plan
 from cfs.fs.root.segments.collector import Collector
 from cfs.fs.root.segments.compactor import Compactor
 from cfs.fs.root.sites.source import Source
 from cfs.fs.store.volume import VolumeLog
-from tests.sim import news
+from tests.sim import next_version
 
 POWER = ("power", "power_metas", "power_all", "power_in_call", "power_lagging")
 CUTS = ("split", "one_way", "freeze", "bridge")
@@ -112,7 +112,7 @@ def wal_not_synced() -> None:
         self._sizes[self._sequence] = self._offset
         self._batch += 1
         for record in records:
-            self._note(record, self._sequence)
+            self._track(record, self._sequence)
 
     Wal._put = put  # type: ignore[method-assign]
 
@@ -230,13 +230,13 @@ def readers_not_recalled() -> None:
 
 @bug("a recall is acknowledged before the client has flushed and invalidated")
 def recall_answered_early() -> None:
-    original = ClientRecalls._give_back
+    original = ClientRecalls._release
 
     async def give_back(self: Any, ino: int) -> None:
         self._client.nursery.start_soon(original, self, ino)
         await trio.lowlevel.checkpoint()
 
-    ClientRecalls._give_back = give_back  # type: ignore[method-assign]
+    ClientRecalls._release = give_back  # type: ignore[method-assign]
 
 
 @bug("a client trusts its leases for ever", "client_cut", work_s=9.0, length_s=6.0,
@@ -353,7 +353,7 @@ def removed_not_reaped() -> None:
 
 @bug("an inode can be pinned while it is being reclaimed", "collect", racers=3)
 def pinned_while_reclaimed() -> None:
-    led.LedShard.check_pinnable = lambda *_: None  # type: ignore[method-assign]
+    leader.ShardLeader.check_pinnable = lambda *_: None  # type: ignore[method-assign]
 
 
 # --- ordering and durability of client operations
@@ -383,7 +383,7 @@ def renamed_before_bytes() -> None:
         await trio.lowlevel.checkpoint()
 
     Client.commit = commit  # type: ignore[method-assign]
-    Writeback.commit_ahead = lambda self, file, *, awaited: True  # type: ignore[method-assign]
+    Writeback.queue_commit = lambda self, file, *, awaited: True  # type: ignore[method-assign]
 
 
 @bug("an append uses a stale file size", file=9)
@@ -527,8 +527,8 @@ def journals_not_collected() -> None:
 
 @bug("a session ends before its journals are replayed", "journal", **LOGS)
 def journals_not_replayed() -> None:
-    replayer.LOOK_S = 1000.0
-    led.ended_by = lambda _batch: None
+    replayer.POLL_S = 1000.0
+    leader.ended_by = lambda _batch: None
 
 
 @bug("a journal record counts when the leader alone has it", "journal", **LOGS)
@@ -542,13 +542,13 @@ def record_without_majority() -> None:
 @bug("a field is used before every node knows it, and dropped by those that do not", "upgrade")
 def unknown_field_dropped() -> None:
     levels.needed = lambda _message: levels.OLDEST
-    Files.knows_news = lambda _self: True  # type: ignore[attr-defined]
+    Files.supports_new_features = lambda _self: True  # type: ignore[attr-defined]
 
 
 @bug("an entry that a replica cannot read counts as applied", "upgrade")
 def unknown_entry_applied() -> None:
     levels.needed = lambda _message: levels.OLDEST
-    news.known = lambda *_: True
+    next_version.is_supported = lambda *_: True
     original = shard.Shard.apply
 
     def apply(self: Any, kv: Any, index: int, command: bytes) -> Any:
@@ -565,10 +565,10 @@ def unknown_entry_applied() -> None:
 
 @bug("a secondary recalls no leases before it applies a recovery point", sites=True)
 def moments_not_recalled() -> None:
-    async def draw(self: Any, _leader: Any) -> None:
-        self.drawn = True
+    async def close(self: Any, _leader: Any) -> None:
+        self.closed = True
 
-    Curtain.draw = draw  # type: ignore[method-assign]
+    ReadBarrier.close = close  # type: ignore[method-assign]
 
 
 @bug("shards are marked one at a time while writes continue", sites=True)
@@ -580,7 +580,7 @@ def moment_not_held() -> None:
         await trio.sleep(0.3 * (self._group.group % 2))
         await self._group.mark(number)
 
-    Freezer.hold, Freezer.remember = hold, remember  # type: ignore[method-assign]
+    Freezer.hold, Freezer.mark_recovery_point = hold, remember  # type: ignore[method-assign]
 
 
 @bug("the old primary keeps accepting writes after a failover", sites=True)

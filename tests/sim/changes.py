@@ -43,19 +43,19 @@ class Changes:
     _leaving: trio.Lock
     _down: Any
 
-    async def _join(self, chance: random.Random, length: float) -> None:
+    async def _join(self, rng: random.Random, length: float) -> None:
         del length
         if len(self.cluster.storages()) < STORAGES_MAX:
             self._joined += 1
             await self.cluster.admit("storage", f"joined{self._joined}")
-            if chance.random() < 0.7:
+            if rng.random() < 0.7:
                 await self.operator.job("rebalance")
 
-    async def _leave(self, chance: random.Random, length: float) -> None:
+    async def _leave(self, rng: random.Random, length: float) -> None:
         """Drain and remove a storage node, unless too few would remain."""
         del length
         async with self._leaving:
-            await self._drain_and_remove(chance.choice(self.cluster.storages()))
+            await self._drain_and_remove(rng.choice(self.cluster.storages()))
 
     async def _drain_and_remove(self, machine: Any) -> None:
         """Drain, remove and stop a node; keep it if the cluster refuses."""
@@ -69,30 +69,30 @@ class Changes:
             state = "not removed"
         if state == "done":
             self.counts[f"{machine.role} nodes left"] += 1
-            self.cluster.take_away(machine)
+            self.cluster.remove(machine)
             return
         try:
             await self.operator.command("drain_undo", node=machine.name)
         except CfsError as error:
             self.cluster.trace.line(f"drain not undone: {error}")
             if "there is no node" in str(error):  # removed, but the response was lost
-                self.cluster.take_away(machine)
+                self.cluster.remove(machine)
 
-    async def _meta_join(self, chance: random.Random, length: float) -> None:
-        del chance, length
+    async def _meta_join(self, rng: random.Random, length: float) -> None:
+        del rng, length
         if len(self.cluster.metas()) < METAS_MAX:
             self._joined += 1
             await self.cluster.admit("meta", f"newmeta{self._joined}")
 
-    async def _meta_leave(self, chance: random.Random, length: float) -> None:
+    async def _meta_leave(self, rng: random.Random, length: float) -> None:
         """Drain and remove a metadata node, adding another first if too few would remain."""
         async with self._leaving:
             if len(self.cluster.metas()) <= METAS_MIN:
-                await self._meta_join(chance, length)
+                await self._meta_join(rng, length)
                 await trio.sleep(2.0)  # wait for the join
-            await self._drain_and_remove(chance.choice(self.cluster.metas()))
+            await self._drain_and_remove(rng.choice(self.cluster.metas()))
 
-    async def _meta_damage(self, chance: random.Random, length: float) -> None:
+    async def _meta_damage(self, rng: random.Random, length: float) -> None:
         """Corrupt or erase one metadata node's data, once per run; `Cluster` rebuilds it."""
         if self.counts["metadata disks damaged"]:
             return
@@ -102,15 +102,15 @@ class Changes:
         if late.cancelled_caught or self.counts["metadata disks damaged"]:
             return  # another may have been damaged meanwhile
         self.counts["metadata disks damaged"] += 1
-        machine = chance.choice(self.cluster.metas())
-        lost = chance.random() < 0.4
-        if lost or chance.random() < 0.7:
+        machine = rng.choice(self.cluster.metas())
+        lost = rng.random() < 0.4
+        if lost or rng.random() < 0.7:
             machine.kill()
         if lost:
-            machine.rotten = True
-            machine.lose_disk(all_of_it=chance.random() < 0.5)
+            machine.corrupted = True
+            machine.lose_disk(including_store=rng.random() < 0.5)
         else:
-            machine.rot(chance)
+            machine.corrupt(rng)
         await self._down([machine], length)
 
     def _meta_recovering(self) -> bool:
@@ -120,18 +120,18 @@ class Changes:
             for meta in self.cluster.metas()
         )
 
-    async def _storage_out(self, chance: random.Random, length: float) -> None:
+    async def _storage_out(self, rng: random.Random, length: float) -> None:
         """Lose a storage node permanently, replace it if necessary, and remove it."""
         del length
         stores = [m for m in self.cluster.storages() if self.damaged in (None, m.name)]
         if not stores or self.counts["disks lost"]:
             return
-        machine = chance.choice(stores)
+        machine = rng.choice(stores)
         self.damaged = machine.name
         self.counts["disks lost"] += 1
         self.cluster.lose(machine)
         if len(self.cluster.storages()) < self.cluster.profile.total:
-            await self._join(chance, 0.0)
+            await self._join(rng, 0.0)
         with trio.move_on_after(REMOVAL_TIMEOUT_S):
             while True:
                 try:
@@ -140,19 +140,19 @@ class Changes:
                     pass
                 except CfsError:
                     if len(self.cluster.storages()) < self.cluster.profile.total:
-                        await self._join(chance, 0.0)  # another left meanwhile
+                        await self._join(rng, 0.0)  # another left meanwhile
                     await trio.sleep(1.0)
                     continue
                 self.counts["lost storage nodes removed"] += 1
                 return
         raise AssertionError(f"{machine.name} is out and could not be removed")
 
-    async def _disk_lost(self, chance: random.Random, length: float) -> None:
+    async def _disk_lost(self, rng: random.Random, length: float) -> None:
         """Replace a storage node's disk with an empty one."""
         stores = [m for m in self.cluster.storages() if self.damaged in (None, m.name)]
         if not stores or self.counts["disks lost"]:
             return
-        machine = chance.choice(stores)
+        machine = rng.choice(stores)
         self.damaged = machine.name
         self.counts["disks lost"] += 1
         machine.cut_power(None)
@@ -160,16 +160,16 @@ class Changes:
         machine.swapped = bool(machine.notes)  # false if no disk was recorded yet
         await self._down([machine], length)
 
-    async def _rebalance(self, chance: random.Random, length: float) -> None:
-        del chance, length
+    async def _rebalance(self, rng: random.Random, length: float) -> None:
+        del rng, length
         await self.operator.job("rebalance")
 
-    async def _profile(self, chance: random.Random, length: float) -> None:
+    async def _profile(self, rng: random.Random, length: float) -> None:
         """Change the erasure profile and re-encode the stored data."""
         del length
         async with self._leaving:
             node_count = len(self.cluster.storages())
-            data, parity = chance.choice([p for p in PROFILES if sum(p) <= node_count])
+            data, parity = rng.choice([p for p in PROFILES if sum(p) <= node_count])
             self.cluster.parities.add(parity)
             try:
                 await self.operator.command("profile_set", data=data, parity=parity)
@@ -178,25 +178,25 @@ class Changes:
             else:
                 await self.operator.job("reencode")
 
-    async def _quota(self, chance: random.Random, length: float) -> None:
+    async def _quota(self, rng: random.Random, length: float) -> None:
         del length
         async with self._leaving:  # one operator
-            await self.limits.change(chance)
+            await self.limits.change(rng)
 
-    async def _upgrade(self, chance: random.Random, length: float) -> None:
+    async def _upgrade(self, rng: random.Random, length: float) -> None:
         del length
         async with self._leaving:
-            await self.upgrades.upgrade(chance)
+            await self.upgrades.upgrade(rng)
 
-    async def _level(self, chance: random.Random, length: float) -> None:
+    async def _level(self, rng: random.Random, length: float) -> None:
         """Raise the feature level to the highest that all processes support."""
         del length
         async with self._leaving:
-            await self.upgrades.finish(chance)
+            await self.upgrades.finish(rng)
 
-    async def _snapshot(self, chance: random.Random, length: float) -> None:
+    async def _snapshot(self, rng: random.Random, length: float) -> None:
         del length
-        name = f"s{chance.randrange(1 << 30)}"
+        name = f"s{rng.randrange(1 << 30)}"
         began = trio.current_time()
         try:
             await self.operator.command("snapshot_create", name=name)

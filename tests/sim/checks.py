@@ -19,7 +19,7 @@ from cfs.core.meta.records import ENTRIES, INODE
 from tests.sim.history import History, Op
 from tests.sim.linear import Undecided, explain
 from tests.sim.models import TreeModel
-from tests.sim.news import NOTE_PREFIX
+from tests.sim.next_version import NOTE_PREFIX
 from tests.sim.sketch import explain_file
 
 ROOT_INO = 1
@@ -108,7 +108,7 @@ def replicas(cluster: Any) -> list[str]:
                 snapshot = machine.life.version.module("cfs.fs.meta.state.snapshot")
                 snapshot.check_digest(machine.node.store, number)
             except CfsError as error:
-                if not machine.rotten:  # unread corruption is left to scrub
+                if not machine.corrupted:  # unread corruption is left to scrub
                     violations.append(f"{machine.name}: {error}")
     for (group, index), by_digest in digests.items():
         if len(by_digest) > 1:

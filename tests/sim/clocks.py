@@ -36,19 +36,19 @@ class Monotonic:
         self._boot_reading = 0.0
         self.rate = 1.0
 
-    def boot(self, now: float, chance: random.Random, drift: float) -> None:
+    def boot(self, now: float, rng: random.Random, drift: float) -> None:
         """Restart the clock at a random value, fast or slow by up to `drift`."""
         self._at = now
-        self._boot_reading = UPTIME_S * chance.random()
-        self.rate = 1.0 + drift * (2 * chance.random() - 1)
+        self._boot_reading = UPTIME_S * rng.random()
+        self.rate = 1.0 + drift * (2 * rng.random() - 1)
 
-    def told(self, now: float) -> float:
+    def read(self, now: float) -> float:
         """Return the clock's reading at the true time `now`."""
         return self._boot_reading + (now - self._at) * self.rate
 
-    def true(self, reading: float) -> float:
+    def true_time(self, reading: float) -> float:
         """Return the earliest true time at which the clock reaches a reading."""
         now = self._at + (reading - self._boot_reading) / self.rate
-        while self.told(now) < reading:
+        while self.read(now) < reading:
             now = math.nextafter(now, math.inf)
         return now

@@ -15,7 +15,7 @@ from typing import Any
 
 import trio
 
-from cfs.cli.commands.rebuild_meta import begin_terms
+from cfs.cli.commands.rebuild_meta import starting_terms
 from cfs.core.api.cluster import Node, NodeState, Profile, Role
 from cfs.core.api.root import GetStatus
 from cfs.core.errors import CfsError
@@ -23,11 +23,11 @@ from cfs.core.root import commands, records
 from cfs.core.root.sites import SECRET_FOLLOWS
 from cfs.fs.membership.directory import Membership
 from cfs.fs.root.bootstrap import map_after
-from cfs.fs.root.jobs.keeper import lacks_fragments
+from cfs.fs.root.jobs.repair_scheduler import lacks_fragments
 from cfs.fs.root.keys.vault import Vault
 from tests.sim.clocks import EPOCH_NS
 from tests.sim.engine import inside
-from tests.sim.machine import Life, Machine
+from tests.sim.machine import Incarnation, Machine
 from tests.sim.network import Network
 from tests.sim.operator import Operator
 from tests.sim.trace import Trace
@@ -52,14 +52,14 @@ class Shape:
     capacity: int = 1 << 30
 
     @staticmethod
-    def draw(chance: random.Random) -> Shape:
-        storages = chance.choice((3, 3, 4, 4, 5, 6, 8))
+    def draw(rng: random.Random) -> Shape:
+        storages = rng.choice((3, 3, 4, 4, 5, 6, 8))
         return Shape(
-            metas=chance.choice((3, 3, 3, 5)),
+            metas=rng.choice((3, 3, 3, 5)),
             storages=storages,
-            clients=chance.choice((2, 2, 3, 4)),
-            shards=chance.choice((1, 2, 2, 3, 4)),
-            groups=chance.choice((4, 8, 16)),
+            clients=rng.choice((2, 2, 3, 4)),
+            shards=rng.choice((1, 2, 2, 3, 4)),
+            groups=rng.choice((4, 8, 16)),
             profile=Profile(4, 2) if storages >= 6 else Profile(2, 1),
         )
 
@@ -69,11 +69,11 @@ class Cluster:
 
     def __init__(
         self, *, seed: str, shape: Shape, clock: Any, trace: Trace, name: str = "",
-        follows: Cluster | None = None, network: Network | None = None,
+        primary: Cluster | None = None, network: Network | None = None,
     ) -> None:  # fmt: skip
         """Set up an empty cluster; `name` prefixes machine names if sites share `network`."""
         self.name = name
-        self.follows = follows
+        self.primary = primary
         self.cluster_id = (name.encode() + CLUSTER_ID)[: len(CLUSTER_ID)]
         self.seed = seed
         self.shape = shape
@@ -83,8 +83,8 @@ class Cluster:
         self.machines: dict[str, Machine] = {}
         self.watch = Watch(self)
         self.nursery: trio.Nursery
-        self.sender_chance = random.Random(f"{seed}/sender")
-        self.mischief: dict[str, float] = {}
+        self.sender_rng = random.Random(f"{seed}/sender")
+        self.message_faults: dict[str, float] = {}
         """Probabilities of `drop`, `repeat` and `reorder` for one-way Raft batches."""
         self.drift: float | None = None
         """Largest drift of monotonic clocks; None means that they show true time."""
@@ -92,7 +92,7 @@ class Cluster:
         """How far the cluster's wall clocks are ahead of true time."""
         self.version = THIS
         """The software version installed on new machines."""
-        self.rises = False
+        self.level_raise_requested = False
         """Whether the next feature level was requested, so old processes may be refused."""
         self.held_down: set[str] = set()
         self.parities = {shape.profile.parity}
@@ -100,7 +100,7 @@ class Cluster:
         self.waits_for = ""
         self.operator = Operator(self)
         self._serial = 0
-        self._chance = random.Random(f"{seed}/cluster")
+        self._rng = random.Random(f"{seed}/cluster")
 
     # --- creation
 
@@ -125,10 +125,10 @@ class Cluster:
         self.master_key = first.entropy.random_bytes(32)
         vault = Vault(self.master_key, first.entropy)
         volume_key, inherited = vault.new_volume_key(1), {}
-        if self.follows is not None:
-            keys = self.follows.office().vault.volume_keys(self.follows.root().state)
+        if self.primary is not None:
+            keys = self.primary.root_server().vault.volume_keys(self.primary.root().state)
             volume_key = vault.wrap_volume_key(1, keys[1])
-            inherited = {SECRET_FOLLOWS: self.follows.title.encode()}
+            inherited = {SECRET_FOLLOWS: self.primary.title.encode()}
         genesis = commands.CreateCluster(
             cluster_id=self.cluster_id, name=self.title, site=0, shard_count=shape.shards,
             placement_count=shape.groups, profile=shape.profile, ca_bundle=b"",
@@ -148,7 +148,7 @@ class Cluster:
             await self.admit("meta", f"{self.name}meta{number}")
         for number in range(1, shape.storages + 1):
             await self.admit("storage", f"{self.name}storage{number}")
-        await self.whole(120)
+        await self.wait_healthy(120)
         nursery.start_soon(self.watch.run)
 
     @property
@@ -173,7 +173,7 @@ class Cluster:
     async def admit(self, role: str, name: str) -> None:
         """Admit a new node and start it."""
         machine = self.machine(role, name)
-        token = self._chance.randbytes(16)
+        token = self._rng.randbytes(16)
         now_ms = EPOCH_NS // 1_000_000 + int(self.clock.now * 1000)
         mint = commands.MintToken(
             token_id=token, role=role, expires_ms=now_ms + 10**8, serial=machine.serial,
@@ -189,7 +189,7 @@ class Cluster:
         await self.start(name)
         self.nursery.start_soon(self._supervise, machine)
 
-    def take_away(self, machine: Machine) -> None:
+    def remove(self, machine: Machine) -> None:
         """Stop a removed node permanently; it may already be lost."""
         self.machines.pop(machine.name, None)
         machine.kill()
@@ -233,7 +233,7 @@ class Cluster:
 
     def root(self) -> Any:
         """Return the root leader's replica, or None if there is no leader."""
-        server = self.office()
+        server = self.root_server()
         return server.replica if server is not None else None
 
     @property
@@ -249,11 +249,11 @@ class Cluster:
         healthy = root is not None and not root.degraded()
         return self.profile.parity if healthy else min(self.parities)
 
-    def office(self) -> Any:
+    def root_server(self) -> Any:
         """Return the root leader's server, or None if there is no leader."""
         for machine in self.metas():
-            if machine.node is not None and machine.node.office.replica.leads:
-                return machine.node.office
+            if machine.node is not None and machine.node.root_server.replica.leads:
+                return machine.node.root_server
         return None
 
     # --- running
@@ -263,7 +263,7 @@ class Cluster:
         mains = {"meta": self._meta, "storage": self._storage}
         await machine.start(self.nursery, mains[machine.role])
 
-    async def _meta(self, machine: Machine, life: Life) -> None:
+    async def _meta(self, machine: Machine, life: Incarnation) -> None:
         node = life.process(machine, "meta_node.MetaNode")
         node.host.sender = FaultySender(self, machine, node.host.sender)
         self.watch.adopt(machine, node)
@@ -271,7 +271,7 @@ class Cluster:
         async with trio.open_nursery() as nursery:
             await node.run(nursery)
 
-    async def _storage(self, machine: Machine, life: Life) -> None:
+    async def _storage(self, machine: Machine, life: Incarnation) -> None:
         node = life.process(machine, "storage_node.StorageNode")
         life.node = node
         async with trio.open_nursery() as nursery:
@@ -280,7 +280,7 @@ class Cluster:
     async def client(self, machine: Machine, work: Any) -> None:
         """Start a client process, run `work(files, life)` in it, and wait for its exit."""
 
-        async def main(_machine: Machine, life: Life) -> None:
+        async def main(_machine: Machine, life: Incarnation) -> None:
             node = life.process(machine, "client_node.ClientNode")
             async with trio.open_nursery() as nursery:
                 files = await node.start(nursery)
@@ -298,15 +298,15 @@ class Cluster:
             await machine.life.ended.wait()
             if machine.name not in self.machines:
                 return
-            early = machine.outdated and not self.rises
-            if machine.failures and (early or not machine.honest):
+            early = machine.outdated and not self.level_raise_requested
+            if machine.failures and (early or not machine.exit_explained):
                 raise AssertionError(f"{machine.name} exited unexpectedly: {machine.failures[-1]}")
             await trio.sleep(machine.restart_s)
             while machine.name in self.held_down:  # noqa: ASYNC110 - polls other tasks
                 await trio.sleep(0.2)
             if machine.name not in self.machines:
                 return
-            if machine.failures and machine.refuses:
+            if machine.failures and machine.needs_rebuild:
                 await self._rebuild(machine)
             elif machine.failures and machine.misses_disk:
                 machine.replace_disk()
@@ -322,7 +322,7 @@ class Cluster:
         while True:
             try:
                 status = await self.operator.call("root.status", GetStatus())
-                terms = begin_terms(status, machine.home.membership().node_id)
+                terms = starting_terms(status, machine.home.membership().node_id)
             except CfsError as error:
                 self.trace.line(f"{machine.name} is not rebuilt yet: {error}")
                 await trio.sleep(1.0)
@@ -343,14 +343,14 @@ class Cluster:
     def clients(self) -> list[Machine]:
         return [m for m in self.machines.values() if m.role == "client"]
 
-    async def whole(self, limit_s: float) -> None:
+    async def wait_healthy(self, limit_s: float) -> None:
         """Wait until every node is in service and every group has its voters and a leader."""
         with trio.fail_after(limit_s):
-            while (why := self.lacks()) is not None:
+            while (why := self.unhealthy_reason()) is not None:
                 self.waits_for = why
                 await trio.sleep(0.2)
 
-    def lacks(self) -> str | None:
+    def unhealthy_reason(self) -> str | None:
         """Describe why the cluster is not healthy yet; None if it is healthy."""
         shape = self.shape
         root = self.root()
@@ -396,14 +396,16 @@ class Cluster:
 
     def _pending_data_work(self) -> str | None:
         """Describe unfinished disk rebuilds and running jobs; None if there are none."""
-        leading = next((m for m in self.metas() if m.node and m.node.office.replica.leads), None)
+        leading = next(
+            (m for m in self.metas() if m.node and m.node.root_server.replica.leads), None
+        )
         if leading is None:
             return "a root leader"
         with inside(leading):
-            return self._pending_repairs(leading.node.office)
+            return self._pending_repairs(leading.node.root_server)
 
     def _pending_repairs(self, server: Any) -> str | None:
-        scheduler = server._led._keeper
+        scheduler = server._leadership._scheduler
         for record in server.replica.nodes():
             if record.node.role == Role.STORAGE and record.node.name in self.machines:
                 report = scheduler.store_of(record.node.node_id)

@@ -63,7 +63,7 @@ def main(arguments: list[str]) -> int:
 
     def options(seed: int) -> Options:
         if args.faults:
-            return dataclasses.replace(kept.chosen(seed, args.faults), show=args.trace)
+            return dataclasses.replace(kept.with_faults(seed, args.faults), show=args.trace)
         return Options(
             seed=seed, show=args.trace, work_s=args.work,
             schedule=[] if args.no_faults else None, sites=args.sites,
@@ -73,7 +73,7 @@ def main(arguments: list[str]) -> int:
     total = Totals()
     jobs: Iterable[Options] = (options(seed) for seed in seeds for _ in range(args.repeat))
     if args.kept:
-        jobs = kept.kept()
+        jobs = kept.regression_runs()
     for report in run_all(jobs, at_once=args.jobs, limit=limit):
         total.add(report)
         print(line(report), flush=True)

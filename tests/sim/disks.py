@@ -1,8 +1,8 @@
 """Simulated disks and key-value stores that outlive a process.
 
 `SimDisk` is a `MemoryDirectory` (unsynced writes are lost, torn or reordered) that can also lose
-power during a call. `Bolted` binds it to one process: after that process exits, every call fails.
-`SimStore` behaves like LMDB: every write is atomic and durable on return.
+power during a call. `ProcessDirectory` binds it to one process: after that process exits, every
+call fails. `SimStore` behaves like LMDB: every write is atomic and durable on return.
 """
 
 from __future__ import annotations
@@ -54,12 +54,12 @@ class SimDisk(MemoryDirectory):
             self.faults = before + 1
             raise
 
-    def crash(self, chance: Any = None) -> None:
+    def crash(self, rng: Any = None) -> None:
         self.power_cut = None
-        super().crash(chance)
+        super().crash(rng)
 
 
-class Bolted:
+class ProcessDirectory:
     """A disk directory that fails once its process exits; see `cfs.fs.disk.port.Directory`."""
 
     def __init__(self, disk: SimDisk, life: Any) -> None:
@@ -80,16 +80,16 @@ class Pairs(SortedDict):
 
     def __init__(self, *items: Any) -> None:
         super().__init__(*items)
-        self.rotten: set[bytes] = set()
+        self.corrupted: set[bytes] = set()
 
     def copy(self) -> Pairs:
         duplicate = Pairs(self.items())
-        duplicate.rotten = set(self.rotten)
+        duplicate.corrupted = set(self.corrupted)
         return duplicate
 
 
 class SimStore:
-    """One process's handle on a key-value store; see `cfs.core.kv.InstantStore`."""
+    """One process's handle on a key-value store; see `cfs.core.kv.ViewableStore`."""
 
     def __init__(self, pairs: Pairs, life: Any) -> None:
         self._pairs = pairs
@@ -114,7 +114,7 @@ class SimStore:
         del sync
         self._check()
         for key, value in changes:
-            self._pairs.rotten.discard(key)
+            self._pairs.corrupted.discard(key)
             if value is None:
                 self._pairs.pop(key, None)
             else:
@@ -132,5 +132,5 @@ class SimStore:
     def _check(self, *keys: bytes) -> None:
         if not self._life.alive:
             raise Unavailable("the machine is off")
-        if self._pairs.rotten and not self._pairs.rotten.isdisjoint(keys):
+        if self._pairs.corrupted and not self._pairs.corrupted.isdisjoint(keys):
             raise Corrupt("a value fails its checksum")

@@ -62,7 +62,7 @@ class SimClock(trio.abc.Clock):
 
     def current_time(self) -> float:
         process = CURRENT.get()
-        return self.now if process is None else process.monotonic.told(self.now)
+        return self.now if process is None else process.monotonic.read(self.now)
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
         calls = self._calls
@@ -96,7 +96,7 @@ class Deadlines:
 
     def add(self, deadline: float, scope: trio.CancelScope) -> None:
         process = CURRENT.get()
-        due = deadline if process is None else process.monotonic.true(deadline)
+        due = deadline if process is None else process.monotonic.true_time(deadline)
         self._count += 1
         self._active += 1
         heapq.heappush(self._heap, (due, self._count, scope, deadline))

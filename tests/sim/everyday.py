@@ -21,7 +21,7 @@ from typing import Any
 import structlog
 import trio
 
-from cfs.core.api.trees import TakeTree
+from cfs.core.api.trees import CloneTree
 from cfs.core.ids import ROOT_INO
 from tests.sim.cluster import Cluster, Shape
 from tests.sim.engine import simulate
@@ -44,10 +44,10 @@ class Everyday:
     async def stream(self) -> None:
         """Write a large file from the receive buffer, as a gateway does, and read it back."""
         fh, _ = await self._files.create_file(ROOT_INO, b"large", 0o644, os.O_RDWR)
-        buffer = self._files.client.landing
+        buffer = self._files.client.receive_buffer
         for at in range(0, len(self._data), CALL_BYTES):
             piece = self._data[at : at + CALL_BYTES]
-            buffer.room[: len(piece)] = piece
+            buffer.free_area[: len(piece)] = piece
             await self._files.write(fh, at, buffer.keep(len(piece)) or piece)
             await trio.sleep(0.001)
         await self._files.fsync(fh)
@@ -72,7 +72,7 @@ class Everyday:
             await self._files.write(fh, 0, self._data[:3000])
             await self._files.release(fh)
         await self._files.sync()
-        request = TakeTree(
+        request = CloneTree(
             source=folder.ino, parent=ROOT_INO, name=b"twin", path="/twin", restore=False,
             remove=False, caller=None, rate=int(20 * 4096 / JOB_S),
         )  # fmt: skip

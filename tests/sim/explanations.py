@@ -37,7 +37,7 @@ class Explanations:
         """Return whether the calling client has lost a session."""
         return CURRENT.get() in self._expired
 
-    def met(self, error: CfsError, what: str) -> None:
+    def check_error(self, error: CfsError, what: str) -> None:
         """Check that a fault explains an error returned to the calling client."""
         if not isinstance(error, FsError):
             self._require(f"{what}: {error!r}", explained=self._injected())

@@ -23,7 +23,7 @@ from tests.sim.changes import Changes
 from tests.sim.history import History
 from tests.sim.limits import Limits
 from tests.sim.machine import RESTART_S
-from tests.sim.upgrades import LASTS_S, Upgrades
+from tests.sim.upgrades import UPGRADE_WORK_S, Upgrades
 
 KINDS = (
     "slow_link", "split", "one_way", "bridge", "break", "break_all", "mischief",
@@ -38,7 +38,7 @@ AFTER_JOURNALS = (
     "leader", "leader", "leader", "power_metas", "hand_over", "split", "meta_damage", "meta_leave",
 )  # fmt: skip
 HUNG_S = 5.0
-RE_HOMED = frozenset({"disk_lost", "storage_out"})
+NEED_SHORT_GRACE = frozenset({"disk_lost", "storage_out"})
 """Fault kinds that finish in time only with a short grace period for missing nodes."""
 
 
@@ -57,40 +57,40 @@ class Fault:
 
 
 def draw(
-    chance: random.Random, work_s: float, focus: tuple[str, ...] = (), length_s: float = 0.0
+    rng: random.Random, work_s: float, focus: tuple[str, ...] = (), length_s: float = 0.0
 ) -> list[Fault]:
     """Draw a fault schedule; `focus` restricts the kinds and `length_s` fixes durations."""
-    if chance.random() < 0.06 and not focus:
+    if rng.random() < 0.06 and not focus:
         return []
-    kinds = focus or chance.sample(KINDS, chance.randrange(1, 8))
+    kinds = focus or rng.sample(KINDS, rng.randrange(1, 8))
     if "upgrade" in kinds:
-        work_s = max(work_s, LASTS_S)
-    count = chance.randrange(1, 9)
+        work_s = max(work_s, UPGRADE_WORK_S)
+    count = rng.randrange(1, 9)
     schedule = []
     for _ in range(count):
-        length = chance.choice((0.2, 0.5, 1.0, 2.0, 4.0)) * (0.5 + chance.random())
-        at = work_s * 0.85 * chance.random()
+        length = rng.choice((0.2, 0.5, 1.0, 2.0, 4.0)) * (0.5 + rng.random())
+        at = work_s * 0.85 * rng.random()
         length = length_s or length
-        schedule.append(Fault(at, chance.choice(kinds), length, chance.getrandbits(32)))
+        schedule.append(Fault(at, rng.choice(kinds), length, rng.getrandbits(32)))
     schedule.sort(key=lambda fault: (fault.at, fault.seed))
-    if chance.random() < 0.06 and not focus:  # drawn last, to preserve earlier draws
-        at = work_s * (0.85 + 0.1 * chance.random())
-        schedule.append(Fault(at, "profile", 0.0, chance.getrandbits(32)))
-    if chance.random() < 0.15 and not focus:  # also last: kept.txt refers to indexes
-        for _ in range(chance.randrange(1, 4)):
-            length = chance.choice((0.2, 1.0, 2.0))
-            at = work_s * 0.85 * chance.random()
-            schedule.append(Fault(at, "sync_error", length, chance.getrandbits(32)))
-    if chance.random() < 0.1 and not focus:  # also last
-        schedule.append(Fault(work_s * chance.random(), "level", 0.0, chance.getrandbits(32)))
+    if rng.random() < 0.06 and not focus:  # drawn last, to preserve earlier draws
+        at = work_s * (0.85 + 0.1 * rng.random())
+        schedule.append(Fault(at, "profile", 0.0, rng.getrandbits(32)))
+    if rng.random() < 0.15 and not focus:  # also last: kept.txt refers to indexes
+        for _ in range(rng.randrange(1, 4)):
+            length = rng.choice((0.2, 1.0, 2.0))
+            at = work_s * 0.85 * rng.random()
+            schedule.append(Fault(at, "sync_error", length, rng.getrandbits(32)))
+    if rng.random() < 0.1 and not focus:  # also last
+        schedule.append(Fault(work_s * rng.random(), "level", 0.0, rng.getrandbits(32)))
     return schedule
 
 
-def of_journals(chance: random.Random, work_s: float) -> list[Fault]:
+def draw_journal_faults(rng: random.Random, work_s: float) -> list[Fault]:
     """Draw the additional faults for a run in which clients use journals."""
     return [
-        Fault(work_s * 0.85 * chance.random(), "journal", chance.choice((0.2, 2.0, 5.0)), seed)
-        for seed in [chance.getrandbits(32) for _ in range(chance.randrange(3))]
+        Fault(work_s * 0.85 * rng.random(), "journal", rng.choice((0.2, 2.0, 5.0)), seed)
+        for seed in [rng.getrandbits(32) for _ in range(rng.randrange(3))]
     ]
 
 
@@ -133,25 +133,25 @@ class Nemesis(Changes):
     def _names(self) -> list[str]:
         return list(self.cluster.machines)
 
-    def _leader(self, chance: random.Random) -> Any:
+    def _leader(self, rng: random.Random) -> Any:
         """Choose a metadata machine, preferring one that leads a Raft group."""
         metas = [m for m in self.cluster.metas() if m.up]
         leading = [m for m in metas if m.node is not None
                    and any(g.is_leader for g in m.node.host.groups.values())]  # fmt: skip
-        return chance.choice(leading if leading and chance.random() < 0.7 else metas or
+        return rng.choice(leading if leading and rng.random() < 0.7 else metas or
                              self.cluster.metas())  # fmt: skip
 
-    def _any(self, chance: random.Random) -> Any:
-        if chance.random() < 0.6:
-            return self._leader(chance)
-        return chance.choice(self.cluster.storages())
+    def _any(self, rng: random.Random) -> Any:
+        if rng.random() < 0.6:
+            return self._leader(rng)
+        return rng.choice(self.cluster.storages())
 
     # --- links
 
-    async def _slow_link(self, chance: random.Random, length: float) -> None:
+    async def _slow_link(self, rng: random.Random, length: float) -> None:
         names = self._names()
-        links = [(a, b) for a in names for b in names if a != b and chance.random() < 0.3]
-        more = chance.choice((0.005, 0.05, 0.3))
+        links = [(a, b) for a in names for b in names if a != b and rng.random() < 0.3]
+        more = rng.choice((0.005, 0.05, 0.3))
         for link in links:
             self.network.slow[link] = more
         await trio.sleep(length)
@@ -165,49 +165,49 @@ class Nemesis(Changes):
         for link in links:
             self.network.unblock(*link)
 
-    async def _split(self, chance: random.Random, length: float) -> None:
+    async def _split(self, rng: random.Random, length: float) -> None:
         names = self._names()
-        if chance.random() < 0.5:
-            side = {self._leader(chance).name}
+        if rng.random() < 0.5:
+            side = {self._leader(rng).name}
         else:
-            side = {name for name in names if chance.random() < 0.4}
+            side = {name for name in names if rng.random() < 0.4}
         links = [(a, b) for a in names for b in names if (a in side) != (b in side)]
         await self._blocked(links, length)
 
-    async def _one_way(self, chance: random.Random, length: float) -> None:
-        target = self._any(chance).name
-        others = [name for name in self._names() if name != target and chance.random() < 0.7]
-        links = [(target, o) if chance.random() < 0.5 else (o, target) for o in others]
-        if chance.random() < 0.5:
+    async def _one_way(self, rng: random.Random, length: float) -> None:
+        target = self._any(rng).name
+        others = [name for name in self._names() if name != target and rng.random() < 0.7]
+        links = [(target, o) if rng.random() < 0.5 else (o, target) for o in others]
+        if rng.random() < 0.5:
             links = [(target, o) for o in others]
         await self._blocked(links, length)
 
-    async def _bridge(self, chance: random.Random, length: float) -> None:
+    async def _bridge(self, rng: random.Random, length: float) -> None:
         names = self._names()
-        chance.shuffle(names)
+        rng.shuffle(names)
         bridge = names[0]
         half = set(names[1 : 1 + len(names) // 2])
         links = [(a, b) for a in names for b in names
                 if a != b and bridge not in (a, b) and (a in half) != (b in half)]  # fmt: skip
         await self._blocked(links, length)
 
-    async def _break(self, chance: random.Random, length: float) -> None:
-        for _ in range(chance.randrange(1, 6)):
+    async def _break(self, rng: random.Random, length: float) -> None:
+        for _ in range(rng.randrange(1, 6)):
             pairs = list(dict.fromkeys(self.network.connections.values()))
             if pairs:
-                out, back = chance.choice(pairs)
-                self.network.break_pair(out, back, reset=chance.random() < 0.5, part=True)
-            await trio.sleep(length * chance.random() / 4)
+                out, back = rng.choice(pairs)
+                self.network.break_pair(out, back, reset=rng.random() < 0.5, part=True)
+            await trio.sleep(length * rng.random() / 4)
 
-    async def _break_all(self, chance: random.Random, length: float) -> None:
+    async def _break_all(self, rng: random.Random, length: float) -> None:
         del length
-        name = chance.choice(self._names())
-        self.network.break_connections(name, reset=chance.random() < 0.5, part=True)
+        name = rng.choice(self._names())
+        self.network.break_connections(name, reset=rng.random() < 0.5, part=True)
 
-    async def _mischief(self, chance: random.Random, length: float) -> None:
-        mischief = self.cluster.mischief
+    async def _mischief(self, rng: random.Random, length: float) -> None:
+        mischief = self.cluster.message_faults
         for kind in ("drop", "repeat", "reorder"):
-            mischief[kind] = chance.choice((0.0, 0.05, 0.3))
+            mischief[kind] = rng.choice((0.0, 0.05, 0.3))
         await trio.sleep(length)
         mischief.clear()
 
@@ -220,14 +220,14 @@ class Nemesis(Changes):
         await trio.sleep(length)
         self.cluster.held_down -= names
 
-    async def _kill(self, chance: random.Random, length: float) -> None:
-        machine = self._any(chance)
+    async def _kill(self, rng: random.Random, length: float) -> None:
+        machine = self._any(rng)
         machine.kill()
         await self._down([machine], length)
 
-    async def _just_synced(self, chance: random.Random) -> Any:
+    async def _just_synced(self, rng: random.Random) -> Any:
         """Usually wait for a client's next successful sync, and return its machine."""
-        if chance.random() < 0.3:
+        if rng.random() < 0.3:
             return None
         before = self.counts["changes made durable"]
         with trio.move_on_after(1.5):
@@ -236,42 +236,42 @@ class Nemesis(Changes):
             return self.cluster.machines.get(self.cluster.trace.synced_by.partition(".")[0])
         return None
 
-    def _cut(self, machine: Any, chance: random.Random | None) -> None:
+    def _cut(self, machine: Any, rng: random.Random | None) -> None:
         """Cut a machine's power, tearing writes only if no metadata node is corrupted."""
-        intact = not any(meta.rotten for meta in self.cluster.metas())
-        machine.cut_power(chance if intact else None)
+        intact = not any(meta.corrupted for meta in self.cluster.metas())
+        machine.cut_power(rng if intact else None)
 
-    async def _power(self, chance: random.Random, length: float) -> None:
-        await self._just_synced(chance)
-        machine = self._any(chance)
-        self._cut(machine, chance)
+    async def _power(self, rng: random.Random, length: float) -> None:
+        await self._just_synced(rng)
+        machine = self._any(rng)
+        self._cut(machine, rng)
         await self._down([machine], length)
 
-    async def _power_in_call(self, chance: random.Random, length: float) -> None:
-        machine = self._any(chance)
-        calls = chance.choice((1, 2, 3, 5, 10, 30))
-        machine.disk.cut_power_in(calls, lambda: self._cut(machine, chance))
+    async def _power_in_call(self, rng: random.Random, length: float) -> None:
+        machine = self._any(rng)
+        calls = rng.choice((1, 2, 3, 5, 10, 30))
+        machine.disk.cut_power_in(calls, lambda: self._cut(machine, rng))
         await trio.sleep(length)
         machine.disk.power_cut = None
 
-    async def _power_metas(self, chance: random.Random, length: float) -> None:
+    async def _power_metas(self, rng: random.Random, length: float) -> None:
         machines = self.cluster.metas()
-        await self._just_synced(chance)
+        await self._just_synced(rng)
         for machine in machines:
-            self._cut(machine, chance if chance.random() < 0.7 else None)
+            self._cut(machine, rng if rng.random() < 0.7 else None)
         await self._down(machines, min(length, 2.0))
 
-    async def _power_all(self, chance: random.Random, length: float) -> None:
+    async def _power_all(self, rng: random.Random, length: float) -> None:
         machines = self._nodes()
-        await self._just_synced(chance)
+        await self._just_synced(rng)
         for machine in machines:
-            self._cut(machine, chance if chance.random() < 0.7 else None)
+            self._cut(machine, rng if rng.random() < 0.7 else None)
         await self._down(machines, min(length, 2.0))
 
-    async def _votes(self, chance: random.Random, length: float) -> None:
+    async def _votes(self, rng: random.Random, length: float) -> None:
         """Connect the metadata nodes only to one voter, which often crashes after voting."""
         metas = self.cluster.metas()
-        chance.shuffle(metas)
+        rng.shuffle(metas)
         voter, others = metas[0], metas[1:]
         links = [(a.name, b.name) for a in others for b in others if a is not b]
         for link in links:
@@ -283,8 +283,8 @@ class Nemesis(Changes):
             if voter.node is not None:
                 groups = voter.node.host.groups.values()
                 votes = [(g.group, g.term, g.machine._replica.vote) for g in groups]
-                if seen is not None and votes != seen and chance.random() < 0.5:
-                    await trio.sleep(0.004 * chance.random())
+                if seen is not None and votes != seen and rng.random() < 0.5:
+                    await trio.sleep(0.004 * rng.random())
                     voter.kill()
                     votes = None
                 seen = votes
@@ -293,8 +293,8 @@ class Nemesis(Changes):
         for link in links:
             self.network.unblock(*link)
 
-    async def _freeze(self, chance: random.Random, length: float) -> None:
-        machine = self._any(chance)
+    async def _freeze(self, rng: random.Random, length: float) -> None:
+        machine = self._any(rng)
         await self._frozen(machine, length)
 
     async def _frozen(self, machine: Any, length: float) -> None:
@@ -303,15 +303,15 @@ class Nemesis(Changes):
             await trio.sleep(length)
             machine.thaw()
 
-    async def _client_kill(self, chance: random.Random, length: float) -> None:
+    async def _client_kill(self, rng: random.Random, length: float) -> None:
         del length
-        machine = await self._just_synced(chance) or chance.choice(self.cluster.clients())
-        if chance.random() < 0.5:
+        machine = await self._just_synced(rng) or rng.choice(self.cluster.clients())
+        if rng.random() < 0.5:
             machine.kill()
         else:
             machine.cut_power(None)
 
-    async def _journal(self, chance: random.Random, length: float) -> None:
+    async def _journal(self, rng: random.Random, length: float) -> None:
         """Stop a client with an open journal mid-record, then inject metadata faults."""
         self.world.journaled = None
         with trio.move_on_after(3.0):
@@ -320,47 +320,45 @@ class Nemesis(Changes):
         if (journaled := self.world.journaled) is None:
             return
         client, number = self.cluster.machines[journaled[0]], journaled[1] + 1
-        await trio.sleep(chance.choice((0.0, 0.004)) * chance.random())
+        await trio.sleep(rng.choice((0.0, 0.004)) * rng.random())
         self.counts["journals left open"] += 1
         async with trio.open_nursery() as nursery:
-            if chance.random() < 0.7:
+            if rng.random() < 0.7:
                 client.kill()
             else:
                 nursery.start_soon(self._frozen, client, length)
-            for _ in range(chance.randrange(3)):
-                kind = chance.choice(AFTER_JOURNALS)
+            for _ in range(rng.randrange(3)):
+                kind = rng.choice(AFTER_JOURNALS)
                 if kind == "leader":
-                    nursery.start_soon(self._leader_dies, number, chance, length)
+                    nursery.start_soon(self._leader_dies, number, rng, length)
                 else:
-                    nursery.start_soon(
-                        self._inject, Fault(0.0, kind, length, chance.getrandbits(32))
-                    )
-                await trio.sleep(chance.choice((0.01, 2.5)) * chance.random())
+                    nursery.start_soon(self._inject, Fault(0.0, kind, length, rng.getrandbits(32)))
+                await trio.sleep(rng.choice((0.01, 2.5)) * rng.random())
 
-    async def _leader_dies(self, number: int, chance: random.Random, length: float) -> None:
+    async def _leader_dies(self, number: int, rng: random.Random, length: float) -> None:
         for machine in self.cluster.metas():
             group = machine.node.host.groups.get(number) if machine.node else None
             if group is not None and group.is_leader:
-                self._cut(machine, chance)
+                self._cut(machine, rng)
                 await self._down([machine], length)
                 return
 
-    async def _client_freeze(self, chance: random.Random, length: float) -> None:
-        await self._frozen(chance.choice(self.cluster.clients()), length)
+    async def _client_freeze(self, rng: random.Random, length: float) -> None:
+        await self._frozen(rng.choice(self.cluster.clients()), length)
 
-    async def _client_cut(self, chance: random.Random, length: float) -> None:
-        client = chance.choice(self.cluster.clients()).name
+    async def _client_cut(self, rng: random.Random, length: float) -> None:
+        client = rng.choice(self.cluster.clients()).name
         metas = [m.name for m in self.cluster.metas()]
-        if chance.random() < 0.5:
-            metas = [chance.choice(metas)]
-        both = chance.random() < 0.7
+        if rng.random() < 0.5:
+            metas = [rng.choice(metas)]
+        both = rng.random() < 0.7
         links = [(client, m) for m in metas] + ([(m, client) for m in metas] if both else [])
         await self._blocked(links, length)
 
     # --- disks
 
-    async def _stall(self, chance: random.Random, length: float) -> None:
-        machine = self._any(chance)
+    async def _stall(self, rng: random.Random, length: float) -> None:
+        machine = self._any(rng)
         await self._stall_disk(machine, length)
 
     async def _stall_disk(self, machine: Any, length: float) -> None:
@@ -368,45 +366,45 @@ class Nemesis(Changes):
         await trio.sleep(length)
         machine.stalled = False
 
-    async def _hang(self, chance: random.Random, length: float) -> None:
+    async def _hang(self, rng: random.Random, length: float) -> None:
         """Stall a leader's disk for longer than the leader's disk timeout."""
-        await self._stall_disk(self._leader(chance), HUNG_S + length)
+        await self._stall_disk(self._leader(rng), HUNG_S + length)
 
-    async def _slow_disk(self, chance: random.Random, length: float) -> None:
-        machine = self._any(chance)
-        machine.slow = chance.choice((10, 50))
+    async def _slow_disk(self, rng: random.Random, length: float) -> None:
+        machine = self._any(rng)
+        machine.slow = rng.choice((10, 50))
         await trio.sleep(length)
         machine.slow = 1.0
 
-    async def _io_error(self, chance: random.Random, length: float) -> None:
-        machine = self._any(chance)
-        await self._tearing(self._fail_call, machine, chance, length)
+    async def _io_error(self, rng: random.Random, length: float) -> None:
+        machine = self._any(rng)
+        await self._tearing(self._fail_call, machine, rng, length)
 
-    async def _fail_call(self, machine: Any, chance: random.Random, length: float) -> None:
-        machine.disk.fail(chance.randrange(1, 20), errno.EIO, for_ever=chance.random() < 0.3)
+    async def _fail_call(self, machine: Any, rng: random.Random, length: float) -> None:
+        machine.disk.fail(rng.randrange(1, 20), errno.EIO, for_ever=rng.random() < 0.3)
         await trio.sleep(length)
         machine.disk.heal()
         if machine.role == "storage":  # a fenced disk is tried again when the node restarts
             machine.kill()
 
-    async def _sync_error(self, chance: random.Random, length: float) -> None:
+    async def _sync_error(self, rng: random.Random, length: float) -> None:
         """Fail one disk sync; the machine may lose power after the node has restarted."""
-        await self._tearing(self._fail_sync, self._any(chance), chance, length)
+        await self._tearing(self._fail_sync, self._any(rng), rng, length)
 
-    async def _tearing(self, fail: Any, machine: Any, chance: random.Random, length: float) -> None:
+    async def _tearing(self, fail: Any, machine: Any, rng: random.Random, length: float) -> None:
         """Inject a disk fault that may tear a log."""
-        if machine.role == "meta" and any(meta.rotten for meta in self.cluster.metas()):
+        if machine.role == "meta" and any(meta.corrupted for meta in self.cluster.metas()):
             return  # never tear one log while another is corrupted
         tears = machine.role == "meta"
         self.tearing += tears
         try:
-            await fail(machine, chance, length)
+            await fail(machine, rng, length)
         finally:
             self.tearing -= tears
 
-    async def _fail_sync(self, machine: Any, chance: random.Random, length: float) -> None:
+    async def _fail_sync(self, machine: Any, rng: random.Random, length: float) -> None:
         disk = machine.disk
-        disk.spares = chance.randrange if chance.random() < 0.5 else None
+        disk.spares = rng.randrange if rng.random() < 0.5 else None
         faults = disk.faults
         disk.fail_sync()
         with trio.move_on_after(length):
@@ -415,41 +413,41 @@ class Nemesis(Changes):
         disk.heal()
         if machine.role == "storage":  # a fenced disk is tried again when the node restarts
             machine.kill()
-        await trio.sleep(2 * length * chance.random())
-        if machine.disk is disk and chance.random() < 0.7:
+        await trio.sleep(2 * length * rng.random())
+        if machine.disk is disk and rng.random() < 0.7:
             self.counts["power lost after a failed sync"] += 1
             self._cut(machine, None)
 
-    async def _flip(self, chance: random.Random, length: float) -> None:
+    async def _flip(self, rng: random.Random, length: float) -> None:
         del length
         stores = [m for m in self.cluster.storages() if self.damaged in (None, m.name)]
         if not stores:  # the only node that may be corrupted is permanently lost
             return
-        machine = chance.choice(stores)
+        machine = rng.choice(stores)
         self.damaged = machine.name
         for name in [n for n in machine.disk._names if n.endswith(".volume")]:
             size = len(machine.disk._names[name].now)
-            for _ in range(chance.randrange(1, 4) if size else 0):
-                machine.disk.flip(name, chance.randrange(size), 1 << chance.randrange(8))
+            for _ in range(rng.randrange(1, 4) if size else 0):
+                machine.disk.flip(name, rng.randrange(size), 1 << rng.randrange(8))
                 self.counts["bits flipped"] += 1
 
-    async def _full(self, chance: random.Random, length: float) -> None:
-        await self._filled(chance.choice(self.cluster.storages()), chance, length)
+    async def _full(self, rng: random.Random, length: float) -> None:
+        await self._filled(rng.choice(self.cluster.storages()), rng, length)
 
-    async def _meta_full(self, chance: random.Random, length: float) -> None:
-        await self._filled(self._leader(chance), chance, 2 * length)
+    async def _meta_full(self, rng: random.Random, length: float) -> None:
+        await self._filled(self._leader(rng), rng, 2 * length)
 
-    async def _filled(self, machine: Any, chance: random.Random, length: float) -> None:
-        machine.disk.capacity = machine.disk._used() + chance.choice((0, 1 << 14, 3 << 20))
+    async def _filled(self, machine: Any, rng: random.Random, length: float) -> None:
+        machine.disk.capacity = machine.disk._used() + rng.choice((0, 1 << 14, 3 << 20))
         await trio.sleep(length)
         machine.disk.capacity = machine.capacity
 
-    async def _power_lagging(self, chance: random.Random, length: float) -> None:
+    async def _power_lagging(self, rng: random.Random, length: float) -> None:
         """Cut the power of all metadata nodes while some lag in writing their logs."""
         machines = self.cluster.metas()
-        lagging = [m for m in machines if chance.random() < 0.8]
+        lagging = [m for m in machines if rng.random() < 0.8]
         for machine in lagging:
-            machine.slow = chance.choice((20, 50, 100))
+            machine.slow = rng.choice((20, 50, 100))
         await trio.sleep(0.1)
         before = self.counts["changes made durable"]
         with trio.move_on_after(3.0):
@@ -464,31 +462,31 @@ class Nemesis(Changes):
 
     # --- other faults
 
-    async def _clock_jump(self, chance: random.Random, length: float) -> None:
+    async def _clock_jump(self, rng: random.Random, length: float) -> None:
         del length
         names = self._names()
-        machine = self.cluster.machines[chance.choice(names)]
-        if chance.random() < 0.4:
-            machine = self._leader(chance)
-        machine.wall.offset_ns += chance.choice((-1, 1)) * chance.choice((10**8, 10**10, 10**13))
+        machine = self.cluster.machines[rng.choice(names)]
+        if rng.random() < 0.4:
+            machine = self._leader(rng)
+        machine.wall.offset_ns += rng.choice((-1, 1)) * rng.choice((10**8, 10**10, 10**13))
 
-    async def _hand_over(self, chance: random.Random, length: float) -> None:
-        machine = self._leader(chance)
+    async def _hand_over(self, rng: random.Random, length: float) -> None:
+        machine = self._leader(rng)
         if machine.node is None:
             return
         groups = [g for g in machine.node.host.groups.values() if g.is_leader]
         if groups:
-            group = chance.choice(groups)
+            group = rng.choice(groups)
             others = [v for v in group.config.voters if v != machine.node.host.node]
             if others:
                 raft = machine.life.version.module("cfs.core.raft.message")
-                group._push(raft.Transfer(peer=chance.choice(others)))
+                group._push(raft.Transfer(peer=rng.choice(others)))
         await trio.sleep(length / 10)
 
-    async def _collect(self, chance: random.Random, length: float) -> None:
+    async def _collect(self, rng: random.Random, length: float) -> None:
         until = trio.current_time() + length
         while trio.current_time() < until:
             for machine in self.cluster.metas():
                 if machine.node is not None:
-                    machine.node.office.collector.wake()
-            await trio.sleep(0.3 * chance.random())
+                    machine.node.root_server.collector.wake()
+            await trio.sleep(0.3 * rng.random())

@@ -87,7 +87,7 @@ class Scene:
         return sorted(running, key=lambda m: (not replica(m).is_leader, -len(records(m))))
 
     def shard_leader(self) -> Any:
-        return self.metas_by_records()[0].node.service.led(0)
+        return self.metas_by_records()[0].node.service.shard_leader(0)
 
     def committed(self) -> int:
         return read.attr(self.shard_leader().group.state, self.ino).size
@@ -145,14 +145,14 @@ async def a_replica_that_lost_its_records_does_not_count(scene: Scene) -> None:
     leader, second, third = scene.metas_by_records()
     service = leader.node.journals
     service._group = _unavailable
-    replica(second).journals._kept.clear()
+    replica(second).journals._entries.clear()
     await rebuild(second.node.host, GROUP, second.home)
     with trio.fail_after(20.0):
         while replica(second).machine.doubtful or not replica(third).ready:
             if (group := replica(scene.metas_by_records()[0])).ready and group is not replica(
                 third
             ):
-                group.hear(Transfer(peer=third.node.host.node))
+                group.enqueue(Transfer(peer=third.node.host.node))
             await trio.sleep(0.1)
     await trio.sleep(1.0)
     assert replica(second).doubtful
@@ -186,7 +186,7 @@ async def a_recovery_point_is_marked(scene: Scene) -> None:
     await scene.write()
     leader = scene.shard_leader()
     await leader.freezer.hold(leader, 7)
-    await leader.freezer.remember(7)
+    await leader.freezer.mark_recovery_point(7)
     assert scene.committed() == len(CONTENTS)
 
 
@@ -291,7 +291,7 @@ async def a_member_adds_to_no_other_journal_and_takes_only_its_share(scene: Scen
         await trio.sleep(0.5)
         session = files.client.session
         own = replace(
-            theirs.journal, session=session.id, opened=session.known(0).opened, ino=attr.ino,
+            theirs.journal, session=session.id, opened=session.shard_state(0).opened, ino=attr.ino,
             data_version=attr.data_version,
         )  # fmt: skip
         extent = files.client.uploads.inline(0, random.Random(0).randbytes(60_000))
@@ -343,7 +343,7 @@ def run_scenario(scenario: Callable[[Scene], Awaitable[None]]) -> None:
 
 
 if __name__ == "__main__":
-    replayer.LOOK_S = 1000.0
+    replayer.POLL_S = 1000.0
     for case in SCENARIOS:
         run_scenario(case)
         print("held:", case.__name__, flush=True)

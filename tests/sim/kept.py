@@ -1,4 +1,4 @@
-"""Minimised regression seeds, listed in `kept.txt`.
+"""Minimised regression seeds, listed in `regression_runs.txt`.
 
 Each line is `seed faults reason`. `faults` selects the required faults from the seed's schedule:
 `all`, `none`, or comma-separated indexes. Minimising drops faults while the run still fails.
@@ -28,7 +28,7 @@ def schedule_of(seed: int) -> list[Fault]:
     return report.schedule
 
 
-def chosen(seed: int, indexes: str) -> Options:
+def with_faults(seed: int, indexes: str) -> Options:
     """Return the options that run a seed with a subset of its faults."""
     if indexes == "all":
         return Options(seed=seed)
@@ -37,12 +37,12 @@ def chosen(seed: int, indexes: str) -> Options:
     return Options(seed=seed, schedule=[schedule[n] for n in numbers])
 
 
-def kept() -> Iterator[Options]:
+def regression_runs() -> Iterator[Options]:
     """Yield the options of every regression run."""
     for line in FILE.read_text().splitlines():
         if line and not line.startswith("#"):
             seed, indexes, _why = line.split(maxsplit=2)
-            yield chosen(int(seed), indexes)
+            yield with_faults(int(seed), indexes)
 
 
 def minimise(seed: int, fails: Callable[[Options], bool]) -> str:
@@ -50,6 +50,6 @@ def minimise(seed: int, fails: Callable[[Options], bool]) -> str:
     indexes = list(range(len(schedule_of(seed))))
     for index in list(indexes):
         fewer = [p for p in indexes if p != index]
-        if fails(chosen(seed, ",".join(map(str, fewer)) or "none")):
+        if fails(with_faults(seed, ",".join(map(str, fewer)) or "none")):
             indexes = fewer
     return ",".join(map(str, indexes)) or "none"

@@ -25,19 +25,19 @@ class Limits:
         self._max_usage: dict[tuple[str, int], tuple[int, int]] = {}
         """Highest allowed bytes and inodes for each quota confirmed as active."""
 
-    async def change(self, chance: random.Random) -> None:
+    async def change(self, rng: random.Random) -> None:
         """Set a byte quota on the tree or an inode quota on the owner, or remove a quota."""
         kind, number, name = (
-            (TREE, self.tree, "tree") if chance.random() < 0.6 else (USER, OWNER, "user")
+            (TREE, self.tree, "tree") if rng.random() < 0.6 else (USER, OWNER, "user")
         )
         domain = {"kind": kind, "id": number}
         previous = self._max_usage.pop((name, number), None)
         try:
-            if previous is not None and chance.random() < 0.3:
+            if previous is not None and rng.random() < 0.3:
                 await self._run_job("quota_remove", domain)
                 return
             resource = "bytes" if kind == TREE else "inodes"
-            headroom = chance.choice((0, 20_000, 200_000) if kind == TREE else (0, 5, 30))
+            headroom = rng.choice((0, 20_000, 200_000) if kind == TREE else (0, 5, 30))
             row = (await self._rows(everybody=True)).get((name, number))
             used = (
                 row[resource] if row is not None else 30_000

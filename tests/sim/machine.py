@@ -25,12 +25,12 @@ from cfs.fs.node.configuration import ClientSection, Configuration, MetaSection,
 from cfs.fs.store.ledger import FILE_NAME as DISKS
 from cfs.fs.store.ledger import Ledger
 from tests.sim.clocks import Monotonic, SimWall
-from tests.sim.disks import Bolted, Pairs, SimDisk, SimStore
+from tests.sim.disks import Pairs, ProcessDirectory, SimDisk, SimStore
 from tests.sim.engine import CURRENT, thaw
 from tests.sim.network import SimTransport
 from tests.sim.versions import THIS, Version
 
-HONEST_ENDS = (
+DISK_FAULT_EXITS = (
     "LogFailed", "NoSpace", "Unavailable: no disk could be opened", "OSError",
     "DeadlineExceeded", "SessionExpired",
 )  # fmt: skip
@@ -39,7 +39,7 @@ RESTART_S = 0.5
 """Delay between a process's exit and its restart."""
 
 
-class Life:
+class Incarnation:
     """One incarnation of a process, from start to exit."""
 
     def __init__(self, number: int, version: Version) -> None:
@@ -61,17 +61,17 @@ class Life:
 class SimEntropy:
     """One machine's seeded source of random bytes."""
 
-    def __init__(self, chance: random.Random) -> None:
-        self._chance = chance
+    def __init__(self, rng: random.Random) -> None:
+        self._rng = rng
 
     def random_bytes(self, count: int) -> bytes:
-        return self._chance.randbytes(count)
+        return self._rng.randbytes(count)
 
 
 class SimThreads:
     """A simulated thread pool: each call waits in virtual time, then runs inline."""
 
-    def __init__(self, machine: Machine, life: Life) -> None:
+    def __init__(self, machine: Machine, life: Incarnation) -> None:
         self._machine = machine
         self._life = life
         self.busy = 0
@@ -114,7 +114,7 @@ class SimPorts:
     """The metadata disk reserve, small enough that full-disk faults exhaust it."""
     core_count = 4
 
-    def __init__(self, machine: Machine, life: Life) -> None:
+    def __init__(self, machine: Machine, life: Incarnation) -> None:
         self._machine = machine
         self._life = life
         self.home = machine.home
@@ -128,7 +128,7 @@ class SimPorts:
         return SimTransport(self._machine.network, self._machine)
 
     def log_directory(self) -> Any:
-        return Bolted(self._machine.disk, self._life)
+        return ProcessDirectory(self._machine.disk, self._life)
 
     def state_store(self) -> SimStore:
         return SimStore(self._machine.pairs, self._life)
@@ -141,8 +141,8 @@ class SimPorts:
                 machine.pairs.clear()
             return SimStore(machine.pairs, life)
 
-        directory = Bolted(machine.disk, life)
-        place = life.version.module("cfs.fs.store.place").DiskPlace
+        directory = ProcessDirectory(machine.disk, life)
+        place = life.version.module("cfs.fs.store.layout").DiskHandle
         return [place(name=machine.name, directory=directory, open_store=open_store)]
 
     def note(self, name: str) -> MemoryNote:
@@ -164,7 +164,7 @@ class Machine:
         self.serial = serial
         self.network = network
         self.trace = trace
-        self.chance = random.Random(f"{seed}/{name}")
+        self.rng = random.Random(f"{seed}/{name}")
         self.entropy = SimEntropy(random.Random(f"{seed}/{name}/entropy"))
         self.wall = SimWall(network.clock)
         self.monotonic = Monotonic()
@@ -184,7 +184,7 @@ class Machine:
             storage=StorageSection(reserve_bytes=1 << 20),
             client=ClientSection(cache_bytes=256 << 10),
         )
-        self.life: Life | None = None
+        self.life: Incarnation | None = None
         self.lives = 0
         self.frozen = False
         self.stash: list[Any] = []
@@ -193,7 +193,7 @@ class Machine:
         self.restart_s = RESTART_S
         self.failures: list[str] = []
         """The errors with which this machine's processes exited."""
-        self.rotten = False
+        self.corrupted = False
         """Whether the stored metadata was corrupted, so the node may refuse to run."""
         self.swapped = False
         """Whether the storage disk was swapped for an empty one without `replace-disk`."""
@@ -207,8 +207,8 @@ class Machine:
 
     def takes(self, function: Any) -> float:
         if self.uses_disk(function):
-            return (0.0002 + 0.001 * self.chance.random()) * self.slow
-        return 0.00002 + 0.0001 * self.chance.random()
+            return (0.0002 + 0.001 * self.rng.random()) * self.slow
+        return 0.00002 + 0.0001 * self.rng.random()
 
     @property
     def home(self) -> Any:
@@ -218,20 +218,20 @@ class Machine:
     # --- process lifecycle
 
     @property
-    def honest(self) -> bool:
+    def exit_explained(self) -> bool:
         """Whether an injected fault, such as a failed or full disk, explains the last exit."""
         disk_faulty = bool(self.disk.faults) or self.disk.capacity < self.capacity
         return (
-            self.refuses
+            self.needs_rebuild
             or self.misses_disk
             or self.outdated
-            or (disk_faulty and self.failures[-1].startswith(HONEST_ENDS))
+            or (disk_faulty and self.failures[-1].startswith(DISK_FAULT_EXITS))
         )
 
     @property
-    def refuses(self) -> bool:
+    def needs_rebuild(self) -> bool:
         """Whether the node exited over corruption or a missing log, and needs a rebuild."""
-        return self.rotten and self.failures[-1].startswith(("Corrupt", "Refused"))
+        return self.corrupted and self.failures[-1].startswith(("Corrupt", "Refused"))
 
     @property
     def outdated(self) -> bool:
@@ -252,21 +252,23 @@ class Machine:
     def up(self) -> bool:
         return self.life is not None and self.life.alive
 
-    async def start(self, nursery: trio.Nursery, make: Callable[[Machine, Life], Any]) -> Life:
+    async def start(
+        self, nursery: trio.Nursery, make: Callable[[Machine, Incarnation], Any]
+    ) -> Incarnation:
         """Start a process; `make(machine, life)` is an async function run until cancelled."""
         assert not self.up, self.name
         self.lives += 1
         if self.off and self.drift is not None:
-            self.monotonic.boot(self.network.clock.now, self.chance, self.drift)
+            self.monotonic.boot(self.network.clock.now, self.rng, self.drift)
             self.wall.rate = self.monotonic.rate
         self.off = False
-        self.life = life = Life(self.lives, self.version)
+        self.life = life = Incarnation(self.lives, self.version)
         self.network.power_on(self.name)
         self.trace.line(f"{self.name} starts, incarnation {life.number}")
         nursery.start_soon(self._live, life, make, name=f"{self.name}.{life.number}")
         return life
 
-    async def _live(self, life: Life, make: Any) -> None:
+    async def _live(self, life: Incarnation, make: Any) -> None:
         CURRENT.set(self)
         reason = ""
         try:
@@ -298,8 +300,8 @@ class Machine:
         self._end_quietly()
         self._cancel()
 
-    def cut_power(self, chance: random.Random | None) -> None:
-        """Power off the machine, losing all unsynced writes, or a random part with `chance`."""
+    def cut_power(self, rng: random.Random | None) -> None:
+        """Power off the machine, losing all unsynced writes, or a random part with `rng`."""
         if not self.up:
             return
         assert self.life is not None
@@ -307,28 +309,28 @@ class Machine:
         self.life.alive = False
         self.off = True
         self.network.silence(self.name)
-        self.disk.crash(chance.randrange if chance is not None else None)
+        self.disk.crash(rng.randrange if rng is not None else None)
         self._cancel()
 
-    def rot(self, chance: random.Random) -> None:
+    def corrupt(self, rng: random.Random) -> None:
         """Corrupt a metadata node's log bytes or state values."""
-        self.rotten = True
+        self.corrupted = True
         logs = [n for n in self.disk._names if len(self.disk._names[n].now) > 200]
-        if logs and chance.random() < 0.5:
-            name = chance.choice(logs)
+        if logs and rng.random() < 0.5:
+            name = rng.choice(logs)
             size = len(self.disk._names[name].now)
-            for _ in range(chance.randrange(1, 6)):
-                self.disk.flip(name, chance.randrange(size), 1 << chance.randrange(8))
+            for _ in range(rng.randrange(1, 6)):
+                self.disk.flip(name, rng.randrange(size), 1 << rng.randrange(8))
         else:
             keys = list(self.pairs)
-            self.pairs.rotten.update(chance.sample(keys, min(len(keys), chance.choice((1, 5, 50)))))
+            self.pairs.corrupted.update(rng.sample(keys, min(len(keys), rng.choice((1, 5, 50)))))
         self.trace.line(f"{self.name}: stored metadata is corrupted")
 
-    def lose_disk(self, *, all_of_it: bool = True) -> None:
-        """Replace the disk with an empty one; `all_of_it` also erases the key-value store."""
+    def lose_disk(self, *, including_store: bool = True) -> None:
+        """Replace the disk with an empty one; `including_store` also erases the key-value store."""
         assert not self.up
         self.disk = SimDisk(f"{self.name}.{self.lives}", capacity=self.capacity)
-        if all_of_it:
+        if including_store:
             self.pairs = Pairs()
         self.trace.line(f"{self.name} has an empty disk in place of its own")
 
@@ -342,7 +344,7 @@ class Machine:
         """Discard a metadata node's log and state."""
         self.lose_disk()
         self.notes.pop(NOTE_NAME, None)
-        self.rotten = False
+        self.corrupted = False
         self.failures.clear()
 
     def _cancel(self) -> None:

@@ -139,7 +139,7 @@ class SimTransport:
 
     async def _connect(self, host: str, port: int) -> SimConnection:
         network, source = self.network, self.process.name
-        await network.way(source, host)
+        await network.transit(source, host)
         listener = network.listeners.get((host, port))
         if listener is None:
             if host in network.without_power:
@@ -154,16 +154,16 @@ class SimTransport:
         network.connections[out] = network.connections[back] = (out, back)
         due = network.now() + network.delay(source, host)
         network.clock.at(due, lambda: listener.enqueue(theirs))
-        await network.way(host, source)
+        await network.transit(host, source)
         return ours
 
 
 class Network:
     """All links between hosts, and their faults; a host has the name of its process."""
 
-    def __init__(self, clock: Any, chance: random.Random, trace: Trace) -> None:
+    def __init__(self, clock: Any, rng: random.Random, trace: Trace) -> None:
         self.clock = clock
-        self.chance = chance
+        self.rng = rng
         self.trace = trace
         self.listeners: dict[tuple[str, int], SimListener] = {}
         self.connections: dict[SimPipe, tuple[SimPipe, SimPipe]] = {}
@@ -182,13 +182,13 @@ class Network:
 
     def delay(self, source: str, target: str) -> float:
         more = self.slow.get((source, target), 0.0)
-        return self.base_s + self.jitter_s * self.chance.random() + more * self.chance.random()
+        return self.base_s + self.jitter_s * self.rng.random() + more * self.rng.random()
 
     def sent(self, pipe: SimPipe, piece: bytes) -> None:
         self.bytes += len(piece)
         self.trace.bytes(pipe.source, pipe.target, piece)
 
-    async def way(self, source: str, target: str) -> None:
+    async def transit(self, source: str, target: str) -> None:
         """Wait for one small packet to travel from `source` to `target`."""
         await trio.sleep(self.delay(source, target))
         while self.is_blocked(source, target):
@@ -225,9 +225,9 @@ class Network:
         for pipe in (out, back):
             pieces = [piece for _, piece in pipe.flight if piece]
             pipe.flight.clear()
-            arrives = pieces[: self.chance.randrange(len(pieces) + 1)] if part else []
+            arrives = pieces[: self.rng.randrange(len(pieces) + 1)] if part else []
             if arrives:  # in a stream, only the last delivered piece can be truncated
-                arrives[-1] = arrives[-1][: self.chance.randrange(1, len(arrives[-1]) + 1)]
+                arrives[-1] = arrives[-1][: self.rng.randrange(1, len(arrives[-1]) + 1)]
             for piece in arrives:
                 pipe.take(piece)
             pipe.dropping = True

@@ -13,7 +13,7 @@ import trio
 
 from cfs.core.api import root
 from cfs.core.errors import CfsError, DeadlineExceeded, Retryable
-from tests.sim.machine import Life, Machine
+from tests.sim.machine import Incarnation, Machine
 
 PAUSE_S = 0.3
 TIMEOUT_S = 60.0
@@ -44,7 +44,7 @@ class Operator:
         cluster.enrol(machine)
         responses: list[Any] = []
 
-        async def main(_machine: Machine, life: Life) -> None:
+        async def main(_machine: Machine, life: Incarnation) -> None:
             process = life.process(machine, "process.Process")
             async with trio.open_nursery() as nursery:
                 await nursery.start(process.pool.run)
@@ -66,7 +66,7 @@ class Operator:
         try:
             number = (await self.command("job_start", kind=kind, spec=spec))["id"]
         except CfsError as error:
-            started = re.fullmatch(r"job (\d+) .* does that already and .*", str(error))
+            started = re.fullmatch(r"job (\d+) .* already covers this work and .*", str(error))
             if started is None:
                 return f"not started: {error}"
             number = int(started[1])  # the response was lost, or the job started automatically
@@ -96,7 +96,7 @@ async def _call_with_retries(process: Any, method: str, request: Any) -> Any:
     with trio.move_on_after(TIMEOUT_S):
         while True:
             try:
-                return await process.leader.ask(method, request, timeout_s=15)
+                return await process.leader.call(method, request, timeout_s=15)
             except (Retryable, DeadlineExceeded) as refused:
                 error = refused
             except CfsError as refused:

@@ -69,14 +69,14 @@ class Racer:
         self.written: dict[tuple[int, bytes], bytes] = {}
         """This racer's bystander files, checked if the client closes with its session intact."""
         self._explanations = races.explanations
-        self._chance = random.Random(f"{seed}/{name}")
+        self._rng = random.Random(f"{seed}/{name}")
         self._count = 0
 
     async def run(self, should_continue: Callable[[], bool]) -> None:
         steps = (self._create, self._remove, self._rename, self._use, self._use, self._bystander)
         while should_continue():
-            await self._checked(self._chance.choice(steps)())
-            await trio.sleep(self._chance.expovariate(RATE))
+            await self._checked(self._rng.choice(steps)())
+            await trio.sleep(self._rng.expovariate(RATE))
 
     async def _checked(
         self, call: Awaitable[Any], expected: frozenset[int] = EXPECTED_ERRNOS
@@ -85,12 +85,12 @@ class Racer:
             await call
         except CfsError as error:
             if not isinstance(error, FsError):
-                self._explanations.met(error, "a race")
+                self._explanations.check_error(error, "a race")
             elif error.errno not in expected:
                 self._explanations.needs_expiry(f"a race: {error!r}")
 
     async def _pause(self) -> None:
-        await trio.sleep(self._chance.choice(PAUSES_S))
+        await trio.sleep(self._rng.choice(PAUSES_S))
 
     async def _write(self, name: bytes, data: bytes) -> int:
         fh, attr = await self.files.create_file(self.directory, name, 0o644, os.O_RDWR)
@@ -111,35 +111,35 @@ class Racer:
             await self.files.release(fh)
 
     async def _create(self) -> None:
-        await self._write(self._chance.choice(NAMES), b"created")
+        await self._write(self._rng.choice(NAMES), b"created")
 
     async def _remove(self) -> None:
-        await self.files.unlink(self.directory, self._chance.choice(NAMES))
+        await self.files.unlink(self.directory, self._rng.choice(NAMES))
 
     async def _rename(self) -> None:
-        old, new = self._chance.sample(NAMES, 2)
+        old, new = self._rng.sample(NAMES, 2)
         await self.files.rename(self.directory, old, self.directory, new)
 
     async def _use(self) -> None:
         """Look up an inode, usually unlink it, and then use it by its number."""
-        files, name = self.files, self._chance.choice(NAMES)
-        if self._chance.random() < 0.5:
+        files, name = self.files, self._rng.choice(NAMES)
+        if self._rng.random() < 0.5:
             ino = await self._write(name, b"short-lived")
         else:
             ino = (await files.lookup(self.directory, name)).ino
-        if self._chance.random() < 0.7:
+        if self._rng.random() < 0.7:
             with contextlib.suppress(FsError):
                 await files.unlink(self.directory, name)
         await self._pause()
-        match self._chance.randrange(6):
+        match self._rng.randrange(6):
             case 0:
                 await files.setattr(ino, size=0)
             case 1:
                 await files.setxattr(ino, b"user.race", b"1")
             case 2:
-                await files.link(ino, self.directory, self._chance.choice(NAMES))
+                await files.link(ino, self.directory, self._rng.choice(NAMES))
             case _:
-                flags = os.O_RDWR | self._chance.choice((0, os.O_TRUNC))
+                flags = os.O_RDWR | self._rng.choice((0, os.O_TRUNC))
                 await self._with_handle(await files.open(ino, flags), ino, b"again")
 
     async def _bystander(self) -> None:

@@ -18,16 +18,16 @@ from tests.sim import checks, space, stored
 from tests.sim.clocks import DRIFT_MAX
 from tests.sim.cluster import Cluster, Shape
 from tests.sim.engine import simulate
-from tests.sim.faults import RE_HOMED, Fault, Nemesis, draw, of_journals
+from tests.sim.faults import NEED_SHORT_GRACE, Fault, Nemesis, draw, draw_journal_faults
 from tests.sim.history import History
-from tests.sim.machine import HONEST_ENDS, Machine
+from tests.sim.machine import DISK_FAULT_EXITS, Machine
 from tests.sim.operator import GRACE_S
-from tests.sim.past import look_back
 from tests.sim.races import Racer
 from tests.sim.sites import SitesRun
+from tests.sim.snapshots import read_snapshot
 from tests.sim.trace import Trace
-from tests.sim.upgrades import LASTS_S
-from tests.sim.versions import everywhere
+from tests.sim.upgrades import UPGRADE_WORK_S
+from tests.sim.versions import set_in_all_versions
 from tests.sim.workload import Plan, Worker, World
 
 HEAL_S = 180.0
@@ -39,7 +39,7 @@ RECLAIM_TIMEOUT_S = 120.0
 LONG = 0.1
 """Share of runs in which clients work for `LONG_S`: more than twice as long as a session lives."""
 LONG_S = 9.0
-NO_MAP_ERROR = "Unavailable: no meta node gave the cluster map"
+NO_MAP_ERROR = "Unavailable: no metadata node returned the cluster map"
 """The error with which a client may exit if it starts while no metadata node responds."""
 
 
@@ -132,40 +132,42 @@ class Run:
         self.report = report
         self.clock = clock
         self.trace = trace = tracing(clock, show=options.show)
-        chance = random.Random(f"{seed}/run")
-        self.shape = options.shape or Shape.draw(chance)
-        self.work_s = options.work_s or chance.choice((2.0, 3.0, 5.0))
-        self.plan = Plan(chance)
+        rng = random.Random(f"{seed}/run")
+        self.shape = options.shape or Shape.draw(rng)
+        self.work_s = options.work_s or rng.choice((2.0, 3.0, 5.0))
+        self.plan = Plan(rng)
         more = random.Random(f"{seed}/more")
         self.plan.widen(more)
         if more.random() < LONG and not options.work_s:
             self.work_s = max(self.work_s, LONG_S)
-        self.plan.grace_s = chance.choice((0.0, 0.2, 5.0))
-        self.quota = chance.choice(OPERATIONS) // self.shape.clients
+        self.plan.grace_s = rng.choice((0.0, 0.2, 5.0))
+        self.quota = rng.choice(OPERATIONS) // self.shape.clients
         self.plan.rate = self.quota / self.work_s / self.plan.workers
         self.plan.logs = random.Random(f"{seed}/logs").choice((0, 0, 3, 10))
         racing = random.Random(f"{seed}/races")
         self.plan.racers = racing.choice((0, 0, 1, 2))
         # nothing but the outcome of a race may depend on how long removed inodes are kept
-        everywhere("cfs.fs.meta.shard.led", LINGER_S=racing.choice((0.0, 0.0, 0.02, 3.0)))
-        everywhere("cfs.fs.meta.shard.reaper", GATHER_S=0.0)
+        set_in_all_versions(
+            "cfs.fs.meta.shard.leader", LINGER_S=racing.choice((0.0, 0.0, 0.02, 3.0))
+        )
+        set_in_all_versions("cfs.fs.meta.shard.reaper", GATHER_S=0.0)
         for name, value in options.plan.items():
             setattr(self.plan, name, value)
-        everywhere("cfs.fs.root.segments.collector", GRACE_S=self.plan.grace_s)
+        set_in_all_versions("cfs.fs.root.segments.collector", GRACE_S=self.plan.grace_s)
         self.speed_up_reclamation(random.Random(f"{seed}/space"))
         own_every = random.Random(f"{seed}/outcomes").choice((1, 2, 16))
-        everywhere("cfs.fs.meta.replicas.applier", OWN_EVERY=own_every)
+        set_in_all_versions("cfs.fs.meta.replicas.applier", OWN_EVERY=own_every)
         self.schedule = options.schedule
         if self.schedule is None:
             self.schedule = draw(
                 random.Random(f"{seed}/faults"), self.work_s, options.focus, options.length_s
             )
             if self.plan.logs and not options.focus:
-                self.schedule += of_journals(random.Random(f"{seed}/journals"), self.work_s)
+                self.schedule += draw_journal_faults(random.Random(f"{seed}/journals"), self.work_s)
         report.schedule, report.shape = self.schedule, self.shape
         upgraded = any(fault.kind == "upgrade" for fault in self.schedule)
         if upgraded:
-            self.work_s = max(self.work_s, LASTS_S)
+            self.work_s = max(self.work_s, UPGRADE_WORK_S)
             self.plan.rate = self.quota / self.work_s / self.plan.workers
         self.cluster = Cluster(seed=seed, shape=self.shape, clock=clock, trace=trace)
         self.cluster.drift = more.choice((0.0, DRIFT_MAX / 20, DRIFT_MAX))
@@ -175,16 +177,16 @@ class Run:
         self.seed = seed
 
     @staticmethod
-    def speed_up_reclamation(chance: random.Random) -> None:
+    def speed_up_reclamation(rng: random.Random) -> None:
         """Shorten space reclamation delays to seconds; safety must not depend on them."""
-        everywhere(
+        set_in_all_versions(
             "cfs.fs.root.segments.compactor",
-            PERIOD_S=chance.choice((0.5, 2.0)),
-            STILL_S=chance.choice((0.0, 1.0, 4.0)),
-            BRIEF_S=chance.choice((0.0, 0.5)),
-            THIN_BYTES=chance.choice((1, 100_000)),
+            PERIOD_S=rng.choice((0.5, 2.0)),
+            STILL_S=rng.choice((0.0, 1.0, 4.0)),
+            BRIEF_S=rng.choice((0.0, 0.5)),
+            THIN_BYTES=rng.choice((1, 100_000)),
         )
-        everywhere("cfs.fs.root.segments.sweep", AGE_MIN_S=chance.choice((1, 5)))
+        set_in_all_versions("cfs.fs.root.segments.sweep", AGE_MIN_S=rng.choice((1, 5)))
 
     async def run(self) -> None:
         cluster, report = self.cluster, self.report
@@ -221,10 +223,10 @@ class Run:
         with trio.fail_after(120):
             if self.plan.logs:
                 await self.nemesis.upgrades.finish(random.Random(f"{self.seed}/level"))
-                await self.cluster.whole(HEAL_S)
+                await self.cluster.wait_healthy(HEAL_S)
             await self.cluster.client(machine, work)
             self.nemesis.limits.tree = self.world.file_dir
-            if any(fault.kind in RE_HOMED for fault in self.schedule or ()):
+            if any(fault.kind in NEED_SHORT_GRACE for fault in self.schedule or ()):
                 await self.cluster.operate(commands.Set(name="grace_s", value=GRACE_S))
         if machine.failures:
             raise AssertionError(machine.failures[0])
@@ -234,19 +236,17 @@ class Run:
         name = f"client{number + 1}"
         machine = self.cluster.new_client(name)
         self.world.left[name] = self.quota
-        while self.world.goes_on(name) or not machine.lives:
-            chance = random.Random(f"{self.seed}/{name}/{machine.lives + 1}")
+        while self.world.should_continue(name) or not machine.lives:
+            rng = random.Random(f"{self.seed}/{name}/{machine.lives + 1}")
             key = f"{name}.{machine.lives + 1}"
 
-            async def work(files: Any, _life: Any, key: str = key, chance: Any = chance) -> None:
+            async def work(files: Any, _life: Any, key: str = key, rng: Any = rng) -> None:
                 workers = [
-                    Worker(self.world, files, key, random.Random(chance.getrandbits(64)), n)
+                    Worker(self.world, files, key, random.Random(rng.getrandbits(64)), n)
                     for n in range(self.plan.workers)
                 ]
                 watchers = [
-                    Worker(
-                        self.world, files, key, random.Random(f"{chance.random()}/watch"), 90 + n
-                    )
+                    Worker(self.world, files, key, random.Random(f"{rng.random()}/watch"), 90 + n)
                     for n in range(self.plan.readers)
                 ]
                 racers = self._racers(files, key, number)
@@ -268,9 +268,9 @@ class Run:
             self.history.lost(key, ended=True)
             self.world.leaving.discard(name)
             for failure in machine.failures[ends:]:
-                if not failure.startswith((*HONEST_ENDS, NO_MAP_ERROR)):
+                if not failure.startswith((*DISK_FAULT_EXITS, NO_MAP_ERROR)):
                     self.report.violations.append(f"{key} exited unexpectedly: {failure}")
-            await trio.sleep(0.5 * chance.random())
+            await trio.sleep(0.5 * rng.random())
 
     def _racers(self, files: Any, key: str, number: int) -> list[Racer]:
         """Make a client's racers. Two clients each have a directory, and a third shares one."""
@@ -284,7 +284,7 @@ class Run:
         cluster = self.cluster
         cluster.held_down.clear()
         try:
-            await cluster.whole(HEAL_S)
+            await cluster.wait_healthy(HEAL_S)
         except trio.TooSlowError:
             self.report.violations.append(f"not healed: waits for {cluster.waits_for}")
         self.trace.line("healed")
@@ -304,19 +304,19 @@ class Run:
         async def work(files: Any, _life: Any) -> None:
             worker = Worker(self.world, files, "reader", random.Random(0))
             for number, ino in enumerate(self.world.files):
-                await worker.did(f"file {number}", "read", (), lambda i=ino: worker._read(i))
-                if worker.knows_news:
+                await worker.perform(f"file {number}", "read", (), lambda i=ino: worker._read(i))
+                if worker.supports_new_features:
                     await worker.read_label(number)
             for number in range(2):
                 name = b"s%d" % number
-                await worker.did(f"swap {number}", "read", (),
+                await worker.perform(f"swap {number}", "read", (),
                                  lambda n=name: worker._read_name(n))  # fmt: skip
             for base in self.world.bases:
-                await worker.did("tree", "list", (base,), lambda b=base: worker._listed(b))
+                await worker.perform("tree", "list", (base,), lambda b=base: worker._listed(b))
                 for name in (b"a", b"b", b"c", b"d"):
                     await worker._lookup(base, name)
             for snapshot in self.history.snapshots:
-                await look_back(worker, *snapshot)
+                await read_snapshot(worker, *snapshot)
             self.report.violations += await self.world.races.missing(files)
             self.trace.counts["bystanders read"] = len(self.world.races.bystanders)
             self.trace.line("everything is read")
@@ -333,11 +333,11 @@ class Run:
 
     def _choose_offline(self) -> list[Machine]:
         """Choose storage nodes to power off for the final read, the corrupted one first."""
-        chance = random.Random(f"{self.seed}/away")
-        if chance.random() < 0.5:
+        rng = random.Random(f"{self.seed}/away")
+        if rng.random() < 0.5:
             return []
         stores = self.cluster.storages()
-        chance.shuffle(stores)
+        rng.shuffle(stores)
         stores.sort(key=lambda machine: machine.name != self.nemesis.damaged)
         count = self.cluster.losses()
         self.trace.counts["read without nodes"] += count
@@ -352,7 +352,7 @@ class Run:
         if why is not None:
             self.report.violations.append(f"not quiescent: {why}")
         with contextlib.suppress(trio.TooSlowError):
-            await self.cluster.whole(30)
+            await self.cluster.wait_healthy(30)
         self.report.violations += await self.nemesis.limits.check()
         await self._wait_for_reclamation()
 
@@ -368,7 +368,7 @@ class Run:
     def _check(self) -> None:
         report, cluster = self.report, self.cluster
         for machine in cluster.metas():
-            machine.pairs.rotten.clear()  # corruption that no node read must not fail the checks
+            machine.pairs.corrupted.clear()  # corruption that no node read must not fail the checks
         violations, report.checked, report.undecided = checks.histories(
             self.history, tuple(self.world.bases), brief=self.options.brief
         )
@@ -381,7 +381,7 @@ class Run:
         report.violations += checks.notes(cluster, self.world.notes)
         report.violations += checks.replicas(cluster)
         report.violations += checks.tree(cluster)
-        report.violations += stored.lacking(cluster, checks.leaders(cluster))
+        report.violations += stored.missing_fragments(cluster, checks.leaders(cluster))
         report.violations += cluster.watch.violations + self.trace.alarms
         report.violations += self.world.explanations.violations
         self.trace.counts["commands applied"] = cluster.watch.applied

@@ -47,10 +47,10 @@ from cfs.fs.root.sites.set_aside import Entry, SetAside
 from tests.sim import checks, stored
 from tests.sim.cluster import Cluster, Shape
 from tests.sim.homes import SimHome
-from tests.sim.machine import Life, Machine, SimPorts
+from tests.sim.machine import Incarnation, Machine, SimPorts
 from tests.sim.network import Network, SimTransport
 from tests.sim.trace import Trace
-from tests.sim.versions import everywhere
+from tests.sim.versions import set_in_all_versions
 
 if TYPE_CHECKING:
     from tests.sim.run import Options, Report
@@ -71,7 +71,7 @@ CLOCKS_APART_S = 1000.0
 class SiteLinkPorts(SimPorts):
     """The ports that a metadata node uses to connect to the other site."""
 
-    def __init__(self, machine: Machine, life: Life, title: str, remote: Cluster) -> None:
+    def __init__(self, machine: Machine, life: Incarnation, title: str, remote: Cluster) -> None:
         super().__init__(machine, life)
         self.machine, self.title = machine, title
         self.home = SimHome(machine.files, f"{machine.name}/site")
@@ -153,7 +153,7 @@ class Writer:
             if self.shares:
                 await self._share(files, len(self.done))
                 self.shared = len(self.done)
-            await trio.sleep(0.4 * self._run.chance.random())
+            await trio.sleep(0.4 * self._run.rng.random())
 
     async def _step(self, files: Any, number: int) -> None:
         source, target = (
@@ -200,25 +200,25 @@ class SitesRun:
     def __init__(self, options: Options, clock: Any, report: Report, trace: Trace) -> None:
         self.seed = seed = f"{options.seed}/sites"
         self.report, self.clock, self.trace = report, clock, trace
-        self.chance = chance = random.Random(seed)
+        self.rng = rng = random.Random(seed)
         network = Network(clock, random.Random(f"{seed}/network"), trace)
-        shards = chance.choice((1, 2, 3))
+        shards = rng.choice((1, 2, 3))
         self.fault_free = options.schedule == []
         self.sites: dict[str, Cluster] = {}
         for name, profile in (
             (A, Profile(2, 1)),
-            (B, chance.choice((Profile(2, 1), Profile(1, 1)))),
+            (B, rng.choice((Profile(2, 1), Profile(1, 1)))),
         ):
             shape = Shape(shards=shards, profile=profile, groups=4, storages=profile.total + 1)
             self.sites[name] = Cluster(
                 seed=seed + name, shape=shape, clock=clock, trace=trace, name=name,
-                network=network, follows=self.sites.get(A),
+                network=network, primary=self.sites.get(A),
             )  # fmt: skip
-        skew = chance.choice((0.0, -1.0, 1.0)) * CLOCKS_APART_S
+        skew = rng.choice((0.0, -1.0, 1.0)) * CLOCKS_APART_S
         self.sites[B].clocks_off_ns = int(skew * 1e9)
         self.network = network
         SimLinks.sites = self.sites
-        everywhere("cfs.fs.node.meta_node", SiteLinks=SimLinks)
+        set_in_all_versions("cfs.fs.node.meta_node", SiteLinks=SimLinks)
         self._check_recovery_points()
         self.over = False
         self.writers = [Writer(self, A, n) for n in range(WRITERS)]
@@ -235,7 +235,7 @@ class SitesRun:
             marked[state.group, number] = _shared(state)
 
         async def compare(follower: Follower) -> Any:
-            point = follower._known().showing
+            point = follower._require_secondary().showing
             site_state = await finish(follower)
             if point:
                 title = follower._replica.cluster().name
@@ -269,8 +269,8 @@ class SitesRun:
                     if not self.fault_free:
                         failing.start_soon(self._fail)
                     await self._wait_for_initial_sync(b)
-                    await trio.sleep(5 * self.chance.random())
-                    act = self.chance.choice(
+                    await trio.sleep(5 * self.rng.random())
+                    act = self.rng.choice(
                         (self._planned_failovers, self._planned_failovers, self._forced_failover)
                     )
                     self.trace.counts[f"sites: {act.__name__}"] += 1
@@ -346,7 +346,7 @@ class SitesRun:
                     if self._site_state(cluster) == before and not before.showing:
                         self.trace.counts["recovery points read"] += 1
                         self._check_prefix(f"{cluster.title} as secondary", seen, at - age_s)
-                await trio.sleep(0.5 * self.chance.random())
+                await trio.sleep(0.5 * self.rng.random())
 
         while True:
             await cluster.client(machine, work)
@@ -365,7 +365,7 @@ class SitesRun:
                     self.violate(f"{name} exists twice")
                 names.add(name)
                 seen[writer].add(int(number))
-                if self.chance.random() < 0.2:
+                if self.rng.random() < 0.2:
                     await self._read(files, f"{top}/way.to{way}/{name}", writer, int(number))
         for way in range(DIRECTORY_COUNT):
             for entry in await files.list_directory(f"{top}/way.from{way}"):
@@ -401,30 +401,30 @@ class SitesRun:
 
     async def _fail(self) -> None:
         """Inject one fault after another, waiting for recovery after each."""
-        chance = random.Random(f"{self.seed}/faults")
+        rng = random.Random(f"{self.seed}/faults")
         while True:
-            await trio.sleep(3 * chance.random())
-            cluster = chance.choice(list(self.sites.values()))
-            kind = chance.choice(("leader", "kill", "power", "link", "hand"))
+            await trio.sleep(3 * rng.random())
+            cluster = rng.choice(list(self.sites.values()))
+            kind = rng.choice(("leader", "kill", "power", "link", "hand"))
             self.trace.line(f"fault {kind} at {cluster.title}")
             self.trace.counts[f"fault {kind}"] += 1
             if kind == "link":
-                await self._without_link(4 * chance.random())
+                await self._without_link(4 * rng.random())
                 continue
-            leading = [m for m in cluster.metas() if m.node and m.node.office.replica.leads]
+            leading = [m for m in cluster.metas() if m.node and m.node.root_server.replica.leads]
             candidates = (
                 [*cluster.metas(), *cluster.storages()] if kind in ("kill", "power") else leading
             )
-            machine = chance.choice(candidates or cluster.metas())
+            machine = rng.choice(candidates or cluster.metas())
             if kind == "hand" and machine.node is not None:
                 with trio.move_on_after(3):
-                    await machine.node.office.hand_over()
+                    await machine.node.root_server.hand_over()
             elif kind == "power":
                 machine.cut_power(None)
             else:
                 machine.kill()
             with trio.move_on_after(60):
-                while cluster.lacks() is not None:  # noqa: ASYNC110 - polls many nodes
+                while cluster.unhealthy_reason() is not None:  # noqa: ASYNC110 - polls many nodes
                     await trio.sleep(0.3)
 
     @asynccontextmanager
@@ -471,13 +471,13 @@ class SitesRun:
 
     async def _planned_failovers(self, failing: trio.Nursery) -> None:
         """Run planned failovers back and forth under faults, abandoning some halfway."""
-        for site, other in ((B, A), (A, B), (B, A))[: self.chance.choice((1, 2, 3))]:
-            if self.chance.random() < 0.3:
+        for site, other in ((B, A), (A, B), (B, A))[: self.rng.choice((1, 2, 3))]:
+            if self.rng.random() < 0.3:
                 cluster = self.sites[site]
-                with trio.move_on_after(2 * self.chance.random()), contextlib.suppress(CfsError):
+                with trio.move_on_after(2 * self.rng.random()), contextlib.suppress(CfsError):
                     await cluster.operator.command("site_failover", site=cluster.title)
                 self.trace.counts["failovers abandoned"] += 1
-                if self.chance.random() < 0.5:
+                if self.rng.random() < 0.5:
                     site, other = other, site  # noqa: PLW2901 - revert to the old primary
             await self._fail_over(site)
             await self._check_primary(site, "after a planned failover", self.clock.now)
@@ -486,7 +486,7 @@ class SitesRun:
                     break
             self.writers.append(Writer(self, site, len(self.writers)))
             failing.start_soon(self._write, self.writers[-1])
-            await trio.sleep(4 * self.chance.random())
+            await trio.sleep(4 * self.rng.random())
 
     async def _check_failback(self, files: Any, seen: dict[str, set[int]], until: float) -> None:
         """Check the result of a failback against each writer's acknowledged writes."""
@@ -556,7 +556,7 @@ class SitesRun:
     async def _forced_failover(self, failing: trio.Nursery) -> None:
         """Force a failover while the partitioned primary keeps writing, then fail back."""
         async with self._partitioned():
-            await trio.sleep(3 * self.chance.random())
+            await trio.sleep(3 * self.rng.random())
             began = self.clock.now
             result = await self._fail_over(B, accept_loss=True)
             if result is None:
@@ -567,7 +567,7 @@ class SitesRun:
                 )
             self.writers.append(Writer(self, B, len(self.writers)))
             failing.start_soon(self._write, self.writers[-1])
-            await trio.sleep(5 * self.chance.random())
+            await trio.sleep(5 * self.rng.random())
         with trio.move_on_after(TIMEOUT_S):
             while True:
                 site_state = self._site_state(self.sites[A])
@@ -589,9 +589,9 @@ class SitesRun:
 
     async def _fail_back(self) -> str:
         """Run `cfs failback` at a random site and return the job's final state."""
-        operator = self.chance.choice(list(self.sites.values())).operator
+        operator = self.rng.choice(list(self.sites.values())).operator
         try:
-            if self.chance.random() < 0.3:
+            if self.rng.random() < 0.3:
                 await operator.follow((await operator.command("site_failback", dry_run=True))["id"])
             number = (await operator.command("site_failback"))["id"]
         except CfsError as error:
@@ -605,7 +605,7 @@ class SitesRun:
     async def _end(self) -> None:
         for cluster in self.sites.values():
             with contextlib.suppress(trio.TooSlowError):
-                await cluster.whole(FINAL_S)
+                await cluster.wait_healthy(FINAL_S)
         why: str | None = "nothing yet"
         limit = self.clock.now + FINAL_S
         while why is not None and self.clock.now < limit:
@@ -615,7 +615,7 @@ class SitesRun:
             self.violate(f"the sites stay different: {why}")
         for cluster in self.sites.values():
             violations = checks.tree(cluster) + checks.replicas(cluster)
-            violations += stored.lacking(cluster, checks.leaders(cluster))
+            violations += stored.missing_fragments(cluster, checks.leaders(cluster))
             self.report.violations += [f"{cluster.title}: {violation}" for violation in violations]
             self.report.violations += cluster.watch.violations
         self.report.violations += self.trace.alarms

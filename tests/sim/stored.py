@@ -14,7 +14,7 @@ from cfs.core.ids import SEGMENT_ID_BYTES
 REPORTED_MAX = 3
 
 
-def lacking(cluster: Any, leaders: dict[int, Any]) -> list[str]:
+def missing_fragments(cluster: Any, leaders: dict[int, Any]) -> list[str]:
     """Describe the segments with fewer fragments or copies than their profile requires."""
     used = {
         bytes(key[1 : 1 + SEGMENT_ID_BYTES])

@@ -16,7 +16,7 @@ from cfs.core.errors import CfsError
 from tests.sim.operator import Operator
 from tests.sim.versions import NEXT, THIS, Version
 
-LASTS_S = 12.0
+UPGRADE_WORK_S = 12.0
 """How long clients work, at least, in a run with an upgrade."""
 RESTART_TIMEOUT_S = 20.0
 """How long an operator waits for a process that was upgraded, before the next one."""
@@ -35,29 +35,31 @@ class Upgrades:
         self._counts = cluster.trace.counts
         self._begun = False
 
-    async def upgrade(self, chance: random.Random) -> None:
+    async def upgrade(self, rng: random.Random) -> None:
         """Install the next version, then raise the feature level or roll back; once per run."""
         if self._begun:
             return
         self._begun = True
         with self._world.staying():
-            await self._install(NEXT, chance)
-            if chance.random() < 0.3:
-                await self._install(THIS, chance)
+            await self._install(NEXT, rng)
+            if rng.random() < 0.3:
+                await self._install(THIS, rng)
                 self._counts["clusters rolled back"] += 1
-            elif await self.finish(chance):
+            elif await self.finish(rng):
                 self._counts["clusters upgraded"] += 1
-                if chance.random() < 0.5:
-                    await self._start_old_version(chance)
+                if rng.random() < 0.5:
+                    await self._start_old_version(rng)
 
-    async def finish(self, chance: random.Random) -> bool:
+    async def finish(self, rng: random.Random) -> bool:
         """Raise the feature level, with retries; return False on timeout."""
-        self._cluster.rises = self._cluster.rises or self._cluster.version is NEXT
-        evict = chance.random() < 0.3
+        self._cluster.level_raise_requested = (
+            self._cluster.level_raise_requested or self._cluster.version is NEXT
+        )
+        evict = rng.random() < 0.3
         done = False
         async with trio.open_nursery() as nursery:
-            if chance.random() < 0.5:
-                nursery.start_soon(self._leaders_die, chance)
+            if rng.random() < 0.5:
+                nursery.start_soon(self._leaders_die, rng)
             with trio.move_on_after(FINISH_S):
                 while not done:
                     try:
@@ -72,17 +74,17 @@ class Upgrades:
         await self._remount()  # restart evicted clients
         return done
 
-    async def _install(self, version: Version, chance: random.Random) -> None:
+    async def _install(self, version: Version, rng: random.Random) -> None:
         """Restart the nodes one at a time with `version`, and usually the mounts too."""
         cluster = self._cluster
         cluster.version = version
         nodes = [*cluster.metas(), *cluster.storages()]
-        chance.shuffle(nodes)
+        rng.shuffle(nodes)
         for machine in nodes:
             if machine.version is not version:
                 await self._replace(machine, version)
-                await trio.sleep(0.5 * chance.random())
-        if version is THIS or chance.random() < 0.7:
+                await trio.sleep(0.5 * rng.random())
+        if version is THIS or rng.random() < 0.7:
             await self._remount()
 
     async def _replace(self, machine: Any, version: Version) -> None:
@@ -108,20 +110,20 @@ class Upgrades:
             if machine.up and machine.life.version is not cluster.version:
                 machine.kill()
 
-    async def _leaders_die(self, chance: random.Random) -> None:
-        for _ in range(chance.randrange(1, 4)):
-            await trio.sleep(0.4 * chance.random())
+    async def _leaders_die(self, rng: random.Random) -> None:
+        for _ in range(rng.randrange(1, 4)):
+            await trio.sleep(0.4 * rng.random())
             leading = [
                 machine for machine in self._cluster.metas()
                 if machine.node and any(g.is_leader for g in machine.node.host.groups.values())
             ]  # fmt: skip
             if leading:
-                chance.choice(leading).kill()
+                rng.choice(leading).kill()
 
-    async def _start_old_version(self, chance: random.Random) -> None:
+    async def _start_old_version(self, rng: random.Random) -> None:
         """Start old software on a node, which must exit so that `Cluster` upgrades it."""
         cluster = self._cluster
-        machine = chance.choice([*cluster.metas(), *cluster.storages()])
+        machine = rng.choice([*cluster.metas(), *cluster.storages()])
         machine.version = THIS
         machine.kill()
         with trio.move_on_after(RESTART_TIMEOUT_S):

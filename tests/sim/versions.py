@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from types import ModuleType
 from typing import Any
 
-from tests.sim import news
+from tests.sim import next_version
 
 SHARED = frozenset({"cfs.core.errors"})
 COPIED = frozenset({"tests.sim.bugs", "tests.sim.homes"})
@@ -79,7 +79,7 @@ class Copy(Version):
 
 
 THIS = Version()
-NEXT = Copy("next", news.CHANGES)
+NEXT = Copy("next", next_version.CHANGES)
 ALL = (THIS, NEXT)
 
 
@@ -89,7 +89,7 @@ def load() -> None:
         NEXT.module(f"cfs.fs.node.{role}")
 
 
-def everywhere(module: str, **values: Any) -> None:
+def set_in_all_versions(module: str, **values: Any) -> None:
     """Set global variables of a module in every version."""
     for version in ALL:
         vars(version.module(module)).update(values)

@@ -96,16 +96,16 @@ class FaultySender:
         self._delayed: list[tuple[int, list[bytes], Sequence[bytes]]] = []
 
     def send(self, node: int, messages: list[bytes], outcomes: Sequence[bytes] = ()) -> None:
-        rates, chance = self._cluster.mischief, self._cluster.sender_chance
+        rates, rng = self._cluster.message_faults, self._cluster.sender_rng
         if rates:
-            draw = chance.random()
+            draw = rng.random()
             if draw < rates.get("drop", 0):
                 self._cluster.trace.counts["raft batches dropped"] += 1
                 return
-            if chance.random() < rates.get("repeat", 0):
+            if rng.random() < rates.get("repeat", 0):
                 self._cluster.trace.counts["raft batches repeated"] += 1
                 self._inner.send(node, list(messages), outcomes)
-            if chance.random() < rates.get("reorder", 0):
+            if rng.random() < rates.get("reorder", 0):
                 self._cluster.trace.counts["raft batches reordered"] += 1
                 self._delayed.append((node, list(messages), outcomes))
                 return

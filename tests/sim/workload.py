@@ -61,27 +61,27 @@ class Unobserved(Unavailable):
 class Plan:
     """The workload mix, drawn from the seed."""
 
-    def __init__(self, chance: random.Random) -> None:
-        self.tree = chance.choice((0, 2, 4))
-        self.file = chance.choice((1, 3, 5))
-        self.swap = chance.choice((0, 1, 2))
-        self.lock = chance.choice((0, 0, 1))
+    def __init__(self, rng: random.Random) -> None:
+        self.tree = rng.choice((0, 2, 4))
+        self.file = rng.choice((1, 3, 5))
+        self.swap = rng.choice((0, 1, 2))
+        self.lock = rng.choice((0, 0, 1))
         if not (self.tree or self.lock):
             self.tree = 2
-        self.files = chance.choice((2, 3, 5))
-        self.bases = chance.choice((1, 2, 3))
-        self.spread = chance.choice((0, 0, 1, 2))
+        self.files = rng.choice((2, 3, 5))
+        self.bases = rng.choice((1, 2, 3))
+        self.spread = rng.choice((0, 0, 1, 2))
         """Number of base directories whose subdirectories are spread over all shards."""
-        self.names = chance.choice((2, 3, 4))
-        self.workers = chance.choice((1, 1, 2, 3))
+        self.names = rng.choice((2, 3, 4))
+        self.workers = rng.choice((1, 1, 2, 3))
         """Number of concurrent processes on each client."""
         self.rate = 30.0
         """Operations per second and client, issued in bursts."""
-        self.large = chance.choice((0.0, 0.1, 0.3))
+        self.large = rng.choice((0.0, 0.1, 0.3))
         """Share of writes of tens to hundreds of KiB."""
-        self.same = chance.choice((0.0, 0.2, 0.6))
+        self.same = rng.choice((0.0, 0.2, 0.6))
         """Share of large writes that duplicate other clients' data."""
-        self.pool = [chance.randbytes(size) for size in (70_000, 90_000, 150_000)]
+        self.pool = [rng.randbytes(size) for size in (70_000, 90_000, 150_000)]
         self.readers = 0
         """Number of read-only processes on each client; they exercise its caches."""
         self.grace_s = 0.0
@@ -97,10 +97,10 @@ class Plan:
         self.clones = 0.2
         """Share of replacement files that are created as clones."""
 
-    def widen(self, chance: random.Random) -> None:
+    def widen(self, rng: random.Random) -> None:
         """Draw the optional parts of the workload: readers and long-held locks."""
-        self.readers = chance.choice((0, 0, 0, 2))
-        self.holds = chance.choice((0.0, 0.0, 0.1, 0.3))
+        self.readers = rng.choice((0, 0, 0, 2))
+        self.holds = rng.choice((0.0, 0.0, 0.1, 0.3))
 
 
 class World:
@@ -134,7 +134,7 @@ class World:
         self.held: list[tuple[int, str, float, float]] = []
         """(lock file, client, start, end) of each interval in which a lock was certainly held."""
 
-    def goes_on(self, client: str) -> bool:
+    def should_continue(self, client: str) -> bool:
         """Return whether a client has time or operations left and should keep working."""
         if client in self.leaving:
             return False
@@ -200,17 +200,17 @@ class Worker:
     """A workload process on a client; `number` distinguishes concurrent workers."""
 
     def __init__(
-        self, world: World, files: Files, name: str, chance: random.Random, number: int = 0
+        self, world: World, files: Files, name: str, rng: random.Random, number: int = 0
     ) -> None:
         self.world = world
         self.history = world.history
         self.files = files
         self.name = name
         self.client = name.partition(".")[0]
-        self.chance = chance
+        self.rng = rng
         self.directories: list[int] = []
         """Inodes of the directories that this worker created or looked up."""
-        self.known: list[int] = []
+        self.file_inos: list[int] = []
         """Inodes of the files that this worker created or looked up."""
         self.count = number << 32
         self.number = number
@@ -227,17 +227,17 @@ class Worker:
         world, plan = self.world, self.world.plan
         kinds = ["tree", "file", "swap", "lock"]
         weights = [plan.tree, plan.file, plan.swap, plan.lock]
-        while world.goes_on(self.client):
+        while world.should_continue(self.client):
             if world.stays and world.left[self.client] <= world.kept:
                 await trio.sleep(0.1)
                 continue
-            kind = self.chance.choices(kinds, weights)[0]
-            if self.knows_news and self.chance.random() < NEW_FEATURE_SHARE:
-                kind = "news"
+            kind = self.rng.choices(kinds, weights)[0]
+            if self.supports_new_features and self.rng.random() < NEW_FEATURE_SHARE:
+                kind = "new_feature"
             await getattr(self, kind)()
             world.left[self.client] -= 1
-            pause = self.chance.random() < 0.3 and self.now < world.stop_at
-            await trio.sleep(self.chance.expovariate(0.3 * plan.rate) if pause else 0)
+            pause = self.rng.random() < 0.3 and self.now < world.stop_at
+            await trio.sleep(self.rng.expovariate(0.3 * plan.rate) if pause else 0)
 
     async def watch(self, number: int) -> None:
         """Read one file and look up one name repeatedly until the run stops.
@@ -245,16 +245,16 @@ class Worker:
         The reader touches nothing else, so its client can serve it from the cache for as long as
         the leases allow.
         """
-        world, chance = self.world, self.chance
+        world, rng = self.world, self.rng
         number %= len(world.files)
         ino = world.files[number]
-        parent, name = chance.choice(world.bases), self._name()
+        parent, name = rng.choice(world.bases), self._name()
         while self.now < world.stop_at:
-            if not world.plan.tree or chance.random() < 0.6:
-                await self.did(f"file {number}", "read", (), lambda: self._read(ino))
+            if not world.plan.tree or rng.random() < 0.6:
+                await self.perform(f"file {number}", "read", (), lambda: self._read(ino))
             else:
                 await self._lookup(parent, name)
-            await trio.sleep(chance.expovariate(READS_PER_SECOND))
+            await trio.sleep(rng.expovariate(READS_PER_SECOND))
 
     async def finish(self) -> None:
         """Sync all changes, and record them as durable or possibly lost."""
@@ -271,17 +271,17 @@ class Worker:
     def _may_have_lost(self, error: CfsError, object_: str | None = None) -> None:
         """Record a failed sync: EIO reports a loss; otherwise the data is still pending."""
         assert error.errno != errno.EDQUOT, "an accepted write must not fail its quota later"
-        self.world.explanations.met(error, "sync")
+        self.world.explanations.check_error(error, "sync")
         if error.errno == errno.EIO:
             self.history.lost(self.name, object_)
 
-    async def did(self, object_: str, kind: str, args: tuple[Any, ...], call: Any) -> Op:
+    async def perform(self, object_: str, kind: str, args: tuple[Any, ...], call: Any) -> Op:
         """Run one operation and record its result in the history."""
         op = self.history.begin(self.name, object_, kind, *args)
         try:
             value = await call()
         except FsError as error:
-            self.world.explanations.met(error, f"{object_} {kind}")
+            self.world.explanations.check_error(error, f"{object_} {kind}")
             if error.errno == errno.EDQUOT and op.changes:
                 self.history.refused(op)
                 return op
@@ -291,7 +291,7 @@ class Worker:
                 self.history.lost(self.name, object_)
         except CfsError as error:
             if not isinstance(error, Unobserved):
-                self.world.explanations.met(error, f"{object_} {kind}")
+                self.world.explanations.check_error(error, f"{object_} {kind}")
             self.history.end(op, None)
         else:
             self.history.end(op, ("ok", value))
@@ -301,29 +301,29 @@ class Worker:
     # --- features of the next version
 
     @property
-    def knows_news(self) -> bool:
+    def supports_new_features(self) -> bool:
         """Whether this client and the cluster support the next version's features."""
-        return hasattr(self.files, "set_label") and self.files.knows_news()
+        return hasattr(self.files, "set_label") and self.files.supports_new_features()
 
-    async def news(self) -> None:
+    async def new_feature(self) -> None:
         """Use a feature of the next version: set or read a label, or store a note."""
-        number = self.chance.randrange(len(self.world.files))
+        number = self.rng.randrange(len(self.world.files))
         ino = self.world.files[number]
-        kind = self.chance.choice(("label", "label", "look", "note"))
+        kind = self.rng.choice(("label", "label", "look", "note"))
         if kind == "look":
             await self.read_label(number)
         elif kind == "label":
             self.count += 1
-            label = self.chance.randrange(1, 1 << 32)
+            label = self.rng.randrange(1, 1 << 32)
 
             async def set_label() -> None:
                 await self.files.set_label(ino, label)
 
-            await self.did(f"label {number}", "replace", (b"%d" % label,), set_label)
+            await self.perform(f"label {number}", "replace", (b"%d" % label,), set_label)
         else:
             self.count += 1
             shard, name = shard_of(ino), b"%s.%d" % (self.name.encode(), self.count)
-            text = self.chance.randbytes(20)
+            text = self.rng.randbytes(20)
             with contextlib.suppress(CfsError):
                 await self.files.note(shard, name, text)
                 self.world.notes[shard, name] = text
@@ -334,33 +334,31 @@ class Worker:
             label = (await self.files.getattr(self.world.files[number])).label
             return b"%d" % label if label else b""
 
-        await self.did(f"label {number}", "read", (), read)
+        await self.perform(f"label {number}", "read", (), read)
 
     # --- namespace operations
 
     def _parent(self) -> int:
         bases = self.world.bases
-        if self.directories and self.chance.random() < 0.3:
-            return self.chance.choice(self.directories[-4:])
-        return self.chance.choice(bases)
+        if self.directories and self.rng.random() < 0.3:
+            return self.rng.choice(self.directories[-4:])
+        return self.rng.choice(bases)
 
     def _target(self, parent: int) -> int:
         """Choose a rename's target directory, preferring one that may be in another shard."""
         others = [base for base in self.world.bases if base != parent]
-        return (
-            self.chance.choice(others) if others and self.chance.random() < 0.6 else self._parent()
-        )
+        return self.rng.choice(others) if others and self.rng.random() < 0.6 else self._parent()
 
     def _name(self) -> bytes:
-        return NAMES[self.chance.randrange(self.world.plan.names)]
+        return NAMES[self.rng.randrange(self.world.plan.names)]
 
     async def tree(self) -> None:
-        kind = self.chance.choices(list(TREE_OPS), list(TREE_OPS.values()))[0]
+        kind = self.rng.choices(list(TREE_OPS), list(TREE_OPS.values()))[0]
         parent, name, files = self._parent(), self._name(), self.files
         visited = {*self.world.bases, *self.directories}  # the model may not know other inodes yet
         present = [entry for entry in list(self.world.present)[-8:] if entry[0] in visited]
-        if kind in ON_PRESENT and present and self.chance.random() < 0.6:
-            parent, name = self.chance.choice(present)
+        if kind in ON_PRESENT and present and self.rng.random() < 0.6:
+            parent, name = self.rng.choice(present)
         match kind:
             case "create":
                 await self._create(kind, parent, name, lambda: files.mknod(
@@ -375,17 +373,17 @@ class Worker:
                 await self._create(kind, parent, name, lambda: files.symlink(parent, name, b"x"))
             case "unlink" | "rmdir":
                 remove = getattr(files, kind)
-                await self.did("tree", kind, (parent, name), lambda: remove(parent, name))
+                await self.perform("tree", kind, (parent, name), lambda: remove(parent, name))
             case "rename":
                 to, new = self._target(parent), self._name()
-                await self.did("tree", kind, (parent, name, to, new),
+                await self.perform("tree", kind, (parent, name, to, new),
                                lambda: files.rename(parent, name, to, new))  # fmt: skip
             case "link":
                 await self._link(parent, name)
             case "lookup":
                 await self._lookup(parent, name)
             case "list":
-                await self.did("tree", "list", (parent,), lambda: self._listed(parent))
+                await self.perform("tree", "list", (parent,), lambda: self._listed(parent))
             case "syncdir":
                 await self._sync_directory(parent)
 
@@ -393,19 +391,19 @@ class Worker:
         async def create() -> int:
             return (await call()).ino
 
-        op = await self.did("tree", kind, (parent, name), create)
+        op = await self.perform("tree", kind, (parent, name), create)
         if kind == "create" and op.result is not None and op.result[0] == "ok":
-            self.known.append(op.result[1])
+            self.file_inos.append(op.result[1])
         return op
 
     async def _link(self, parent: int, name: bytes) -> None:
-        if self.known:
-            ino = self.chance.choice(self.known[-4:])
+        if self.file_inos:
+            ino = self.rng.choice(self.file_inos[-4:])
 
             async def linked() -> None:
                 await self.files.link(ino, parent, name)
 
-            await self.did("tree", "link", (ino, parent, name), linked)
+            await self.perform("tree", "link", (ino, parent, name), linked)
 
     async def _lookup(self, parent: int, name: bytes) -> None:
         async def lookup() -> tuple[str, int, int]:
@@ -414,10 +412,10 @@ class Worker:
             if kind == "d":
                 self.directories.append(attr.ino)
             elif kind == "f":
-                self.known.append(attr.ino)
+                self.file_inos.append(attr.ino)
             return kind, attr.ino, attr.nlink
 
-        await self.did("tree", "lookup", (parent, name), lookup)
+        await self.perform("tree", "lookup", (parent, name), lookup)
 
     async def _listed(self, ino: int) -> tuple[tuple[bytes, str], ...]:
         """List a directory atomically. Raises Unobserved if it always takes several pages."""
@@ -466,34 +464,34 @@ class Worker:
 
     def _bytes(self) -> bytes:
         self.count += 1
-        size = self.chance.choice((1, 60, 700, 5000, 20_000))
-        if self.chance.random() < self.world.plan.large:
-            if self.chance.random() < self.world.plan.same:
-                return self.chance.choice(self.world.plan.pool)
-            size = self.chance.choice((70_000, 150_000, 300_000))
-        if self.chance.random() < 0.3:
+        size = self.rng.choice((1, 60, 700, 5000, 20_000))
+        if self.rng.random() < self.world.plan.large:
+            if self.rng.random() < self.world.plan.same:
+                return self.rng.choice(self.world.plan.pool)
+            size = self.rng.choice((70_000, 150_000, 300_000))
+        if self.rng.random() < 0.3:
             return (b"%s.%d " % (self.name.encode(), self.count) * (size // 8 + 1))[:size]
-        return self.chance.randbytes(size)
+        return self.rng.randbytes(size)
 
     async def file(self) -> None:
-        number = self.chance.randrange(len(self.world.files))
+        number = self.rng.randrange(len(self.world.files))
         ino, object_ = self.world.files[number], f"file {number}"
         weights = {**FILE_OPS, "busy": self.world.plan.busy, "log": self.world.plan.logs}
-        kind = self.chance.choices(list(weights), list(weights.values()))[0]
+        kind = self.rng.choices(list(weights), list(weights.values()))[0]
         if kind == "read":
-            await self.did(object_, "read", (), lambda: self._read(ino))
+            await self.perform(object_, "read", (), lambda: self._read(ino))
         elif kind == "truncate":
-            size = self.chance.choice((0, 0, 100, 6000))
+            size = self.rng.choice((0, 0, 100, 6000))
 
             async def truncate() -> None:
                 await self.files.setattr(ino, size=size)
 
-            await self.did(object_, "truncate", (size,), truncate)
+            await self.perform(object_, "truncate", (size,), truncate)
         elif kind == "busy":
             await self._commit_as_databases(ino, object_)
         elif kind == "log":
-            for _ in range(self.chance.randrange(2, 9)):
-                kind = self.chance.choice(("append", "append", "write"))
+            for _ in range(self.rng.randrange(2, 9)):
+                kind = self.rng.choice(("append", "append", "write"))
                 await self._write(ino, object_, kind, synced=0.9)
                 self.world.left[self.client] -= 1
         else:
@@ -509,14 +507,14 @@ class Worker:
         try:
             if kind != "sync":
                 data = self._bytes()
-                offset = 0 if self.chance.random() < 0.5 else self.chance.choice((10, 4096, 9000))
+                offset = 0 if self.rng.random() < 0.5 else self.rng.choice((10, 4096, 9000))
                 args = (data,) if kind == "append" else (offset, data)
 
                 async def written() -> None:
                     assert await files.write(fh, offset, data) == len(data)
 
-                await self.did(object_, kind, args, written)
-            if kind == "sync" or self.chance.random() < synced:
+                await self.perform(object_, kind, args, written)
+            if kind == "sync" or self.rng.random() < synced:
                 await self._sync_file(fh, object_)
         finally:
             with trio.CancelScope(shield=False):
@@ -524,15 +522,15 @@ class Worker:
 
     async def _commit_as_databases(self, ino: int, object_: str) -> None:
         """Overwrite a file's hot range and append a record, which keeps the segment alive."""
-        files, data, record = self.files, self.chance.randbytes(BUSY_BYTES), self._bytes()[:900]
+        files, data, record = self.files, self.rng.randbytes(BUSY_BYTES), self._bytes()[:900]
         try:
             fh = await files.open(ino, os.O_WRONLY)
             end = await files.open(ino, os.O_WRONLY | os.O_APPEND)
         except CfsError:
             return
         try:
-            await self.did(object_, "write", (0, data), lambda: self._written(fh, data))
-            await self.did(object_, "append", (record,), lambda: self._written(end, record))
+            await self.perform(object_, "write", (0, data), lambda: self._written(fh, data))
+            await self.perform(object_, "append", (record,), lambda: self._written(end, record))
             await self._sync_file(fh, object_)
         finally:
             await files.release(fh)
@@ -565,16 +563,16 @@ class Worker:
     # --- replacing by rename
 
     async def swap(self) -> None:
-        number = self.chance.randrange(2)
+        number = self.rng.randrange(2)
         name, object_ = b"s%d" % number, f"swap {number}"
-        if self.chance.random() < 0.5:
-            await self.did(object_, "read", (), lambda: self._read_name(name))
+        if self.rng.random() < 0.5:
+            await self.perform(object_, "read", (), lambda: self._read_name(name))
             return
         data = self._bytes()
         self.count += 1
         temporary = b"%s.%d" % (self.name.encode(), self.count)
-        sync = self.chance.random() < 0.4
-        clone = self.chance.random() < self.world.plan.clones
+        sync = self.rng.random() < 0.4
+        clone = self.rng.random() < self.world.plan.clones
         synced: list[int] = []
 
         async def replaced() -> None:
@@ -591,7 +589,7 @@ class Worker:
             finally:
                 await files.release(fh)
 
-        op = await self.did(object_, "replace", (data,), replaced)
+        op = await self.perform(object_, "replace", (data,), replaced)
         if synced and op.result is not None:
             before = self.history.unsynced(self.name, object_)
             self.history.synced(self.name, [op, *(o for o in before if o.ret <= op.invoke)])
@@ -627,15 +625,15 @@ class Worker:
 
     async def lock(self) -> None:
         """Hold an exclusive lock briefly and record the interval when it was certainly held."""
-        files, chance = self.files, self.chance
-        number = chance.randrange(len(self.world.lock_files))
+        files, rng = self.files, self.rng
+        number = rng.randrange(len(self.world.lock_files))
         ino, flock = self.world.lock_files[number], number == 1
         owner = self.count = self.count + 1
         shard = files.client.inodes[ino].shard
         counts = self.history.trace.counts
         try:
             with trio.move_on_after(3) as scope:
-                wait = chance.random() < 0.7
+                wait = rng.random() < 0.7
                 await files.setlk(ino, owner, 0, END, 1, owner, wait=wait, flock=flock)
         except CfsError:
             counts["lock refused"] += 1
@@ -644,15 +642,15 @@ class Worker:
             return
         counts["lock taken"] += 1
         began = until = self.now
-        long = self.world.plan.holds and chance.random() < self.world.plan.holds
-        over = began + (HELD_S * chance.random() if long else 0.0)
-        for iteration in range(1000 if long else chance.randrange(1, 6)):
+        long = self.world.plan.holds and rng.random() < self.world.plan.holds
+        over = began + (HELD_S * rng.random() if long else 0.0)
+        for iteration in range(1000 if long else rng.randrange(1, 6)):
             if not files.client.session.trusted(shard) or not files.holds_locks(ino):
                 break
             until = self.now
             if iteration and long and (until > over or until > self.world.stop_at):
                 break
-            await trio.sleep(0.02 * chance.random())
+            await trio.sleep(0.02 * rng.random())
         counts["lock held for seconds"] += until - began > 1
         self.world.held.append((ino, f"{self.name}/{self.number}", began, until))
         try:

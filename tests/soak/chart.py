@@ -18,14 +18,14 @@ def chart(
     lines: Mapping[str, Sequence[Points]],
     *,
     end: float,
-    say: Callable[[float], str],
+    format_value: Callable[[float], str],
     spans: Iterable[Span] = (),
     size: tuple[int, int] = (920, 220),
     log: bool = False,
 ) -> str:
     """Draw named time series from 0 to `end` seconds, with one piece per process lifetime.
 
-    `say` formats a value. `spans` are (start, end, label) and are shaded behind the lines.
+    `format_value` formats a value. `spans` are (start, end, label) and are shaded behind the lines.
     """
     width, height = size
     values = [v for pieces in lines.values() for points in pieces for _, v in points] or [1.0]
@@ -51,7 +51,9 @@ def chart(
     for tick in ticks:
         at = f"{y(tick):.1f}"
         elements.append(f'<path class="grid" d="M{LEFT} {at}H{width - RIGHT}"/>')
-        elements.append(f'<text x="{LEFT - 5}" y="{at}" dy="4" class="y">{say(tick)}</text>')
+        elements.append(
+            f'<text x="{LEFT - 5}" y="{at}" dy="4" class="y">{format_value(tick)}</text>'
+        )
     for minute in _minutes(end, 4 if width < 400 else 10):
         position = f'x="{x(minute * 60):.1f}" y="{height - 5}"'
         elements.append(f'<text {position} class="x">{minute:g} min</text>')

@@ -22,7 +22,7 @@ from pathlib import Path
 
 from tests.chaos.cluster import Cluster
 from tests.chaos.journal import Journal
-from tests.chaos.run import go_through
+from tests.chaos.run import run_scenario
 from tests.chaos.scenarios import (
     Nemesis,
     client_once,
@@ -35,7 +35,7 @@ from tests.chaos.work import BULK, KINDS
 from tests.soak.latency import Latencies
 from tests.soak.page import Soak, page
 from tests.soak.sampler import Sampler
-from tests.soak.verdict import growths, paces
+from tests.soak.verdict import growths, latency_trends
 
 ROUND_S = 75.0
 REST_S = 12.0
@@ -70,8 +70,8 @@ def main(arguments: list[str]) -> int:
     return 1 if soak.violations else 0
 
 
-def _work(soak: Soak, seconds: float, seed: int, kept: Path) -> None:
-    with Cluster(kept=kept) as cluster:
+def _work(soak: Soak, seconds: float, seed: int, log_directory: Path) -> None:
+    with Cluster(log_directory=log_directory) as cluster:
         began = time.monotonic()
         with Sampler(cluster, began, max(1.0, seconds / SAMPLES)) as soak.samples:
             while (soak.seconds or time.monotonic() - began) < seconds:
@@ -80,15 +80,15 @@ def _work(soak: Soak, seconds: float, seed: int, kept: Path) -> None:
                 finally:
                     soak.seconds = time.monotonic() - began
         if not soak.violations:
-            cluster.kept = None
+            cluster.log_directory = None
 
 
 def _round(soak: Soak, cluster: Cluster, began: float, seed: int) -> None:
     directory = f"round-{soak.rounds}"
     journal = Journal()
     faults = functools.partial(_faults, soak, began)
-    report = go_through(
-        cluster, journal, faults, (*KINDS, *BULK), seconds=ROUND_S, seed=seed, place=directory
+    report = run_scenario(
+        cluster, journal, faults, (*KINDS, *BULK), seconds=ROUND_S, seed=seed, directory=directory
     )
     for at, kind, took in journal.times:
         soak.latencies.add(kind, at - began, took)
@@ -103,24 +103,24 @@ def _round(soak: Soak, cluster: Cluster, began: float, seed: int) -> None:
 
 def _faults(soak: Soak, began: float, nemesis: Nemesis) -> None:
     """One short fault after another, with rests; the first server and client stay alive."""
-    nemesis.mortal = nemesis.cluster.servers[1:]
-    nemesis.mortal_clients = nemesis.cluster.clients[1:]
+    nemesis.killable = nemesis.cluster.servers[1:]
+    nemesis.killable_clients = nemesis.cluster.clients[1:]
     nemesis.sleep(REST_S)
     for _ in nemesis.rounds(rest_s=REST_S):
         before, start = Counter(nemesis.counts), time.monotonic()
-        nemesis.chance.choice(FAULTS)(nemesis)
+        nemesis.rng.choice(FAULTS)(nemesis)
         done = nemesis.counts - before
         soak.faults += done
-        soak.spells.append((start - began, time.monotonic() - began, ", ".join(done)))
+        soak.fault_spans.append((start - began, time.monotonic() - began, ", ".join(done)))
 
 
 def _print_findings(soak: Soak) -> None:
     """Print the leaks, slowdowns and violations."""
     for growth in growths(soak.samples):
         if growth.too_much:
-            print(f"GREW {growth.process}: {growth.figure} from {growth.early} to {growth.late} "
+            print(f"GREW {growth.process}: {growth.metric} from {growth.early} to {growth.late} "
                   f"in {growth.life_s / 60:.0f} minutes")  # fmt: skip
-    for pace in paces(soak.latencies, soak.seconds):
+    for pace in latency_trends(soak.latencies, soak.seconds):
         if pace.too_slow:
             print(f"SLOWER {pace.kind}: median {pace.early:.4f} s, later {pace.late:.4f} s")
     for violation in soak.violations:

@@ -12,7 +12,7 @@ import msgspec
 from tests.soak.chart import Span, chart, legend
 from tests.soak.latency import Latencies
 from tests.soak.sampler import Sample
-from tests.soak.verdict import growths, paces
+from tests.soak.verdict import growths, latency_trends
 
 STYLE = """
 body { font: 15px/1.45 system-ui, sans-serif; margin: 2em auto; max-width: 940px; color: #222 }
@@ -43,7 +43,7 @@ class Soak(msgspec.Struct):
     healed_s: float = 0.0
     """The longest that the cluster took to be healthy after faults."""
     faults: Counter[str] = msgspec.field(default_factory=Counter)
-    spells: list[Span] = []
+    fault_spans: list[Span] = []
     errors: Counter[str] = msgspec.field(default_factory=Counter)
     violations: list[str] = []
 
@@ -55,8 +55,8 @@ def page(soak: Soak) -> str:
         f"<style>{STYLE}</style><h1>CFS soak, {soak.seconds / 60:.0f} minutes</h1>",
         _summary(soak),
     ]
-    for figure, title in METRICS.items():
-        parts += [f"<h2>{title}</h2>", _processes(soak, figure)]
+    for metric, title in METRICS.items():
+        parts += [f"<h2>{title}</h2>", _processes(soak, metric)]
     parts += [
         "<p>Shaded areas are faults. A break in a line is a process restart.</p>",
         "<h2>Resource usage, early and late in each process's longest run</h2>",
@@ -91,13 +91,15 @@ def _summary(soak: Soak) -> str:
     return f"<p>{summary}</p><pre class='{state}'>{details}</pre>"
 
 
-def _processes(soak: Soak, figure: str) -> str:
+def _processes(soak: Soak, metric: str) -> str:
     lines = {}
     for name, samples in sorted(soak.samples.items()):
         lives = itertools.groupby(samples, key=lambda s: s.pid)
-        lines[name] = [[(s.at, getattr(s, figure)) for s in life] for _, life in lives]
-    say = format_bytes if figure == "memory" else "{:.0f}".format
-    return legend(lines) + chart(lines, end=soak.seconds, say=say, spans=soak.spells)
+        lines[name] = [[(s.at, getattr(s, metric)) for s in life] for _, life in lives]
+    format_value = format_bytes if metric == "memory" else "{:.0f}".format
+    return legend(lines) + chart(
+        lines, end=soak.seconds, format_value=format_value, spans=soak.fault_spans
+    )
 
 
 def _latencies(soak: Soak) -> str:
@@ -107,8 +109,8 @@ def _latencies(soak: Soak) -> str:
         drawn = chart(
             lines,
             end=soak.seconds,
-            say=format_seconds,
-            spans=soak.spells,
+            format_value=format_seconds,
+            spans=soak.fault_spans,
             size=(300, 120),
             log=True,
         )
@@ -119,16 +121,21 @@ def _latencies(soak: Soak) -> str:
 def _growth_table(soak: Soak) -> str:
     rows = []
     for growth in growths(soak.samples):
-        say = format_bytes if growth.figure == "memory" else str
-        cells = (growth.process, growth.figure, say(growth.early), say(growth.late),
-                 f"{growth.life_s / 60:.1f} min")  # fmt: skip
+        format_value = format_bytes if growth.metric == "memory" else str
+        cells = (
+            growth.process,
+            growth.metric,
+            format_value(growth.early),
+            format_value(growth.late),
+            f"{growth.life_s / 60:.1f} min",
+        )
         rows.append((cells, growth.too_much))
     return _table(("process", "", "early", "late", "lived"), rows)
 
 
 def _pace_table(soak: Soak) -> str:
     rows = []
-    for pace in paces(soak.latencies, soak.seconds):
+    for pace in latency_trends(soak.latencies, soak.seconds):
         overall = [soak.latencies.between(pace.kind, 0, soak.seconds + 1, s) for s in (0.5, 0.99)]
         cells = (pace.kind, str(soak.latencies.count(pace.kind)),
                  *(format_seconds(s or 0) for s in (*overall, pace.early, pace.late)))  # fmt: skip

@@ -27,14 +27,14 @@ class Growth:
     """One process's usage of one resource, early and late in its longest lifetime."""
 
     process: str
-    figure: str
+    metric: str
     early: int
     late: int
     life_s: float
 
     @property
     def too_much(self) -> bool:
-        return self.late - self.early > GROWTH_MAX[self.figure]
+        return self.late - self.early > GROWTH_MAX[self.metric]
 
 
 def growths(samples: dict[str, list[Sample]]) -> list[Growth]:
@@ -47,15 +47,15 @@ def growths(samples: dict[str, list[Sample]]) -> list[Growth]:
         if len(life) < SAMPLES_MIN:
             continue
         fifth = len(life) // 5
-        for figure in GROWTH_MAX:
-            early = min(getattr(s, figure) for s in life[:fifth])
-            late = min(getattr(s, figure) for s in life[-fifth:])
-            results.append(Growth(process, figure, early, late, longest[-1].at - longest[0].at))
+        for metric in GROWTH_MAX:
+            early = min(getattr(s, metric) for s in life[:fifth])
+            late = min(getattr(s, metric) for s in life[-fifth:])
+            results.append(Growth(process, metric, early, late, longest[-1].at - longest[0].at))
     return results
 
 
 @dataclasses.dataclass(frozen=True)
-class Pace:
+class LatencyTrend:
     """Median latency of one kind of operation, early and late in the run, in seconds."""
 
     kind: str
@@ -67,12 +67,12 @@ class Pace:
         return self.late > SLOWER_S_MIN and self.late > SLOWER * self.early
 
 
-def paces(latencies: Latencies, seconds: float) -> list[Pace]:
+def latency_trends(latencies: Latencies, seconds: float) -> list[LatencyTrend]:
     """Return the latency trend of every operation kind that ran both early and late."""
     results = []
     for kind in latencies.kinds():
         early = latencies.between(kind, 0, seconds / 3, 0.5)
         late = latencies.between(kind, seconds * 2 / 3, seconds + 1, 0.5)
         if early is not None and late is not None:
-            results.append(Pace(kind, early, late))
+            results.append(LatencyTrend(kind, early, late))
     return results

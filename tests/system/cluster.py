@@ -48,7 +48,7 @@ def cfs(*arguments, check=True, timeout=120):
     return checked(done) if check else done
 
 
-def answer(*arguments, **options):
+def cfs_json(*arguments, **options):
     """Run the cfs command with `--json` and check that no published field is missing."""
     done = cfs(*arguments, "--json", **options)
     offers.check_answers(offers.command_of(arguments), done.stdout)
@@ -64,7 +64,7 @@ def checked(done):
     return done
 
 
-def let_others_in(*paths):
+def make_accessible(*paths):
     """Make pytest's private parent directories of `paths` accessible to all users."""
     temporary = Path(tempfile.gettempdir())
     for parent in {parent for path in paths for parent in path.parents}:
@@ -96,7 +96,7 @@ class Cluster:
 
     def _answer(self, *args, **options):
         """Run a command, checking its JSON fields if the cluster uses the current software."""
-        return (answer if self.cfs is cfs else self.cfs)(*args, **options)
+        return (cfs_json if self.cfs is cfs else self.cfs)(*args, **options)
 
     def up(self, *options):
         """Start all stopped processes; on failure, attach the ends of the nodes' logs."""

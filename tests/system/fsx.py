@@ -44,7 +44,7 @@ class Exerciser:
     """Applies the same operations to both files and compares the results."""
 
     def __init__(self, tested: list[Path], local: Path, seed: int):
-        self._chance = random.Random(seed)
+        self._rng = random.Random(seed)
         self._paths = (tested[0], local)
         self._files = [os.open(p, os.O_RDWR | os.O_CREAT, 0o644) for p in self._paths]
         self._elsewhere = [(path, os.open(path, os.O_RDWR)) for path in tested[1:]]
@@ -54,7 +54,7 @@ class Exerciser:
     def run(self, steps):
         names, weights = zip(*CALLS.items(), strict=True)
         for number in range(steps):
-            name = self._chance.choices(names, weights)[0]
+            name = self._rng.choices(names, weights)[0]
             self.history.append([number, name])
             self._move()
             getattr(self, f"_{name}")()
@@ -69,24 +69,24 @@ class Exerciser:
         if not self._elsewhere:
             return
         if index is None:
-            index = self._chance.randrange(len(self._elsewhere) + 1)
+            index = self._rng.randrange(len(self._elsewhere) + 1)
         self._elsewhere.append((self._paths[0], self._files[0]))
         path, self._files[0] = self._elsewhere.pop(index)
         self._paths = (path, self._paths[1])
         self.history[-1].append(path.parent.name)
 
     def _span(self, limit):
-        at = self._chance.randrange(limit) if limit else 0
-        if self._chance.random() < 0.3:
+        at = self._rng.randrange(limit) if limit else 0
+        if self._rng.random() < 0.3:
             at -= at % 4096
-        length = self._chance.randint(1, self._chance.choice(LENGTHS))
+        length = self._rng.randint(1, self._rng.choice(LENGTHS))
         self.history[-1] += [at, length]
         return at, length
 
     def _bytes(self, length):
-        if self._chance.random() < 0.2:
+        if self._rng.random() < 0.2:
             return bytes(length)
-        return self._chance.randbytes(length)
+        return self._rng.randbytes(length)
 
     def _write(self):
         at, length = self._span(min(self._size + 50_000, SIZE_MAX))
@@ -152,7 +152,7 @@ class Exerciser:
 
     def _zero(self):
         at, length = self._span(min(self._size + 10_000, SIZE_MAX))
-        keeps = self._chance.random() < 0.5
+        keeps = self._rng.random() < 0.5
         self.history[-1].append(keeps)
         fallocate(self._files[0], ZERO_RANGE | (KEEP_SIZE if keeps else 0), at, length)
         if keeps:
@@ -166,7 +166,7 @@ class Exerciser:
 
     def _allocate(self):
         at, length = self._span(min(self._size + 10_000, SIZE_MAX))
-        keeps = self._chance.random() < 0.3
+        keeps = self._rng.random() < 0.3
         self.history[-1].append(keeps)
         fallocate(self._files[0], KEEP_SIZE if keeps else 0, at, length)
         if not keeps and at + length > self._size:

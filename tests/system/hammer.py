@@ -18,7 +18,7 @@ import time
 from collections import Counter
 from errno import EEXIST, EINVAL, EISDIR, ENODATA, ENOENT, ENOTDIR, ENOTEMPTY, EPERM
 
-from cfs.fs.meta.shard.led import LINGER_S
+from cfs.fs.meta.shard.leader import LINGER_S
 
 FILES = ("a", "b", "c")
 """Names that are always regular files, directly in the shared directory."""
@@ -39,7 +39,7 @@ def bystander(seed, number):
 class Hammer:
     def __init__(self, seed):
         self.seed = seed
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.outcomes = Counter()
         self.wrong = []
         self.bystanders = 0
@@ -59,28 +59,28 @@ class Hammer:
 
     def name(self):
         """Choose a name, and the errors that resolving it can give."""
-        name = self.chance.choice((*FILES, *FILES, *MIXED, STEADY))
+        name = self.rng.choice((*FILES, *FILES, *MIXED, STEADY))
         return name, set() if name == STEADY else {ENOENT} if name in FILES else PATH
 
     def use(self, fd, *, writable):
         """Use an open file: nothing that others do to its name may make a call fail."""
         calls = [
             ("fstat", os.fstat, fd),
-            ("fchmod", os.fchmod, fd, self.chance.choice((0o600, 0o644))),
+            ("fchmod", os.fchmod, fd, self.rng.choice((0o600, 0o644))),
             ("fsetxattr", os.setxattr, fd, "user.open", b"1"),
             ("pread", os.pread, fd, 100, 0),
         ]
         if writable:
-            data = self.chance.randbytes(self.chance.choice((1, 100, 20_000)))
+            data = self.rng.randbytes(self.rng.choice((1, 100, 20_000)))
             calls += [("write", os.write, fd, data)] * 3
             calls += [("ftruncate", os.ftruncate, fd, 10), ("fsync", os.fsync, fd)]
-        for label, *call in self.chance.sample(calls, 2):
+        for label, *call in self.rng.sample(calls, 2):
             self.call(label, {EISDIR} if label == "pread" else (), *call)
         self.call("close", (), os.close, fd)
 
     def do_create(self):
         name, _ = self.name()
-        extra = self.chance.choice((0, os.O_TRUNC, os.O_EXCL, os.O_APPEND))
+        extra = self.rng.choice((0, os.O_TRUNC, os.O_EXCL, os.O_APPEND))
         allowed = {EEXIST} if extra == os.O_EXCL else set()
         allowed |= set() if name in (*FILES, STEADY) else {EISDIR, *PATH}
         fd = self.call("create", allowed, os.open, name, os.O_RDWR | os.O_CREAT | extra, 0o644)
@@ -89,14 +89,14 @@ class Hammer:
 
     def do_open(self):
         name, allowed = self.name()
-        flags = self.chance.choice((os.O_RDONLY, os.O_RDWR, os.O_RDWR | os.O_TRUNC))
+        flags = self.rng.choice((os.O_RDONLY, os.O_RDWR, os.O_RDWR | os.O_TRUNC))
         fd = self.call("open", allowed | {EISDIR}, os.open, name, flags)
         if fd is not None:
             self.use(fd, writable=flags != os.O_RDONLY)
 
     def do_path(self):
         """Hold an inode by O_PATH, perhaps unlink it, and keep using it."""
-        name = self.chance.choice(FILES)
+        name = self.rng.choice(FILES)
         began = time.monotonic()
         fd = self.call("O_PATH", {ENOENT}, os.open, name, os.O_PATH)
         if fd is None:
@@ -105,47 +105,47 @@ class Hammer:
         def allowed():  # the limit that docs/posix.md states
             return {ENOENT} if time.monotonic() - began > LINGER_S else ()
 
-        if self.chance.random() < 0.5:
+        if self.rng.random() < 0.5:
             self.call("unlink", {ENOENT}, os.unlink, name)
         self.call("O_PATH fstat", allowed, os.fstat, fd)
         link = f"/proc/self/fd/{fd}"
         self.call("O_PATH chmod", allowed, os.chmod, link, 0o640)
-        flags = os.O_RDWR | self.chance.choice((0, os.O_TRUNC))
+        flags = os.O_RDWR | self.rng.choice((0, os.O_TRUNC))
         again = self.call("O_PATH reopen", allowed, os.open, link, flags)
         if again is not None:
             self.use(again, writable=True)
         os.close(fd)
 
     def do_unlink(self):
-        self.call("unlink", {EISDIR, *PATH}, os.unlink, self.chance.choice((*FILES, *MIXED)))
+        self.call("unlink", {EISDIR, *PATH}, os.unlink, self.rng.choice((*FILES, *MIXED)))
 
     def do_rename(self):
-        if self.chance.random() < 0.7:
-            self.call("rename file", {ENOENT}, os.rename, *self.chance.sample(FILES, 2))
+        if self.rng.random() < 0.7:
+            self.call("rename file", {ENOENT}, os.rename, *self.rng.sample(FILES, 2))
         else:
             allowed = {EISDIR, ENOTEMPTY, EINVAL, *PATH}
-            self.call("rename", allowed, os.rename, *self.chance.sample(MIXED[:-1], 2))
+            self.call("rename", allowed, os.rename, *self.rng.sample(MIXED[:-1], 2))
 
     def do_replace(self):
         temporary = f"new-{self.seed}"
         fd = self.call("create own", (), os.open, temporary, os.O_RDWR | os.O_CREAT, 0o644)
         if fd is not None:
             self.use(fd, writable=True)
-            target = self.chance.choice((STEADY, STEADY, *FILES))
+            target = self.rng.choice((STEADY, STEADY, *FILES))
             self.call("replace", (), os.rename, temporary, target)
 
     def do_link(self):
-        source, target = self.name()[0], self.chance.choice((*FILES, "d/a"))
+        source, target = self.name()[0], self.rng.choice((*FILES, "d/a"))
         self.call("link", {EEXIST, EPERM, *PATH}, os.link, source, target)
 
     def do_attributes(self):
         name, allowed = self.name()
-        label, more, *call = self.chance.choice((
+        label, more, *call = self.rng.choice((
             ("stat", (), os.stat, name),
             ("chmod", (), os.chmod, name, 0o755),
-            ("chown", (), os.chown, name, 0, self.chance.randrange(2)),
+            ("chown", (), os.chown, name, 0, self.rng.randrange(2)),
             ("utime", (), os.utime, name),
-            ("truncate", {EISDIR}, os.truncate, name, self.chance.choice((0, 50))),
+            ("truncate", {EISDIR}, os.truncate, name, self.rng.choice((0, 50))),
             ("setxattr", (), os.setxattr, name, "user.x", b"value"),
             ("getxattr", {ENODATA}, os.getxattr, name, "user.x"),
             ("listxattr", (), os.listxattr, name),
@@ -154,8 +154,8 @@ class Hammer:
         self.call(label, {*allowed, *more}, *call)
 
     def do_directory(self):
-        name = self.chance.choice(("d", "d", "e", "d/e"))
-        label, more, function = self.chance.choice((
+        name = self.rng.choice(("d", "d", "e", "d/e"))
+        label, more, function = self.rng.choice((
             ("mkdir", {EEXIST}, os.mkdir), ("mkdir", {EEXIST}, os.mkdir),
             ("rmdir", {ENOTEMPTY}, os.rmdir), ("listdir", (), os.listdir),
         ))  # fmt: skip
@@ -180,7 +180,7 @@ class Hammer:
         for _ in range(CALLS_MAX):
             if time.monotonic() > end:
                 break
-            self.chance.choices(list(weights), list(weights.values()))[0]()
+            self.rng.choices(list(weights), list(weights.values()))[0]()
 
 
 def main(directory, seed, seconds):

@@ -87,7 +87,7 @@ class History:
     """The operations of a seed, and everything the checker needs to know of each."""
 
     def __init__(self, seed, steps):
-        self._chance = random.Random(seed)
+        self._rng = random.Random(seed)
         self._model = Model()
         self._number = 10
         self.calls = []
@@ -104,7 +104,7 @@ class History:
 
     def _step(self):
         names, weights = zip(*CALLS.items(), strict=True)
-        call = self._chance.choices(names, weights)[0]
+        call = self._rng.choices(names, weights)[0]
         step = getattr(self, f"_{call}")()
         if step is None:
             return
@@ -133,11 +133,11 @@ class History:
     def _pick(self, kinds, *, roots=False):
         """Choose an existing path whose type is one of `kinds`."""
         paths = [p for p, n in self._model.tree.items() if n[0] in kinds and ("/" in p or roots)]
-        return self._chance.choice([p for p in paths if p] or [None])
+        return self._rng.choice([p for p in paths if p] or [None])
 
     def _free(self, limit=12):
         """Choose a random path; return None if it already exists."""
-        path = f"{self._pick('d', roots=True)}/n{self._chance.randrange(limit)}"
+        path = f"{self._pick('d', roots=True)}/n{self._rng.randrange(limit)}"
         return None if path in self._model.tree else path
 
     def _parent(self, path):
@@ -171,15 +171,15 @@ class History:
         return node, (path, *more), {node} if ordered else set()
 
     def _write(self):
-        data = self._chance.randbytes(self._chance.randint(1, self._chance.choice(LENGTHS)))
+        data = self._rng.randbytes(self._rng.randint(1, self._rng.choice(LENGTHS)))
         step = self._on_file(ordered=False)
         if step is None:
             return None
         size = len(self.contents[step[0]][-1][1])
         if size > SIZE_MAX:
             return None
-        append = self._chance.random() < 0.5
-        offset = size if append else self._chance.randint(0, size + 1000)
+        append = self._rng.random() < 0.5
+        offset = size if append else self._rng.randint(0, size + 1000)
         return step[0], (*step[1], offset, data), step[2]
 
     def _truncate(self):
@@ -187,11 +187,11 @@ class History:
         if step is None:
             return None
         size = len(self.contents[step[0]][-1][1])
-        new = self._chance.choice((0, size // 2, size + 5000))
+        new = self._rng.choice((0, size // 2, size + 5000))
         return step[0], (*step[1], new), step[2]
 
     def _chmod(self):
-        return self._on_file(self._chance.choice((0o600, 0o640, 0o644)), ordered=True)
+        return self._on_file(self._rng.choice((0o600, 0o640, 0o644)), ordered=True)
 
     def _fsync(self):
         return self._on_file(ordered=False)
@@ -201,7 +201,7 @@ class History:
         return self._model.tree[path], (path,), set()
 
     def _pause(self):
-        return "", (self._chance.choice((1, 10, 30, 200)),), set()
+        return "", (self._rng.choice((1, 10, 30, 200)),), set()
 
     def _link(self):
         old, new = self._pick("f"), self._free()
@@ -226,7 +226,7 @@ class History:
 
     def _rename(self):
         old = self._pick("fld")
-        new = f"{self._pick('d', roots=True)}/n{self._chance.randrange(12)}"
+        new = f"{self._pick('d', roots=True)}/n{self._rng.randrange(12)}"
         if old is None or f"{new}/".startswith(f"{old}/") or f"{old}/".startswith(f"{new}/"):
             return None
         node, existing = self._model.tree[old], self._model.tree.get(new)
@@ -328,7 +328,7 @@ def _fail(error):
     raise error
 
 
-def noted(log):
+def logged_counts(log):
     """Return how many operations a log records as started and as finished."""
     args = log.read_text().split()
     return args.count("begin"), args.count("done")

@@ -42,12 +42,12 @@ class Member:
         return await self.process.pool.call(number, method, request, payload, timeout_s=timeout_s)
 
     async def root(self, method, request):
-        return await self.process.leader.ask(method, request)
+        return await self.process.leader.call(method, request)
 
     async def shard(self, shard, method, request, *, timeout_s=CALL_S):
         """Send an RPC to the leader of a shard."""
         deadline = trio.current_time() + timeout_s
-        return await self.router.ask(group_of(shard), method, request, deadline=deadline)
+        return await self.router.call(group_of(shard), method, request, deadline=deadline)
 
     async def mutate(self, shard, *ops, first_seq=1):
         """Send operations in this member's session and return the reply."""
@@ -65,7 +65,7 @@ class Member:
 
 
 @contextlib.asynccontextmanager
-async def speaking(directory):
+async def connected(directory):
     """Yield a `Member` whose connections are closed after the block."""
     member = Member(directory)
     async with trio.open_nursery() as nursery:
@@ -75,12 +75,12 @@ async def speaking(directory):
         nursery.cancel_scope.cancel()
 
 
-def speak(scenario, *directories):
+def run_as(scenario, *directories):
     """Run an async function with one `Member` per directory, and return its result."""
 
     async def main():
         async with contextlib.AsyncExitStack() as stack:
-            members = [await stack.enter_async_context(speaking(d)) for d in directories]
+            members = [await stack.enter_async_context(connected(d)) for d in directories]
             return await scenario(*members)
 
     return trio.run(main)

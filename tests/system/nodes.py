@@ -65,16 +65,16 @@ def allocated(cluster):
 
 def flip(path, *, every, seed):
     """Corrupt about one in `every` data bytes of a file, and return the count."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     count = 0
     with path.open("r+b", buffering=0) as file:
         for start, end in _data_ranges(file.fileno()):
-            at = start + chance.randrange(every)
+            at = start + rng.randrange(every)
             while at < end:
                 old = os.pread(file.fileno(), 1, at)
-                os.pwrite(file.fileno(), bytes([old[0] ^ chance.randrange(1, 256)]), at)
+                os.pwrite(file.fileno(), bytes([old[0] ^ rng.randrange(1, 256)]), at)
                 count += 1
-                at += chance.randrange(1, 2 * every)
+                at += rng.randrange(1, 2 * every)
     return count
 
 
@@ -121,16 +121,16 @@ def settle(cluster, logical=0):
 
 def write_tree(root, *, seed, small, medium, large_bytes):
     """Write small and medium files and a large one; return the contents by relative path."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     tree = {}
     for number in range(small):
-        size = chance.randrange(1, 12_000)
-        word = chance.randbytes(8).hex().encode()
+        size = rng.randrange(1, 12_000)
+        word = rng.randbytes(8).hex().encode()
         plain = number % 2 and b" ".join([word] * (size // 17 + 1))[:size]
-        tree[f"d{number % 10}/small-{number}"] = plain or chance.randbytes(size)
+        tree[f"d{number % 10}/small-{number}"] = plain or rng.randbytes(size)
     for number in range(medium):
-        tree[f"medium-{number}"] = chance.randbytes(chance.randrange(50_000, 400_000))
-    pieces = [chance.randbytes(1 << 20) for _ in range(large_bytes >> 20)]  # not 256 MiB at once
+        tree[f"medium-{number}"] = rng.randbytes(rng.randrange(50_000, 400_000))
+    pieces = [rng.randbytes(1 << 20) for _ in range(large_bytes >> 20)]  # not 256 MiB at once
     tree["large"] = b"".join(pieces)
     copy_tree(tree, root)
     return tree

@@ -41,14 +41,14 @@ def create(mount, number, size):
 def chaos(mount, number, size):
     folder = mount / "chaos"
     folder.mkdir(exist_ok=True)
-    chance = random.Random(number)
+    rng = random.Random(number)
     ends = time.monotonic() + size
     done = 0
     while time.monotonic() < ends:
         done += 1
-        path, other = (folder / f"n{chance.randrange(NAMES)}" for _ in range(2))
+        path, other = (folder / f"n{rng.randrange(NAMES)}" for _ in range(2))
         try:
-            _act(chance, path, other, number)
+            _act(rng, path, other, number)
         except COLLISIONS:
             continue
         except OSError as error:
@@ -58,10 +58,10 @@ def chaos(mount, number, size):
     print(done)
 
 
-def _act(chance, path, other, number):
-    match chance.randrange(10):
+def _act(rng, path, other, number):
+    match rng.randrange(10):
         case 0 | 1:
-            path.write_bytes(b"%d" % number * chance.randrange(40_000))
+            path.write_bytes(b"%d" % number * rng.randrange(40_000))
         case 2:
             path.unlink()
         case 3 | 4:
@@ -76,7 +76,7 @@ def _act(chance, path, other, number):
         case 8:
             (path / "inside").rename(other)
         case 9:
-            path.chmod(chance.choice((0o600, 0o755)))
+            path.chmod(rng.choice((0o600, 0o755)))
 
 
 def attributes(path):

@@ -14,61 +14,61 @@ ACCESS, DEFAULT = "system.posix_acl_access", "system.posix_acl_default"
 UNDEFINED_ID = 0xFFFFFFFF
 
 
-def grow(top, chance, count):
+def grow(top, rng, count):
     """Create `count` entries below a new directory, some of which are hard links to others."""
     top.mkdir()
     directories, files = [top], []
     for number in range(count):
-        name = chance.choice(("n", "two words ", "ü", os.fsdecode(b"\xff"), ".")) + str(number)
-        path = chance.choice(directories) / name
-        kind = chance.choice("dddfffsslllpcy")
+        name = rng.choice(("n", "two words ", "ü", os.fsdecode(b"\xff"), ".")) + str(number)
+        path = rng.choice(directories) / name
+        kind = rng.choice("dddfffsslllpcy")
         if kind == "d":
             path.mkdir()
             directories.append(path)
         elif kind == "l" and files:
-            os.link(chance.choice(files), path, follow_symlinks=False)
+            os.link(rng.choice(files), path, follow_symlinks=False)
         else:
-            _create(path, kind, chance)
+            _create(path, kind, rng)
             files.append(path)
     for path in (*files, *directories):
-        decorate(path, chance)
+        decorate(path, rng)
 
 
-def _create(path, kind, chance):
+def _create(path, kind, rng):
     if kind == "p":
         os.mkfifo(path)
     elif kind == "c":
-        os.mknod(path, stat.S_IFCHR, os.makedev(240, chance.randrange(200)))
+        os.mknod(path, stat.S_IFCHR, os.makedev(240, rng.randrange(200)))
     elif kind == "y":
-        path.symlink_to(f"../nowhere{chance.randrange(9)}")
+        path.symlink_to(f"../nowhere{rng.randrange(9)}")
     elif kind == "s":
         with path.open("wb") as file:
-            blocks = chance.choice((8, 600))
-            for block in chance.sample(range(blocks), 3):
-                os.pwrite(file.fileno(), chance.randbytes(BLOCK), block * BLOCK)
+            blocks = rng.choice((8, 600))
+            for block in rng.sample(range(blocks), 3):
+                os.pwrite(file.fileno(), rng.randbytes(BLOCK), block * BLOCK)
             file.truncate(blocks * BLOCK)
     else:
-        path.write_bytes(chance.randbytes(chance.choice((0, 10, 20_000, 150_000))))
+        path.write_bytes(rng.randbytes(rng.choice((0, 10, 20_000, 150_000))))
 
 
-def decorate(path, chance):
+def decorate(path, rng):
     """Set a random owner, mode, ACLs, extended attributes and times on an entry."""
     mode = path.lstat().st_mode
-    os.lchown(path, chance.choice(OWNERS), chance.choice(OWNERS))
-    if chance.random() < 0.3:
-        os.setxattr(path, "trusted.t", chance.randbytes(5), follow_symlinks=False)
+    os.lchown(path, rng.choice(OWNERS), rng.choice(OWNERS))
+    if rng.random() < 0.3:
+        os.setxattr(path, "trusted.t", rng.randbytes(5), follow_symlinks=False)
     if not stat.S_ISLNK(mode):
-        path.chmod(chance.randrange(0o10000))
-        if chance.random() < 0.4:
-            os.setxattr(path, ACCESS, _acl(chance))
-    if stat.S_ISDIR(mode) and chance.random() < 0.4:
-        os.setxattr(path, DEFAULT, _acl(chance))
-    if (stat.S_ISDIR(mode) or stat.S_ISREG(mode)) and chance.random() < 0.5:
-        os.setxattr(path, f"user.{chance.randrange(3)}", chance.randbytes(chance.choice((0, 3000))))
-    os.utime(path, ns=(0, chance.randrange(1 << 60)), follow_symlinks=False)
+        path.chmod(rng.randrange(0o10000))
+        if rng.random() < 0.4:
+            os.setxattr(path, ACCESS, _acl(rng))
+    if stat.S_ISDIR(mode) and rng.random() < 0.4:
+        os.setxattr(path, DEFAULT, _acl(rng))
+    if (stat.S_ISDIR(mode) or stat.S_ISREG(mode)) and rng.random() < 0.5:
+        os.setxattr(path, f"user.{rng.randrange(3)}", rng.randbytes(rng.choice((0, 3000))))
+    os.utime(path, ns=(0, rng.randrange(1 << 60)), follow_symlinks=False)
 
 
-def _acl(chance):
+def _acl(rng):
     """Encode an ACL with a named user and a named group, as the kernel takes it."""
     entries = (
         (1, UNDEFINED_ID),
@@ -78,24 +78,22 @@ def _acl(chance):
         (16, UNDEFINED_ID),
         (32, UNDEFINED_ID),
     )
-    packed = (
-        struct.pack("<HHI", tag, chance.randrange(8), qualifier) for tag, qualifier in entries
-    )
+    packed = (struct.pack("<HHI", tag, rng.randrange(8), qualifier) for tag, qualifier in entries)
     return struct.pack("<I", 2) + b"".join(packed)
 
 
-def damage(top, chance, count):
+def damage(top, rng, count):
     """Make `count` random changes below a directory."""
     for number in range(count):
         paths = sorted(top.rglob("*"))
         if not paths:
             return
-        path = chance.choice(paths)
+        path = rng.choice(paths)
         mode = path.lstat().st_mode
         directories = [p for p in paths if stat.S_ISDIR(p.lstat().st_mode)]
-        new = chance.choice([top, *(d for d in directories if not d.is_relative_to(path))])
+        new = rng.choice([top, *(d for d in directories if not d.is_relative_to(path))])
         new /= f"new{number}"
-        action = chance.choice(("remove", "retype", "move", "decorate", "write", "link", "create"))
+        action = rng.choice(("remove", "retype", "move", "decorate", "write", "link", "create"))
         if action in {"remove", "retype"}:
             (shutil.rmtree if stat.S_ISDIR(mode) else os.unlink)(path)
             if action == "retype":
@@ -104,13 +102,13 @@ def damage(top, chance, count):
             path.rename(new)
         elif action == "write" and stat.S_ISREG(mode):
             with path.open("r+b") as file:
-                os.pwrite(file.fileno(), chance.randbytes(9000), chance.randrange(40_000))
+                os.pwrite(file.fileno(), rng.randbytes(9000), rng.randrange(40_000))
         elif action == "link" and not stat.S_ISDIR(mode):
             os.link(path, new, follow_symlinks=False)
         elif action == "create":
-            _create(new, "f", chance)
+            _create(new, "f", rng)
         else:
-            decorate(path, chance)
+            decorate(path, rng)
 
 
 def describe(top, *, directory_times=True):

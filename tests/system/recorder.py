@@ -20,17 +20,17 @@ WEIGHTS = (1, 4, 12, 6, 4, 6, 4, 1)
 
 def main():
     directory, log, seed = Path(sys.argv[1]), Path(sys.argv[2]), int(sys.argv[3])
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     lines = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     contents: dict[Path, bytes] = {}
     for number in range(FILES_MAX):
         folder = directory / str(number // FOLDER_FILES)
         folder.mkdir(parents=True, exist_ok=True)
-        content = chance.randbytes(chance.choices(SIZES, WEIGHTS)[0])
-        kind = chance.choices(("plain", "renamed", "appended", "replaced"), (5, 3, 2, 1))[0]
+        content = rng.randbytes(rng.choices(SIZES, WEIGHTS)[0])
+        kind = rng.choices(("plain", "renamed", "appended", "replaced"), (5, 3, 2, 1))[0]
         path = folder / f"{number}-{kind}"
         if kind in {"appended", "replaced"} and contents:
-            path = chance.choice(list(contents)[-30:])
+            path = rng.choice(list(contents)[-30:])
         _log(lines, f"begin {path.relative_to(directory)}")
         if kind == "appended":
             content = contents.get(path, b"") + content

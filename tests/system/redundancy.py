@@ -66,7 +66,7 @@ class Load(threading.Thread):
         self.root = root
         self.digests = {}
         self.error = None
-        self._chance = random.Random(seed)
+        self._rng = random.Random(seed)
         self._pause_s = pause_s
         self._ended = threading.Event()
 
@@ -79,18 +79,18 @@ class Load(threading.Thread):
             self.error = error
 
     def _step(self):
-        chance = self._chance
-        name = f"f{chance.randrange(200)}"
+        rng = self._rng
+        name = f"f{rng.randrange(200)}"
         path = self.root / name
-        if name in self.digests and chance.random() < 0.2:
+        if name in self.digests and rng.random() < 0.2:
             del self.digests[name]
             path.unlink()
             return
-        content = chance.randbytes(chance.choice((100, 30_000, 200_000, 900_000)))
+        content = rng.randbytes(rng.choice((100, 30_000, 200_000, 900_000)))
         self.digests.pop(name, None)
         with path.open("wb") as file:
             file.write(content)
-            if chance.random() < 0.3:
+            if rng.random() < 0.3:
                 os.fsync(file.fileno())
         self.digests[name] = hashlib.sha256(content).hexdigest()
 

@@ -109,7 +109,7 @@ def test_damaged_volume_logs_never_give_a_wrong_byte(cluster, tree):
 
     def noticed():
         status = cluster.status()
-        lines = [p for p in status["problems"] if VICTIM in p and "wrong checksums" in p]
+        lines = [p for p in status["problems"] if VICTIM in p and "checksum errors" in p]
         return status["bytes"]["corrupt_reads"] > counted and lines
 
     until(noticed, seconds=20, what="the status shows damaged reads")

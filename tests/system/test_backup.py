@@ -4,7 +4,7 @@ import shutil
 import subprocess
 import sys
 
-from tests.system.cluster import LENIENT, answer, cfs, full, until
+from tests.system.cluster import LENIENT, cfs, cfs_json, full, until
 from tests.system.nodes import assert_same, copy_tree, stop, write_tree
 from tests.system.redundancy import admin, jobs
 from tests.system.test_fsck import CHURN, fsck
@@ -47,7 +47,7 @@ def test_all_metadata_nodes_are_lost_and_restored(cluster, tmp_path):
     stop(cluster, *metas)
     for name in metas:
         shutil.rmtree(cluster.state / name)
-    answer(
+    cfs_json(
         "admin", "restore", tmp_path / "bk", "--dir", cluster.state / "meta1",
         "--log-file", "log/node.log",
     )  # fmt: skip
@@ -75,7 +75,7 @@ def test_restore_names_the_damaged_piece_of_a_backup(cluster, tmp_path):
     assert piece.name in done.stderr
     (tmp_path / "bk" / "master.key").unlink()
     done = cfs("admin", "restore", tmp_path / "bk", "--dir", tmp_path / "new", check=False)
-    assert "give it by --master-key FILE" in done.stderr
+    assert "specify it with --master-key FILE" in done.stderr
 
 
 def test_one_survivor_recovers_from_the_loss_of_a_majority(cluster, tmp_path):

@@ -24,8 +24,8 @@ from cfs.net.certificates import Authority, make_request, new_key
 from cfs.net.frame import Kind, encode
 from cfs.net.identity import Identity
 from cfs.net.token import decode_token
-from tests.system.cluster import answer, cfs, until
-from tests.system.member import speak
+from tests.system.cluster import cfs, cfs_json, until
+from tests.system.member import run_as
 from tests.system.nodes import remount, runs, stop
 
 HELLO = bytes(encode(Kind.HELLO, hello.OURS))
@@ -251,10 +251,10 @@ def test_a_port_in_use_is_refused(cluster):
             assert_refused("serve", role, "--dir", cluster.state / name, code=3, message=str(port))
             output = cluster.state / name / "log" / "output.log"
             warning = (
-                f"! {name} does not run; {output} ends with: cfs: cannot listen on {host}:{port}"
+                f"! {name} is not running; {output} ends with: cfs: cannot listen on {host}:{port}"
             )
             assert cluster.up().stderr.count(warning) == 1
-    assert "does not run" not in cluster.up().stderr
+    assert "is not running" not in cluster.up().stderr
 
 
 def test_unsuitable_mount_points_are_refused(cluster, tmp_path):
@@ -351,11 +351,11 @@ def test_the_ca_is_rotated_while_files_are_in_use(cluster, tmp_path):
         listing = root.Admin(command="node_list")
         await stale_admin.root("root.admin", listing)
         args = ("cluster", "rotate-ca", "--dir", cluster.state / "admin")
-        await trio.to_thread.run_sync(functools.partial(answer, *args, timeout=240))
+        await trio.to_thread.run_sync(functools.partial(cfs_json, *args, timeout=240))
         with pytest.raises(CfsError):
             await stale_admin.root("root.admin", listing)
 
-    speak(scenario, cluster.join("stays", role="admin"))
+    run_as(scenario, cluster.join("stays", role="admin"))
     (cluster.mount / "after").write_bytes(b"written with a new certificate")
     until(lambda: (old / "ca.pem").read_bytes() != before, seconds=30, what="the client renews")
     assert cluster.status()["health"] == "ok"

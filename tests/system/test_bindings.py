@@ -16,10 +16,10 @@ from pathlib import Path
 
 import pytest
 
-from cfs.cli.commands.umount import answer_of
+from cfs.cli.commands.umount import probe_mount
 from cfs.fs.gateway.fuse.attachment import MountOptions, abort, device_of
 from cfs.fs.gateway.fuse.kernel.mountpoint import attach
-from tests.system.cluster import cfs, full, let_others_in, run, until
+from tests.system.cluster import cfs, full, make_accessible, run, until
 
 BINDINGS = ("kernel", "pyfuse3")
 ENTRIES = full(3000, 1500)
@@ -347,12 +347,12 @@ def test_read_only(cluster, tmp_path):
 def test_probing_an_unresponsive_mount_times_out(tmp_path):
     unserved = attach(str(tmp_path), MountOptions())
     try:
-        assert answer_of(tmp_path, 0.2) is None
+        assert probe_mount(tmp_path, 0.2) is None
         abort(device_of(str(tmp_path)))
-        assert answer_of(tmp_path, 5) in (0, errno.ENOTCONN)
+        assert probe_mount(tmp_path, 5) in (0, errno.ENOTCONN)
     finally:
         unserved.unmount()
-    assert answer_of(tmp_path, 5) == 0
+    assert probe_mount(tmp_path, 5) == 0
 
 
 def test_the_daemon_exits_with_a_loop_file_system_on_one_of_its_files(cluster, tmp_path):
@@ -379,7 +379,7 @@ def test_the_daemon_exits_with_a_loop_file_system_on_one_of_its_files(cluster, t
 
 def test_the_user_who_starts_a_clone_can_control_its_job(mount, workdir):
     """Job control needs no admin directory on either binding, and other users are refused."""
-    let_others_in(mount)
+    make_accessible(mount)
     source, home = workdir / "source", workdir / "home"
     for directory in (source, home):
         directory.mkdir()
@@ -403,7 +403,7 @@ def test_the_user_who_starts_a_clone_can_control_its_job(mount, workdir):
     job = ("admin", "job")
     assert "of yours" in as_user(65533, *job, "cancel", number, "--on", home).stderr
     assert "is paused" in as_user(65534, *job, "pause", number, "--on", home).stdout
-    assert "let it go on" in as_user(65534, *job, "attach", number, "--on", home).stdout
+    assert "resume it with" in as_user(65534, *job, "attach", number, "--on", home).stdout
     assert "is cancelled" in as_user(65534, *job, "cancel", number, "--on", home).stdout
     done = as_user(65534, "clone", "--resume", source, home / "c")
     assert "files" in done.stdout, done.stderr

@@ -56,11 +56,11 @@ class Recorders:
 
 
 def test_synced_data_survives_killing_every_process(cluster, tmp_path):
-    chance = random.Random(6)
+    rng = random.Random(6)
     rounds = []
     for number in range(full(3, 2)):
         rounds.append(Recorders(cluster.mount / f"round{number}", tmp_path))
-        with rounds[-1].running(until_done=chance.randint(150, full(1500, 300))):
+        with rounds[-1].running(until_done=rng.randint(150, full(1500, 300))):
             cluster.kill_all()
         cluster.up()
         assert all(r.check() for r in rounds)

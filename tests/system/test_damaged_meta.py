@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.system.cluster import LENIENT, answer, cfs, full, run, until
+from tests.system.cluster import LENIENT, cfs, cfs_json, full, run, until
 from tests.system.nodes import assert_same, flip, remount, runs, stop, write_tree
 from tests.system.test_scrub import findings, scrub
 
@@ -64,7 +64,7 @@ def test_bytes_flipped_in_the_state_of_a_replica(cluster, tree):
         stop(cluster, VICTIM)
     cluster.up()
     assert_node_refuses(cluster)
-    answer("node", "rebuild-meta", "--dir", cluster.state / VICTIM)
+    cfs_json("node", "rebuild-meta", "--dir", cluster.state / VICTIM)
     cluster.up()
     wait_for_replicas(cluster)
     check_repaired(cluster, tree)
@@ -107,7 +107,7 @@ def test_a_node_with_a_damaged_log_refuses_to_start_and_is_rebuilt(cluster, tree
     assert_node_refuses(cluster)
     assert_same(tree, cluster.mount / "tree")
     output = cfs("node", "rebuild-meta", "--discard", "--dir", cluster.state / VICTIM).stdout
-    assert "begins empty" in output
+    assert "will start empty" in output
     cluster.up()
     wait_for_replicas(cluster)
     check_repaired(cluster, tree)
@@ -115,12 +115,12 @@ def test_a_node_with_a_damaged_log_refuses_to_start_and_is_rebuilt(cluster, tree
 
 def damage_log(cluster, seed):
     """Flip bytes in the first half of the log, where later records prove that they were durable."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     path = min((cluster.state / VICTIM / "wal").glob("wal-*"))
     with path.open("r+b", buffering=0) as file:
         size = os.fstat(file.fileno()).st_size
         for _ in range(8):
-            at = chance.randrange(64, size // 2)
+            at = rng.randrange(64, size // 2)
             old = os.pread(file.fileno(), 1, at)
             os.pwrite(file.fileno(), bytes([old[0] ^ 0x5A]), at)
         os.fsync(file.fileno())

@@ -36,7 +36,7 @@ def test_exclusive(cluster, alone, tmp_path):
     done = cfs("mount", "--dir", others, cluster.mount, check=False)
     assert done.returncode
     assert "EBUSY" in done.stderr
-    assert "alone has it mounted for itself alone" in done.stderr
+    assert "alone has it mounted exclusively" in done.stderr
     with (point / "log").open("ab") as log:
         for number in range(500):
             log.write(b"%04d\n" % number)

@@ -132,14 +132,14 @@ def test_inconsistencies_are_reported_and_repaired(cluster):
     result, findings = fsck(cluster)
     details = {f["what"]: f["detail"] for f in findings}
     assert result["findings"] >= 3
-    assert "7 links and has 2" in details[f"namespace {inos[counted]} links"]
+    assert "7 links but has 2" in details[f"namespace {inos[counted]} links"]
     assert any(w.startswith(f"namespace {inos[gone]} name") for w in details)
-    assert "no name leads to it" in details[f"namespace {inos[unnamed]} lost"]
+    assert "but has no directory entry" in details[f"namespace {inos[unnamed]} lost"]
     wrong = " ".join(detail for subject, detail in details.items() if subject.endswith("quotas"))
-    assert f"tree {top} is counted with +" in wrong
-    assert "user 0 is counted with +" in wrong
+    assert f"tree {top} is off by +" in wrong
+    assert "user 0 is off by +" in wrong
     _, left = fsck(cluster, "--repair")
-    assert cfs("quota", "check", *admin).stdout.startswith("all counts are right")
+    assert cfs("quota", "check", *admin).stdout.startswith("all counts are correct")
     assert counted.stat().st_nlink == 2
     assert not gone.exists()
     kinds = {f["what"].split()[2] for f in left}

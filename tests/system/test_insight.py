@@ -61,7 +61,7 @@ def test_a_file_is_explained(cluster):
         assert report["slow"]["storage2"] is None
         assert report["survives"] == 0
         text = cfs("explain", path, "--dir", admin(cluster)).stdout
-        assert "storage2 does not answer" in text
+        assert "storage2 does not respond" in text
         assert "missing" in text
 
         def is_down():
@@ -97,8 +97,8 @@ def test_status_and_explain_agree_on_fault_tolerance(cluster):
         cluster.kill(name, signal.SIGSTOP)
     try:
         expect_status(
-            "degraded", 0, 0, "placement groups survive no further loss: start storage3",
-            "survive no further loss of a metadata node: start meta3",
+            "degraded", 0, 0, "placement groups cannot survive another failure: start storage3",
+            "cannot survive another metadata node failure: start meta3",
         )  # fmt: skip
     finally:
         for name in offline:

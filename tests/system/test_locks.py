@@ -211,22 +211,22 @@ def test_holes_are_punched_and_found(files):
 
 def test_ranges_are_the_same_bytes_on_both_mounts(files):
     """Both mounts see each write, hole punch, extension, truncation and copy."""
-    chance = random.Random(8)
+    rng = random.Random(8)
     model = bytearray()
     opened = [os.open(path, os.O_RDWR) for path in files]
     for _ in range(full(2000, 250)):
-        fd = chance.choice(opened)
-        at, length = chance.randrange(200_000), chance.choice((10, 5000, 40_000))
-        kind = chance.choice(("write", "write", "punch", "zero", "extend", "cut", "copy", "copy"))
+        fd = rng.choice(opened)
+        at, length = rng.randrange(200_000), rng.choice((10, 5000, 40_000))
+        kind = rng.choice(("write", "write", "punch", "zero", "extend", "cut", "copy", "copy"))
         if kind == "write":
-            data = chance.randbytes(length)
+            data = rng.randbytes(length)
             os.pwrite(fd, data, at)
         elif kind == "cut":
             os.ftruncate(fd, at)
             model[at:] = bytes(max(0, at - len(model)))
             continue
         elif kind == "copy":
-            start = chance.randrange(200_000)
+            start = rng.randrange(200_000)
             if abs(start - at) < length:
                 continue
             data = model[start : start + length]

@@ -22,7 +22,7 @@ import trio
 from cfs.core.api import meta, root, store
 from cfs.core.api.cluster import Role
 from cfs.core.data import chunking
-from cfs.core.data.pipeline import Sealed, Sealer
+from cfs.core.data.pipeline import ChunkCipher, EncryptedChunk
 from cfs.core.errors import CfsError, Corrupt, FsError, Refused, Unavailable
 from cfs.core.ids import ROOT_INO
 from cfs.core.segment import container
@@ -33,7 +33,7 @@ from cfs.net.certificates import make_request, new_key
 from cfs.net.identity import Identity
 from cfs.net.rpc import Server
 from tests.system.cluster import cfs, checked, run, until
-from tests.system.member import speak
+from tests.system.member import run_as
 
 CONTENT = random.Random(27).randbytes(300_000)
 PROMPT_S = 20
@@ -58,7 +58,7 @@ def test_an_operation_too_large_for_the_log_does_not_stall_the_shard(cluster):
             await client.mutate(0, link, first_seq=2)
         assert refusal.value.errno == errno.E2BIG
 
-    speak(scenario, cluster.join("long"))
+    run_as(scenario, cluster.join("long"))
     works(cluster, "after")
 
 
@@ -85,7 +85,7 @@ def test_a_storage_node_cannot_replace_intact_fragments_on_another(cluster):
             refused += 1
         return refused
 
-    assert speak(scenario, cluster.state / "storage1")
+    assert run_as(scenario, cluster.state / "storage1")
     with cluster.mounted(cluster.state.parent / "fresh", name="fresh") as fresh:
         assert (fresh / "stored").read_bytes() == CONTENT
 
@@ -114,7 +114,7 @@ def test_only_metadata_nodes_are_trusted_to_answer_root_requests(cluster):
             nursery.cancel_scope.cancel()
         assert not received
 
-    speak(scenario, cluster.state / "storage1", cluster.join("joins"))
+    run_as(scenario, cluster.state / "storage1", cluster.join("joins"))
 
 
 def test_only_its_owner_can_use_a_session(cluster):
@@ -140,7 +140,7 @@ def test_only_its_owner_can_use_a_session(cluster):
                              kind=int(meta.LockKind.WRITE))  # fmt: skip
         assert (await owner.shard(0, "meta.getlock", message)).holder.session == session
 
-    speak(scenario, cluster.join("owner"), cluster.join("reads", role="reader"))
+    run_as(scenario, cluster.join("owner"), cluster.join("reads", role="reader"))
 
 
 def test_a_client_that_ignores_recalls_blocks_others_only_briefly(cluster):
@@ -165,7 +165,7 @@ def test_a_client_that_ignores_recalls_blocks_others_only_briefly(cluster):
             nursery.cancel_scope.cancel()
         assert reader.recalls
 
-    speak(scenario, cluster.join("silent", role="reader"))
+    run_as(scenario, cluster.join("silent", role="reader"))
 
 
 @pytest.mark.parametrize(("name", "reports"), [("client", True), ("meta1", False)])
@@ -179,12 +179,12 @@ def test_a_member_that_may_not_report_atimes_does_not_track_them(cluster, name, 
             ino = (await files.lookup(ROOT_INO, b"read")).ino
             handle = await files.open(ino, os.O_RDONLY)
             assert await files.read(handle, 0, len(CONTENT)) == CONTENT
-            await files.client.access_times.tell(files.client.deadline())
+            await files.client.access_times.send(files.client.deadline())
             await files.release(handle)
-            assert files.client.access_times.kept == reports
+            assert files.client.access_times.enabled == reports
             nursery.cancel_scope.cancel()
 
-    speak(scenario, cluster.state / name)
+    run_as(scenario, cluster.state / name)
 
 
 def test_certificates_renewed_during_a_revocation_are_revoked_too(cluster):
@@ -211,7 +211,7 @@ def test_certificates_renewed_during_a_revocation_are_revoked_too(cluster):
             nursery.cancel_scope.cancel()
         return issued
 
-    issued = speak(scenario, cluster.join("thief"))
+    issued = run_as(scenario, cluster.join("thief"))
     assert issued
     assert "thief" not in cfs("node", "list", "--dir", cluster.state / "admin").stdout
 
@@ -219,7 +219,7 @@ def test_certificates_renewed_during_a_revocation_are_revoked_too(cluster):
         return [identity for identity in issued if not member.process.view.refused(
             identity.subject.serial)]  # fmt: skip
 
-    assert speak(still_valid, cluster.join("looks")) == []
+    assert run_as(still_valid, cluster.join("looks")) == []
 
 
 def test_an_unrecorded_certificate_can_be_revoked(cluster):
@@ -231,7 +231,7 @@ def test_an_unrecorded_certificate_can_be_revoked(cluster):
         await admin.process.view.refresh()
         return admin.process.view.refused(0x1234ABCD)
 
-    assert speak(scenario, cluster.state / "admin")
+    assert run_as(scenario, cluster.state / "admin")
 
 
 def test_stored_chunk_lengths_do_not_identify_a_known_file(cluster):
@@ -303,7 +303,7 @@ def test_one_member_cannot_exhaust_shared_resources(cluster):
             works(cluster, "meanwhile")
             nursery.cancel_scope.cancel()
 
-    speak(scenario, cluster.join("greedy"))
+    run_as(scenario, cluster.join("greedy"))
 
 
 def test_node_lost_revokes_the_member_and_lists_the_remaining_steps(cluster):
@@ -330,7 +330,7 @@ def test_node_lost_revokes_the_member_and_lists_the_remaining_steps(cluster):
     tokens = json.loads(cfs("node", "tokens", "--dir", admin, "--json").stdout)["tokens"]
     assert "meta" in [token["role"] for token in tokens]
     cfs("node", "tokens", "--revoke", "all", "--dir", admin)
-    assert "no token is open" in cfs("node", "tokens", "--dir", admin).stdout
+    assert "no unused tokens" in cfs("node", "tokens", "--dir", admin).stdout
     works(cluster, "still")
 
 
@@ -348,20 +348,20 @@ def test_a_false_entry_of_the_dedupe_index_loses_nothing(cluster):
     content = random.Random(109).randbytes(300_000)
 
     async def scenario(client):
-        sealer = await sealer_of(client)
+        cipher = await cipher_of(client)
         refs = [
             store.ChunkRef(
-                chunk_id=sealer.chunk_id(piece), segment=b"\1" * 15 + b"%c" % number, data=2,
+                chunk_id=cipher.chunk_id(piece), segment=b"\1" * 15 + b"%c" % number, data=2,
                 parity=1, segment_length=200_000, at=72, stored=len(piece), raw=len(piece),
-                key_version=sealer.current,
+                key_version=cipher.current,
             )
-            for number, piece in enumerate(pieces(sealer, content))
+            for number, piece in enumerate(pieces(cipher, content))
         ]  # fmt: skip
         for node in ("storage1", "storage2", "storage3"):
             await client.call(node, "store.publish", store.PublishChunks(refs=tuple(refs)))
         return len(refs)
 
-    assert speak(scenario, cluster.join("says")) > 1
+    assert run_as(scenario, cluster.join("says")) > 1
     path = cluster.mount / "believed"
     path.write_bytes(content)
     run("sync", path)
@@ -374,10 +374,10 @@ def test_a_forged_segment_from_a_storage_node_is_not_used_for_deduplication(clus
     content = random.Random(110).randbytes(300_000)
 
     async def scenario(storage, client):
-        sealer = await sealer_of(client)
+        cipher = await cipher_of(client)
         segment, rows = container.build([
-            Sealed(sealer.chunk_id(piece), sealer.current, len(piece), bytes(len(piece)))
-            for piece in pieces(sealer, content)
+            EncryptedChunk(cipher.chunk_id(piece), cipher.current, len(piece), bytes(len(piece)))
+            for piece in pieces(cipher, content)
         ])  # fmt: skip
         cluster_map = storage.process.view.map
         name = b"\2" * 16
@@ -396,7 +396,7 @@ def test_a_forged_segment_from_a_storage_node_is_not_used_for_deduplication(clus
                 await storage.call(node.node_id, "store.put", put, segment)
                 await client.call(node.node_id, "store.publish", store.PublishChunks(refs=refs))
 
-    speak(scenario, cluster.state / "storage1", cluster.join("knows"))
+    run_as(scenario, cluster.state / "storage1", cluster.join("knows"))
     path = cluster.mount / "sealed"
     path.write_bytes(content)
     run("sync", path)
@@ -404,13 +404,13 @@ def test_a_forged_segment_from_a_storage_node_is_not_used_for_deduplication(clus
         assert (other / "sealed").read_bytes() == content
 
 
-async def sealer_of(client):
+async def cipher_of(client):
     """Return the chunk encryptor that clients use, with the cluster's volume keys."""
     reply = await client.root("root.keys", root.GetVolumeKeys())
-    return Sealer(reply.keys, max(reply.keys), cuts=reply.cuts)
+    return ChunkCipher(reply.keys, max(reply.keys), cuts=reply.cuts)
 
 
-def pieces(sealer, content):
+def pieces(cipher, content):
     """Split data into chunks as clients do."""
-    ends = itertools.accumulate(sealer.cutter.cut(content), initial=0)
+    ends = itertools.accumulate(cipher.chunker.cut(content), initial=0)
     return [content[a:b] for a, b in itertools.pairwise(ends)]

@@ -20,16 +20,16 @@ BLOCK_BYTES = 4 << 20
 
 def work(root, *, seed):
     """Write a large file and many small ones, and read them."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     root.mkdir()
     with (root / "large").open("wb") as file:
         for _ in range(ROUND_BYTES // BLOCK_BYTES):
-            file.write(chance.randbytes(BLOCK_BYTES))
+            file.write(rng.randbytes(BLOCK_BYTES))
     for number in range(ROUND_FILES):
         folder = root / f"d{number // 500}"
         if number % 500 == 0:
             folder.mkdir()
-        (folder / f"f{number}").write_bytes(chance.randbytes(chance.randrange(8000)))
+        (folder / f"f{number}").write_bytes(rng.randbytes(rng.randrange(8000)))
     with (root / "large").open("rb") as file:
         while file.read(BLOCK_BYTES):
             pass

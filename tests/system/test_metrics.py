@@ -13,7 +13,7 @@ from cfs.cli.commands.up import free_port
 from cfs.cli.up_metrics import CONFIGURATION, RULES, TARGETS
 from tests.system.cluster import cfs, until
 from tests.system.conftest import running
-from tests.unit.fs.metrics.promtool import FOUND, promtool
+from tests.unit.fs.metrics.promtool import EXECUTABLE, promtool
 
 SMALL = ("--meta", 1, "--storage", 2, "--profile", "1+1", "--shards", 1, "--groups", 16)
 
@@ -35,7 +35,7 @@ def watched(tmp_path_factory):
         yield cluster, {t["labels"]["instance"]: t["targets"][0] for t in targets}
 
 
-def figure(address, name):
+def metric_value(address, name):
     match = re.search(rf"^{re.escape(name)} (\S+)$", get(f"{address}/metrics")[1], re.MULTILINE)
     return float(match[1]) if match else None
 
@@ -46,16 +46,16 @@ def test_every_process_serves_metrics_even_after_a_remount(watched):
     for address in addresses.values():
         status, body = get(f"{address}/health")
         assert (status, json.loads(body)["status"]) == (200, "ok")
-        if FOUND:
+        if EXECUTABLE:
             assert promtool("check", "metrics", text=get(f"{address}/metrics")[1]) == ""
     (cluster.mount / "file").write_bytes(b"x" * 1000)
-    assert figure(addresses["client"], "cfs_mount_written_bytes_total") >= 1000
+    assert metric_value(addresses["client"], "cfs_mount_written_bytes_total") >= 1000
     cfs("remount", cluster.mount)
     (cluster.mount / "file").write_bytes(b"x" * 10)
 
     def written():
         with contextlib.suppress(OSError):  # the new daemon is about to listen
-            return figure(addresses["client"], "cfs_mount_written_bytes_total")
+            return metric_value(addresses["client"], "cfs_mount_written_bytes_total")
         return None
 
     assert until(written, seconds=10, what="the new daemon does not answer") == 10
@@ -70,20 +70,20 @@ def test_the_s3_endpoint_of_a_mount_has_metrics(watched):
         return None
 
     assert until(status, seconds=60, what="S3 does not answer") == 403
-    assert figure(addresses["client"], 'cfs_s3_errors_total{status="403"}') >= 1
+    assert metric_value(addresses["client"], 'cfs_s3_errors_total{status="403"}') >= 1
 
 
 @pytest.fixture
 def prometheus(watched, tmp_path):
     """Run Prometheus with a faster copy of the `cfs up` configuration; yield its address."""
-    if FOUND is None:
+    if EXECUTABLE is None:
         pytest.skip("needs prometheus: packaging/packages.sh test")
     state, listen = watched[0].state, f"127.0.0.1:{free_port()}"
     for name in (CONFIGURATION, RULES, TARGETS):
         text = (state / name).read_text().replace("5s", "1s")
         (tmp_path / name).write_text(re.sub(r" for: \w+", " for: 1s", text))
     command = [
-        FOUND.replace("promtool", "prometheus"), f"--config.file={tmp_path / CONFIGURATION}",
+        EXECUTABLE.replace("promtool", "prometheus"), f"--config.file={tmp_path / CONFIGURATION}",
         f"--storage.tsdb.path={tmp_path / 'data'}", f"--web.listen-address={listen}",
     ]  # fmt: skip
     with (tmp_path / "log").open("w") as log, subprocess.Popen(command, stderr=log) as process:

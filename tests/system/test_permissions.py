@@ -386,7 +386,7 @@ def test_a_reader_identity_cannot_write_even_without_a_mount(workdir, cluster, m
     directory = cluster.state / "client-reader"
     done = run(sys.executable, "-c", WRITE_AROUND, directory, f"/{workdir.name}/f")
     assert "b'third'" in done.stdout
-    assert "lets it only read" in done.stdout
+    assert "certificate is read-only" in done.stdout
     assert (workdir / "f").read_bytes() == b"third"
     done = cfs("mount", "--dir", directory, "--exclusive", point, check=False)
     assert done.returncode

@@ -54,7 +54,7 @@ class Writer:
 
     def check(self):
         """Check that another client sees a valid prefix; return the number of lost operations."""
-        begun, done = history.noted(self.log)
+        begun, done = history.logged_counts(self.log)
         expected = history.History(self.seed, STEPS)
         tree = history.walk(self.cluster.mount / self.base)
         count, why = expected.survived(tree, begun, done)
@@ -72,15 +72,15 @@ def writers(cluster, tmp_path_factory):
         run("umount", "-l", writer.mount, check=False)
 
 
-def kill_point(chance):
-    return {"kill_at": chance.randrange(1, STEPS), "delay_ms": chance.choice((0, 0, 1, 5, 20, 60))}
+def kill_point(rng):
+    return {"kill_at": rng.randrange(1, STEPS), "delay_ms": rng.choice((0, 0, 1, 5, 20, 60))}
 
 
-def begin_together(writers, seed, chance, pids):
+def begin_together(writers, seed, rng, pids):
     """Start a history on each mount; only the last kills `pids`, so the others can start."""
     for index, writer in enumerate(writers):
         victims = pids if writer is writers[-1] else []
-        writer.begin(seed + 1000 * index, **kill_point(chance), pids=victims)
+        writer.begin(seed + 1000 * index, **kill_point(rng), pids=victims)
 
 
 def on_local_disk(base, history_, *, stop, without=-1):
@@ -100,9 +100,9 @@ def on_local_disk(base, history_, *, stop, without=-1):
 def test_the_checker_accepts_prefixes_and_rejects_gaps(tmp_path):
     refused = 0
     for seed in range(20):
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         generated = history.History(seed, 120)
-        stop = chance.randrange(120)
+        stop = rng.randrange(120)
         tree = on_local_disk(tmp_path / f"{seed}", generated, stop=stop)
         assert generated.survived(tree, stop, stop) == (stop, "")
         assert generated.survived(tree, 120, 0)[0] >= stop
@@ -113,11 +113,11 @@ def test_the_checker_accepts_prefixes_and_rejects_gaps(tmp_path):
 
 @pytest.mark.parametrize("number", range(ROUNDS))
 def test_a_killed_client_leaves_a_prefix(cluster, writers, number):
-    chance = random.Random(number)
+    rng = random.Random(number)
     for index, writer in enumerate(writers):
         writer.begin(
             1000 * index + number,
-            **kill_point(chance),
+            **kill_point(rng),
             pids=[writer.pid()],
             made_by=cluster.mount if index == 1 else None,
         )
@@ -131,10 +131,10 @@ def test_a_killed_client_leaves_a_prefix(cluster, writers, number):
 
 @pytest.mark.parametrize("number", range(full(20, 1)))
 def test_everything_killed_leaves_a_prefix(cluster, writers, number):
-    chance = random.Random(10_000 + number)
+    rng = random.Random(10_000 + number)
     nodes = [n for n in cluster.nodes() if cluster.pid(n)]
     pids = [cluster.pid(n) for n in nodes]
-    begin_together(writers, 50_000 + number, chance, pids)
+    begin_together(writers, 50_000 + number, rng, pids)
     for writer in writers:
         writer.wait()
     cluster.kill_all()
@@ -148,15 +148,15 @@ def test_everything_killed_leaves_a_prefix(cluster, writers, number):
 
 @pytest.mark.parametrize("number", range(full(20, 1)))
 def test_surviving_clients_lose_nothing_when_servers_are_killed(cluster, writers, number):
-    chance = random.Random(20_000 + number)
+    rng = random.Random(20_000 + number)
     servers = [cluster.pid(n) for n in (*cluster.nodes("meta"), *cluster.nodes("storage"))]
-    begin_together(writers, 80_000 + number, chance, servers)
+    begin_together(writers, 80_000 + number, rng, servers)
     until(lambda: not any(alive(pid) for pid in servers), seconds=60, what="servers are not killed")
     cluster.up()
     output = [writer.wait() for writer in writers]
     assert output == [""] * len(writers), "no operation failed"
     for writer in writers:
-        assert history.noted(writer.log) == (STEPS, STEPS)
+        assert history.logged_counts(writer.log) == (STEPS, STEPS)
         assert writer.check() == 0
     cluster.settle()
 

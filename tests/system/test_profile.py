@@ -4,7 +4,7 @@ After a change back to a narrower profile, placement groups drop their surplus m
 can be drained again.
 """
 
-from tests.system.cluster import FEW_GROUPS, answer, cfs, full, until
+from tests.system.cluster import FEW_GROUPS, cfs, cfs_json, full, until
 from tests.system.nodes import assert_same, write_tree
 from tests.system.redundancy import Load, add, admin, jobs, nodes, remount, start
 
@@ -49,7 +49,7 @@ def test_a_new_profile_reencodes_stored_data(cluster):
         seconds=240,
         what=lambda: f"{members()} members; {jobs(cluster)}",
     )
-    answer("admin", "node", "drain", "storage4", "--dir", cluster.state / "admin", timeout=300)
+    cfs_json("admin", "node", "drain", "storage4", "--dir", cluster.state / "admin", timeout=300)
     load.end()
     remount(cluster)
     assert_same(tree, cluster.mount)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.cluster import FULL, full, let_others_in, run
+from tests.system.cluster import FULL, full, make_accessible, run
 
 SQLITE_WRITER = """
 import sqlite3, sys
@@ -105,7 +105,7 @@ def test_postgresql(cluster, tmp_path):
     base.mkdir()
     os.chown(base, user.pw_uid, user.pw_gid)
     os.chown(tmp_path, user.pw_uid, user.pw_gid)
-    let_others_in(tmp_path, cluster.mount)
+    make_accessible(tmp_path, cluster.mount)
 
     def postgres(program, *args, timeout=300):
         environment = {**os.environ, "PGHOST": str(tmp_path), "PGPORT": "54399"}

@@ -88,7 +88,7 @@ def test_a_quota_on_an_existing_tree_is_enforced(cluster):
     (top / "twin").rename(top / "deep" / "er" / "twin")
     top.rename(beside / "tree")
     exact(cluster, beside / "tree")
-    assert cfs("quota", "check", *admin(cluster)).stdout.startswith("all counts are right")
+    assert cfs("quota", "check", *admin(cluster)).stdout.startswith("all counts are correct")
     nested = cfs("quota", "set", beside, "--bytes", "1G", *admin(cluster), check=False)
     assert nested.returncode
     assert "do not nest" in nested.stderr

@@ -2,7 +2,7 @@
 
 import shutil
 
-from tests.system.cluster import FEW_GROUPS, answer, full, run, until
+from tests.system.cluster import FEW_GROUPS, cfs_json, full, run, until
 from tests.system.nodes import assert_same, stop, write_tree
 from tests.system.redundancy import Load, add, admin, jobs, nodes, remount, start, state_of
 
@@ -79,7 +79,7 @@ def test_a_metadata_node_is_replaced_by_another(cluster):
     rows = nodes(cluster)
     assert rows[leaving]["groups"] == 0
     assert all(rows[n]["groups"] for n in cluster.nodes("meta") if n != leaving)
-    answer("admin", "node", "remove", leaving, "--dir", cluster.state / "admin")
+    cfs_json("admin", "node", "remove", leaving, "--dir", cluster.state / "admin")
     stop(cluster, leaving)
     shutil.rmtree(cluster.state / leaving)
     left = cluster.nodes("meta")

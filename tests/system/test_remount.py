@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.cluster import answer, cfs, full, run, until
+from tests.system.cluster import cfs, cfs_json, full, run, until
 
 HELD = full(3000, 500)
 
@@ -76,7 +76,7 @@ def test_programs_continue_when_the_daemon_is_replaced(client):
         assert holder.stdout.readline() == "ready\n"
         for _ in range(2):
             before = pid_of(directory)
-            answer("remount", point)
+            cfs_json("remount", point)
             assert pid_of(directory) != before
             assert not Path(f"/proc/{before}").exists() or "Z" in _state(before)
         output, _ = holder.communicate("go on\n", timeout=60)
@@ -84,7 +84,7 @@ def test_programs_continue_when_the_daemon_is_replaced(client):
     finally:
         holder.kill()
     (workdir / "later").write_text("x")
-    answer("umount", point)
+    cfs_json("umount", point)
 
 
 def _state(pid):
@@ -118,7 +118,7 @@ def test_sync_makes_everything_durable(client, cluster):
     until(lambda: not os.path.ismount(point), seconds=20, what="the mount stays")
     done = cfs("sync", point, check=False)
     assert done.returncode
-    assert "not on a mount of CFS" in done.stderr
+    assert "is on a dead mount" in done.stderr
 
 
 def test_systemd_is_notified_of_the_new_main_pid(cluster, tmp_path):
@@ -133,7 +133,7 @@ def test_systemd_is_notified_of_the_new_main_pid(cluster, tmp_path):
         run(program, "mount", "--dir", directory, point, env=environment)
         try:
             for _ in range(2):
-                result = json.loads(answer("remount", point).stdout)
+                result = json.loads(cfs_json("remount", point).stdout)
                 assert systemd.recv(100) == b"MAINPID=%d" % result["process"]
         finally:
             cfs("umount", point)

@@ -12,7 +12,7 @@ import stat
 import pytest
 
 from cfs.cli import undelete
-from cfs.cli.mounted import place_of
+from cfs.cli.mounted import locate
 from cfs.core.ids import shard_of
 from tests.system.cluster import cfs, full, run
 from tests.system.random_trees import damage, describe, grow
@@ -47,17 +47,17 @@ def quotas(cluster, top):
 def test_a_file_removed_right_after_the_trash_is_turned_on_keeps_its_bytes(mount):
     (mount / "early").write_text("text")
     (mount / "early").unlink()
-    assert undelete.undelete_at(place_of(mount / "early")).restored == 1
+    assert undelete.undelete_at(locate(mount / "early")).restored == 1
     assert (mount / "early").read_text() == "text"
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_trees_come_back(cluster, mount, seed):
-    chance, top = random.Random(seed), mount / f"random{seed}"
-    grow(top, chance, 50)
+    rng, top = random.Random(seed), mount / f"random{seed}"
+    grow(top, rng, 50)
     before, untimed = describe(top), describe(top, directory_times=False)
     take(cluster, top.name, top)
-    damage(top, chance, 25)
+    damage(top, rng, 25)
     assert describe(top) != before
     cfs("snapshot", "restore", top.name, top)
     assert describe(top) == before
@@ -95,7 +95,7 @@ def test_an_undelete_that_is_killed_at_any_step_is_finished_by_the_next(mount, m
         for kills in range(500):
             budget = 1 + kills % 9  # a directory's attributes take up to eight steps
             try:
-                assert not undelete.undelete_at(place_of(top)).failures
+                assert not undelete.undelete_at(locate(top)).failures
                 break
             except KilledError:
                 continue

@@ -14,7 +14,7 @@ import pytest
 
 from cfs.cli.up_metrics import TARGETS
 from tests.system.cluster import Cluster, cfs, run, until
-from tests.system.test_metrics import figure
+from tests.system.test_metrics import metric_value
 
 TINY = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--groups", 16)
 MIB = 1 << 20
@@ -59,7 +59,7 @@ class Site(Cluster):
     def metric(self, name: str) -> float | None:
         targets = json.loads((self.state / TARGETS).read_text())
         (address,) = (t["targets"][0] for t in targets if t["labels"]["instance"] == "meta1")
-        return figure(address, name)
+        return metric_value(address, name)
 
     def assert_keeps_files(self) -> None:
         kept = self.mount / ".snapshots/mine/dir"
@@ -100,7 +100,8 @@ def test_the_secondary_keeps_its_snapshots_and_controls_replication(sites):
     (shadowed,) = (b.mount / ".snapshots").glob("mine@*")
     assert (shadowed / "dir/small").read_text() == "encrypted"
     assert (
-        "site-b follows site-a" in b.admin("snapshot", "delete", shadowed.name, check=False).stderr
+        "site-b is a secondary of site-a"
+        in b.admin("snapshot", "delete", shadowed.name, check=False).stderr
     )
     a.admin("snapshot", "delete", "mine")
     until(lambda: list((b.mount / ".snapshots").glob("local-daily-*")), seconds=WAIT_S, what="none")
@@ -186,7 +187,7 @@ def test_a_lost_secondary_is_rebuilt(sites, tmp_path):
 @pytest.mark.acceptance
 def test_a_full_secondary_says_so_and_catches_up_once_data_is_deleted(sites, tmp_path):
     a, b = sites
-    disk, chance = b.state / "storage1", random.Random(3)
+    disk, rng = b.state / "storage1", random.Random(3)
     cfs("down", "--state", b.state)
     disk.rename(tmp_path / "disk")
     disk.mkdir()
@@ -194,12 +195,12 @@ def test_a_full_secondary_says_so_and_catches_up_once_data_is_deleted(sites, tmp
     try:
         run("cp", "-a", f"{tmp_path}/disk/.", disk)
         b.up()
-        (a.mount / "old").write_bytes(chance.randbytes(36 * MIB))
+        (a.mount / "old").write_bytes(rng.randbytes(36 * MIB))
         b.catch_up(a)
         b.admin("snapshot", "create", "mine")
         b.admin("site", "pause")
         (a.mount / "old").unlink()
-        (a.mount / "new").write_bytes(new := chance.randbytes(28 * MIB))
+        (a.mount / "new").write_bytes(new := rng.randbytes(28 * MIB))
         cfs("sync", a.mount)
         b.admin("site", "resume")
         for site in (a, b):

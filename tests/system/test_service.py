@@ -39,9 +39,9 @@ def service(address, *args):
 def test_a_mount_waits_for_its_cluster_is_ready_when_mounted_and_stops_when_busy(cluster, tmp_path):
     client, meta, point = cluster.join("service"), cluster.state / "meta1", tmp_path / "mnt"
     point.mkdir()
-    processes.stop(meta, patience_s=60)
+    processes.stop(meta, timeout_s=60)
     failed = cfs("mount", "--wait", 0, "--dir", client, point, check=False)
-    assert (failed.returncode, "no meta node" in failed.stderr) == (3, True)
+    assert (failed.returncode, "no metadata node returned" in failed.stderr) == (3, True)
     with contextlib.ExitStack() as running:
         args = ("mount", "--foreground", "--wait", 120, "--dir", client, point)
         daemon, of_mount = running.enter_context(service(f"cfs{os.getpid()}-mount", *args))

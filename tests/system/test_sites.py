@@ -22,12 +22,12 @@ from typing import Any
 
 import pytest
 
-from cfs.cli.ask import ask_admin
+from cfs.cli.calls import call_admin
 from cfs.core.api.admin import TokenCreate
 from cfs.net.certificates import Authority
 from cfs.net.system import SystemEntropy
 from cfs.net.token import issue_token
-from tests.system.cluster import LENIENT, Cluster, answer, cfs, full, let_others_in, until
+from tests.system.cluster import LENIENT, Cluster, cfs, cfs_json, full, make_accessible, until
 
 SMALL = ("--meta", 1, "--groups", 32)
 OTHER = ("--storage", *full((6, "--profile", "4+2"), (2, "--profile", "1+1")))
@@ -40,7 +40,7 @@ LARGE = ("late", "many")
 
 
 def site_status(cluster: Cluster) -> dict:
-    return json.loads(answer("site", "status", "--dir", cluster.state / "admin").stdout)
+    return json.loads(cfs_json("site", "status", "--dir", cluster.state / "admin").stdout)
 
 
 def tree(cluster: Cluster) -> dict[str, Any]:
@@ -88,7 +88,7 @@ def until_same(first: Cluster, other: Cluster) -> None:
 
 def set_aside(cluster: Cluster) -> dict[str, Path]:
     """Return the file of every change that is set aside, by the path that it is listed under."""
-    result = json.loads(answer("site", "conflicts", "--dir", cluster.state / "admin").stdout)
+    result = json.loads(cfs_json("site", "conflicts", "--dir", cluster.state / "admin").stdout)
     return {entry["path"]: cluster.mount / entry["beside"].lstrip("/") for entry in result}
 
 
@@ -139,7 +139,7 @@ def sites(tmp_path_factory):
         (a.mount / "link").symlink_to("dir/small")
         cfs("sync", a.mount)
         invitation = base / "invitation"
-        invited = answer("site", "invite", "site-b", "--dir", a.state / "admin").stdout
+        invited = cfs_json("site", "invite", "site-b", "--dir", a.state / "admin").stdout
         invitation.write_text(json.loads(invited)["invitation"])
         b.up("--name", "site-b", "--follow", invitation, *OTHER, *SMALL)
         for cluster in (a, b):
@@ -164,10 +164,10 @@ def test_invalid_invitations_get_specific_errors(sites, tmp_path):
     make = ("cluster", "init", "--host", "127.0.0.1", "--port", 7001, "--name", "site-c")
 
     error = refused(*make, "--dir", tmp_path / "used", "--follow", invitation)
-    assert "this invitation was used already: make a new one with cfs site invite" in error
+    assert "this invitation was used already: create a new one with cfs site invite" in error
 
     ended = tmp_path / "ended"
-    created = ask_admin(a.state / "admin", TokenCreate(role="site", valid_s=1))
+    created = call_admin(a.state / "admin", TokenCreate(role="site", valid_s=1))
     ended.write_text(created.token)
     until(lambda: time.time() * 1000 > created.expires_ms + 1000, seconds=10, what="the clock")
     error = refused(*make, "--dir", tmp_path / "late", "--follow", ended)
@@ -185,14 +185,14 @@ def test_an_existing_cluster_cannot_become_a_secondary(sites, tmp_path):
     invitation = a.state.parents[1] / "invitation"
     up = ("up", "--no-trial", "--follow")
     error = refused(*up, invitation, "--state", a.state, "--mount", a.mount)
-    assert "holds a cluster that does not follow the one" in error
+    assert "holds a cluster that is not a secondary of the site" in error
     stranger = tmp_path / "stranger"
     authority = Authority.create(bytes(16), now_s=int(time.time()))
     token = issue_token(authority, role="site", addresses=(("127.0.0.1", 7001),),
                         now_s=int(time.time()), entropy=SystemEntropy())  # fmt: skip
     stranger.write_text(token.encode())
     error = refused(*up, stranger, "--state", b.state, "--mount", b.mount)
-    assert "holds a cluster that does not follow the one" in error
+    assert "holds a cluster that is not a secondary of the site" in error
     error = refused("cluster", "init", "--host", "127.0.0.1", "--port", 7001,
                    "--dir", b.state / "meta1", "--follow", invitation)  # fmt: skip
     assert "holds a node already: choose an empty directory" in error
@@ -201,15 +201,15 @@ def test_an_existing_cluster_cannot_become_a_secondary(sites, tmp_path):
 def test_both_sites_are_listed(sites):
     a, b = sites
     for cluster, names in ((a, ["site-a", "site-b"]), (b, ["site-b", "site-a"])):
-        result = json.loads(answer("site", "list", "--dir", cluster.state / "admin").stdout)
+        result = json.loads(cfs_json("site", "list", "--dir", cluster.state / "admin").stdout)
         assert [entry["name"] for entry in result] == names
         assert {entry["name"]: entry["role"] for entry in result} == {
             "site-a": "writes", "site-b": "follows"
         }  # fmt: skip
         output = cfs("status", "--dir", cluster.state / "admin").stdout
-        assert "everything up to" in output
+        assert "has a recovery point from" in output
     error = refused("site", "forget", "site-a", "--dir", b.state / "admin")
-    assert "site-a writes, not site-b" in error
+    assert "site-a is the primary, not site-b" in error
     error = refused("site", "forget", "site-x", "--dir", a.state / "admin")
     assert "it knows site-b" in error
 
@@ -222,8 +222,10 @@ def test_replication_and_planned_failover_in_both_directions(sites):
     assert raised.value.errno == errno.EROFS
 
     for args in (("key", "rotate"), ("trash", "keep", "1d"), ("snapshot", "delete", "mine")):
-        assert "site-b follows site-a" in refused(*args, "--dir", b.state / "admin")
-    assert "repair it there" in refused("admin", "fsck", "--repair", "--dir", b.state / "admin")
+        assert "secondary of site-a" in refused(*args, "--dir", b.state / "admin")
+    assert "run the repair there" in refused(
+        "admin", "fsck", "--repair", "--dir", b.state / "admin"
+    )
 
     for number in range(FILES):
         (a.mount / "dir" / f"f{number}").write_text(f"{number}")
@@ -245,7 +247,7 @@ def test_replication_and_planned_failover_in_both_directions(sites):
     (a.mount / "last").write_text("written just before")
     with (b.mount / "large").open("rb") as opened:
         began = time.monotonic()
-        result = json.loads(answer("failover", "site-b", "--dir", a.state / "admin").stdout)
+        result = json.loads(cfs_json("failover", "site-b", "--dir", a.state / "admin").stdout)
         assert result["lost_ms"] == 0
         (b.mount / "new").write_text("by b")
         assert time.monotonic() - began < 15 * LENIENT
@@ -317,7 +319,7 @@ def test_a_forced_failover_loses_no_more_than_it_reports(sites):
     assert "site-a did not hand over" in error
     assert "--accept-loss" in error
     began = time.time()
-    result = answer("failover", "site-b", "--dir", b.state / "admin", "--accept-loss").stdout
+    result = cfs_json("failover", "site-b", "--dir", b.state / "admin", "--accept-loss").stdout
     (b.mount / "first").write_text("by b")
     took_s = time.time() - began
     print(f"from the command to the first write: {took_s:.1f} s, with {MANY} files")
@@ -328,7 +330,7 @@ def test_a_forced_failover_loses_no_more_than_it_reports(sites):
 
     a.up(*SMALL)
     until(lambda: site_status(a)["role"] == "aside", seconds=30, what="site-a becomes read-only")
-    answer("failback", "--dir", a.state / "admin", timeout=100)
+    cfs_json("failback", "--dir", a.state / "admin", timeout=100)
     assert site_status(a)["role"] == "writes"
     for load in loads:  # nothing that was acknowledged is missing
         load.check_prefix(a.mount, time.time())
@@ -351,7 +353,7 @@ def test_failback_after_both_sites_wrote_during_a_partition(sites):
     until_same(a, b)
     signal_metas(a, signal.SIGSTOP)
     cfs("failover", "site-b", "--dir", b.state / "admin", "--accept-loss")
-    assert "may have made a volume key" in refused("key", "rotate", "--dir", b.state / "admin")
+    assert "may have created a volume key" in refused("key", "rotate", "--dir", b.state / "admin")
     (b.mount / "both").write_text("changed by b")
     (b.mount / "gone").write_text("changed by b")
     (b.mount / "moved").rename(b.mount / "moved-by-b")
@@ -384,7 +386,7 @@ def test_failback_after_both_sites_wrote_during_a_partition(sites):
     with pytest.raises(OSError, match="Read-only"):
         (a.mount / "more").touch()
 
-    answer("failback", "--dir", b.state / "admin", timeout=100)
+    cfs_json("failback", "--dir", b.state / "admin", timeout=100)
     assert (a.mount / "both").read_text() == "changed by b"
     assert (a.mount / "gone").read_text() == "changed by b"
     assert (a.mount / "sealed").read_bytes() == bytes(range(255)) * 400
@@ -470,7 +472,7 @@ def rows(path: Path) -> dict[str, int]:
 def test_sqlite_git_and_revoked_keys_come_through_failback(sites):
     a, b = sites
     at_a = ("--dir", a.state / "admin")
-    revoked = json.loads(answer("s3", "key", "create", "--user", "root", *at_a).stdout)["access"]
+    revoked = json.loads(cfs_json("s3", "key", "create", "--user", "root", *at_a).stdout)["access"]
     added = []
     for name in ("repo", "home/ann", "home/bob"):
         (a.mount / name).mkdir(parents=True)
@@ -486,7 +488,9 @@ def test_sqlite_git_and_revoked_keys_come_through_failback(sites):
         if site is a:
             git(a.mount / "repo", "gc", "-q")
             cfs("s3", "key", "remove", revoked, *at_a)
-            added.append(json.loads(answer("s3", "key", "create", "--user", "root", *at_a).stdout))
+            added.append(
+                json.loads(cfs_json("s3", "key", "create", "--user", "root", *at_a).stdout)
+            )
             cfs("snapshot", "create", "late", *at_a)
 
     diverge(a, b, work)
@@ -498,7 +502,7 @@ def test_sqlite_git_and_revoked_keys_come_through_failback(sites):
     assert set((b.mount / ".snapshots").iterdir()) == snapshots
     assert not (b.mount / "home/ann/notes").exists()
 
-    result = answer("failback", *at_a, timeout=200).stdout.splitlines()[-1]
+    result = cfs_json("failback", *at_a, timeout=200).stdout.splitlines()[-1]
     assert rows(a.mount / "app.db") == {"common": 50, "b": 50}
     git(a.mount / "repo", "fsck", "--strict")
     assert git(a.mount / "repo", "log", "--format=%s").split() == ["b", "common"]
@@ -529,7 +533,7 @@ def test_postgresql_comes_through_a_failback_that_is_killed_halfway(sites, tmp_p
     versions = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
     if not versions:
         pytest.skip("PostgreSQL is not installed")
-    let_others_in(a.mount, b.mount, tmp_path)
+    make_accessible(a.mount, b.mount, tmp_path)
     (a.mount / "pg").mkdir()
     for path in (a.mount / "pg", tmp_path):
         shutil.chown(path, "postgres", "postgres")
@@ -545,8 +549,10 @@ def test_postgresql_comes_through_a_failback_that_is_killed_halfway(sites, tmp_p
         finally:
             postgres(*control, "-m", stop, "stop")
 
-    def work(site: Cluster, author: str) -> None:
-        text = f"create table {author}(x int); insert into t select '{author}' from generate_series(1, 99)"
+    def work(site: Cluster, name: str) -> None:
+        text = (
+            f"create table {name}(x int); insert into t select '{name}' from generate_series(1, 99)"
+        )
         query(site, text, "immediate" if site is a else "fast")
 
     postgres("initdb", "-D", a.mount / "pg", "--data-checksums", "--wal-segsize=1", "--no-sync")
@@ -557,7 +563,7 @@ def test_postgresql_comes_through_a_failback_that_is_killed_halfway(sites, tmp_p
     b.kill_all()
     up = ("up", "--state", b.state, "--mount", b.mount, "--no-trial", *OTHER, *SMALL)
     until(lambda: not cfs(*up, check=False, timeout=300).returncode, seconds=300, what="b is down")
-    answer("failback", "--dir", b.state / "admin", timeout=900)
+    cfs_json("failback", "--dir", b.state / "admin", timeout=900)
     counts = "select who, count(*) from t group by who"
     postgres("pg_checksums", "-D", a.mount / "pg", "--check")
     assert query(a, counts) == "b|99"
@@ -568,13 +574,13 @@ def test_postgresql_comes_through_a_failback_that_is_killed_halfway(sites, tmp_p
 
 def test_both_sites_accept_writes_after_site_forget(sites):
     a, b = sites
-    result = answer("site", "forget", "site-b", "--dir", a.state / "admin").stdout
+    result = cfs_json("site", "forget", "site-b", "--dir", a.state / "admin").stdout
     assert json.loads(result)["site"] == "site-b"
     assert len(json.loads(cfs("site", "list", "--dir", a.state / "admin", "--json").stdout)) == 1
     error = refused("failover", "site-a", "--dir", a.state / "admin")
-    assert "site-a has no other site: cfs site invite makes one possible" in error
+    assert "site-a has no other site: add one with cfs site invite" in error
     error = refused("failback", "--dir", a.state / "admin")
-    assert "site-a has no other site, so there is nothing to bring back" in error
+    assert "site-a has no other site, so there is nothing to fail back" in error
     jobs = json.loads(cfs("admin", "jobs", "--dir", a.state / "admin", "--json").stdout)
     assert not [job for job in jobs if job["state"] == "failed"]
     assert "is the only site" in cfs("site", "status", "--dir", a.state / "admin").stdout

@@ -34,7 +34,7 @@ def listed(top):
     return [path.name for path in top.iterdir()]
 
 
-def picture(top):
+def describe_tree(top):
     """Describe a tree: the attributes, xattrs, hard links and content digest of each entry."""
     seen = {}
     links = {}
@@ -62,7 +62,7 @@ class Mutator:
 
     def __init__(self, top, seed):
         self.top = top
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.number = 0
 
     def steps(self, count):
@@ -71,35 +71,35 @@ class Mutator:
                 self._step()
 
     def _step(self):
-        chance = self.chance
+        rng = self.rng
         entries = sorted(self.top.rglob("*"))
         files = [p for p in entries if p.is_file() and not p.is_symlink()]
         directories = [self.top, *(p for p in entries if p.is_dir() and not p.is_symlink())]
         self.number += 1
-        new = chance.choice(directories) / f"n{self.number}"
-        match chance.randrange(10):
+        new = rng.choice(directories) / f"n{self.number}"
+        match rng.randrange(10):
             case 0:
                 new.mkdir()
             case 1:
                 new.symlink_to(f"t{self.number}")
             case 2 if files:
-                os.link(chance.choice(files), new)
+                os.link(rng.choice(files), new)
             case 3 if files:
-                chance.choice(files).unlink()
+                rng.choice(files).unlink()
             case 4 if len(directories) > 1:
-                shutil.rmtree(chance.choice(directories[1:]))
+                shutil.rmtree(rng.choice(directories[1:]))
             case 5 if files:
-                chance.choice(files).rename(new)
+                rng.choice(files).rename(new)
             case 6 if files:
-                os.setxattr(chance.choice(files), f"user.{chance.choice('abc')}", new.name.encode())
+                os.setxattr(rng.choice(files), f"user.{rng.choice('abc')}", new.name.encode())
             case 7 if files:
-                with chance.choice(files).open("r+b") as file:
-                    file.seek(chance.randrange(200_000))
-                    file.write(chance.randbytes(chance.choice((10, 70_000))))
+                with rng.choice(files).open("r+b") as file:
+                    file.seek(rng.randrange(200_000))
+                    file.write(rng.randbytes(rng.choice((10, 70_000))))
             case 8 if files:
-                os.truncate(chance.choice(files), chance.choice((0, 100, 50_000)))
+                os.truncate(rng.choice(files), rng.choice((0, 100, 50_000)))
             case _:
-                new.write_bytes(chance.randbytes(chance.choice((0, 10, 5000, 20_000, 150_000))))
+                new.write_bytes(rng.randbytes(rng.choice((0, 10, 5000, 20_000, 150_000))))
 
 
 @pytest.fixture(scope="module")
@@ -173,19 +173,19 @@ def test_snapshots_keep_their_contents_through_later_changes(cluster, pair):
     with counting(noise):
         for number in range(full(8, 4)):
             mutator.steps(full(120, 12))
-            frozen[f"f{number}"] = picture(top)
+            frozen[f"f{number}"] = describe_tree(top)
             directory = () if number % 2 else (top,)
             take(cluster, f"f{number}", *directory)
             mutator.steps(10)
         for name, before in frozen.items():
-            assert picture(other / "model" / ".snapshots" / name) == before
+            assert describe_tree(other / "model" / ".snapshots" / name) == before
     cluster.kill_all()
     for mount in pair:
         run("umount", "-l", mount, check=False)
     cluster.up()
     cfs("mount", "--dir", cluster.state / f"client-{other.name}", other)
     for name, before in frozen.items():
-        assert picture(top / ".snapshots" / name) == before
+        assert describe_tree(top / ".snapshots" / name) == before
     assert "f0" not in listed(one / ".snapshots")  # f0 covers only `model`
     assert "f1" in listed(one / ".snapshots")
 
@@ -193,10 +193,10 @@ def test_snapshots_keep_their_contents_through_later_changes(cluster, pair):
     mutator.steps(20)
     assert not (top / ".snapshots" / "f1").exists()
     for name in ("f0", "f2", "f3"):
-        assert picture(other / "model" / ".snapshots" / name) == frozen[name]
+        assert describe_tree(other / "model" / ".snapshots" / name) == frozen[name]
     for name in ("f3", "f0", "f2"):
         cfs("snapshot", "restore", name, top)
-        assert picture(other / "model") == frozen[name]
+        assert describe_tree(other / "model") == frozen[name]
     assert not cfs("snapshot", "diff", top, "f2").stdout.strip()
 
 
@@ -284,12 +284,12 @@ def test_a_schedule_takes_snapshots_automatically(cluster):
 def test_usage_errors_are_reported_in_one_line(cluster, pair):
     for args, message in (
         (("snapshot", "delete", "nothing", *admin(cluster)), "no snapshot"),
-        (("snapshot", "create", "a/b", *admin(cluster)), "cannot name"),
+        (("snapshot", "create", "a/b", *admin(cluster)), "not a valid snapshot name"),
         (("snapshot", "create", "x", "/", *admin(cluster)), "not on a mounted CFS"),
-        (("snapshot", "restore", "nothing", pair[0]), "does not show"),
+        (("snapshot", "restore", "nothing", pair[0]), "does not contain"),
         (("snapshot", "schedule", "--keep", "often", *admin(cluster)), "hourly=24"),
         (("clone", pair[0] / "none", pair[0] / "x"), "does not exist"),
-        (("clone", pair[0], pair[0] / "x"), "lies inside"),
+        (("clone", pair[0], pair[0] / "x"), "is inside"),
     ):
         done = subprocess.run(
             [sys.executable, "-m", "cfs.cli.main", *map(str, args)],

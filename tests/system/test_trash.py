@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 from tests.system.cluster import LENIENT, cfs, until
-from tests.system.test_snapshots import admin, picture
+from tests.system.test_snapshots import admin, describe_tree
 
 
 @pytest.fixture
@@ -37,11 +37,11 @@ def test_a_removed_tree_comes_back_as_it_was(cluster, trash):
     os.link(top / "file", top / "deep" / "twin")
     (top / "deep" / "link").symlink_to("er/small")
     (top / "deep").chmod(0o750)
-    before = picture(top)
+    before = describe_tree(top)
     shutil.rmtree(top)
     assert {"/work", "/work/deep", "/work/deep/er/small"} <= set(trashed_paths(cluster.mount))
     cfs("undelete", top)
-    after = picture(top)
+    after = describe_tree(top)
     assert after == before
     assert trashed_paths(top) == []
 

@@ -25,13 +25,13 @@ def pair(cluster):
 
 def test_changes_on_one_mount_are_immediately_visible_on_the_other(pair):
     """Each step is done on one mount and checked on the other, with alternating roles."""
-    chance = random.Random(4)
+    rng = random.Random(4)
     for mount in pair:
         (mount / f"round-{mount.name}").mkdir()
     for number in range(ROUNDS):
         one, other = pair if number % 2 else reversed(pair)
-        where = f"round-{chance.choice(pair).name}"
-        content = chance.randbytes(chance.choice((0, 1, 100, 5000, 20_000, 200_000)))
+        where = f"round-{rng.choice(pair).name}"
+        content = rng.randbytes(rng.choice((0, 1, 100, 5000, 20_000, 200_000)))
         _round(one / where, other / where, f"f{number}", content)
 
 
@@ -105,7 +105,7 @@ def test_pages_prefetched_around_random_reads_are_never_stale(pair):
     one, other = (mount / "looked-up" for mount in pair)
     written = [0] * blocks
     other.write_bytes(b"".join(_stamped(n, 0) for n in range(blocks)))
-    chance, stop = random.Random(7), threading.Event()
+    rng, stop = random.Random(7), threading.Event()
     wrong, most = [], 0
 
     def read_blocks(seed):
@@ -129,11 +129,11 @@ def test_pages_prefetched_around_random_reads_are_never_stale(pair):
                 most = max(most, _resident(one))
             with writer.open("r+b", buffering=0) as file:
                 for _ in range(full(300, 40)):
-                    number = chance.randrange(blocks)
+                    number = rng.randrange(blocks)
                     new = written[number] + 1
                     os.pwrite(file.fileno(), _stamped(number, new), number * size)
                     written[number] = new
-                    time.sleep(chance.choice((0, 0.001, 0.02)))
+                    time.sleep(rng.choice((0, 0.001, 0.02)))
     finally:
         stop.set()
         for reader in readers:

@@ -63,7 +63,7 @@ def test_lost_unstored_data_is_reported(client, stopped, command):
         done = future.result(30)
         resume()
     assert done.returncode == 1, done
-    assert "not everything written" in done.stderr
+    assert "some data written" in done.stderr
     assert "its process was killed" in done.stderr
     if command == "down":
         offers.check_answers("cfs down", done.stdout)
@@ -76,7 +76,7 @@ def test_forced_unmount_names_lost_files(client, stopped):
         done = future.result(60)
         resume()
     assert done.returncode == 1, done
-    assert f"Lost, as asked: 12 B of 1 file ({point}/of {point.parent.name}/file)" in done.stderr
+    assert f"Discarded: 12 B of 1 file ({point}/of {point.parent.name}/file)" in done.stderr
     assert processes.running(directory) is None
 
 

@@ -16,13 +16,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cfs.cli import formats as table
-from cfs.core.data import sealing
-from cfs.core.data.pipeline import Sealed, Sealer
+from cfs.core.data import encryption
+from cfs.core.data.pipeline import ChunkCipher, EncryptedChunk
 from cfs.core.errors import CfsError
 from cfs.core.formats import check_of, with_check
 from cfs.core.ids import ChunkId
 from cfs.core.levels import Newer
-from cfs.core.machine import readable
+from cfs.core.machine import decode_committed
 from cfs.core.meta import acl
 from cfs.core.meta.records import COUNT, Count
 from cfs.core.raft.membership import decode_config
@@ -45,7 +45,7 @@ ROOT = Path(__file__).parents[2]
 KEY = bytes(range(32))
 ENTROPY = type("Zeroes", (), {"random_bytes": staticmethod(bytes)})()
 PLACE = record.place_of(b"d" * 16, 1, 0)
-SEALED = Sealed(ChunkId(KEY), 1, 5, b"blob")
+SEALED = EncryptedChunk(ChunkId(KEY), 1, 5, b"blob")
 OTHERS = {
     "cfs/fs/node/version.py": "the release's",
     "cfs/core/meta/acl.py": "Linux's",
@@ -59,7 +59,7 @@ LITERAL = re.compile(
 )
 """Matches a version constant that a module defines as a literal."""
 ELSEWHERE = {
-    "cfs.fs.gateway.fuse.kernel.door": "test_relay",
+    "cfs.fs.gateway.fuse.kernel.handover": "test_relay",
 }
 """Formats without a specimen, and which test has them."""
 
@@ -186,20 +186,26 @@ def s3_table(blob):
 
 
 SPECIMENS = {
-    "cfs.core.data.sealing": (
-        lambda: later(sealing, "VERSION", lambda: Sealer({1: KEY}, 1).seal(b"plain")).blob,
-        lambda blob: Sealer({1: KEY}, 1).open(Sealer({1: KEY}, 1).chunk_id(b"plain"), 1, 5, blob),
+    "cfs.core.data.encryption": (
+        lambda: (
+            later(encryption, "VERSION", lambda: ChunkCipher({1: KEY}, 1).encrypt(b"plain")).blob
+        ),
+        lambda blob: ChunkCipher({1: KEY}, 1).decrypt(
+            ChunkCipher({1: KEY}, 1).chunk_id(b"plain"), 1, 5, blob
+        ),
     ),
     "cfs.core.meta.acl": (lambda: kept(b"\x08later"), stored(acl.decode)),
     "cfs.core.meta.records": (
-        lambda: kept(b"\x02" + COUNT.encode(Count(3), 1)[1:]), stored(COUNT.decode),
+        lambda: kept(b"\x02" + COUNT.encode(Count(3), 1)[1:]),
+        stored(COUNT.decode),
     ),
     "cfs.core.raft.membership": (
-        lambda: logged(EntryKind.CONFIG, b"\x02later"), applied(decode_config),
+        lambda: logged(EntryKind.CONFIG, b"\x02later"),
+        applied(decode_config),
     ),
     "cfs.core.root.commands": (
         lambda: logged(EntryKind.COMMAND, b"\x02later"),
-        applied(lambda data: readable(root_commands.decode, data, 1)),
+        applied(lambda data: decode_committed(root_commands.decode, data, 1)),
     ),
     "cfs.core.root.records": (
         lambda: kept(b"\x02later"),
@@ -210,23 +216,31 @@ SPECIMENS = {
         container.parse_table,
     ),
     "cfs.core.segment.record": (
-        lambda: later(record, "RECORD_VERSION", lambda: record.encode_header(
-            record.Record(kind=record.RecordKind.FRAGMENT, payload_length=9, block_crcs=b"abcd"),
-            PLACE,
-        )),
+        lambda: later(
+            record,
+            "RECORD_VERSION",
+            lambda: record.encode_header(
+                record.Record(
+                    kind=record.RecordKind.FRAGMENT, payload_length=9, block_crcs=b"abcd"
+                ),
+                PLACE,
+            ),
+        ),
         lambda data: record.decode_header(data, PLACE),
     ),
     "cfs.fs.kv.pages": (lmdb_file, opened),
     "cfs.fs.meta.log.log_owner": (
         lambda: json(format=2, log_id="aa", more=1),
-        lambda data: log_owner._kept(Memory("note", data)),
+        lambda data: log_owner._expected_log_id(Memory("note", data)),
     ),
     "cfs.fs.meta.log.wal_format": (lambda: log(Record(9, 1, ["later"])), replay),
     "cfs.fs.root.commands.s3": (
-        lambda: Vault(KEY, ENTROPY).wrap_named("s3", b"\x92\x02\xa5later"), s3_table
+        lambda: Vault(KEY, ENTROPY).wrap_named("s3", b"\x92\x02\xa5later"),
+        s3_table,
     ),
     "cfs.fs.store.identity": (
-        disk_identity, lambda data: identity._find(Memory("cfs-disk.json", data), "the disk")
+        disk_identity,
+        lambda data: identity._find(Memory("cfs-disk.json", data), "the disk"),
     ),
     "cfs.fs.store.index": (lambda: kept(b"\x02"), fragments),
     "cfs.fs.store.ledger": (
@@ -234,10 +248,12 @@ SPECIMENS = {
         lambda data: ledger.Ledger(Memory("note", data), "/node").read(),
     ),
     "cfs.net.frame": (
-        lambda: framed(b"CFS\x02" + bytes(frame.encode(1))[4:36]), frame.parse_header
+        lambda: framed(b"CFS\x02" + bytes(frame.encode(1))[4:36]),
+        frame.parse_header,
     ),
     "cfs.net.hello": (
-        lambda: bytes(frame.encode(1, hello.Hello(protocol_min=2, protocol_max=3))), first_words
+        lambda: bytes(frame.encode(1, hello.Hello(protocol_min=2, protocol_max=3))),
+        first_words,
     ),
     "cfs.net.token": (
         later_token,
@@ -247,7 +263,7 @@ SPECIMENS = {
         lambda: b"\x02" + wrapping.wrap(KEY, b"secret", purpose="\x02key", entropy=ENTROPY)[1:],
         lambda data: wrapping.unwrap(KEY, data, purpose="key"),
     ),
-}  # fmt: skip
+}
 """For each format's module, a generator of newer-version bytes and their decoder."""
 COVERED = {
     "cfs.fs.meta.log.wal_format": slice(

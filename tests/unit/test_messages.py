@@ -13,12 +13,12 @@ import pytest
 
 from cfs.fs.root.health import conditions
 from cfs.fs.root.segments import relinker
-from cfs.fs.store import engine, figures
+from cfs.fs.store import engine, stats
 
 TOP = Path(__file__).parents[2]
 PAGE = TOP / "docs/troubleshooting.md"
 PARTS = (
-    conditions._empty_nodes, conditions._refused, relinker._unfinished, figures,
+    conditions._empty_nodes, conditions._refused, relinker._unfinished, stats,
     engine.Disk._fence, engine.Disk._rebuild, engine.Disk.read,
 )  # fmt: skip
 """Additional code that produces the text of status problems."""

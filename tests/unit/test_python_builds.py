@@ -60,7 +60,7 @@ def test_a_key_is_loaded_from_a_file_that_is_on_no_disk(monkeypatch):
             inheritable = os.get_inheritable(int(Path(path).name))
             seen.append((str(Path(path).readlink()), Path(path).read_bytes(), inheritable))
 
-    identity.show(Context(ssl.PROTOCOL_TLS_CLIENT), b"key")
+    identity.load_certificate(Context(ssl.PROTOCOL_TLS_CLIENT), b"key")
     assert seen == [("/memfd:identity (deleted)", b"key", False)]
 
 

@@ -11,11 +11,21 @@ LAYERS = ["core", "net", "fs", "cli"]
 IMPURE = {"trio", "socket", "ssl", "os", "time", "random", "lmdb", "subprocess"}
 BANNED = {"utils", "helpers", "common", "manager", "misc"}
 LASTING = {
-    "client/client.py", "gate/libfuse/mount.py", "gate/kernel/mount.py", "meta/replicas/host.py",
-    "meta/service.py", "meta/shard/led.py", "meta/state/exporter.py", "root/jobs/runner.py",
-    "root/led.py", "root/member/view.py", "root/members.py", "root/office.py", "store/scrubber.py",
+    "client/client.py",
+    "gate/libfuse/mount.py",
+    "gate/kernel/mount.py",
+    "meta/replicas/host.py",
+    "meta/service.py",
+    "meta/shard/led.py",
+    "meta/state/exporter.py",
+    "root/jobs/runner.py",
+    "root/leadership.py",
+    "membership/view.py",
+    "root/members.py",
+    "root/server.py",
+    "store/scrubber.py",
     "store/service.py",
-}  # fmt: skip
+}
 """Modules with nurseries for what runs until it is cancelled: see `cfs.net.tasks`."""
 MODULES = sorted((ROOT / "cfs").rglob("*.py"))
 

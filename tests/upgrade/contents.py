@@ -15,7 +15,7 @@ import lmdb
 from cfs.core.ids import ROOT_GROUP
 from cfs.fs.meta.state.group_record import META_PREFIX, decode_group, pack_slot
 from tests.system.cluster import full, run
-from tests.system.test_snapshots import picture
+from tests.system.test_snapshots import describe_tree
 
 CHECKSUM_BYTES = 4
 """Length of the checksum before each value in LMDB."""
@@ -78,19 +78,19 @@ def fill(cluster, one, other):
 
 def _make_files(top):
     """Create files in every storage form: inline, in segments, deduplicated and sparse."""
-    chance = random.Random(1)
+    rng = random.Random(1)
     top.mkdir()
     (top / "empty").touch()
     (top / "small").write_bytes(b"kept in the shard")
-    (top / "medium").write_bytes(chance.randbytes(200_000))
-    large = chance.randbytes(full(64 << 20, 5 << 20))
+    (top / "medium").write_bytes(rng.randbytes(200_000))
+    large = rng.randbytes(full(64 << 20, 5 << 20))
     (top / "large").write_bytes(large)
     (top / "again").write_bytes(large[: 1 << 20])
     (top / "even").write_bytes(bytes(300_000) + b"even " * 100_000)
     with (top / "holes").open("wb") as file:
         for at in (1 << 20, 2 << 20, 3 << 20):
             file.seek(at)
-            file.write(chance.randbytes(100_000))
+            file.write(rng.randbytes(100_000))
         file.truncate(4 << 20)
     with (top / "patched").open("wb") as file:
         file.write(large[: 1 << 20])
@@ -192,7 +192,7 @@ def _json_output(cluster, *args):
 
 def _picture(top):
     """Describe a tree, including device numbers and holes."""
-    seen = picture(top)
+    seen = describe_tree(top)
     for name, entry in seen.items():
         path = top / name
         info = path.lstat()

@@ -1,1 +1,39 @@
-"""The commands package."""
+"""The commands of `cfs`, which `cfs.cli.main` imports on demand.
+
+admin             admin rebalance, settings, set, profile
+admin_node        node add, drain, remove, set, usage, and their `admin node` aliases
+backup            admin backup
+clone             clone
+cluster           cluster init, rotate-ca
+debug             debug bundle
+down              down
+events            admin events
+explain           explain
+jobs              admin jobs, admin job; following a job's progress
+key               key split, combine, rotate, replace-master
+lost              node lost, tokens
+mount             mount
+mount_helper      mount-helper
+node              node token, join, list, revoke, readmit, recover-admin
+own               node own
+quota             quota set, remove, list, check
+rebuild_meta      node rebuild-meta
+remount           remount
+replace_disk      node replace-disk
+restore           admin restore, node recover-meta
+s3                s3 ca, defaults, key
+s3_bucket         s3 bucket
+scrub             admin scrub, fsck, findings
+serve             serve meta, storage, gateway
+site              site, failover, failback
+site_replication  site pause, resume, throttle
+snapshot          snapshot create, list, delete, schedule, diff, restore
+status            status
+sync              sync
+system_files      install-system-files
+top               admin top
+trash             trash, undelete
+umount            umount
+up                up
+upgrade           admin upgrade
+"""

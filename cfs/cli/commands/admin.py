@@ -9,15 +9,15 @@ from typing import Annotated
 
 import typer
 
+from cfs.cli.calls import call_admin
 from cfs.cli.commands import admin_node, backup, events, jobs, restore, scrub, top, upgrade
 from cfs.cli.commands.jobs import (
     ADMIN,
     Detach,
     Directory,
     MaxRate,
-    ask_admin,
+    ensure_running,
     follow,
-    go_on,
     start_and_follow,
     unfinished,
 )
@@ -26,7 +26,7 @@ from cfs.cli.output.report import Events, Json, report
 from cfs.cli.output.totals import size
 from cfs.core.api import admin
 from cfs.fs.node.configuration import ConfigurationError, nearest
-from cfs.fs.node.quantity import parse_profile, parse_rate, seconds_of, share_of
+from cfs.fs.node.quantity import parse_duration, parse_fraction, parse_profile, parse_rate
 
 WIDTH = 100
 
@@ -61,7 +61,7 @@ def rebalance(
     Run this after adding a node or changing a weight or failure domain. It moves as little data as
     possible.
     """
-    plan = ask_admin(directory, admin.RebalancePlan())
+    plan = call_admin(directory, admin.RebalancePlan())
     if as_json and dry_run:
         typer.echo(json.dumps(admin.plain(plan), indent=2))
     elif not as_json:
@@ -81,7 +81,7 @@ def settings(
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Show the cluster settings that `cfs admin set` can change."""
-    values = ask_admin(directory, admin.SettingsGet()).settings
+    values = call_admin(directory, admin.SettingsGet()).settings
     typer.echo(json.dumps(values, indent=2) if as_json else _settings_text(values))
 
 
@@ -95,18 +95,18 @@ def set_setting(
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Change a cluster setting, with immediate effect."""
-    current = ask_admin(directory, admin.SettingsGet()).settings
+    current = call_admin(directory, admin.SettingsGet()).settings
     if name not in current:
         raise ConfigurationError(f"there is no setting '{name}'{nearest(name, current)}")
     number = _parse_setting(name, value)
-    values = ask_admin(directory, admin.SettingSet(name=name, value=number)).settings
+    values = call_admin(directory, admin.SettingSet(name=name, value=number)).settings
     report("set", _settings_text(values), as_json=as_json, name=name, value=values[name])
 
 
 @profile_app.command("show")
 def show_profile(directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
     """Show the current erasure coding profile."""
-    profile = ask_admin(directory, admin.ProfileGet()).profile
+    profile = call_admin(directory, admin.ProfileGet()).profile
     typer.echo(json.dumps({"profile": profile}) if as_json else profile)
 
 
@@ -124,7 +124,7 @@ def set_profile(
     is refused if the cluster has too few failure domains.
     """
     wanted = parse_profile(profile)
-    ask_admin(directory, admin.ProfileSet(data=wanted.data, parity=wanted.parity))
+    call_admin(directory, admin.ProfileSet(data=wanted.data, parity=wanted.parity))
     if _attach_to_existing(directory, "reencode", rate=max_rate, as_json=as_json, detach=detach):
         return  # the cluster starts another job for the data that this one has already passed
     start_and_follow(directory, "reencode", {}, rate=max_rate, as_json=as_json, detach=detach)
@@ -138,9 +138,9 @@ def _parse_setting(name: str, value: str) -> float:
         number = float(value)
     except ValueError:
         if name.endswith("_s"):
-            return float(seconds_of(value))
+            return float(parse_duration(value))
         if name.endswith("_share") or name.startswith("share_"):
-            return share_of(value)
+            return parse_fraction(value)
         raise ConfigurationError(f"'{value}' is not a number; use 0 or more") from None
     if not math.isfinite(number) or number < 0:
         raise ConfigurationError(f"{name} cannot be {value}; use 0 or more")
@@ -168,8 +168,8 @@ def _attach_to_existing(
     if rate:
         limit = parse_rate(rate)
     else:
-        limit = int(ask_admin(directory, admin.SettingsGet()).settings["move_rate"])
-    go_on(directory, job, limit)
+        limit = int(call_admin(directory, admin.SettingsGet()).settings["move_rate"])
+    ensure_running(directory, job, limit)
     if not as_json:
         typer.echo(f"job {job.id} is already running, started by {job.started_by}")
     if not detach:

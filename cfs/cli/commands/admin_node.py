@@ -10,10 +10,11 @@ import typer
 from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
-from cfs.cli.commands.jobs import ADMIN, Detach, Directory, MaxRate, ask_admin, start_and_follow
+from cfs.cli.calls import call_admin
+from cfs.cli.commands.jobs import ADMIN, Detach, Directory, MaxRate, start_and_follow
 from cfs.cli.commands.node import app, enrol_here, make_token
 from cfs.cli.commands.status import fetch
-from cfs.cli.output.placement import WIDTH, Domain, exposed, show_plan
+from cfs.cli.output.placement import WIDTH, Domain, describe_tolerance, show_plan
 from cfs.cli.output.report import Events, Json, report
 from cfs.cli.output.screen import Console, one_line
 from cfs.cli.output.totals import size
@@ -97,7 +98,7 @@ def drain(
     profile. The drain is refused if too few failure domains would remain.
     """
     if undo:
-        ask_admin(directory, admin.DrainUndo(node=name))
+        call_admin(directory, admin.DrainUndo(node=name))
         report("returned", f"{name} is back in service", as_json=as_json, name=name)
         return
     start_and_follow(
@@ -117,7 +118,7 @@ def remove(name: Name, directory: Directory = ADMIN, as_json: Json = False) -> N
     A dead node becomes `out`, and its data is rebuilt elsewhere, after the `grace_s` setting. To
     rebuild sooner, lower that with `cfs admin set`, and restore it afterwards.
     """
-    ask_admin(directory, admin.NodeRemove(node=name))
+    call_admin(directory, admin.NodeRemove(node=name))
     message = f"{name} was removed from the cluster: stop it and delete its directory"
     report("removed", message, as_json=as_json, name=name)
 
@@ -138,9 +139,9 @@ def set_node(
     next `cfs admin rebalance`.
     """
     path = domain or None
-    plan = ask_admin(directory, admin.RebalancePlan(node=name, domain=path, weight=weight))
+    plan = call_admin(directory, admin.RebalancePlan(node=name, domain=path, weight=weight))
     if not dry_run:
-        ask_admin(directory, admin.NodeSet(node=name, domain=path, weight=weight))
+        call_admin(directory, admin.NodeSet(node=name, domain=path, weight=weight))
     if as_json:
         typer.echo(json.dumps(admin.plain(plan), indent=2))
         return
@@ -182,7 +183,9 @@ def list_nodes(
     console = Console(width=WIDTH)
     console.print(table)
     paths = {n.node_id: n.domain for n in status.map.nodes if n.role == "storage"}
-    for line in exposed(exposure(status.map.placement, paths), status.map.profile.parity):
+    for line in describe_tolerance(
+        exposure(status.map.placement, paths), status.map.profile.parity
+    ):
         console.print(line)
 
 

@@ -9,12 +9,12 @@ from typing import Annotated, Any
 import trio
 import typer
 
-from cfs.cli.ask import run_once
+from cfs.cli.backup_store import Credentials, Endpoint, Region, open_store
+from cfs.cli.calls import run_once
 from cfs.cli.commands.jobs import ADMIN
 from cfs.cli.commands.jobs import Directory as AdminDirectory
 from cfs.cli.output.meter import Meter
 from cfs.cli.output.report import Events, report
-from cfs.cli.places import Credentials, Endpoint, Region, open_place
 from cfs.core.errors import (
     Corrupt,
     Refused,
@@ -62,7 +62,7 @@ def backup(
     the master key.
     """
     section = configuration_of(directory).s3 if dest.startswith("s3://") else None
-    objects = open_place(dest, endpoint, region, credentials, section)
+    objects = open_store(dest, endpoint, region, credentials, section)
     report_proxy(objects)
     summary = run_once(_run, directory, objects, parse_rate(rate), as_json)
     if with_key is not None:
@@ -91,9 +91,7 @@ def backup(
 def report_proxy(objects: Objects) -> None:
     """Print a notice if traffic to the object store goes through a proxy."""
     if objects.proxy:
-        message = (
-            f"{objects.place} is reached through the proxy {objects.proxy}, set in the environment"
-        )
+        message = f"{objects.location} is reached through the environment's proxy {objects.proxy}"
         typer.echo(message, err=True)
 
 
@@ -103,7 +101,7 @@ async def _run(directory: Path, objects: Objects, rate: int, as_json: bool) -> d
         await tasks.start(process.pool.run)
         await process.view.refresh()
         if isinstance(objects, Directory):
-            await require_external(process, Path(objects.place))
+            await require_external(process, Path(objects.location))
         before = await trio.to_thread.run_sync(objects.names, "manifests")
         total = 0
         if before:

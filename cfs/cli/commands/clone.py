@@ -9,10 +9,10 @@ from typing import Annotated
 import typer
 
 from cfs.cli.commands.jobs import Detach
-from cfs.cli.location import Beside
-from cfs.cli.mounted import place_of
+from cfs.cli.copy_job import Rate, run_copy_job
+from cfs.cli.location import ImpliedByPath
+from cfs.cli.mounted import locate
 from cfs.cli.output.report import Events
-from cfs.cli.taking_over import Rate, take_over
 from cfs.core.errors import Refused
 
 
@@ -28,7 +28,7 @@ def clone(
     rate: Rate = "",
     detach: Detach = False,  # noqa: FBT002
     as_json: Events = False,  # noqa: FBT002
-    _cluster: Beside = None,
+    _cluster: ImpliedByPath = None,
 ) -> None:
     """Clone a file or directory without copying its data.
 
@@ -36,7 +36,7 @@ def clone(
     continues if this command is interrupted. For a consistent copy of a tree that is being
     modified, clone it from a snapshot.
     """
-    from_, to = place_of(source), place_of(target)
+    from_, to = locate(source), locate(target)
     if from_.root != to.root:
         raise Refused(f"{source} and {target} are on different mounts; copy with cp")
     if not os.path.lexists(from_.path):
@@ -45,6 +45,6 @@ def clone(
         raise Refused(f"{target} exists; choose another name, or continue a clone with --resume")
     if from_.path == to.path or from_.path in to.path.parents:
         raise Refused(f"{target} is inside {source}; choose a target outside it")
-    take_over(
-        from_.seen, to, restore=False, remove=False, rate=rate, as_json=as_json, detach=detach
+    run_copy_job(
+        from_.served, to, restore=False, remove=False, rate=rate, as_json=as_json, detach=detach
     )

@@ -9,11 +9,11 @@ from typing import Annotated
 import typer
 
 from cfs.cli import authority, units
-from cfs.cli.ask import ask_root
+from cfs.cli.calls import call_root
 from cfs.cli.location import OneAdministrator
 from cfs.cli.output.placement import Domain
 from cfs.cli.output.report import Events, report
-from cfs.cli.output.screen import one_line, typed
+from cfs.cli.output.screen import one_line, quoted
 from cfs.core.api.root import GetVolumeKeys
 from cfs.core.errors import Refused
 from cfs.fs.membership.directory import NodeDirectory
@@ -24,12 +24,12 @@ from cfs.fs.node.configuration import (
     NodeSection,
     write_configuration,
 )
-from cfs.fs.node.quantity import host_of, name_of, parse_profile, port_of
+from cfs.fs.node.quantity import check_port, parse_host, parse_name, parse_profile
 from cfs.fs.root.bootstrap import (
     PLACEMENT_COUNT,
     SHARD_COUNT,
-    Followed,
     Plan,
+    PrimarySite,
     create_cluster,
 )
 from cfs.net.system import SystemClock, SystemEntropy
@@ -80,23 +80,23 @@ def init(
     with `cfs node token` and `cfs node join`.
     """
     started = units.units_of({"meta": directory}) if start else []
-    admin_dir = make(
+    admin_dir = create(
         directory=directory, host=host, port=port, admin=admin, name=name, node=node,
         domain=domain, profile=profile, shards=shards, groups=groups, log_file=log_file,
-        followed=None if follow is None else followed(directory, name, follow),
+        followed=None if follow is None else join_primary(directory, name, follow),
     )  # fmt: skip
     report(
         "created",
         f"created cluster {one_line(name)}, profile {profile}, {shards} shards\n"
-        f"  first metadata node  {typed(directory)}   "
-        f"start it: cfs serve meta --dir {typed(directory)}\n"
-        f"  administrator        {typed(admin_dir)}\n"
-        f"  save {typed(directory / 'master.key')} and {typed(admin_dir)} off this machine now: "
+        f"  first metadata node  {quoted(directory)}   "
+        f"start it: cfs serve meta --dir {quoted(directory)}\n"
+        f"  administrator        {quoted(admin_dir)}\n"
+        f"  save {quoted(directory / 'master.key')} and {quoted(admin_dir)} off this machine now: "
         "the key decrypts all data, and the directory is needed to add machines",
         as_json=as_json, name=name, profile=profile, shards=shards, directory=directory,
         admin=admin_dir, master_key=directory / "master.key",
     )  # fmt: skip
-    warning = address.warning(host_of(host))
+    warning = address.warning(parse_host(host))
     if warning:
         typer.echo(f"! {warning}", err=True)
     if started:
@@ -125,7 +125,7 @@ def rotate_ca(
         typer.echo("back up the metadata now: nodes no longer trust the CA in earlier backups")
 
 
-def followed(directory: Path, name: str, invitation: Path) -> Followed:
+def join_primary(directory: Path, name: str, invitation: Path) -> PrimarySite:
     """Enrol with the primary site, and return the parameters that the secondary inherits."""
     # These imports take half a second, and only --follow needs them.
     from cfs.cli.joining import read_token  # noqa: PLC0415
@@ -134,11 +134,11 @@ def followed(directory: Path, name: str, invitation: Path) -> Followed:
     NodeDirectory(directory).require_empty()
     site_dir = directory / site_link.DIRECTORY
     link = site_link.enrol(read_token("", invitation), site_dir, name)
-    keys = ask_root(site_dir, "root.keys", GetVolumeKeys())
+    keys = call_root(site_dir, "root.keys", GetVolumeKeys())
     return site_link.inherited(site_dir, name, link, keys)
 
 
-def make(
+def create(
     *,
     directory: Path,
     host: str,
@@ -151,15 +151,15 @@ def make(
     shards: int,
     groups: int,
     log_file: str,
-    followed: Followed | None = None,
+    followed: PrimarySite | None = None,
 ) -> Path:
     """Create a cluster and its configuration, and return the administrator's directory."""
-    host = host_of(host)
+    host = parse_host(host)
     plan = Plan(
-        cluster=name_of(name, "cluster name"),
-        node=name_of(node, "node name"),
+        cluster=parse_name(name, "cluster name"),
+        node=parse_name(node, "node name"),
         host=host,
-        port=port_of(port),
+        port=check_port(port),
         domain=domain,
         profile=parse_profile(profile),
         shard_count=shards if followed is None else followed.shard_count,

@@ -1,7 +1,7 @@
 """`cfs debug bundle`: collects diagnostics for a bug report, without secrets.
 
 Only the files listed here are ever opened. Private keys, tokens and the master key are in other
-files. Logs and settings still pass through `censored` as a precaution.
+files. Logs and settings still pass through `redact` as a precaution.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from typing import Annotated, Any
 
 import typer
 
-from cfs.cli.commands.jobs import ask_admin
+from cfs.cli.calls import call_admin
 from cfs.cli.commands.status import as_plain, fetch
-from cfs.cli.location import ADMIN, Anybody
+from cfs.cli.location import ADMIN, AnyMember
 from cfs.cli.node_files import pin
 from cfs.cli.output.report import Json, report
 from cfs.core.api import admin
@@ -47,7 +47,7 @@ app = typer.Typer(help="Collect diagnostics for a bug report.", no_args_is_help=
 
 @app.command()
 def bundle(
-    directory: Anybody = ADMIN,
+    directory: AnyMember = ADMIN,
     out: Annotated[Path, typer.Option(help="The file to write.")] = Path("cfs-debug.tar.gz"),
     nodes: Annotated[
         list[Path] | None,
@@ -74,7 +74,7 @@ def bundle(
     report("written", message, as_json=as_json, file=out)
 
 
-def censored(data: bytes) -> bytes:
+def redact(data: bytes) -> bytes:
     """Redact private keys, tokens, and long encoded strings that could contain one."""
     return _SECRET.sub(b"[taken out]", data)
 
@@ -89,7 +89,7 @@ def _members(directory: Path, node_dirs: list[Path]) -> Iterator[tuple[str, byte
     yield "machine.json", _json(machine)
 
     def call(request: admin.Request[Any]) -> dict[str, Any]:
-        return admin.plain(ask_admin(directory, request))
+        return admin.plain(call_admin(directory, request))
 
     queries: dict[str, Callable[[], Any]] = {
         "status.json": lambda: as_plain(fetch(directory)),
@@ -106,7 +106,7 @@ def _members(directory: Path, node_dirs: list[Path]) -> Iterator[tuple[str, byte
     outage = ""
     for name, query in queries.items():
         try:
-            yield name, censored(_json(query() if not outage else {"not asked": outage}))
+            yield name, redact(_json(query() if not outage else {"not asked": outage}))
         except CfsError as error:
             if isinstance(error, Retryable | DeadlineExceeded):
                 outage = str(error)  # a timeout for each query would take minutes
@@ -120,7 +120,7 @@ def _members(directory: Path, node_dirs: list[Path]) -> Iterator[tuple[str, byte
 def _node_files(node_dir: Path) -> Iterator[tuple[str, bytes]]:
     settings = node_dir / FILE_NAME
     if settings.exists() and (data := _tail(node_dir, settings)) is not None:
-        yield f"{node_dir.name}/{FILE_NAME}", censored(data)
+        yield f"{node_dir.name}/{FILE_NAME}", redact(data)
     files = {}
     for path in sorted(node_dir.rglob("*")):
         with contextlib.suppress(FileNotFoundError):  # a running node may delete it
@@ -131,7 +131,7 @@ def _node_files(node_dir: Path) -> Iterator[tuple[str, bytes]]:
     yield f"{node_dir.name}/process.json", _json(_process(node_dir))
     for log in sorted((node_dir / "log").glob("*.log*")):
         if (data := _tail(node_dir, log)) is not None:
-            yield f"{node_dir.name}/log/{log.name}", censored(data)
+            yield f"{node_dir.name}/log/{log.name}", redact(data)
 
 
 def _tail(node_dir: Path, path: Path) -> bytes | None:

@@ -8,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from cfs.cli.commands.umount import clear_dead
-from cfs.cli.location import STATE, MadeHere
+from cfs.cli.location import STATE, ExistingState
 from cfs.cli.output.report import Json, report
-from cfs.cli.serving import noted
+from cfs.cli.serving import last_mountpoint
 from cfs.core.errors import CfsError, Refused
 from cfs.fs.gateway.fuse import user_table
 from cfs.fs.gateway.fuse.attachment import detach
@@ -23,7 +23,7 @@ NODE_S = 15.0
 
 
 def down(
-    state: MadeHere = STATE,
+    state: ExistingState = STATE,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Unmount and stop the cluster that `cfs up` started.
@@ -53,10 +53,10 @@ def down(
         raise CfsError(f"some data written to the mount may not be stored: {'; '.join(failures)}")
 
 
-def _stop_all(state: Path, names: list[str], patience_s: float) -> list[str]:
+def _stop_all(state: Path, names: list[str], timeout_s: float) -> list[str]:
     """Stop the named processes in parallel, and return the names of those that were running."""
     with ThreadPoolExecutor(max(1, len(names))) as pool:
-        ran = pool.map(lambda name: processes.stop(state / name, patience_s=patience_s), names)
+        ran = pool.map(lambda name: processes.stop(state / name, timeout_s=timeout_s), names)
         return [name for name, was_running in zip(names, ran, strict=True) if was_running]
 
 
@@ -77,7 +77,7 @@ def _clear(client: Path) -> None:
 
 def _mountpoint(client: Path) -> Path | None:
     """Return a client's mount point, or None if it is unmounted or covered by another mount."""
-    point = noted(client)
+    point = last_mountpoint(client)
     mount = None if point is None else mount_at(point)
     if mount is None or mount.kind != KIND:
         return None

@@ -10,8 +10,8 @@ from typing import Annotated
 
 import typer
 
-from cfs.cli.ask import until_interrupted
-from cfs.cli.commands.jobs import ADMIN, Directory, ask_admin
+from cfs.cli.calls import call_admin, until_interrupted
+from cfs.cli.commands.jobs import ADMIN, Directory
 from cfs.cli.output.report import Events
 from cfs.cli.output.screen import one_line
 from cfs.core.api import admin
@@ -33,7 +33,7 @@ def events(
     Use this to reconstruct an incident. The log records node state changes, leader elections,
     joins, jobs, scrub findings and changed settings.
     """
-    reply = ask_admin(directory, admin.EventList(limit=limit))
+    reply = call_admin(directory, admin.EventList(limit=limit))
     with until_interrupted():
         _show(directory, reply, follow=follow, as_json=as_json)
 
@@ -47,7 +47,7 @@ def _show(directory: Path, reply: admin.Events, *, follow: bool, as_json: bool) 
         last = reply.events[-1].number if reply.events else reply.last
         time.sleep(WATCH_S)
         try:
-            reply = ask_admin(directory, admin.EventList(after=last, limit=1000))
+            reply = call_admin(directory, admin.EventList(after=last, limit=1000))
         except (Retryable, DeadlineExceeded):
             reply = admin.Events(events=(), last=last)
 

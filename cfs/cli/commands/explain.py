@@ -11,7 +11,8 @@ from rich.box import SIMPLE_HEAD
 from rich.table import Table
 from rich.text import Text
 
-from cfs.cli.commands.jobs import ADMIN, Directory, ask_admin
+from cfs.cli.calls import call_admin
+from cfs.cli.commands.jobs import ADMIN, Directory
 from cfs.cli.commands.scrub import path_inside
 from cfs.cli.output.report import Json
 from cfs.cli.output.screen import Console, one_line, styled
@@ -31,7 +32,7 @@ def explain(
     Use this when a file is slow or unreadable. It shows the nodes that hold each fragment, the
     current redundancy, slow or offline nodes, and the clients that hold leases.
     """
-    details = ask_admin(directory, admin.Explain(path=path_inside(path)))
+    details = call_admin(directory, admin.Explain(path=path_inside(path)))
     if as_json:
         typer.echo(json.dumps(admin.plain(details), indent=2))
         return

@@ -20,16 +20,15 @@ from rich.progress import BarColumn, Progress, TaskID, TextColumn
 from rich.table import Table
 
 from cfs.cli import location
-from cfs.cli.ask import ask_admin as ask_admin  # noqa: PLC0414 - re-exported for commands
-from cfs.cli.ask import run_once
-from cfs.cli.asked_mount import AskedMount, asked_mount
+from cfs.cli.calls import call_admin, run_once
+from cfs.cli.mount_control import MountControl, open_control
 from cfs.cli.output import watching
 from cfs.cli.output.report import Events, Json, report
-from cfs.cli.output.screen import Console, one_line, typed
+from cfs.cli.output.screen import Console, one_line, quoted
 from cfs.core.api import admin
 from cfs.core.api.admin import Job
 from cfs.core.errors import DeadlineExceeded, Refused, Retryable
-from cfs.fs.gateway.fuse.orders import Order
+from cfs.fs.gateway.fuse.orders import ControlRequest
 from cfs.fs.node.quantity import parse_rate, rate_text
 from cfs.fs.root.jobs.progress import progress_text
 
@@ -47,7 +46,7 @@ Detach = Annotated[bool, typer.Option("--detach", help="Start the job and return
 MaxRate = Annotated[
     str, typer.Option("--max-rate", help="Rate limit in bytes per second: 50M, 1G or none.")
 ]
-On = Annotated[
+OnMount = Annotated[
     Path | None,
     typer.Option(
         "--on", help="A directory on a mount. Lets you control your own job without admin rights.",
@@ -68,10 +67,10 @@ def list_jobs(
     """List background jobs with their progress and last error."""
     if watch:
         watching.watch(
-            lambda: known_jobs(directory), lambda jobs: _table(jobs, every=every), _plain_jobs,
+            lambda: fetch_jobs(directory), lambda jobs: _table(jobs, every=every), _plain_jobs,
             every_s=WATCH_S, as_json=as_json,
         )  # fmt: skip
-    all_jobs = known_jobs(directory)
+    all_jobs = fetch_jobs(directory)
     if as_json:
         typer.echo(json.dumps(_plain_jobs(all_jobs), indent=2))
         return
@@ -82,14 +81,14 @@ def list_jobs(
 def attach(
     number: Number,
     directory: Directory = ADMIN,
-    on: On = None,
+    on: OnMount = None,
     as_json: Events = False,  # noqa: FBT002
 ) -> None:
     """Show a job's progress until it ends; Ctrl-C leaves it running."""
     if on is None:
         follow(directory, number, as_json=as_json)
         return
-    with asked_mount(on) as mount:
+    with open_control(on) as mount:
         follow_on(mount, number, as_json=as_json)
 
 
@@ -97,7 +96,7 @@ def attach(
 def pause(
     number: Number,
     directory: Directory = ADMIN,
-    on: On = None,
+    on: OnMount = None,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Pause a job, keeping its progress."""
@@ -108,7 +107,7 @@ def pause(
 def resume(
     number: Number,
     directory: Directory = ADMIN,
-    on: On = None,
+    on: OnMount = None,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Resume a paused or failed job."""
@@ -119,7 +118,7 @@ def resume(
 def cancel(
     number: Number,
     directory: Directory = ADMIN,
-    on: On = None,
+    on: OnMount = None,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Cancel a job permanently; completed work is not undone."""
@@ -131,7 +130,7 @@ def rate(
     number: Number,
     bound: Annotated[str, typer.Argument(help="Bytes per second: 50M, 1G or none.")],
     directory: Directory = ADMIN,
-    on: On = None,
+    on: OnMount = None,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Change a job's rate limit, with immediate effect."""
@@ -153,7 +152,7 @@ def start_and_follow(
     cancelled, and any error from starting it.
     """
     limit = parse_rate(rate) if rate else None
-    number = ask_admin(directory, admin.JobStart(kind=kind, spec=spec, rate=limit)).id
+    number = call_admin(directory, admin.JobStart(kind=kind, spec=spec, rate=limit)).id
     show_started(directory, number, as_json=as_json, detach=detach)
 
 
@@ -165,7 +164,7 @@ def show_started(directory: Path, number: int, *, as_json: bool, detach: bool) -
     follow(directory, number, as_json=as_json)
 
 
-def take_up(
+def resume_or_start(
     directory: Path, kind: str, *, rate: str = "", as_json: bool = False, detach: bool = False
 ) -> Job | None:
     """Resume the unfinished job of a kind, or start one, and follow it until it ends.
@@ -175,10 +174,10 @@ def take_up(
     limit = parse_rate(rate) if rate else None
     job = unfinished(directory, kind)
     if job is None:
-        number = ask_admin(directory, admin.JobStart(kind=kind, rate=limit)).id
+        number = call_admin(directory, admin.JobStart(kind=kind, rate=limit)).id
     else:
         number = job.id
-        go_on(directory, job, limit)
+        ensure_running(directory, job, limit)
     if detach:
         _report_started(directory, number, as_json=as_json)
         return None
@@ -187,22 +186,22 @@ def take_up(
 
 def unfinished(directory: Path, kind: str) -> Job | None:
     """Return the running, paused or failed job of the given kind, if any."""
-    jobs = [job for job in known_jobs(directory) if job.kind == kind]
+    jobs = [job for job in fetch_jobs(directory) if job.kind == kind]
     return next((job for job in jobs if job.state not in ("done", "cancelled")), None)
 
 
-def go_on(directory: Path, job: Job, limit: int | None) -> None:
+def ensure_running(directory: Path, job: Job, limit: int | None) -> None:
     """Resume a job unless it is running, and optionally set its limit in bytes per second."""
     if limit is not None:
-        ask_admin(directory, admin.JobControl(id=job.id, action="rate", rate=limit))
+        call_admin(directory, admin.JobControl(id=job.id, action="rate", rate=limit))
     if job.state != "running":
-        ask_admin(directory, admin.JobControl(id=job.id, action="resume"))
+        call_admin(directory, admin.JobControl(id=job.id, action="resume"))
 
 
 def _report_started(directory: Path, number: int, *, as_json: bool) -> None:
     message = (
         f"job {number} started; follow it with: cfs admin job attach {number} --dir "
-        f"{typed(directory)}"
+        f"{quoted(directory)}"
     )
     report("started", message, as_json=as_json, id=number)
 
@@ -214,22 +213,22 @@ def follow(directory: Path, number: int, *, as_json: bool, summary: Summary | No
     """
     return _show(
         lambda show: run_once(_follow, directory, number, show),
-        f"{number} --dir {typed(directory)}", as_json=as_json, summary=summary,
+        f"{number} --dir {quoted(directory)}", as_json=as_json, summary=summary,
     )  # fmt: skip
 
 
-def follow_on(mount: AskedMount, number: int, *, as_json: bool) -> Job:
+def follow_on(mount: MountControl, number: int, *, as_json: bool) -> Job:
     """Follow a job through a mount, as the user who started it."""
 
     def watch(show: Show) -> Job:
         while True:
-            job = msgspec.convert(mount.ask(Order(job=number)), Job)
+            job = msgspec.convert(mount.call(ControlRequest(job=number)), Job)
             show(job)
             if job.state in FINISHED or job.state == "paused":
                 return job
             time.sleep(POLL_S)
 
-    return _show(watch, f"{number} --on {typed(mount.directory)}", as_json=as_json)
+    return _show(watch, f"{number} --on {quoted(mount.directory)}", as_json=as_json)
 
 
 def _show(
@@ -278,7 +277,7 @@ async def _follow(directory: Path, number: int, show: Show) -> Job:
         await nursery.start(process.pool.run)
         while True:
             try:
-                reply = await process.leader.ask("root.admin", admin.pack(request), timeout_s=5.0)
+                reply = await process.leader.call("root.admin", admin.pack(request), timeout_s=5.0)
             except (Retryable, DeadlineExceeded) as error:
                 if not warned:  # usually an election; the new leader resumes the job
                     typer.echo(
@@ -351,10 +350,10 @@ def _control(
     rate: int | None = None,
 ) -> None:  # fmt: skip
     if on is None:
-        job = ask_admin(directory, admin.JobControl(id=number, action=action, rate=rate)).job
+        job = call_admin(directory, admin.JobControl(id=number, action=action, rate=rate)).job
     else:
-        with asked_mount(on) as mount:
-            reply = mount.ask(Order(job=number, action=action, rate=rate))
+        with open_control(on) as mount:
+            reply = mount.call(ControlRequest(job=number, action=action, rate=rate))
         job = msgspec.convert(reply, Job)
     message = f"job {number} ({job.kind}) is {job.state}, rate limit {rate_text(job.rate)}"
     report(_DONE[action], message, as_json=as_json, **_plain_jobs([job])[0])
@@ -363,9 +362,9 @@ def _control(
 _DONE = {"pause": "paused", "resume": "resumed", "cancel": "cancelled", "rate": "limited"}
 
 
-def known_jobs(directory: Path) -> tuple[Job, ...]:
+def fetch_jobs(directory: Path) -> tuple[Job, ...]:
     """Fetch all jobs that the cluster has on record, oldest first."""
-    return ask_admin(directory, admin.JobList()).jobs
+    return call_admin(directory, admin.JobList()).jobs
 
 
 def _table(jobs: Sequence[Job], *, every: bool) -> Table | str:

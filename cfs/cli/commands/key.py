@@ -21,7 +21,8 @@ import typer
 from crc32c import crc32c
 from Crypto.Protocol.SecretSharing import Shamir
 
-from cfs.cli.commands.jobs import ADMIN, Detach, Directory, MaxRate, ask_admin, take_up
+from cfs.cli.calls import call_admin
+from cfs.cli.commands.jobs import ADMIN, Detach, Directory, MaxRate, resume_or_start
 from cfs.cli.output.report import Events, Json, report
 from cfs.cli.settling import wait_for_clients
 from cfs.core.api import admin
@@ -102,7 +103,7 @@ def rotate(
     Warning: --reseal makes earlier metadata backups unusable. Take a new backup afterwards.
     """
     if not reseal:
-        version = ask_admin(directory, admin.KeyRotate()).version
+        version = call_admin(directory, admin.KeyRotate()).version
         wait_for_clients()
         message = (
             f"new chunks are encrypted with volume key {version}; existing chunks keep "
@@ -110,7 +111,7 @@ def rotate(
         )
         report("rotated", message, as_json=as_json, version=version)
         return
-    done = take_up(directory, RESEAL_JOB, rate=max_rate, as_json=as_json, detach=detach)
+    done = resume_or_start(directory, RESEAL_JOB, rate=max_rate, as_json=as_json, detach=detach)
     if done is not None and not as_json:
         typer.echo("back up the metadata now: earlier backups can no longer locate the data")
 
@@ -122,7 +123,7 @@ def replace_master(directory: Directory = ADMIN, as_json: Events = False) -> Non
     Use this if the key or a metadata node may have been compromised. If it is interrupted, run it
     again.
     """
-    if take_up(directory, MASTER_KEY_JOB, as_json=as_json) is None or as_json:
+    if resume_or_start(directory, MASTER_KEY_JOB, as_json=as_json) is None or as_json:
         return
     typer.echo(
         "every running metadata node now has only the new master key. Save it with cfs "

@@ -15,7 +15,7 @@ from typing import Annotated
 
 import typer
 
-from cfs.cli.ask import ask_admin
+from cfs.cli.calls import call_admin
 from cfs.cli.commands.node import app, role_of
 from cfs.cli.location import OneAdministrator
 from cfs.cli.output.report import Json
@@ -106,7 +106,7 @@ def lost(
 def _others(directory: Path, name: str) -> list[tuple[str, str]]:
     """Return the role and name of the other members enrolled from the same machine."""
     machine = _SUFFIX.sub("", name)
-    certificates = ask_admin(directory, admin.CertificateList()).certificates
+    certificates = call_admin(directory, admin.CertificateList()).certificates
     return sorted({
         (row.role, row.name)
         for row in certificates
@@ -117,7 +117,7 @@ def _others(directory: Path, name: str) -> list[tuple[str, str]]:
 def _steps(directory: Path, name: str, role: Role) -> Iterator[str]:
     revoked = 0
     for _ in range(ROUNDS_MAX):
-        now = ask_admin(directory, admin.Revoke(name=name, role=role)).revoked
+        now = call_admin(directory, admin.Revoke(name=name, role=role)).revoked
         revoked += now
         if not now:
             break
@@ -127,10 +127,10 @@ def _steps(directory: Path, name: str, role: Role) -> Iterator[str]:
     if role in _MAKES_MEMBERS:
         open_tokens = _unused(directory)  # expired ones too: the local clock may be wrong
         for token in open_tokens:
-            ask_admin(directory, admin.TokenRevoke(token_id=token.token_id))
+            call_admin(directory, admin.TokenRevoke(token_id=token.token_id))
         yield f"{len(open_tokens)} unused tokens are revoked"
     if role != Role.STORAGE:
-        version = ask_admin(directory, admin.KeyRotate()).version
+        version = call_admin(directory, admin.KeyRotate()).version
         yield f"volume key {version} encrypts all new data"
 
 
@@ -147,7 +147,7 @@ def tokens(
         if not selected and revoke != "all":
             raise NotFound(f"no unused token {revoke}; see 'cfs node tokens'")
         for token in selected:
-            ask_admin(directory, admin.TokenRevoke(token_id=token.token_id))
+            call_admin(directory, admin.TokenRevoke(token_id=token.token_id))
     if as_json:
         typer.echo(
             json.dumps({"revoked" if revoke else "tokens": [admin.plain(t) for t in selected]})
@@ -167,5 +167,5 @@ def _open_tokens(directory: Path) -> list[admin.TokenRow]:
 
 
 def _unused(directory: Path) -> list[admin.TokenRow]:
-    tokens = ask_admin(directory, admin.TokenList()).tokens
+    tokens = call_admin(directory, admin.TokenList()).tokens
     return [token for token in tokens if not token.used and not token.revoked]

@@ -17,26 +17,26 @@ import trio
 import typer
 
 from cfs.cli import mount_options
-from cfs.cli.commands.umount import ANSWER_S, answer_of, clear_dead, is_gone
+from cfs.cli.commands.umount import PROBE_TIMEOUT_S, clear_dead, is_gone, probe_mount
+from cfs.cli.embedded_s3 import EmbeddedGateway
 from cfs.cli.location import Client, mount_of
 from cfs.cli.metrics_option import Metrics
 from cfs.cli.mount_options import Startup, View
 from cfs.cli.output.report import Json, report
-from cfs.cli.s3_beside import Beside
 from cfs.cli.serving import announce, serve_to_the_end
 from cfs.core.api.cluster import Role
 from cfs.core.api.root import GetVolumeKeys
 from cfs.core.errors import DeadlineExceeded, FsError, Refused
 from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
-from cfs.fs.client.handover import Handed
+from cfs.fs.client.handover import ClientState
 from cfs.fs.gateway.fuse.attachment import MountOptions, device_of, others_allowed
 from cfs.fs.gateway.fuse.kernel import mount as kernel_mount
-from cfs.fs.gateway.fuse.kernel.door import Door, Taken, take
-from cfs.fs.gateway.fuse.kernel.measured import Meter
+from cfs.fs.gateway.fuse.kernel.handover import HandoverSocket, InheritedMount, take
+from cfs.fs.gateway.fuse.kernel.metering import Meter
 from cfs.fs.gateway.fuse.mount_table import mount_at, resolved
 from cfs.fs.gateway.fuse.seal import seal
-from cfs.fs.gateway.unstored import PROBE_S, Desk
+from cfs.fs.gateway.unstored import PROBE_S, UnstoredServer
 from cfs.fs.metrics import clients
 from cfs.fs.node import processes
 from cfs.fs.node.client_node import ClientNode
@@ -188,7 +188,7 @@ def start(
     pid = processes.start(arguments, directory, output, environment=environment)
     deadline = time.monotonic() + startup.wait_s + MOUNT_S
     hint_at = time.monotonic() + HINT_S if os.isatty(2) else math.inf
-    while device_of(point) is None or answer_of(Path(point), ANSWER_S) != 0:
+    while device_of(point) is None or probe_mount(Path(point), PROBE_TIMEOUT_S) != 0:
         if processes.running(directory) != pid:
             if not covers_dead_mount:
                 clear_dead(mountpoint)
@@ -196,7 +196,7 @@ def start(
                 f"mounting {mountpoint} failed: {processes.last_line(output)}"
             )
         if time.monotonic() > deadline:
-            processes.stop(directory, patience_s=2)
+            processes.stop(directory, timeout_s=2)
             if not covers_dead_mount:
                 clear_dead(mountpoint)
             raise processes.ProcessError(f"{mountpoint} was not mounted in time; see {output}")
@@ -217,9 +217,9 @@ def _serve(
         binding or configuration.client.binding, directory, meter if metrics else None
     )
     point = resolved(mountpoint)
-    taken: list[Taken] = []
+    taken: list[InheritedMount] = []
 
-    async def adopt() -> Handed:
+    async def adopt() -> ClientState:
         taken.append(await take(directory))
         processes.claim(directory)
         return taken[0].state.files
@@ -232,7 +232,7 @@ def _serve(
         node.process.metrics = metrics
         await node.observe(
             nursery, functools.partial(clients.mount, meter=meter),
-            patience_s=HANDOVER_S if take_over else 0,
+            timeout_s=HANDOVER_S if take_over else 0,
         )  # fmt: skip
         reader = node.process.member.role == Role.READER
         if reader and view.exclusive:
@@ -259,8 +259,8 @@ def _serve(
             exclusive=view.exclusive,
             kernel_flags=startup.kernel_flags(),
         )
-        files.client.access_times.kept = not (options.read_only or options.noatime)
-        desk = Desk(
+        files.client.access_times.enabled = not (options.read_only or options.noatime)
+        desk = UnstoredServer(
             directory, files.client, root, probe=functools.partial(_probe, node),
             give_up=nursery.cancel_scope.cancel,
         )  # fmt: skip
@@ -271,7 +271,7 @@ def _serve(
         if taken:
             serve = functools.partial(serve, taken=taken[0])
         on_ready = functools.partial(announce, directory, point, options.name)
-        beside = Beside(node, directory)
+        beside = EmbeddedGateway(node, directory)
         if not options.read_only and not options.exclusive:
             nursery.start_soon(beside.run)
         await serve_to_the_end(serve, on_ready, nursery.cancel_scope.cancel)
@@ -284,14 +284,14 @@ def _serve(
 async def _probe(node: ClientNode) -> None:
     """Check that the cluster serves this client, and raise the error if it does not."""
     try:
-        call = node.process.leader.ask
+        call = node.process.leader.call
         await call("root.keys", GetVolumeKeys(), timeout_s=PROBE_S, attempt_s=PROBE_S / 3)
     except DeadlineExceeded as error:
         message = str(error).removeprefix("root.keys: ")
         raise DeadlineExceeded(message, **error.detail) from error
 
 
-def _handover_socket(directory: Path) -> Door:
+def _handover_socket(directory: Path) -> HandoverSocket:
     """Return the socket through which this daemon hands its mount over to a successor."""
 
     def leave(begin: Callable[[], None]) -> None:
@@ -299,7 +299,7 @@ def _handover_socket(directory: Path) -> Door:
         begin()
         os._exit(0)
 
-    return Door(directory, leave)
+    return HandoverSocket(directory, leave)
 
 
 async def _root_of(files: Files, path: str) -> int:
@@ -323,7 +323,7 @@ def _load_binding(
         raise Refused(f"{binding} is not a FUSE binding; choose {' or '.join(BINDINGS)}")
     if binding == "kernel":
         return functools.partial(
-            kernel_mount.serve_mount, door=_handover_socket(directory), meter=meter
+            kernel_mount.serve_mount, handover=_handover_socket(directory), meter=meter
         )
     module = importlib.import_module("cfs.fs.gateway.fuse.libfuse.mount")
     served: Callable[..., Awaitable[None]] = module.serve_mount

@@ -12,7 +12,7 @@ from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
 from cfs.cli import joining, units
-from cfs.cli.ask import ask_admin, ask_root
+from cfs.cli.calls import call_admin, call_root
 from cfs.cli.commands.own import own
 from cfs.cli.commands.rebuild_meta import rebuild_meta
 from cfs.cli.commands.replace_disk import replace_disk
@@ -86,7 +86,7 @@ def token(
 def make_token(directory: Path, role: str, valid_hours: float = 1.0) -> str:
     """Request a join token from the root leader, as the administrator in `directory`."""
     request = api.TokenCreate(role=role, valid_s=int(valid_hours * 3600))
-    return ask_admin(directory, request).token
+    return call_admin(directory, request).token
 
 
 @app.command()
@@ -136,10 +136,10 @@ def join(
             f"this token is for the role {','.join(roles)}, not {role}; omit --role, or "
             "create another with 'cfs node token'"
         )
-    machine = len(roles) > 1 or (start and directory.absolute() == units.PLACE)
+    machine = len(roles) > 1 or (start and directory.absolute() == units.BASE_DIRECTORY)
     homes = {item: directory / item if machine else directory for item in roles}
     started = units.units_of(homes) if start else []
-    wanted = joining.Joining(
+    wanted = joining.JoinOptions(
         name=name, host=host, port=port, domain=domain, disks=tuple(disk or ()), log_file=log_file
     )
     if machine:
@@ -224,7 +224,7 @@ def revoke(
         request = api.Revoke(name=name, role=role_of(directory, name, role))
     else:
         request = api.Revoke(serial=_parse_serial(serial))
-    count = ask_admin(directory, request).revoked
+    count = call_admin(directory, request).revoked
     message = f"revoked {count} certificates of {name or serial}"
     report("revoked", message, as_json=as_json, **api.plain(request), certificates=count)
 
@@ -261,7 +261,7 @@ def readmit(
     Older releases discarded the records of members that were offline for 30 days. The cluster
     rejects such a member, because it cannot tell whether the member was revoked.
     """
-    ask_admin(directory, api.Readmit(name=name, role=role))
+    call_admin(directory, api.Readmit(name=name, role=role))
     message = f"{role} {name} is readmitted: start it, or run its command again"
     report("readmitted", message, as_json=as_json, name=name, role=role)
 
@@ -285,7 +285,7 @@ def recover_admin(
         raise Refused(f"{directory} is not a metadata node's directory; specify one with --dir")
     key = new_key()
     request = root.RenewCertificate(csr=make_request(key), administrator=name)
-    reply = ask_root(directory, "root.renew", request)
+    reply = call_root(directory, "root.renew", request)
     identity = Identity(key, reply.certificate, reply.ca_bundle)
     if identity.subject.role != Role.ADMIN:
         raise Refused("the root leader runs an older version of cfs: upgrade it, then try again")
@@ -303,10 +303,10 @@ def recover_admin(
 
 def _members(directory: Path) -> list[dict[str, Any]]:
     """Return the unrevoked members, nodes first, each with its newest certificate."""
-    nodes = {n.node: n for n in ask_admin(directory, api.NodeList()).nodes}
+    nodes = {n.node: n for n in call_admin(directory, api.NodeList()).nodes}
     members: dict[tuple[str, str], dict[str, Any]] = {}
     now = datetime.now(UTC)
-    certificates = ask_admin(directory, api.CertificateList()).certificates
+    certificates = call_admin(directory, api.CertificateList()).certificates
     for certificate in sorted(certificates, key=lambda c: c.expires_ms):
         expires = datetime.fromtimestamp(certificate.expires_ms / 1000, UTC)
         if certificate.revoked:
@@ -341,7 +341,7 @@ def enrol_here(
     log_file: str,
 ) -> str:
     """Enrol a directory, write its configuration and return its role."""
-    wanted = joining.Joining(
+    wanted = joining.JoinOptions(
         name=name, host=host, port=port, domain=domain, disks=disks, log_file=log_file
     )
     decoded = decode_token(token)

@@ -22,7 +22,7 @@ import typer
 
 from cfs.cli.node_files import Pinned, acting_as, pin, pin_entry
 from cfs.cli.output.report import Json, report
-from cfs.cli.output.screen import typed
+from cfs.cli.output.screen import quoted
 from cfs.core.errors import Refused
 from cfs.fs.node.configuration import FILE_NAME as CONFIGURATION
 from cfs.fs.node.process import configuration_of
@@ -91,7 +91,7 @@ def require_safe(place: Pinned, uid: int) -> None:
     if place.status.st_uid != uid and not place.placed_by_root and not mounted:
         raise Refused(
             f"{place.path} is below a directory that other users can change; check "
-            f"that it is the right one, then run 'chown {uid} {typed(place.path)}'"
+            f"that it is the right one, then run 'chown {uid} {quoted(place.path)}'"
         )
 
 
@@ -158,9 +158,9 @@ def _marked_disks(
                     marked.append(disk)
         elif disk.status.st_uid == 0:
             typer.echo(
-                f"! {typed(disk.path)} was not given to {account.pw_name}, who can edit "
+                f"! {quoted(disk.path)} was not given to {account.pw_name}, who can edit "
                 f"{CONFIGURATION}; if you added this disk, run: cfs node own --dir "
-                f"{typed(node.path)} --disk {typed(disk.path)}",
+                f"{quoted(node.path)} --disk {quoted(disk.path)}",
                 err=True,
             )
     return marked

@@ -17,10 +17,10 @@ import typer
 from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
-from cfs.cli.ask import label_of
+from cfs.cli.calls import stored_path
 from cfs.cli.commands.jobs import follow
-from cfs.cli.commands.snapshot import ADMIN, WIDTH, Directory, ask_admin
-from cfs.cli.mounted import place_of, related
+from cfs.cli.commands.snapshot import ADMIN, WIDTH, Directory, call_admin
+from cfs.cli.mounted import locate, related
 from cfs.cli.output.report import Events, Json, report
 from cfs.cli.output.screen import Console, one_line
 from cfs.cli.output.totals import size
@@ -28,7 +28,7 @@ from cfs.core.api import admin
 from cfs.core.api.quota import GROUP, NAMES, TREE, UNLIMITED, USER
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.node.configuration import ConfigurationError
-from cfs.fs.node.quantity import bytes_of, count_of, seconds_of
+from cfs.fs.node.quantity import parse_count, parse_duration, parse_size
 
 app = typer.Typer(
     help="Limit the space and inodes of a directory, user or group.",
@@ -76,17 +76,17 @@ def set_quota(
         kind=kind,
         id=number,
         name=name,
-        bytes=_parse_limit(max_bytes, bytes_of),
-        bytes_soft=_parse_limit(soft_bytes, bytes_of),
-        inodes=_parse_limit(inodes, count_of),
-        inodes_soft=_parse_limit(soft_inodes, count_of),
-        grace_s=seconds_of(grace) if grace else None,
+        bytes=_parse_limit(max_bytes, parse_size),
+        bytes_soft=_parse_limit(soft_bytes, parse_size),
+        inodes=_parse_limit(inodes, parse_count),
+        inodes_soft=_parse_limit(soft_inodes, parse_count),
+        grace_s=parse_duration(grace) if grace else None,
     )
-    _follow(directory, ask_admin(directory, limit).job, as_json=as_json)
-    rows = ask_admin(directory, admin.QuotaList()).quotas
+    _follow(directory, call_admin(directory, limit).job, as_json=as_json)
+    rows = call_admin(directory, admin.QuotaList()).quotas
     row = next((r for r in rows if (r.kind, r.id) == (NAMES[kind], number)), None)
     about = {} if row is None else admin.plain(row)
-    report("set", f"{one_line(name)}: {in_force(row)}", as_json=as_json, **about)
+    report("set", f"{one_line(name)}: {describe_limits(row)}", as_json=as_json, **about)
 
 
 @app.command()
@@ -98,8 +98,8 @@ def remove(
     as_json: Events = False,  # noqa: FBT002
 ) -> None:
     """Remove a quota; files are not affected."""
-    kind, number, name = _target(tree, user, group, gone=ask_admin(directory, admin.QuotaList()))
-    reply = ask_admin(directory, admin.QuotaRemove(kind=kind, id=number))
+    kind, number, name = _target(tree, user, group, gone=call_admin(directory, admin.QuotaList()))
+    reply = call_admin(directory, admin.QuotaRemove(kind=kind, id=number))
     _follow(directory, reply.job, as_json=as_json)
     parts = f"removed the quota of {one_line(name)}"
     report("removed", parts, as_json=as_json, kind=NAMES[kind], id=number, name=name)
@@ -118,9 +118,9 @@ def list_quotas(
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """List quotas and their exact usage."""
-    rows = ask_admin(directory, admin.QuotaList(everybody=everybody)).quotas
+    rows = call_admin(directory, admin.QuotaList(everybody=everybody)).quotas
     if tree is not None:
-        inside = label_of(place_of(tree).inside)
+        inside = stored_path(locate(tree).inside)
         rows = tuple(r for r in rows if r.kind == "tree" and related(r.name or "", inside))
     if as_json:
         typer.echo(json.dumps([admin.plain(row) for row in rows], indent=2))
@@ -146,7 +146,7 @@ def list_quotas(
 @app.command()
 def check(directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
     """Recount quota usage, and exit with 1 if a counter is wrong."""
-    result = ask_admin(directory, admin.QuotaCheck())
+    result = call_admin(directory, admin.QuotaCheck())
     if as_json:
         typer.echo(json.dumps(admin.plain(result), indent=2))
     else:
@@ -180,8 +180,8 @@ def _target(
     if group:
         return GROUP, _number(group, _group_number, "group"), f"group {group}"
     assert tree is not None
-    place = place_of(tree)
-    name = label_of(place.inside)
+    place = locate(tree)
+    name = stored_path(place.inside)
     if gone is not None and not place.path.exists():
         # The directory was deleted, but its quota still has the original path.
         for row in gone.quotas:
@@ -220,7 +220,7 @@ def _display_name(row: admin.QuotaRow) -> str:
         return f"{row.kind} {row.id}"
 
 
-def in_force(row: admin.QuotaRow | None) -> str:
+def describe_limits(row: admin.QuotaRow | None) -> str:
     """Describe the limits and usage of a quota; `row` is None if there is no quota."""
     parts = []
     if row is not None:

@@ -17,7 +17,7 @@ import typer
 from cfs.cli.commands.status import fetch
 from cfs.cli.node_files import acting_as_owner
 from cfs.cli.output.report import Json, report
-from cfs.cli.waiting import ask_while
+from cfs.cli.waiting import poll_while
 from cfs.core.api.cluster import Role
 from cfs.core.api.root import Status
 from cfs.core.errors import Refused
@@ -25,7 +25,7 @@ from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.meta.log.log_owner import NOTE_NAME
 from cfs.fs.node import processes
 
-ELECTED_S = 10.0
+ELECTION_WAIT_S = 10.0
 """How long to wait for the leader elections that stopping the node may have caused."""
 _PARTS = ("wal", "state")
 
@@ -54,7 +54,7 @@ def _rebuild(directory: Path, *, discard: bool, as_json: bool) -> None:
     pid = processes.running(directory)
     if pid is not None:
         raise Refused(f"{member.name} is running (process {pid}): stop it first")
-    terms = terms_once_led(directory, member.node_id)
+    terms = terms_after_elections(directory, member.node_id)
     home.write_rebuilding(terms, begins_empty=True)
     (directory / NOTE_NAME).unlink(missing_ok=True)  # identifies the discarded log
     for part in _PARTS:
@@ -73,8 +73,8 @@ def _rebuild(directory: Path, *, discard: bool, as_json: bool) -> None:
     )  # fmt: skip
 
 
-def terms_once_led(directory: Path, node_id: int) -> dict[int, int]:
-    """Wait up to `ELECTED_S` for leader elections, then return the node's starting terms."""
+def terms_after_elections(directory: Path, node_id: int) -> dict[int, int]:
+    """Wait up to `ELECTION_WAIT_S` for leader elections, then return the node's starting terms."""
 
     def electing(status: Status) -> bool:
         groups = [group for group in status.map.groups if node_id in group.voters]
@@ -84,10 +84,10 @@ def terms_once_led(directory: Path, node_id: int) -> dict[int, int]:
             group.group for group in groups
         )
 
-    return begin_terms(ask_while(lambda: fetch(directory), electing, ELECTED_S), node_id)
+    return starting_terms(poll_while(lambda: fetch(directory), electing, ELECTION_WAIT_S), node_id)
 
 
-def begin_terms(status: Status, node_id: int) -> dict[int, int]:
+def starting_terms(status: Status, node_id: int) -> dict[int, int]:
     """Return the highest known term of each Raft group in which the node is a voter.
 
     Raises Refused if a group cannot currently be rebuilt from other replicas.

@@ -18,7 +18,7 @@ from typing import Annotated
 import typer
 
 from cfs.cli import units
-from cfs.cli.location import Beside
+from cfs.cli.location import ImpliedByPath
 from cfs.cli.output.report import Json, report
 from cfs.core.api.cluster import Role
 from cfs.core.errors import Refused
@@ -26,7 +26,7 @@ from cfs.fs.gateway import supervisor
 from cfs.fs.node import processes
 from cfs.fs.node.daemons import Daemon, daemons
 
-PATIENCE_S = 180.0
+HANDOVER_TIMEOUT_S = 180.0
 """Timeout of the handover, during which the old daemon commits all dirty data."""
 END_S = 20.0
 """How long to wait for the old daemon to exit after the handover."""
@@ -35,7 +35,7 @@ END_S = 20.0
 def remount(
     mountpoint: Annotated[Path, typer.Argument(help="The mount point.", parser=Path)],
     as_json: Json = False,  # noqa: FBT002
-    _cluster: Beside = None,
+    _cluster: ImpliedByPath = None,
 ) -> None:
     """Restart a mount's daemon without unmounting.
 
@@ -82,6 +82,6 @@ def _start_successor(old: Daemon, output: Path | None) -> int:
         resource.setrlimit(resource.RLIMIT_NOFILE, limit)
     address = processes.environment_of(old.pid).get(supervisor.VARIABLE, "")
     return processes.start(
-        arguments, old.directory, output, patience_s=PATIENCE_S,
+        arguments, old.directory, output, timeout_s=HANDOVER_TIMEOUT_S,
         environment={supervisor.VARIABLE: address},
     )  # fmt: skip

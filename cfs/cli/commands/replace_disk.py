@@ -24,7 +24,7 @@ from cfs.core.errors import NotFound, Refused
 from cfs.fs.disk.real import RealDirectory
 from cfs.fs.node import processes
 from cfs.fs.node.ports import SystemPorts
-from cfs.fs.store.identity import look_at
+from cfs.fs.store.identity import read_disk_id
 from cfs.fs.store.ledger import FILE_NAME, Ledger, OwnedDisk
 
 
@@ -114,6 +114,6 @@ def disk_at(path: str, cluster_id: bytes, node_id: int) -> str:
     except Refused:
         raise Refused(f"disk {path} is present and in use: it cannot be replaced") from None
     try:
-        return look_at(directory, name=path, cluster_id=cluster_id, node_id=node_id)
+        return read_disk_id(directory, name=path, cluster_id=cluster_id, node_id=node_id)
     finally:
         directory.close()

@@ -9,12 +9,12 @@ from typing import Annotated
 
 import typer
 
+from cfs.cli.backup_store import Credentials, Endpoint, Region, open_store
 from cfs.cli.commands.backup import report_proxy
-from cfs.cli.mounted import place_of
+from cfs.cli.mounted import locate
 from cfs.cli.node_files import acting_as_owner
 from cfs.cli.output.meter import Meter
 from cfs.cli.output.report import Events, report
-from cfs.cli.places import Credentials, Endpoint, Region, open_place
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.backup.format import (
     find_master_key,
@@ -54,7 +54,7 @@ def restore(
     """
     require_empty(directory)
     _require_local_disk(directory)
-    objects = open_place(source, endpoint, region, credentials)
+    objects = open_store(source, endpoint, region, credentials)
     report_proxy(objects)
     manifest = read_manifest(objects, name)
     state = root_state(objects, manifest)
@@ -83,7 +83,7 @@ def restore(
 def _require_local_disk(directory: Path) -> None:
     """Raise Refused if the new metadata node's directory is itself on a CFS mount."""
     try:
-        mount = place_of(directory).root
+        mount = locate(directory).root
     except Refused:
         return  # not on a CFS mount
     raise Refused(f"{directory} is on {mount}, a mount of CFS: a metadata node needs a local disk")

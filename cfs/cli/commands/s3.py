@@ -11,9 +11,9 @@ import typer
 from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
-from cfs.cli.ask import ask_root
+from cfs.cli.calls import call_root
 from cfs.cli.commands import s3_bucket
-from cfs.cli.commands.snapshot import WIDTH, ask_admin
+from cfs.cli.commands.snapshot import WIDTH, call_admin
 from cfs.cli.location import ADMIN, Administrator
 from cfs.cli.output.report import Json, report
 from cfs.cli.output.screen import Console, one_line
@@ -37,7 +37,7 @@ def show_authority(directory: Administrator = ADMIN) -> None:
     S3 clients must trust them to connect to `cfs serve gateway --https`.
     """
     # connecting refreshes an outdated CA bundle
-    ask_root(directory, "root.map", GetMap(have_epoch=0))
+    call_root(directory, "root.map", GetMap(have_epoch=0))
     typer.echo(NodeDirectory(directory).identity().ca_bundle.decode(), nl=False)
 
 
@@ -57,7 +57,7 @@ def defaults(
     bucket's ownership controls enable them. Existing files keep their permissions.
     """
     request = admin.S3DefaultsShow() if private is None else admin.S3DefaultsSet(private=private)
-    is_private = ask_admin(directory, request).private
+    is_private = call_admin(directory, request).private
     if private is not None:
         wait_for_gateways()
     message = "private to their owner" if is_private else "shared: every user can read them"
@@ -103,13 +103,13 @@ def new_key(
     """Create an S3 access key for a local user, by default the caller."""
     identity = identity_of(user, group)
     grants = dict.fromkeys(read or [], READ) | dict.fromkeys(write or [], WRITE)
-    return ask_admin(directory, admin.S3KeyCreate(**identity, grants=grants))
+    return call_admin(directory, admin.S3KeyCreate(**identity, grants=grants))
 
 
 @keys.command("list")
 def list_keys(directory: Administrator = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
     """List access keys, without their secrets."""
-    rows = ask_admin(directory, admin.S3KeyList()).keys
+    rows = call_admin(directory, admin.S3KeyList()).keys
     if as_json:
         plain = map(admin.plain, rows)
         typer.echo(json.dumps([{k: v for k, v in f.items() if k != "secret"} for f in plain]))
@@ -134,7 +134,7 @@ def remove_key(
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Revoke an access key, and wait until the gateways reject it."""
-    ask_admin(directory, admin.S3KeyRemove(access=access))
+    call_admin(directory, admin.S3KeyRemove(access=access))
     wait_for_gateways()
     message = f"{one_line(access)} is removed; gateways no longer accept it"
     report("removed", message, as_json=as_json, access=access)

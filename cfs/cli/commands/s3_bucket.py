@@ -12,10 +12,10 @@ import typer
 from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
-from cfs.cli.ask import ask_root, run_once
-from cfs.cli.commands.snapshot import WIDTH, ask_admin
+from cfs.cli.calls import call_root, run_once
+from cfs.cli.commands.snapshot import WIDTH, call_admin
 from cfs.cli.location import ADMIN, Administrator
-from cfs.cli.mounted import place_of
+from cfs.cli.mounted import locate
 from cfs.cli.output.report import Json, report
 from cfs.cli.output.screen import Console, one_line
 from cfs.cli.settling import wait_for_gateways
@@ -74,7 +74,7 @@ async def _create_directory(directory: Path, name: str, owner: Identity, *, priv
 
 def _is_private(directory: Path) -> bool:
     """Return whether new buckets are private, using a call that every release supports."""
-    access = ask_root(directory, "root.keys", GetVolumeKeys(access=True)).access
+    access = call_root(directory, "root.keys", GetVolumeKeys(access=True)).access
     return access is not None and bool(access.private)
 
 
@@ -117,10 +117,10 @@ def set_bucket(
     """
     if path is None and public is None:
         raise ConfigurationError("nothing to change: give --path, --public or --private")
-    inside = None if path is None else place_of(path).inside
-    ask_admin(directory, admin.S3BucketSet(name=name, path=inside, public=public))
+    inside = None if path is None else locate(path).inside
+    call_admin(directory, admin.S3BucketSet(name=name, path=inside, public=public))
     wait_for_gateways()
-    buckets = ask_admin(directory, admin.S3BucketList()).buckets
+    buckets = call_admin(directory, admin.S3BucketList()).buckets
     updated = next(bucket for bucket in buckets if bucket.name == name)
     if updated.public:
         others = [bucket.name for bucket in buckets if bucket.public and bucket.name != name]
@@ -135,7 +135,7 @@ def list_buckets(directory: Administrator = ADMIN, as_json: Json = False) -> Non
 
     Other directories in the CFS root are buckets too, but are not listed here.
     """
-    buckets = ask_admin(directory, admin.S3BucketList()).buckets
+    buckets = call_admin(directory, admin.S3BucketList()).buckets
     if as_json:
         typer.echo(json.dumps([admin.plain(bucket) for bucket in buckets], indent=2))
         return
@@ -150,7 +150,7 @@ def list_buckets(directory: Administrator = ADMIN, as_json: Json = False) -> Non
 @app.command()
 def remove(name: Name, directory: Administrator = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
     """Remove a bucket's settings, keeping its directory and files."""
-    ask_admin(directory, admin.S3BucketRemove(name=name))
+    call_admin(directory, admin.S3BucketRemove(name=name))
     wait_for_gateways()
     message = f"removed the settings of bucket {one_line(name)}; its files are unchanged"
     report("removed", message, as_json=as_json, name=name)

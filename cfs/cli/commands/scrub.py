@@ -12,7 +12,8 @@ import typer
 from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
-from cfs.cli.commands.jobs import ADMIN, Detach, Directory, MaxRate, ask_admin, start_and_follow
+from cfs.cli.calls import call_admin
+from cfs.cli.commands.jobs import ADMIN, Detach, Directory, MaxRate, start_and_follow
 from cfs.cli.location import mount_of
 from cfs.cli.output.report import Events, Json
 from cfs.cli.output.screen import Console, one_line
@@ -53,16 +54,16 @@ def scrub(
     if path:
         inside = path_inside(path)
         spec["path"] = inside
-        spec["ino"] = ask_admin(directory, admin.Resolve(path=inside)).ino
+        spec["ino"] = call_admin(directory, admin.Resolve(path=inside)).ino
     if node:
-        nodes = ask_admin(directory, admin.NodeList()).nodes
+        nodes = call_admin(directory, admin.NodeList()).nodes
         ids = [n.node for n in nodes if n.name == node and n.role == "storage"]
         if not ids:
             raise NotFound(f"there is no storage node {node}; see cfs node list")
         spec["nodes"] = ids
     start_and_follow(directory, "scrub", spec, rate=max_rate, as_json=as_json, detach=detach)
     if not as_json and not detach:
-        _show(ask_admin(directory, admin.FindingList(files=True)), empty="nothing is wrong")
+        _show(call_admin(directory, admin.FindingList(files=True)), empty="nothing is wrong")
 
 
 def fsck(
@@ -80,7 +81,7 @@ def fsck(
     """
     start_and_follow(directory, "fsck", {"repair": repair}, as_json=as_json, detach=detach)
     if not as_json and not detach:
-        _show(ask_admin(directory, admin.FindingList()), empty="nothing is wrong")
+        _show(call_admin(directory, admin.FindingList()), empty="nothing is wrong")
 
 
 def findings(
@@ -90,7 +91,7 @@ def findings(
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """List the problems that scrub and fsck have found."""
-    reply = ask_admin(directory, admin.FindingList(all=every, files=files))
+    reply = call_admin(directory, admin.FindingList(all=every, files=files))
     if as_json:
         typer.echo(json.dumps(admin.plain(reply), indent=2))
     else:

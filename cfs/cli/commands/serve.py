@@ -20,7 +20,7 @@ from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node import processes
 from cfs.fs.node.malloc import METADATA
 from cfs.fs.node.process import run_until_signal
-from cfs.fs.node.quantity import ConfigurationError, address_of, host_of
+from cfs.fs.node.quantity import ConfigurationError, parse_address, parse_host
 
 if TYPE_CHECKING:
     from cfs.fs.gateway.https import FileCertificate
@@ -47,7 +47,7 @@ def meta(directory: Directory, metrics: Metrics = "") -> None:
 
     async def hand_over() -> None:
         for node in served:
-            await node.office.hand_over()
+            await node.root_server.hand_over()
 
     with _without_traceback(directory):
         run_until_signal(directory, run, name="meta", before_stop=hand_over, memory=METADATA)
@@ -101,15 +101,15 @@ def gateway(
     _require(directory, "gateway", "client")
     if https and certificate is not None:
         raise ConfigurationError("--https and --certificate exclude each other; omit one")
-    host, port = address_of(s3)
-    domains = tuple(host_of(name).removeprefix("*.").rstrip(".") for name in domain or ())
+    host, port = parse_address(s3)
+    domains = tuple(parse_host(name).removeprefix("*.").rstrip(".") for name in domain or ())
     try:
         proxies = tuple(ip_network(text, strict=False) for text in trusted_proxy or ())
     except ValueError as error:
         raise ConfigurationError(f"--trusted-proxy: {error}; write 10.0.0.0/24") from None
     tls = None if certificate is None else _read(certificate, key).context
     node = importlib.import_module("cfs.fs.node.gateway_node")
-    endpoint = node.Place(
+    endpoint = node.Endpoint(
         host=host, port=port, domains=domains, tls=tls, https=https, proxies=proxies
     )
 

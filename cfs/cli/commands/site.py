@@ -10,12 +10,13 @@ import typer
 from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
-from cfs.cli.commands.jobs import ADMIN, Detach, Directory, MaxRate, ask_admin, follow, show_started
+from cfs.cli.calls import call_admin
+from cfs.cli.commands.jobs import ADMIN, Detach, Directory, MaxRate, follow, show_started
 from cfs.cli.output.report import Events, Json, report
 from cfs.cli.output.screen import Console, one_line
 from cfs.core.api import admin
 from cfs.fs.node.quantity import parse_rate
-from cfs.net.clocks import span
+from cfs.net.clocks import format_duration
 
 INVITATION_S = 3600
 FAILOVER_TIMEOUT_S = 3600.0
@@ -37,7 +38,7 @@ def invite(
     Run this at the primary, and pass the invitation to `cfs cluster init --follow` at the new site.
     It is valid for an hour. Keep it secret: it grants read access to all files.
     """
-    invitation = ask_admin(directory, admin.SiteInvite(site=name, valid_s=INVITATION_S))
+    invitation = call_admin(directory, admin.SiteInvite(site=name, valid_s=INVITATION_S))
     if as_json:
         typer.echo(json.dumps({"site": name, "invitation": invitation.token,
                                "expires_ms": invitation.expires_ms}, indent=2))  # fmt: skip
@@ -58,15 +59,15 @@ def status(directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa
 
     The lag is the age of the secondary's newest recovery point, which is your current RPO.
     """
-    state = ask_admin(directory, admin.SiteStatus())
+    state = call_admin(directory, admin.SiteStatus())
     alone = f"{state.name} is the only site; add a secondary with cfs site invite"
-    typer.echo(json.dumps(admin.plain(state), indent=2) if as_json else state.said or alone)
+    typer.echo(json.dumps(admin.plain(state), indent=2) if as_json else state.summary or alone)
 
 
 @app.command("list")
 def list_sites(directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
     """List the sites and their roles, starting with this one."""
-    sites = _sites(ask_admin(directory, admin.SiteStatus()))
+    sites = _sites(call_admin(directory, admin.SiteStatus()))
     if as_json:
         typer.echo(json.dumps(sites, indent=2))
         return
@@ -78,12 +79,12 @@ def list_sites(directory: Directory = ADMIN, as_json: Json = False) -> None:  # 
         age = "now" if site["role"] == "writes" else "none yet"
         table.add_row(
             one_line(site["name"]), ROLE_LABELS[site["role"]],
-            age if behind is None else f"{span(behind / 1000)} ago",
+            age if behind is None else f"{format_duration(behind / 1000)} ago",
         )  # fmt: skip
     Console(wide=WIDTH).print(table)
 
 
-def _sites(state: admin.SiteStanding) -> list[dict[str, Any]]:
+def _sites(state: admin.SiteStatusReply) -> list[dict[str, Any]]:
     """Return the name, role and replication lag of both sites, as the local site sees them."""
     others = {"writes": "follows", "follows": "writes", "aside": "writes"}
     pairs = [(state.name, state.role), (state.peer, others[state.role])]
@@ -109,7 +110,7 @@ def forget(
     The other site keeps its data and stays read-only. To make it writable, run `cfs failover` there
     with --accept-loss.
     """
-    state = ask_admin(directory, admin.SiteForget(site=site, accept_loss=accept_loss))
+    state = call_admin(directory, admin.SiteForget(site=site, accept_loss=accept_loss))
     message = f"{one_line(state.name)} is the only site; access for {one_line(site)} is revoked"
     report("forgotten", message, as_json=as_json, name=state.name, site=site)
 
@@ -135,15 +136,15 @@ def failover(
     the old primary becomes read-only, and its remaining changes are replicated first.
     """
     wanted = admin.SiteFailover(site=site, accept_loss=accept_loss)
-    state = ask_admin(directory, wanted, timeout_s=FAILOVER_TIMEOUT_S)
+    state = call_admin(directory, wanted, timeout_s=FAILOVER_TIMEOUT_S)
     if as_json:
         typer.echo(json.dumps(admin.plain(state), indent=2))
         return
     typer.echo(f"{state.name} is now the primary")
     if state.lost_ms:
         typer.echo(
-            f"changes from the last {span(state.lost_ms / 1000)} at {state.peer} were not "
-            "replicated"
+            f"the last {format_duration(state.lost_ms / 1000)} of changes at {state.peer} "
+            "were not replicated"
         )
 
 
@@ -178,7 +179,7 @@ def failback(
         rate=parse_rate(max_rate) if max_rate else None, dry_run=dry_run, no_merge=no_merge,
         independent=_as_listed(independent or []),
     )  # fmt: skip
-    number = ask_admin(directory, request).id
+    number = call_admin(directory, request).id
     if detach:
         show_started(directory, number, as_json=as_json, detach=True)
     else:
@@ -221,7 +222,7 @@ def conflicts(directory: Directory = ADMIN, as_json: Json = False) -> None:  # n
     rows: list[dict[str, str]] = []
     page = admin.Conflicts(conflicts=())
     while True:
-        page = ask_admin(directory, admin.SiteConflicts(cursor=page.cursor))
+        page = call_admin(directory, admin.SiteConflicts(cursor=page.cursor))
         plain = admin.ConflictDetail(change="modified", reason="both sites changed it")
         details = page.details or (plain,) * len(page.conflicts)
         rows += [
@@ -265,7 +266,7 @@ def apply(
     """
     request = admin.SiteResolve(paths=_as_listed(paths), apply=True, whole=whole)
     follow(
-        directory, ask_admin(directory, request, timeout_s=FAILOVER_TIMEOUT_S).id, as_json=as_json
+        directory, call_admin(directory, request, timeout_s=FAILOVER_TIMEOUT_S).id, as_json=as_json
     )
 
 
@@ -281,7 +282,7 @@ def discard(
     """
     request = admin.SiteResolve(paths=_as_listed(paths), apply=False)
     follow(
-        directory, ask_admin(directory, request, timeout_s=FAILOVER_TIMEOUT_S).id, as_json=as_json
+        directory, call_admin(directory, request, timeout_s=FAILOVER_TIMEOUT_S).id, as_json=as_json
     )
 
 

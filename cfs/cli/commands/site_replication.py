@@ -8,7 +8,8 @@ from typing import Annotated
 
 import typer
 
-from cfs.cli.commands.jobs import ADMIN, Directory, ask_admin
+from cfs.cli.calls import call_admin
+from cfs.cli.commands.jobs import ADMIN, Directory
 from cfs.cli.commands.site import app
 from cfs.cli.output.report import Json
 from cfs.cli.output.screen import one_line
@@ -48,6 +49,6 @@ def throttle(
 
 
 def _change(directory: Path, request: admin.SiteReplication, *, as_json: bool) -> None:
-    state = ask_admin(directory, request, timeout_s=PAUSE_S)
-    message = one_line(state.said) or f"the limit applies once {state.name} has a second site"
+    state = call_admin(directory, request, timeout_s=PAUSE_S)
+    message = one_line(state.summary) or f"the limit applies once {state.name} has a second site"
     typer.echo(json.dumps(admin.plain(state), indent=2) if as_json else message)

@@ -18,14 +18,14 @@ import typer
 from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
-from cfs.cli import ask, location
-from cfs.cli.ask import ask_root, label_of
+from cfs.cli import calls, location
+from cfs.cli.calls import call_root, stored_path
 from cfs.cli.commands.jobs import Detach
-from cfs.cli.mounted import SNAPSHOTS, directory_of, in_snapshot, place_of, related
+from cfs.cli.copy_job import Rate, run_copy_job
+from cfs.cli.mounted import SNAPSHOTS, directory_of, in_snapshot, locate, related
 from cfs.cli.output.report import Events, Json, report
 from cfs.cli.output.screen import Console, one_line
 from cfs.cli.recreated import recreate_parents
-from cfs.cli.taking_over import Rate, take_over
 from cfs.cli.trees import Change, differences
 from cfs.core.api import admin
 from cfs.core.api.snapshots import GetSnapshots, GetSnapshotsReply, is_local
@@ -68,7 +68,7 @@ def create(
     """
     scope, inside = _scope(path)
     request = admin.SnapshotCreate(name=name, scope=scope, path=inside, local=local)
-    local = ask_admin(directory, request).local
+    local = call_admin(directory, request).local
     shown = one_line(name)
     where = " at this site only" if local else ""
     message = f"created snapshot {shown}{where}; browse it in DIR/{SNAPSHOTS}/{shown}"
@@ -85,13 +85,13 @@ def list_snapshots(
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """List snapshots, oldest first, and snapshot schedules."""
-    inside = "/" if path is None else label_of(place_of(path).inside)
-    reply: GetSnapshotsReply = ask_root(directory, "root.snapshots", GetSnapshots())
+    inside = "/" if path is None else stored_path(locate(path).inside)
+    reply: GetSnapshotsReply = call_root(directory, "root.snapshots", GetSnapshots())
     snapshots = [item for item in reply.snapshots if related(item.path, inside)]
     # local and replicated snapshots arrive separately
     if any(is_local(item.epoch) for item in snapshots):
         snapshots.sort(key=lambda item: item.created_ms)
-    all_schedules = ask_admin(directory, admin.ScheduleList()).schedules
+    all_schedules = call_admin(directory, admin.ScheduleList()).schedules
     schedules = [item for item in all_schedules if related(item.path, inside)]
     if as_json:
         plain = [
@@ -125,7 +125,7 @@ def delete(
 ) -> None:
     """Delete snapshots; their space is freed in the background."""
     for name in names:
-        ask_admin(directory, admin.SnapshotDelete(name=name))
+        call_admin(directory, admin.SnapshotDelete(name=name))
         report("deleted", f"deleted {one_line(name)}", as_json=as_json, name=name)
 
 
@@ -149,7 +149,7 @@ def schedule(
     kept = _parse_keep(keep)
     scope, inside = _scope(path)
     request = admin.SnapshotSchedule(scope=scope, path=inside, keep=kept, local=local)
-    reply = ask_admin(directory, request)
+    reply = call_admin(directory, request)
     kind = "local schedule" if reply.local else "schedule"
     message = f"the {kind} keeps {keep}" if kept else f"{kind} removed; existing snapshots are kept"
     if reply.local_remains:
@@ -163,13 +163,13 @@ def diff(
     old: Annotated[str, typer.Argument(help="A snapshot.")],
     new: Annotated[str, typer.Argument(help="A later snapshot. Default: the live tree.")] = "",
     as_json: Json = False,  # noqa: FBT002
-    _cluster: location.Beside = None,
+    _cluster: location.ImpliedByPath = None,
 ) -> None:
     """Show the changes since a snapshot, or between two snapshots.
 
     Each path is marked as added (+), removed (-), modified (M) or changed in attributes only (m).
     """
-    place = place_of(path)
+    place = locate(path)
     after = in_snapshot(place, new) if new else place.path
     _show(differences(in_snapshot(place, old), after), as_json=as_json)
 
@@ -187,7 +187,7 @@ def restore(
     rate: Rate = "",
     detach: Detach = False,  # noqa: FBT002
     as_json: Events = False,  # noqa: FBT002
-    _cluster: location.Beside = None,
+    _cluster: location.ImpliedByPath = None,
 ) -> None:
     """Roll a file or directory back to a snapshot.
 
@@ -198,7 +198,7 @@ def restore(
     stays usable meanwhile. Each file is replaced atomically, except that it is overwritten in place
     if it has several hard links or a quota leaves no space for a second copy.
     """
-    place = place_of(path)
+    place = locate(path)
     source = in_snapshot(place, name)
     if dry_run:
         if not os.path.isdir(place.path):  # noqa: PTH112
@@ -206,8 +206,8 @@ def restore(
         _show(differences(place.path, source), as_json=as_json)
         return
     recreate_parents(place, source)
-    take_over(
-        replace(place, path=source).seen, place, restore=True, remove=not keep_new, rate=rate,
+    run_copy_job(
+        replace(place, path=source).served, place, restore=True, remove=not keep_new, rate=rate,
         as_json=as_json, detach=detach,
     )  # fmt: skip
 
@@ -223,12 +223,12 @@ def _scope(path: Path | None) -> tuple[int, str]:
     if path is None:
         return ROOT_INO, "/"
     ino, inside = directory_of(path)
-    return ino, label_of(inside)
+    return ino, stored_path(inside)
 
 
-def ask_admin(directory: Path, request: admin.Request[admin.A]) -> admin.A:
+def call_admin(directory: Path, request: admin.Request[admin.A]) -> admin.A:
     """Send an administrative command to the root leader, with the longer snapshot timeout."""
-    return ask.ask_admin(directory, request, timeout_s=SNAPSHOT_TIMEOUT_S)
+    return calls.call_admin(directory, request, timeout_s=SNAPSHOT_TIMEOUT_S)
 
 
 def _parse_keep(text: str) -> dict[str, int]:

@@ -9,9 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 import typer
 
-from cfs.cli.ask import ask_root
-from cfs.cli.location import ADMIN, Anybody
-from cfs.cli.output.totals import room as room  # noqa: PLC0414 - re-exported
+from cfs.cli.calls import call_root
+from cfs.cli.location import ADMIN, AnyMember
 from cfs.cli.output.totals import size as size  # noqa: PLC0414
 from cfs.cli.output.totals import totals, with_domains
 from cfs.core.api import root
@@ -25,7 +24,7 @@ WATCH_S = 2.0
 
 
 def status(
-    directory: Anybody = ADMIN,
+    directory: AnyMember = ADMIN,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,  # noqa: FBT002
     watch: Annotated[bool, typer.Option("--watch", help="Refresh until Ctrl-C.")] = False,  # noqa: FBT002
 ) -> None:
@@ -67,10 +66,12 @@ def render(cluster: Status) -> RenderableType:
 
 def fetch(directory: Path, *, timeout_s: float = 20.0) -> Status:
     """Fetch the cluster status from the root leader, failing early if there is no quorum."""
-    return completed(ask_root(directory, "root.status", root.GetStatus(), timeout_s=timeout_s))
+    return with_version_warning(
+        call_root(directory, "root.status", root.GetStatus(), timeout_s=timeout_s)
+    )
 
 
-def completed(cluster: Status) -> Status:
+def with_version_warning(cluster: Status) -> Status:
     """Add the mixed-versions warning to a status if the leader is too old to report it."""
     if len({node.heartbeat.version for node in cluster.nodes if node.heartbeat}) < 2:
         return cluster

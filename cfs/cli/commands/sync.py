@@ -10,8 +10,8 @@ from typing import Annotated
 
 import typer
 
-from cfs.cli.asked_mount import asked_mount
-from cfs.cli.location import Beside
+from cfs.cli.location import ImpliedByPath
+from cfs.cli.mount_control import open_control
 from cfs.cli.output.report import Json, report
 from cfs.core.errors import Refused
 
@@ -21,7 +21,7 @@ def sync(
         Path, typer.Argument(help="A file, or any directory to sync its entire mount.", parser=Path)
     ],
     as_json: Json = False,  # noqa: FBT002
-    _cluster: Beside = None,
+    _cluster: ImpliedByPath = None,
 ) -> None:
     """Flush a mount or a file to durable storage.
 
@@ -39,7 +39,7 @@ def sync(
         if stat.S_ISREG(os.fstat(descriptor).st_mode):
             os.fsync(descriptor)
         else:
-            with asked_mount(path) as mount:
+            with open_control(path) as mount:
                 mount.sync()
     except OSError as error:
         raise Refused(f"{path} could not be made durable: {error.strerror}; see its log") from error

@@ -28,7 +28,7 @@ from typing import Annotated
 import typer
 
 from cfs.cli.output.report import Json, report
-from cfs.cli.output.screen import one_line, typed
+from cfs.cli.output.screen import one_line, quoted
 from cfs.core.errors import Refused
 
 PREFIX = Path("usr/local")
@@ -99,7 +99,7 @@ def _install(root: Path, before: list[Path]) -> list[Path]:
 def _refuse_foreign(link: Path, ours: bool) -> None:  # noqa: FBT001 - of this installation
     if os.path.lexists(link) and not link.is_symlink() and not ours:
         raise Refused(
-            f"{link} exists and is not part of this installation; see 'ls -l {typed(link)}'"
+            f"{link} exists and is not part of this installation; see 'ls -l {quoted(link)}'"
         )
 
 

@@ -10,7 +10,8 @@ from rich.box import SIMPLE_HEAD
 from rich.console import Group
 from rich.table import Table
 
-from cfs.cli.commands.jobs import ADMIN, Directory, ask_admin
+from cfs.cli.calls import call_admin
+from cfs.cli.commands.jobs import ADMIN, Directory
 from cfs.cli.output import watching
 from cfs.cli.output.report import Json
 from cfs.cli.output.screen import Console, one_line, styled
@@ -34,10 +35,10 @@ def top(
     """
     if watch:
         watching.watch(
-            lambda: ask_admin(directory, admin.Top()), _render, admin.plain, every_s=WATCH_S,
+            lambda: call_admin(directory, admin.Top()), _render, admin.plain, every_s=WATCH_S,
             as_json=as_json,
         )  # fmt: skip
-    usage = ask_admin(directory, admin.Top())
+    usage = call_admin(directory, admin.Top())
     if as_json:
         typer.echo(json.dumps(admin.plain(usage), indent=2))
         return

@@ -18,9 +18,9 @@ import typer
 from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
-from cfs.cli.commands.snapshot import ADMIN, WIDTH, Directory, ask_admin
-from cfs.cli.location import Beside
-from cfs.cli.mounted import mount_here, place_of
+from cfs.cli.commands.snapshot import ADMIN, WIDTH, Directory, call_admin
+from cfs.cli.location import ImpliedByPath
+from cfs.cli.mounted import default_mount, locate
 from cfs.cli.output.report import Json, report
 from cfs.cli.output.screen import Console, one_line
 from cfs.cli.output.totals import size
@@ -28,7 +28,7 @@ from cfs.cli.trash_entries import Entry, all_entries, purge
 from cfs.cli.undelete import undelete_at
 from cfs.core.api.admin import TrashKeep
 from cfs.core.errors import Refused
-from cfs.fs.node.quantity import seconds_of
+from cfs.fs.node.quantity import parse_duration
 
 app = typer.Typer(help="List, restore and purge deleted files.", no_args_is_help=True)
 
@@ -42,10 +42,10 @@ def list_trash(
         typer.Argument(help="A directory on a mount. Default: the entire mount.", parser=Path),
     ] = None,
     as_json: Json = False,  # noqa: FBT002
-    _cluster: Beside = None,
+    _cluster: ImpliedByPath = None,
 ) -> None:
     """List the deleted files below a directory, oldest first."""
-    entries = list(_below(directory or mount_here()))
+    entries = list(_below(directory or default_mount()))
     if as_json:
         plain = [
             {"path": e.path, "removed_ns": e.removed_ns, "mode": e.mode, "size": e.size}
@@ -76,13 +76,13 @@ def empty(
         str, typer.Option("--older", help="Only files deleted at least this long ago: 7d, 12h.")
     ] = "0s",
     as_json: Json = False,  # noqa: FBT002
-    _cluster: Beside = None,
+    _cluster: ImpliedByPath = None,
 ) -> None:
     """Permanently purge the deleted files below a directory."""
-    horizon_ns = time.time_ns() - seconds_of(older) * 10**9
+    horizon_ns = time.time_ns() - parse_duration(older) * 10**9
     old = [entry for entry in _below(directory) if entry.removed_ns <= horizon_ns]
     purge(old)
-    inside = place_of(directory).inside
+    inside = locate(directory).inside
     report(
         "emptied",
         f"purged {len(old)} from the trash",
@@ -102,8 +102,8 @@ def keep(
 
     Older files are purged automatically.
     """
-    seconds = 0 if how_long == "none" else seconds_of(how_long)
-    ask_admin(directory, TrashKeep(keep_s=seconds))
+    seconds = 0 if how_long == "none" else parse_duration(how_long)
+    call_admin(directory, TrashKeep(keep_s=seconds))
     message = f"deleted files are kept for {how_long}" if seconds else "the trash is disabled"
     report("set", message, as_json=as_json, keep_s=seconds)
 
@@ -112,7 +112,7 @@ def keep(
 def restore(
     path: Annotated[Path, typer.Argument(help="The original path, on a mount.", parser=Path)],
     as_json: Json = False,  # noqa: FBT002
-    _cluster: Beside = None,
+    _cluster: ImpliedByPath = None,
 ) -> None:
     """Restore a deleted file or directory (same as `cfs undelete`)."""
     undelete(path, as_json=as_json)
@@ -121,7 +121,7 @@ def restore(
 def undelete(
     path: Annotated[Path, typer.Argument(help="The original path, on a mount.", parser=Path)],
     as_json: Json = False,  # noqa: FBT002
-    _cluster: Beside = None,
+    _cluster: ImpliedByPath = None,
 ) -> None:
     """Restore a deleted file or directory from the trash.
 
@@ -129,7 +129,7 @@ def undelete(
     several times, the latest version is restored. Existing files are never overwritten, and deleted
     parent directories are restored too. If it is interrupted, run it again.
     """
-    place = place_of(path)
+    place = locate(path)
     inside, outcome = place.inside, undelete_at(place)
     restored, skipped, failures = outcome.restored, outcome.left, outcome.failures
     message = f"{inside}: {restored} restored" + (
@@ -146,7 +146,7 @@ def undelete(
 
 
 def _below(directory: Path) -> Iterator[Entry]:
-    place = place_of(directory)
+    place = locate(directory)
     prefix = place.inside.rstrip("/") + "/"
     for entry in all_entries(place.root):
         if entry.path.startswith(prefix):

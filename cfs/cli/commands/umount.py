@@ -16,21 +16,21 @@ from typing import Annotated
 
 import typer
 
-from cfs.cli.location import Beside
+from cfs.cli.location import ImpliedByPath
 from cfs.cli.output.report import Json, report
 from cfs.core.errors import CfsError, DeadlineExceeded, Refused
 from cfs.fs.gateway.fuse import user_table
 from cfs.fs.gateway.fuse.attachment import abort, detach
 from cfs.fs.gateway.fuse.mount_table import KIND, Mount, mount_at, mounts, resolved
-from cfs.fs.gateway.unstored import GIVE_UP, Unstored, ask
+from cfs.fs.gateway.unstored import GIVE_UP, Unstored, query_unstored
 from cfs.fs.node import processes
 from cfs.fs.node.daemons import Daemon, daemons, is_connected
 
-PATIENCE_S = 90.0
+STALL_TIMEOUT_S = 90.0
 """How long to wait for a mount daemon that makes no progress storing dirty data."""
 FORCED_S = 5.0
 """With --force, how long to wait without progress, and then for the daemon to exit."""
-ANSWER_S = 5.0
+PROBE_TIMEOUT_S = 5.0
 """Timeout after which an unresponsive mount without a daemon counts as dead."""
 PROGRESS_POLL_S = 3.0
 """Interval for polling the mount daemon for its remaining dirty data."""
@@ -63,7 +63,7 @@ def umount(
         bool, typer.Option("--lazy", help="Detach now; open files keep working until closed.")
     ] = False,
     as_json: Json = False,  # noqa: FBT002
-    _cluster: Beside = None,
+    _cluster: ImpliedByPath = None,
     disconnect: Annotated[  # noqa: FBT002
         bool,
         typer.Option(
@@ -106,7 +106,7 @@ def unmount(
     for daemon in serving:
         if force:
             _end_by_force(mountpoint, daemon)
-        elif not _wait_until_stored(mountpoint, daemon, PATIENCE_S, lazy=lazy):
+        elif not _wait_until_stored(mountpoint, daemon, STALL_TIMEOUT_S, lazy=lazy):
             raise DeadlineExceeded(_timeout_message(mountpoint, daemon))
         _check_exit(mountpoint, daemon)
 
@@ -146,7 +146,7 @@ def is_gone(mountpoint: Path) -> bool:
     point = Path(mount.point)
     if any(is_connected(daemon.pid) for daemon in daemons(point)):
         return False
-    result = answer_of(point, ANSWER_S)
+    result = probe_mount(point, PROBE_TIMEOUT_S)
     if result is None:
         abort(mount.device)
     return result in (None, errno.ENOTCONN)
@@ -162,7 +162,7 @@ def clear_dead(mountpoint: Path) -> bool:
     return gone
 
 
-def answer_of(mountpoint: Path, patience_s: float) -> int | None:
+def probe_mount(mountpoint: Path, timeout_s: float) -> int | None:
     """Probe a mount, and return 0, its errno, or None on timeout.
 
     The probe can block forever if the daemon is busy or gone, so it runs in a thread that may be
@@ -180,11 +180,11 @@ def answer_of(mountpoint: Path, patience_s: float) -> int | None:
 
     thread = threading.Thread(target=probe, daemon=True)
     thread.start()
-    thread.join(patience_s)
+    thread.join(timeout_s)
     return results[0] if results else None
 
 
-def described(unstored: Unstored, mountpoint: Path) -> str:
+def describe_unstored(unstored: Unstored, mountpoint: Path) -> str:
     """Summarise a mount's unstored data for a message."""
     parts = []
     if unstored.count:
@@ -219,7 +219,7 @@ def _state(unstored: Unstored, mountpoint: Path) -> str:
         return f"{why} Everything written is stored; 'cfs umount --force {mountpoint}' unmounts."
     later = "" if unstored.refused else " It is stored once the cluster accepts it;"
     return (
-        f"{why} Not stored: {described(unstored, mountpoint)}.{later} "
+        f"{why} Not stored: {describe_unstored(unstored, mountpoint)}.{later} "
         f"'cfs umount --force {mountpoint}' discards it."
     )
 
@@ -260,7 +260,7 @@ def _detach(
     except OSError as error:
         if error.errno != errno.EBUSY:
             raise Refused(f"{mountpoint} was not unmounted: {error.strerror}") from error
-        unstored = ask(client) if client is not None else None
+        unstored = query_unstored(client) if client is not None else None
         if unstored is None or not unstored.cause:
             raise Refused(
                 f"{mountpoint} was not unmounted: {error.strerror}; "
@@ -321,7 +321,7 @@ def _clear_beneath(point: Path) -> None:
 
 
 def _wait_until_stored(
-    mountpoint: Path, daemon: Daemon, patience_s: float, *, lazy: bool = False
+    mountpoint: Path, daemon: Daemon, timeout_s: float, *, lazy: bool = False
 ) -> bool:
     """Wait for a daemon to store its data and exit; return False if it stops progressing.
 
@@ -329,13 +329,13 @@ def _wait_until_stored(
     mount namespaces. In that case it is enough that all data is stored.
     """
     began = polled = time.monotonic()
-    deadline, least = began + patience_s, None
+    deadline, least = began + timeout_s, None
     while processes.alive(daemon.pid):
         now = time.monotonic()
         if now > deadline:
             return False
         if now - polled > (LAZY_S if lazy else PROGRESS_POLL_S):
-            unstored = ask(daemon.directory)
+            unstored = query_unstored(daemon.directory)
             polled = time.monotonic()
             if unstored is not None and not unstored and is_connected(daemon.pid):
                 return True
@@ -343,7 +343,7 @@ def _wait_until_stored(
                 if unstored.refused:
                     return False
                 if least is not None:
-                    deadline = polled + patience_s
+                    deadline = polled + timeout_s
                 elif unstored:
                     typer.echo(f"waiting: {_state(unstored, mountpoint)}", err=True)
                 least = unstored.size + unstored.changes
@@ -353,7 +353,7 @@ def _wait_until_stored(
 
 def _timeout_message(mountpoint: Path, daemon: Daemon) -> str:
     """Return the error message for a daemon that is still storing data after the timeout."""
-    unstored = ask(daemon.directory)
+    unstored = query_unstored(daemon.directory)
     if unstored is None:
         return (
             f"{mountpoint} is unmounted, but process {daemon.pid} is still storing "
@@ -370,7 +370,7 @@ def _end_by_force(mountpoint: Path, daemon: Daemon) -> None:
     _wait_until_stored(mountpoint, daemon, FORCED_S)
     if not processes.alive(daemon.pid):
         return
-    unstored = ask(daemon.directory, GIVE_UP)
+    unstored = query_unstored(daemon.directory, GIVE_UP)
     deadline = time.monotonic() + FORCED_S
     while processes.alive(daemon.pid):
         if unstored is None or time.monotonic() > deadline:
@@ -383,7 +383,9 @@ def _end_by_force(mountpoint: Path, daemon: Daemon) -> None:
             f"could not list the affected files; see {daemon.directory / 'log'}"
         )
     if unstored:
-        raise CfsError(f"{mountpoint} is unmounted. Discarded: {described(unstored, mountpoint)}")
+        raise CfsError(
+            f"{mountpoint} is unmounted. Discarded: {describe_unstored(unstored, mountpoint)}"
+        )
 
 
 def _check_earlier_exit(mountpoint: Path, client: Path | None) -> None:

@@ -18,15 +18,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from cfs.cli import s3_beside
+from cfs.cli import embedded_s3
 from cfs.cli.commands import cluster, mount, node
 from cfs.cli.commands.status import fetch, show
 from cfs.cli.commands.umount import is_gone
 from cfs.cli.commands.upgrade import raise_level
-from cfs.cli.location import STATE, MakeHere, remember
+from cfs.cli.location import STATE, UpState, remember
+from cfs.cli.mount_check import smoke_test
 from cfs.cli.output.report import Json, report
-from cfs.cli.output.screen import typed
-from cfs.cli.trial import trial
+from cfs.cli.output.screen import quoted
 from cfs.core.api.cluster import ClusterMap, Profile
 from cfs.core.api.root import Status
 from cfs.core.errors import CfsError, DeadlineExceeded, Refused
@@ -68,7 +68,7 @@ NewestLevel = Annotated[
 
 def up(
     context: typer.Context,
-    state: MakeHere = STATE,
+    state: UpState = STATE,
     mountpoint: Annotated[
         Path, typer.Option("--mount", help="The mount point.", parser=Path)
     ] = Path("mnt"),
@@ -142,10 +142,10 @@ def up(
         raise_level(state / "admin")
     _mount(state, mountpoint, addresses)
     status = _settled_status(state, stopped, since_ms)
-    test_result = trial(mountpoint) if tried and not status.map.follows else ""
+    test_result = smoke_test(mountpoint) if tried and not status.map.follows else ""
     ended = _missing(state, [n for n in present + new if n[1] not in failed]).values()
     warnings = [
-        *unheeded(status.map, requested if profile else None, shards, groups),
+        *unapplied_options(status.map, requested if profile else None, shards, groups),
         *map(str, ended),
     ]
     _report(
@@ -166,7 +166,7 @@ def _mount(state: Path, mountpoint: Path, addresses: Addresses | NoMetrics) -> N
         mountpoint.mkdir(parents=True, exist_ok=True)
     if gone or device_of(resolved(mountpoint)) is None:
         listen = addresses.choose(["client"]).get("client", "")
-        s3_beside.prepare(state, HOST, free_port(_ports(state)))
+        embedded_s3.prepare(state, HOST, free_port(_ports(state)))
         mount.start(mountpoint, state / "client", mount.View(), metrics=listen)
 
 
@@ -186,9 +186,9 @@ def _report(
     for line in warnings:
         typer.echo(f"! {line}", err=True)
     lines = [
-        f"mounted at {mountpoint}", test_result, s3_beside.told(state).strip(),
-        f"check: cfs status --dir {typed(state / 'admin')} --watch",
-        f"stop:  cfs down --state {typed(state)}", *last,
+        f"mounted at {mountpoint}", test_result, embedded_s3.connection_hint(state).strip(),
+        f"check: cfs status --dir {quoted(state / 'admin')} --watch",
+        f"stop:  cfs down --state {quoted(state)}", *last,
     ]  # fmt: skip
     report(
         "started", "\n".join(filter(None, lines)), as_json=as_json, mountpoint=mountpoint,
@@ -196,7 +196,7 @@ def _report(
     )  # fmt: skip
 
 
-def unheeded(
+def unapplied_options(
     cluster_map: ClusterMap, profile: Profile | None, shards: int | None, groups: int | None
 ) -> list[str]:
     """Return a warning for each option that cannot be applied to an existing cluster."""
@@ -258,7 +258,7 @@ def _check_mount(state: Path, mountpoint: Path) -> None:
     if mounted and resolved(mountpoint) not in mounted:
         raise Refused(
             f"this cluster is mounted at {mounted[0]} already: use that path with "
-            f"--mount, or first run 'cfs umount {typed(mounted[0])}'"
+            f"--mount, or first run 'cfs umount {quoted(mounted[0])}'"
         )
 
 
@@ -296,12 +296,12 @@ def _create(
     state: Path, profile: Profile, shards: int | None, groups: int | None, name: str,
     follow: Path | None,
 ) -> None:  # fmt: skip
-    cluster.make(
+    cluster.create(
         directory=state / "meta1", host=HOST, port=free_port(), admin=state / "admin",
         name=name, node="meta1", domain="", profile=f"{profile.data}+{profile.parity}",
         shards=SHARD_COUNT if shards is None else shards,
         groups=PLACEMENT_COUNT if groups is None else groups, log_file=LOG_FILE,
-        followed=None if follow is None else cluster.followed(state / "meta1", name, follow),
+        followed=None if follow is None else cluster.join_primary(state / "meta1", name, follow),
     )  # fmt: skip
 
 

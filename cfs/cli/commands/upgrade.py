@@ -9,9 +9,10 @@ from typing import Annotated
 
 import typer
 
-from cfs.cli.commands.jobs import ADMIN, Directory, ask_admin
+from cfs.cli.calls import call_admin
+from cfs.cli.commands.jobs import ADMIN, Directory
 from cfs.cli.output.report import Json
-from cfs.cli.waiting import ask_while
+from cfs.cli.waiting import poll_while
 from cfs.core.api import admin
 
 app = typer.Typer(help="Check and finish a rolling upgrade.", no_args_is_help=True)
@@ -24,7 +25,7 @@ ADOPT_S = 30.0
 @app.command()
 def status(directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
     """Show the feature level and the members that still need upgrading."""
-    _show(ask_admin(directory, admin.UpgradeStatus()), as_json=as_json)
+    _show(call_admin(directory, admin.UpgradeStatus()), as_json=as_json)
 
 
 @app.command()
@@ -45,17 +46,17 @@ def finish(
     _show(raise_level(directory, shut_out=shut_out), as_json=as_json)
 
 
-def raise_level(directory: Path, *, shut_out: bool = False) -> admin.Standing:
+def raise_level(directory: Path, *, shut_out: bool = False) -> admin.UpgradeProgress:
     """Raise the feature level, and wait briefly for all nodes to adopt it. Raises Refused."""
-    fetch_state = partial(ask_admin, directory, admin.UpgradeStatus())
-    ask_while(
+    fetch_state = partial(call_admin, directory, admin.UpgradeStatus())
+    poll_while(
         fetch_state, lambda state: bool(state.away) and state.level < state.newest, STARTING_S
     )
-    ask_admin(directory, admin.UpgradeFinish(shut_out=shut_out))
-    return ask_while(fetch_state, lambda state: bool(state.behind), ADOPT_S)
+    call_admin(directory, admin.UpgradeFinish(shut_out=shut_out))
+    return poll_while(fetch_state, lambda state: bool(state.behind), ADOPT_S)
 
 
-def _show(state: admin.Standing, *, as_json: bool) -> None:
+def _show(state: admin.UpgradeProgress, *, as_json: bool) -> None:
     if as_json:
         typer.echo(json.dumps(admin.plain(state), indent=2))
         return

@@ -37,11 +37,11 @@ def show_plan(plan: Plan) -> None:
         console.print(f"{len(plan.moves)} group members move, about {size(plan.bytes)}")
     else:
         console.print("the cluster is balanced: nothing moves")
-    for line in exposed(plan.levels, plan.parity):
+    for line in describe_tolerance(plan.levels, plan.parity):
         console.print(line)
 
 
-def exposed(levels: Sequence[tuple[int, str, int]], parity: int) -> list[str]:
+def describe_tolerance(levels: Sequence[tuple[int, str, int]], parity: int) -> list[str]:
     """Describe, for each failure domain level, whether losing one domain is survivable.
 
     `levels` comes from `domains.exposure`. A flat topology yields no lines.

@@ -34,6 +34,6 @@ def report_failure(error: object, exit_code: int, *, as_json: bool) -> None:
     typer.echo(encoded if as_json else f"cfs: {one_line(error)}", err=True)
 
 
-def for_programs() -> bool:
+def json_requested() -> bool:
     """Return whether this process was started with `--json`."""
     return "--json" in takewhile(lambda word: word != "--", sys.argv[1:])

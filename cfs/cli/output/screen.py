@@ -5,7 +5,7 @@ escape sequences, line breaks, or invalid UTF-8. All output therefore goes throu
 
 * `Console` prints rich tables and lines, with markup disabled. Use `styled` for colours.
 * `guard` wraps standard output and error in a `Screen`, for `typer.echo`, `print` and logs.
-* `one_line` also escapes line breaks, for a name within a line. `typed` quotes a path for a
+* `one_line` also escapes line breaks, for a name within a line. `quoted` quotes a path for a
   suggested command.
 
 Escapes follow Python and C: `\x1b`, `\n`, and `\xff` for a non-UTF-8 byte. `--json` prints exact
@@ -34,7 +34,7 @@ _BREAKING = re.compile(f"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff{_BIDIRECTI
 _NAMED = {"\t": "\\t", "\n": "\\n", "\r": "\\r"}
 
 
-def harmless(text: str) -> str:
+def escape_controls(text: str) -> str:
     """Escape terminal control characters, except line breaks and tabs."""
     return _CONTROL.sub(_escaped, text)
 
@@ -44,7 +44,7 @@ def one_line(text: object) -> str:
     return _BREAKING.sub(_escaped, str(text))
 
 
-def typed(path: object) -> str:
+def quoted(path: object) -> str:
     """Quote a path for the shell, for use in a suggested command."""
     text = str(path)
     if one_line(text) == text:
@@ -55,7 +55,7 @@ def typed(path: object) -> str:
 
 def styled(text: object, style: str) -> Text:
     """Return escaped text with a rich style, without interpreting markup."""
-    return Text(harmless(str(text)), style=style)
+    return Text(escape_controls(str(text)), style=style)
 
 
 class Console(rich.console.Console):
@@ -68,7 +68,9 @@ class Console(rich.console.Console):
 
     def render_str(self, text: str, **options: Any) -> Text:
         """Render a string literally, even if `options` request markup."""
-        return super().render_str(harmless(text), **{**options, "markup": False, "emoji": False})
+        return super().render_str(
+            escape_controls(text), **{**options, "markup": False, "emoji": False}
+        )
 
 
 class Screen(FileProxy):
@@ -93,7 +95,7 @@ class Screen(FileProxy):
 
     def write(self, text: str) -> int:
         """Write text with control characters escaped."""
-        self._file.write(harmless(text))
+        self._file.write(escape_controls(text))
         return len(text)
 
     def flush(self) -> None:

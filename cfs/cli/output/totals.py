@@ -21,7 +21,7 @@ def totals(status: Status) -> dict[str, int]:
         "compressed": sum(s.sealed_bytes for s in stores),
         "stored": sum(s.stored for s in stores),
         "allocated": sum(s.allocated for s in stores),
-        **room(stores),
+        **disk_space(stores),
         "store_indexes": sum(s.index_bytes for s in stores),
         "meta_logs": sum(h.meta_log_bytes for h in metas),
         "meta_state": sum(h.meta_state_bytes for h in metas),
@@ -30,7 +30,7 @@ def totals(status: Status) -> dict[str, int]:
     }
 
 
-def room(stores: Iterable[StoreStat]) -> dict[str, int]:
+def disk_space(stores: Iterable[StoreStat]) -> dict[str, int]:
     """Sum capacity and free space in bytes, counting a shared file system once."""
     by_device: dict[str, tuple[int, int]] = {}
     for disk in (d for s in stores for d in s.disks if d.usable):

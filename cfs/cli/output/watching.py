@@ -11,7 +11,7 @@ import typer
 from rich.console import RenderableType
 from rich.live import Live
 
-from cfs.cli.ask import until_interrupted
+from cfs.cli.calls import until_interrupted
 from cfs.cli.output.screen import Console, styled
 from cfs.core.errors import CfsError
 

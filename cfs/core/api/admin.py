@@ -4,7 +4,7 @@ To add a command:
 
 1. Add its request, reply and row here.
 2. Add its handler to a `table`, such as the one in `cfs.fs.root.commands.admin`. That module also
-   lists the commands that a secondary site refuses. `cfs.fs.root.office` merges all tables.
+   lists the commands that a secondary site refuses. `cfs.fs.root.server` merges all tables.
 3. If it changes the cluster, the handler proposes a command from `cfs.core.root.commands`. Add a
    new one to `AnyCommand` there and to `_APPLY` in `cfs.core.root.machine`, with a new `LEVEL` and
    its line in `cfs.core.levels.TABLE`.
@@ -112,14 +112,14 @@ class NodeList(Request[Nodes], frozen=True, kw_only=True):
     """List the nodes."""
 
 
-class StateOfNode(msgspec.Struct, frozen=True, kw_only=True):
+class NodeStateReply(msgspec.Struct, frozen=True, kw_only=True):
     """A node's id and its new state."""
 
     node: int
     state: str
 
 
-class NodeSetState(Request[StateOfNode], frozen=True, kw_only=True):
+class NodeSetState(Request[NodeStateReply], frozen=True, kw_only=True):
     """Set a node `in`, `draining` or `out`. Raises NotFound."""
 
     node: int | str
@@ -213,17 +213,17 @@ class RebalancePlan(Request[Plan], frozen=True, kw_only=True):
 # --- profile and settings
 
 
-class ProfileInForce(msgspec.Struct, frozen=True, kw_only=True):
+class CurrentProfile(msgspec.Struct, frozen=True, kw_only=True):
     """The erasure profile: `DATA+PARITY`."""
 
     profile: str
 
 
-class ProfileGet(Request[ProfileInForce], frozen=True, kw_only=True):
+class ProfileGet(Request[CurrentProfile], frozen=True, kw_only=True):
     """Return the current erasure profile."""
 
 
-class ProfileSet(Request[ProfileInForce], frozen=True, kw_only=True):
+class ProfileSet(Request[CurrentProfile], frozen=True, kw_only=True):
     """Change the erasure profile for new writes.
 
     Raises Refused when there are fewer failure domains than it needs.
@@ -315,7 +315,7 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
     version: int
 
 
-class AuthorityRotate(Request[Version], frozen=True, kw_only=True):
+class CaRotate(Request[Version], frozen=True, kw_only=True):
     """Start a CA rotation by adding a second trusted CA.
 
     This step and the next two raise Refused until every node has renewed its certificate after the
@@ -323,12 +323,12 @@ class AuthorityRotate(Request[Version], frozen=True, kw_only=True):
     """
 
 
-class AuthoritySwitch(Request[Version], frozen=True, kw_only=True):
-    """Start issuing certificates from the new CA. Raises Refused as `AuthorityRotate` does."""
+class CaSwitch(Request[Version], frozen=True, kw_only=True):
+    """Start issuing certificates from the new CA. Raises Refused as `CaRotate` does."""
 
 
-class AuthorityRetire(Request[Version], frozen=True, kw_only=True):
-    """Stop trusting the old CA. Raises Refused as `AuthorityRotate` does."""
+class CaRetire(Request[Version], frozen=True, kw_only=True):
+    """Stop trusting the old CA. Raises Refused as `CaRotate` does."""
 
 
 class KeyRotate(Request[Version], frozen=True, kw_only=True):
@@ -394,19 +394,19 @@ class JobList(Request[Jobs], frozen=True, kw_only=True):
     """List the jobs."""
 
 
-class JobNow(msgspec.Struct, frozen=True, kw_only=True):
+class JobReply(msgspec.Struct, frozen=True, kw_only=True):
     """The current state of a job."""
 
     job: Job
 
 
-class JobGet(Request[JobNow], frozen=True, kw_only=True):
+class JobGet(Request[JobReply], frozen=True, kw_only=True):
     """Return the state of one job. Raises NotFound."""
 
     id: int
 
 
-class JobControl(Request[JobNow], frozen=True, kw_only=True):
+class JobControl(Request[JobReply], frozen=True, kw_only=True):
     """Pause, resume or cancel a job, or set its rate.
 
     Raises NotFound, and Refused for a job that has ended.
@@ -516,7 +516,7 @@ class QuotaCheck(Request[QuotaCounts], frozen=True, kw_only=True):
 # --- snapshots and trash
 
 
-class Taken(msgspec.Struct, frozen=True, kw_only=True):
+class SnapshotCreated(msgspec.Struct, frozen=True, kw_only=True):
     """The snapshot that was taken."""
 
     epoch: int
@@ -524,7 +524,7 @@ class Taken(msgspec.Struct, frozen=True, kw_only=True):
     local: bool = False
 
 
-class SnapshotCreate(Request[Taken], frozen=True, kw_only=True):
+class SnapshotCreate(Request[SnapshotCreated], frozen=True, kw_only=True):
     """Take a snapshot. Raises Refused when the name is taken, or there are too many."""
 
     name: str
@@ -541,7 +541,7 @@ class SnapshotDelete(Request[Done], frozen=True, kw_only=True):
     name: str
 
 
-class Kept(msgspec.Struct, frozen=True, kw_only=True):
+class ScheduleReply(msgspec.Struct, frozen=True, kw_only=True):
     """How many snapshots are kept of each period."""
 
     keep: dict[str, int]
@@ -550,7 +550,7 @@ class Kept(msgspec.Struct, frozen=True, kw_only=True):
     """A replicated schedule was set or removed, and the directory has a local one as well."""
 
 
-class SnapshotSchedule(Request[Kept], frozen=True, kw_only=True):
+class SnapshotSchedule(Request[ScheduleReply], frozen=True, kw_only=True):
     """Set a directory's snapshot schedule. Raises Refused if there are too many schedules."""
 
     scope: int = ROOT_INO
@@ -580,13 +580,13 @@ class ScheduleList(Request[Schedules], frozen=True, kw_only=True):
     """List the schedules."""
 
 
-class TrashKept(msgspec.Struct, frozen=True, kw_only=True):
+class TrashRetention(msgspec.Struct, frozen=True, kw_only=True):
     """The trash retention time in seconds; 0 means that the trash is disabled."""
 
     keep_s: int
 
 
-class TrashKeep(Request[TrashKept], frozen=True, kw_only=True):
+class TrashKeep(Request[TrashRetention], frozen=True, kw_only=True):
     """Set the trash retention time, or only return it if `keep_s` is None."""
 
     keep_s: int | None = None
@@ -843,7 +843,7 @@ class Resolve(Request[Resolved], frozen=True, kw_only=True):
 # --- upgrades
 
 
-class Standing(msgspec.Struct, frozen=True, kw_only=True):
+class UpgradeProgress(msgspec.Struct, frozen=True, kw_only=True):
     """The progress of an upgrade between feature levels (`cfs.core.levels`)."""
 
     level: int
@@ -859,11 +859,11 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
     """Nodes that have not adopted the cluster's feature level yet."""
 
 
-class UpgradeStatus(Request[Standing], frozen=True, kw_only=True):
+class UpgradeStatus(Request[UpgradeProgress], frozen=True, kw_only=True):
     """Return the progress of an upgrade."""
 
 
-class UpgradeFinish(Request[Standing], frozen=True, kw_only=True):
+class UpgradeFinish(Request[UpgradeProgress], frozen=True, kw_only=True):
     """Raise the cluster's feature level, after which older software is refused.
 
     Raises Refused while a node is offline or runs older software. Mounts that run older software
@@ -876,7 +876,7 @@ class UpgradeFinish(Request[Standing], frozen=True, kw_only=True):
 # --- site replication
 
 
-class SiteStanding(msgspec.Struct, frozen=True, kw_only=True):
+class SiteStatusReply(msgspec.Struct, frozen=True, kw_only=True):
     """This site's role and the state of replication with its peer.
 
     `role` is `writes` (primary), `follows` (secondary) or `aside` (diverged). `peer` is empty if
@@ -891,7 +891,7 @@ class SiteStanding(msgspec.Struct, frozen=True, kw_only=True):
     moment_ms: int = 0
     arrived_ms: int = 0
     behind_ms: int | None = None
-    said: str
+    summary: str = msgspec.field(name="said")
     """A human-readable summary of the replication state; may be empty."""
     paused: bool = False
     """Replication is paused, at either site."""
@@ -901,11 +901,11 @@ class SiteStanding(msgspec.Struct, frozen=True, kw_only=True):
     """The secondary has no space for the next recovery point."""
 
 
-class SiteStatus(Request[SiteStanding], frozen=True, kw_only=True):
+class SiteStatus(Request[SiteStatusReply], frozen=True, kw_only=True):
     """Return this site's role and the replication lag."""
 
 
-class SiteReplication(Request[SiteStanding], frozen=True, kw_only=True):
+class SiteReplication(Request[SiteStatusReply], frozen=True, kw_only=True):
     """Pause, resume or throttle replication; None leaves a control as it is. Raises Refused."""
 
     paused: bool | None = None
@@ -921,7 +921,7 @@ class SiteInvite(Request[Token], frozen=True, kw_only=True):
     """The invitation's lifetime in seconds; None means one hour."""
 
 
-class Writer(msgspec.Struct, frozen=True, kw_only=True):
+class FailoverResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a failover: the new primary, its peer, and the span of lost writes."""
 
     name: str
@@ -929,7 +929,7 @@ class Writer(msgspec.Struct, frozen=True, kw_only=True):
     peer: str
 
 
-class SiteFailover(Request[Writer], frozen=True, kw_only=True):
+class SiteFailover(Request[FailoverResult], frozen=True, kw_only=True):
     """Promote a site to primary.
 
     Raises Refused if that loses writes, unless `accept_loss` is set.
@@ -952,14 +952,14 @@ class SiteFailback(Request[JobId], frozen=True, kw_only=True):
     """Directories whose subdirectories are merged independently of each other."""
 
 
-class Forgotten(msgspec.Struct, frozen=True, kw_only=True):
+class SiteRemoved(msgspec.Struct, frozen=True, kw_only=True):
     """The remaining site and the peer site that was removed."""
 
     name: str
     peer: str
 
 
-class SiteForget(Request[Forgotten], frozen=True, kw_only=True):
+class SiteForget(Request[SiteRemoved], frozen=True, kw_only=True):
     """Remove the peer site. Raises Refused if that loses writes, unless `accept_loss` is set."""
 
     site: str
@@ -1043,36 +1043,36 @@ COMMANDS: tuple[Command, ...] = (
     _row("token_revoke", TokenRevoke, Done),
     _row("token_list", TokenList, Tokens),
     _row("node_list", NodeList, Nodes),
-    _row("node_state", NodeSetState, StateOfNode),
+    _row("node_state", NodeSetState, NodeStateReply),
     _row("node_set", NodeSet, NodeId),
     _row("drain_check", DrainCheck, Done),
     _row("drain_undo", DrainUndo, NodeName),
     _row("node_remove", NodeRemove, NodeName),
     _row("rebalance_plan", RebalancePlan, Plan),
-    _row("profile_get", ProfileGet, ProfileInForce),
-    _row("profile_set", ProfileSet, ProfileInForce),
+    _row("profile_get", ProfileGet, CurrentProfile),
+    _row("profile_set", ProfileSet, CurrentProfile),
     _row("settings", SettingsGet, Settings),
     _row("set", SettingSet, Settings),
     _row("certificate_list", CertificateList, Certificates),
     _row("revoke", Revoke, Revoked),
     _row("readmit", Readmit, Readmitted),
-    _row("ca_rotate", AuthorityRotate, Version),
-    _row("ca_switch", AuthoritySwitch, Version),
-    _row("ca_retire", AuthorityRetire, Version),
+    _row("ca_rotate", CaRotate, Version),
+    _row("ca_switch", CaSwitch, Version),
+    _row("ca_retire", CaRetire, Version),
     _row("key_rotate", KeyRotate, Version),
     _row("job_start", JobStart, JobId),
     _row("job_list", JobList, Jobs),
-    _row("job_get", JobGet, JobNow),
-    _row("job_control", JobControl, JobNow),
+    _row("job_get", JobGet, JobReply),
+    _row("job_control", JobControl, JobReply),
     _row("quota_set", QuotaSet, QuotaJob),
     _row("quota_remove", QuotaRemove, QuotaJob),
     _row("quota_list", QuotaList, Quotas),
     _row("quota_check", QuotaCheck, QuotaCounts),
-    _row("snapshot_create", SnapshotCreate, Taken),
+    _row("snapshot_create", SnapshotCreate, SnapshotCreated),
     _row("snapshot_delete", SnapshotDelete, Done),
-    _row("snapshot_schedule", SnapshotSchedule, Kept),
+    _row("snapshot_schedule", SnapshotSchedule, ScheduleReply),
     _row("schedule_list", ScheduleList, Schedules),
-    _row("trash_keep", TrashKeep, TrashKept),
+    _row("trash_keep", TrashKeep, TrashRetention),
     _row("s3_key_create", S3KeyCreate, S3Secret),
     _row("s3_key_remove", S3KeyRemove, Done),
     _row("s3_key_list", S3KeyList, S3Keys),
@@ -1086,14 +1086,14 @@ COMMANDS: tuple[Command, ...] = (
     _row("top", Top, Usage),
     _row("explain", Explain, Explained),
     _row("resolve", Resolve, Resolved),
-    _row("upgrade_status", UpgradeStatus, Standing),
-    _row("upgrade_finish", UpgradeFinish, Standing),
-    _row("site_status", SiteStatus, SiteStanding),
-    _row("site_replication", SiteReplication, SiteStanding),
+    _row("upgrade_status", UpgradeStatus, UpgradeProgress),
+    _row("upgrade_finish", UpgradeFinish, UpgradeProgress),
+    _row("site_status", SiteStatus, SiteStatusReply),
+    _row("site_replication", SiteReplication, SiteStatusReply),
     _row("site_invite", SiteInvite, Token),
-    _row("site_failover", SiteFailover, Writer),
+    _row("site_failover", SiteFailover, FailoverResult),
     _row("site_failback", SiteFailback, JobId),
-    _row("site_forget", SiteForget, Forgotten),
+    _row("site_forget", SiteForget, SiteRemoved),
     _row("site_conflicts", SiteConflicts, Conflicts),
     _row("site_resolve", SiteResolve, JobId),
     _row("round_list", RoundList, Rounds),

@@ -51,7 +51,7 @@ class ExportState(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     mark: int = 0
     """The recovery point whose replicated records the peer site requests.
 
-    See `cfs.fs.meta.state.moment`.
+    See `cfs.fs.meta.state.recovery_point`.
     """
     since: int = 0
     """An earlier recovery point: export only the changes since then, if they are known."""

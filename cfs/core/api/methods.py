@@ -72,7 +72,7 @@ class RaftMessages(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     outcomes: tuple[bytes, ...] = ()
     """The sender's results of applying committed entries; see `fs.meta.replicas.applier`."""
     disk_full: bool = False
-    """The sender's disk is full: see `fs.meta.log.disk_room`."""
+    """The sender's disk is full: see `fs.meta.log.disk_space`."""
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -157,7 +157,7 @@ METHODS: tuple[Method, ...] = (
         _ANY,
         idempotent=True,
     ),
-    _row(11, "root.take", trees.TakeTree, root.AdminReply, _USERS, idempotent=True),
+    _row(11, "root.take", trees.CloneTree, root.AdminReply, _USERS, idempotent=True),
     _row(12, "root.job", trees.GetJob, root.AdminReply, _USERS, idempotent=True),
     _row(13, "root.job_control", trees.ControlJob, root.AdminReply, _USERS, idempotent=True),
     _row(
@@ -223,7 +223,7 @@ METHODS: tuple[Method, ...] = (
     ),
     _row(47, "meta.collect", journal.Collect, journal.Collected, _metas, idempotent=True),
     _row(48, "meta.replay", journal.ReplayAll, _E, _metas, idempotent=True),
-    _row(52, "meta.snapshot", snapshots.TakePart, _E, _metas, idempotent=True),
+    _row(52, "meta.snapshot", snapshots.RunStage, _E, _metas, idempotent=True),
     _row(53, "meta.trash", trash.ListTrash, trash.ListTrashReply, _READERS, idempotent=True),
     _row(54, "meta.purge", trash.PurgeTrash, _E, _USERS, idempotent=True),
     _row(
@@ -234,7 +234,7 @@ METHODS: tuple[Method, ...] = (
         _readers_and_metas,
         idempotent=True,
     ),
-    _row(56, "root.room", quota.MakeRoom, quota.MakeRoomReply, _metas, idempotent=True),
+    _row(56, "root.room", quota.RequestQuota, quota.RequestQuotaReply, _metas, idempotent=True),
     _row(57, "root.quota", quota.GetQuota, quota.GetQuotaReply, _READERS, idempotent=True),
     # storage
     _row(60, "store.put", store.PutFragment, _E, _writers | {_STORAGE}, idempotent=True),
@@ -252,26 +252,33 @@ METHODS: tuple[Method, ...] = (
     _row(65, "store.publish", store.PublishChunks, _E, _writers, idempotent=True),
     _row(66, "store.stat", meta.Empty, store.StoreStat, _ANY, idempotent=True),
     _row(67, "store.verify", scrub.VerifyFragments, scrub.VerifyReply, _scrubbers, idempotent=True),
-    _row(68, "store.prove", scrub.ProveStripes, scrub.ProveReply, _scrubbers, idempotent=True),
+    _row(
+        68,
+        "store.prove",
+        scrub.VerifyStripes,
+        scrub.VerifyStripesReply,
+        _scrubbers,
+        idempotent=True,
+    ),
     _row(
         69, "store.entries", scrub.ListEntries, scrub.ListEntriesReply, _scrubbers, idempotent=True
     ),
     _row(70, "store.forget", scrub.ForgetEntries, _E, _scrubbers, idempotent=True),
     _row(75, "store.held", moving.ListHeld, moving.ListHeldReply, _metas, idempotent=True),
     _row(76, "store.fetch", moving.FetchFragments, moving.FetchReply, _metas, idempotent=True),
-    _row(77, "store.seal", moving.SealAt, _E, _metas, idempotent=True),
+    _row(77, "store.seal", moving.FenceAt, _E, _metas, idempotent=True),
     _row(78, "store.drop", moving.DropFragments, moving.DropReply, _metas, idempotent=True),
     _row(
         79, "node.usage", insight.GetUsage, insight.UsageReply, _metas | {_ADMIN}, idempotent=True
     ),
     # between sites
-    _row(90, "site.moment", site.TakeMoment, site.Moment, _SITE, idempotent=True),
+    _row(90, "site.moment", site.CreateRecoveryPoint, site.RecoveryPoint, _SITE, idempotent=True),
     _row(91, "site.state", site.GetSite, site.Site, _SITE, idempotent=True),
-    _row(92, "site.yield", site.Yield, site.Moment, _SITE, idempotent=True),
+    _row(92, "site.yield", site.Demote, site.RecoveryPoint, _SITE, idempotent=True),
     _row(93, "site.introduce", site.Introduce, _E, _SITE, idempotent=True),
-    _row(95, "site.follow", site.FollowAgain, _E, _SITE, idempotent=True),
-    _row(96, "site.take", site.TakeBack, _E, _SITE, idempotent=True),
-    _row(97, "site.give", site.GiveBack, site.GivenBack, _SITE, idempotent=True),
+    _row(95, "site.follow", site.BecomeSecondary, _E, _SITE, idempotent=True),
+    _row(96, "site.take", site.ResumePrimary, _E, _SITE, idempotent=True),
+    _row(97, "site.give", site.RequestFailback, site.FailbackProgress, _SITE, idempotent=True),
     _row(99, "site.settings", site.GetSettings, site.SiteSettings, _SITE, idempotent=True),
     _row(94, "site.export", insight.ExportState, insight.ExportStateReply, _SITE, idempotent=True),
     # server to client, on the client's own connection

@@ -87,7 +87,7 @@ class FetchReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     fragments: tuple[Fetched, ...]
 
 
-class SealAt(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class FenceAt(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Fence a storage node against writes under cluster maps older than `epoch`.
 
     The node durably records a map of at least this epoch and completes the writes admitted under

@@ -47,7 +47,7 @@ class GetLimitsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     domains: tuple[Domain, ...]
 
 
-class Want(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class QuotaNeed(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The bytes and inodes that an operation needs in one quota domain."""
 
     domain: Domain
@@ -55,14 +55,14 @@ class Want(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     inodes: int
 
 
-class MakeRoom(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class RequestQuota(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Ask the root leader to increase a shard's share of a quota."""
 
     shard: int
-    wants: tuple[Want, ...]
+    wants: tuple[QuotaNeed, ...]
 
 
-class MakeRoomReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class RequestQuotaReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Whether all the requested quota is now available to the shard."""
 
     made: bool

@@ -10,7 +10,7 @@ from cfs.core.api.cluster import ClusterMap
 from cfs.core.api.s3 import Access
 from cfs.core.api.store import StoreStat
 
-NOT_TOLD = -1
+NOT_REPORTED = -1
 """The value of a reply field that an older release does not report."""
 
 
@@ -31,7 +31,7 @@ class GetMapReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     root_leader: int | None = None
     now_ms: int = 0
     """The responder's wall-clock time, or 0 if not reported."""
-    repairer: int = NOT_TOLD
+    repairer: int = NOT_REPORTED
     """The storage node assigned to repair the requested segment, or 0."""
 
 

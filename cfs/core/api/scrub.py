@@ -71,7 +71,7 @@ class Stripe(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The chunks that the dedupe index expects in the segment."""
 
 
-class ProveStripes(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class VerifyStripes(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Read all fragments of these segments from their nodes and check their consistency.
 
     With `repair`, missing or wrong fragments are rebuilt on the nodes where they belong.
@@ -81,7 +81,7 @@ class ProveStripes(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     repair: bool = True
 
 
-class ProveReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class VerifyStripesReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The bytes read and the findings of a stripe verification."""
 
     bytes_read: int
@@ -131,7 +131,7 @@ class DigestOf(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     group: int
     recount: bool = False
     log: bool = False
-    mend: bool = False
+    repair_log: bool = False
     """Whether to rewrite a damaged write-ahead log from memory."""
 
 
@@ -143,7 +143,7 @@ class DigestReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     term: int
     damage: str = ""
     log_damage: str = ""
-    log_mended: bool = False
+    log_repaired: bool = False
 
 
 class RebuildReplica(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -61,7 +61,7 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 class RenewReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The shards not renewed: the callee is not their leader, or lacks a live session."""
 
-    not_led: tuple[int, ...] = ()
+    not_leader: tuple[int, ...] = ()
     unknown: tuple[int, ...] = ()
     trash: bool = False
     """Whether a shard has the trash enabled, so files must be committed before removal."""

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 
-class TakeMoment(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class CreateRecoveryPoint(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Ask the primary's root leader to create a recovery point across all shards.
 
     `shown` is the caller's current recovery point, or 0. Raises Refused if the callee is not the
@@ -20,7 +20,7 @@ class TakeMoment(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     shown: int = 0
 
 
-class Moment(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class RecoveryPoint(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A recovery point, with the root group's snapshot, trash and quota records."""
 
     number: int
@@ -62,7 +62,7 @@ class Site(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The error that ended a secondary's last replication pass."""
 
 
-class Yield(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class Demote(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Ask the primary to stop accepting writes and become the caller's secondary.
 
     The reply is its final recovery point, which contains every acknowledged write.
@@ -72,20 +72,20 @@ class Yield(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The term that the caller will have as primary."""
 
 
-class FollowAgain(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class BecomeSecondary(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Notify a diverged site that its changes are merged, so that it becomes a secondary."""
 
     term: int
 
 
-class TakeBack(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class ResumePrimary(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Ask the secondary site to become primary again at the end of a failback."""
 
     conflicts: tuple[tuple[bytes, bytes], ...] = ()
     """The files that both sites changed, each with the path of its other version."""
 
 
-class GiveBack(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class RequestFailback(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Ask the primary to merge the caller's diverged changes and hand back the primary role."""
 
     job: int = 0
@@ -98,7 +98,7 @@ class GiveBack(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The failback's rate limit in bytes per second; 0 means unlimited."""
 
 
-class GivenBack(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class FailbackProgress(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The progress of a failback job."""
 
     job: int

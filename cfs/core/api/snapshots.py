@@ -11,7 +11,7 @@ import enum
 
 import msgspec
 
-OF_FAILBACK = "failback-"
+FAILBACK_PREFIX = "failback-"
 """The name prefix of the snapshots that a failback takes.
 
 One of them has the path `/` and, as its scope, a copy of the other site's root directory:
@@ -48,7 +48,7 @@ class Stage(enum.IntEnum):
     """Unblock readers."""
 
 
-class TakePart(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class RunStage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Ask a shard's leader for one stage of taking the snapshot `epoch`."""
 
     shard: int

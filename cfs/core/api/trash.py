@@ -16,7 +16,7 @@ class ListTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     limit: int = 1024
 
 
-class Thrown(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class TrashEntry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A deleted file or directory in the trash."""
 
     stamp: int
@@ -30,7 +30,7 @@ class Thrown(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 class ListTrashReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A page of trash entries; `end` marks the last page."""
 
-    thrown: tuple[Thrown, ...]
+    entries: tuple[TrashEntry, ...]
     end: bool
 
 

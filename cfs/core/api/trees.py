@@ -10,7 +10,7 @@ import msgspec
 from cfs.core.api.meta import Caller
 
 
-class TakeTree(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class CloneTree(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Copy the tree `source` by reference to `name` in `parent`.
 
     An empty name targets `parent` itself. `restore` means that the target has the same inodes as

@@ -35,7 +35,7 @@ SEED_BYTES = 7
 """The seed size, which both `pyfastcdc` and a signed 64-bit integer can hold."""
 
 
-class Cutter:
+class Chunker:
     """Splits data into chunks using one cluster's seed. Immutable and thread-safe."""
 
     def __init__(self, seed: int = 0) -> None:
@@ -55,7 +55,7 @@ class Cutter:
 
 def cut(data: bytes | bytearray | memoryview) -> Iterator[int]:
     """Return the chunk lengths of `data` for seed 0."""
-    return Cutter().cut(data)
+    return Chunker().cut(data)
 
 
 def complete(data: bytes | bytearray | memoryview) -> int:

@@ -10,14 +10,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from cfs.core.api.store import ChunkRef
-from cfs.core.data import digest, proof, sealing
-from cfs.core.data.chunking import CHUNK_BYTES_MAX, Cutter
+from cfs.core.data import digest, encryption, proof
+from cfs.core.data.chunking import CHUNK_BYTES_MAX, Chunker
 from cfs.core.errors import Corrupt
 from cfs.core.ids import ChunkId
 
 
 @dataclass(frozen=True, slots=True)
-class Sealed:
+class EncryptedChunk:
     """An encrypted chunk with the metadata needed to move and pack it without a key."""
 
     chunk_id: ChunkId
@@ -27,12 +27,12 @@ class Sealed:
     blob: bytes
 
 
-class Sealer:
+class ChunkCipher:
     """Encrypts and decrypts the chunks of one volume."""
 
     def __init__(self, keys: Mapping[int, bytes], current: int, *, cuts: int = 0) -> None:
         """Take the volume keys by version, the version to encrypt with, and the chunking seed."""
-        self.cutter = Cutter(cuts)
+        self.chunker = Chunker(cuts)
         self._subkeys: dict[int, digest.Subkeys] = {}
         self.learn(keys)
         self._current = self._subkeys[current]
@@ -42,13 +42,13 @@ class Sealer:
         """Compute a chunk's id under the current key."""
         return digest.chunk_id(self._current, plain)
 
-    def seal(
+    def encrypt(
         self,
         plain: bytes | bytearray | memoryview,
         chunk_id: ChunkId | None = None,
         *,
         fast: bool = False,
-    ) -> Sealed:
+    ) -> EncryptedChunk:
         """Compress and encrypt a chunk of 1 to `CHUNK_BYTES_MAX` bytes.
 
         Pass `chunk_id` if it is already known. `fast` trades compression ratio for speed and does
@@ -56,10 +56,10 @@ class Sealer:
         """
         assert 0 < len(plain) <= CHUNK_BYTES_MAX
         name = digest.chunk_id(self._current, plain) if chunk_id is None else chunk_id
-        blob = sealing.seal(self._current, name, plain, fast=fast)
-        return Sealed(name, self.current, len(plain), blob)
+        blob = encryption.encrypt(self._current, name, plain, fast=fast)
+        return EncryptedChunk(name, self.current, len(plain), blob)
 
-    def open(
+    def decrypt(
         self, chunk_id: bytes, key_version: int, raw: int, blob: bytes | bytearray | memoryview
     ) -> bytes:
         """Decrypt and verify a chunk. Raises Corrupt, also if its key version is missing."""
@@ -72,9 +72,9 @@ class Sealer:
                 f"{key_version}, which this process does not have; mount again to fetch "
                 "the keys"
             )
-        return sealing.unseal(keys, chunk_id, raw, blob)
+        return encryption.decrypt(keys, chunk_id, raw, blob)
 
-    def vouches(self, ref: ChunkRef, blob: bytes | bytearray | memoryview) -> bool:
+    def authenticates(self, ref: ChunkRef, blob: bytes | bytearray | memoryview) -> bool:
         """Return whether a blob authenticates as the chunk that a reference names.
 
         Raises Newer.
@@ -83,7 +83,7 @@ class Sealer:
         if keys is None or not 0 < ref.raw <= CHUNK_BYTES_MAX:
             return False
         try:
-            sealing.verify(keys, ref.chunk_id, ref.raw, blob)
+            encryption.verify(keys, ref.chunk_id, ref.raw, blob)
         except Corrupt:
             return False
         return True

@@ -22,7 +22,7 @@ from typing import Protocol
 
 from cfs.core.api.meta import Caller, Create, MakeOrphan, RemoveXattr, SetAttr, SetXattr
 from cfs.core.errors import FsError
-from cfs.core.meta import acl as lists
+from cfs.core.meta import acl as acls
 
 READ, WRITE, SEARCH = 4, 2, 1
 _CHANGE = WRITE | SEARCH
@@ -63,7 +63,7 @@ def permits(inode: Subject, caller: Caller, want: int) -> bool:
 
 
 def _acl_permits(inode: Subject, caller: Caller, want: int) -> bool:
-    acl = lists.of_mode(inode.mode, inode.acl)
+    acl = acls.of_mode(inode.mode, inode.acl)
     mask = acl.mask or 0
     for number, bits in acl.users:
         if number == caller.uid:
@@ -229,7 +229,7 @@ def may_set_xattr(inode: Subject, op: SetXattr | RemoveXattr) -> None:
         return
     space = op.name.partition(b".")[0]
     owner = caller.uid == inode.uid
-    if op.name in lists.NAMES:
+    if op.name in acls.NAMES:
         if not owner:
             raise FsError(errno.EPERM, f"user {caller.uid} may not set an access list")
     elif space == b"user":
@@ -248,7 +248,7 @@ def may_set_xattr(inode: Subject, op: SetXattr | RemoveXattr) -> None:
 
 def check_namespace(name: bytes) -> None:
     """Raise EOPNOTSUPP if an extended attribute name is in no supported namespace."""
-    if name not in lists.NAMES and name.partition(b".")[0] not in _SPACES:
+    if name not in acls.NAMES and name.partition(b".")[0] not in _SPACES:
         raise FsError(errno.EOPNOTSUPP, f"{name!r} is in no namespace of extended attributes")
 
 

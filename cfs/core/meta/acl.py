@@ -101,14 +101,14 @@ def of_mode(mode: int, stored: bytes) -> Acl:
     )  # fmt: skip
 
 
-def beside_mode(acl: Acl) -> bytes:
+def encode_access(acl: Acl) -> bytes:
     """Encode the part of an access ACL that the mode does not express."""
     if not acl.extended:
         return b""
     return _HEAD.pack(0, acl.group, 0, 0) + _entries(acl)
 
 
-def whole(acl: Acl) -> bytes:
+def encode_default(acl: Acl) -> bytes:
     """Encode a default ACL in full."""
     mask = _NO_MASK if acl.mask is None else acl.mask
     return _HEAD.pack(acl.owner, acl.group, acl.other, mask) + _entries(acl)
@@ -171,7 +171,7 @@ def to_xattr(acl: Acl) -> bytes:
     return _XATTR_HEAD.pack(_XATTR_VERSION) + b"".join(_XATTR_ENTRY.pack(*row) for row in rows)
 
 
-def shown(name: bytes, mode: int, access: bytes, default: bytes) -> bytes | None:
+def xattr_value(name: bytes, mode: int, access: bytes, default: bytes) -> bytes | None:
     """Return an inode's access or default ACL as an xattr value, or None if it has none."""
     if name == ACCESS:
         return to_xattr(of_mode(mode, access)) if access else None
@@ -196,7 +196,7 @@ def inherit(default: bytes, mode: int) -> tuple[int, bytes]:
     child = Acl(
         owner=owner, group=group, other=other, mask=mask, users=acl.users, groups=acl.groups
     )
-    return mode & ~0o777 | child.bits, beside_mode(child)
+    return mode & ~0o777 | child.bits, encode_access(child)
 
 
 def settable(kind: int, name: bytes, *, clears: bool) -> None:

@@ -13,11 +13,11 @@ from typing import Any
 from cfs.core.api.attr import Attr
 from cfs.core.api.meta import Create, MakeOrphan, SetAttr
 from cfs.core.meta import access
-from cfs.core.meta import acl as lists
+from cfs.core.meta import acl as acls
 from cfs.core.meta.records import Inode
 
 
-def born(
+def initial_fields(
     now: int, *, mode: int, uid: int, gid: int, rdev: int = 0, parent: int = 0,
     target: bytes = b"", acl: bytes = b"", default_acl: bytes = b"", project: int = 0,
 ) -> dict[str, Any]:  # fmt: skip
@@ -105,7 +105,7 @@ def inherit(parent: Inode | Attr, op: Create | MakeOrphan) -> dict[str, Any]:
     """
     mode, gid, acl, default = op.mode, op.gid, b"", b""
     if parent.default_acl and not stat.S_ISLNK(mode):
-        mode, acl = lists.inherit(parent.default_acl, mode)
+        mode, acl = acls.inherit(parent.default_acl, mode)
         default = parent.default_acl if stat.S_ISDIR(mode) else b""
     elif op.umask and not stat.S_ISLNK(mode):
         mode &= ~(op.umask & 0o777)

@@ -61,7 +61,7 @@ class InodeRow(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     allocated: int
     held: int
     """The allocated size recorded in the inode."""
-    said: str = ""
+    problem: str = ""
     cut: bool = False
     """Whether the check of this file continues in the next page."""
 
@@ -152,7 +152,7 @@ def _row(kv: Reader, ino: int, inode: Inode, begin: int, budget: int) -> tuple[I
             orphan=kv.get(noted) is not None,
             allocated=allocated,
             held=inode.allocated,
-            said=problem,
+            problem=problem,
             cut=not problem and reached < inode.size,
         ),
         reached,

@@ -19,7 +19,7 @@ from cfs.core.meta import keys
 from cfs.core.meta.commands import Collected, Condemn, Withdraw
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.records import CONDEMNATION, COUNT, DELETED, Condemnation, Deleted
-from cfs.core.meta.results import Condemned, Done, Gone, Stands
+from cfs.core.meta.results import Condemned, CondemnedCount, Done, Gone
 
 
 def check_usable(draft: Draft, new: Iterable[Extent]) -> None:
@@ -72,9 +72,9 @@ def withdraw(draft: Draft, command: Withdraw) -> Done:
     return Done()
 
 
-def standing(kv: Reader, number: int) -> Stands:
+def standing(kv: Reader, number: int) -> CondemnedCount:
     """Count the segments that a garbage collection round currently condemns."""
-    return Stands(count=len(_condemned_keys(kv, number)))
+    return CondemnedCount(count=len(_condemned_keys(kv, number)))
 
 
 def collected(draft: Draft, command: Collected) -> Gone:

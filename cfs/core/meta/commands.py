@@ -14,11 +14,11 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     Reclaim            Reclaimed       delete part of an orphan
     Pack               Packed          move inline chunks to a segment
     Relocate           Relocated       point a segment's chunks at other segments
-    Reseal             Resealed        point pages at re-encrypted chunks
+    Reencrypt          Reencrypted     point pages at re-encrypted chunks
     RetireKeys         Done            refuse new extents under older volume keys
     Condemn            Condemned       forbid new references and count existing ones
     Withdraw           Done            lift a round's condemnations
-    Standing           Stands          count a round's condemnations, through the log
+    Standing           CondemnedCount  count a round's condemnations, through the log
     Collected          Gone            record segments as permanently deleted
     TxnPrepare         Prepared        validate and lock this shard's part of a transaction
     TxnDecide          Decided         decide the outcome once, at the coordinator
@@ -60,13 +60,6 @@ from cfs.core.api.meta import ClientOp as ClientOp
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import Malformed
 from cfs.core.formats import UNREADABLE, Format
-from cfs.core.meta.keeping import DropLocalSnapshot as DropLocalSnapshot
-from cfs.core.meta.keeping import DropSnapshot as DropSnapshot
-from cfs.core.meta.keeping import EmptyTrash as EmptyTrash
-from cfs.core.meta.keeping import PurgeRetired as PurgeRetired
-from cfs.core.meta.keeping import SetTrash as SetTrash
-from cfs.core.meta.keeping import TakeLocalSnapshot as TakeLocalSnapshot
-from cfs.core.meta.keeping import TakeSnapshot as TakeSnapshot
 from cfs.core.meta.mirror_commands import Evict as Evict
 from cfs.core.meta.mirror_commands import Follow as Follow
 from cfs.core.meta.mirror_commands import Lead as Lead
@@ -76,6 +69,13 @@ from cfs.core.meta.mirror_commands import Unstage as Unstage
 from cfs.core.meta.quota_commands import MarkTree as MarkTree
 from cfs.core.meta.quota_commands import Recount as Recount
 from cfs.core.meta.quota_commands import SetCaps as SetCaps
+from cfs.core.meta.snapshot_commands import DropLocalSnapshot as DropLocalSnapshot
+from cfs.core.meta.snapshot_commands import DropSnapshot as DropSnapshot
+from cfs.core.meta.snapshot_commands import EmptyTrash as EmptyTrash
+from cfs.core.meta.snapshot_commands import PurgeRetired as PurgeRetired
+from cfs.core.meta.snapshot_commands import SetTrash as SetTrash
+from cfs.core.meta.snapshot_commands import TakeLocalSnapshot as TakeLocalSnapshot
+from cfs.core.meta.snapshot_commands import TakeSnapshot as TakeSnapshot
 
 _FORMAT = Format("a command of a shard", "the metadata node stops", levels=())
 
@@ -248,7 +248,7 @@ class Relocate(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="
     after: bytes = b""
 
 
-class Reseal(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="reseal"):
+class Reencrypt(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="reseal"):
     """Point the given extent pages at chunks re-encrypted with a newer volume key.
 
     `pages` holds page keys. `chunks` maps old chunk ids to new locations; see `reencryption`.
@@ -380,7 +380,7 @@ Command: TypeAlias = (
     | Reclaim
     | Pack
     | Relocate
-    | Reseal
+    | Reencrypt
     | RetireKeys
     | Condemn
     | Withdraw

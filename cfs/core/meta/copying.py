@@ -23,7 +23,7 @@ from cfs.core.meta import (
     links,
     pages,
     protection,
-    resealing,
+    reencryption,
     trimming,
 )
 from cfs.core.meta.draft import Draft
@@ -53,11 +53,11 @@ def copy(draft: Draft, session: int, op: CopyRange) -> tuple[Attr, ...]:
     if size > files.SIZE_MAX:
         raise FsError(errno.EFBIG, f"size {size} is beyond {files.SIZE_MAX}")
     source_tiles = _tiles(draft, op, length)
-    resealing.check_keys(draft, source_tiles)
+    reencryption.check_keys(draft, source_tiles)
     collection.check_usable(draft, source_tiles)
-    target = trimming.make_room(draft, op.ino, target, size)
+    target = trimming.trim_for_growth(draft, op.ino, target, size)
     tiles = _own_inline(draft, op, source_tiles)
-    after = files.lay(draft, op.ino, target, tiles, size, op.mtime_ns)
+    after = files.write_extents(draft, op.ino, target, tiles, size, op.mtime_ns)
     return after, draft.inode(op.source).attr(op.source)
 
 

@@ -76,7 +76,7 @@ class Draft:
 
         If `changed` is false, the operation is not counted as a change to the namespace.
         """
-        uses = self.ledger.look(self, self._inodes)
+        uses = self.ledger.evaluate(self, self._inodes)
         if self.local.numbers:
             self._save_for_local_snapshots()
         if self.state.snapshots:
@@ -363,7 +363,7 @@ class Draft:
             if kv.get(keys.mark(inline_id, ino)) is None:
                 inline = kv.get(keys.inline(ino, inline_id))
                 assert inline is not None
-                self.state.inline_bytes -= len(INLINE.decode(inline).sealed)
+                self.state.inline_bytes -= len(INLINE.decode(inline).ciphertext)
                 self._delete_inline(ino, inline_id)
         self._kept.clear()
 

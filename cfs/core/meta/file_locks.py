@@ -81,7 +81,7 @@ def of_others(kv: Reader, ino: int, session: int) -> Iterator[LockHolder]:
                 yield holder
 
 
-def in_the_way(
+def conflicting(
     kv: Reader, ino: int, session: int, owner: int, start: int, end: int, kind: int, *, flock: bool
 ) -> Iterator[LockHolder]:
     """Yield the locks of others that a lock conflicts with."""

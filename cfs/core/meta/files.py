@@ -16,7 +16,16 @@ from msgspec.structs import replace
 from cfs.core.api.meta import Attr, Commit, Extent, ExtentKind
 from cfs.core.errors import FsError
 from cfs.core.ids import CHUNK_ID_BYTES, SEGMENT_ID_BYTES
-from cfs.core.meta import collection, extents, keys, leases, pages, protection, resealing, trimming
+from cfs.core.meta import (
+    collection,
+    extents,
+    keys,
+    leases,
+    pages,
+    protection,
+    reencryption,
+    trimming,
+)
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.records import INLINE, MARK, Inline, Inode, Mark
 
@@ -40,15 +49,15 @@ def commit(draft: Draft, session: int, op: Commit) -> tuple[Attr, ...]:
     size = max(inode.size, end, op.size or 0)
     if size > SIZE_MAX:
         raise FsError(errno.EFBIG, f"size {size} is beyond {SIZE_MAX}")
-    resealing.check_keys(draft, op.extents)
+    reencryption.check_keys(draft, op.extents)
     collection.check_usable(draft, op.extents)
-    inode = trimming.make_room(draft, op.ino, inode, size)
+    inode = trimming.trim_for_growth(draft, op.ino, inode, size)
     new = op.extents if inode.protection is None else _appended(op.extents, inode.size)
     tiles = [_to_stored(draft, op.ino, extent) for extent in new]
-    return (lay(draft, op.ino, inode, tiles, size, op.mtime_ns, op.ctime_ns),)
+    return (write_extents(draft, op.ino, inode, tiles, size, op.mtime_ns, op.ctime_ns),)
 
 
-def lay(
+def write_extents(
     draft: Draft, ino: int, inode: Inode, tiles: list[Extent], size: int, mtime_ns: int | None,
     ctime_ns: int | None = None,
 ) -> Attr:  # fmt: skip
@@ -82,7 +91,7 @@ def lay(
 def resize(draft: Draft, ino: int, inode: Inode, size: int) -> Inode:
     """Truncate or extend a file; a large file's excess pages are trimmed later."""
     if size > inode.size:
-        inode = trimming.make_room(draft, ino, inode, size)
+        inode = trimming.trim_for_growth(draft, ino, inode, size)
         difference = _extend(draft, ino, inode.size, size)
     elif trimming.is_long(draft, ino, inode, size):
         inode = trimming.doom(draft, ino, inode, size)
@@ -198,9 +207,9 @@ def keep_inline(draft: Draft, ino: int, inline: Inline, offset: int, length: int
     inline_id = draft.tick()
     since = draft.state.epoch
     draft.put(keys.inline(ino, inline_id), INLINE.encode(inline, since))
-    mark = Mark(0, len(inline.sealed), offset, length)
+    mark = Mark(0, len(inline.ciphertext), offset, length)
     draft.put(keys.mark(inline_id, ino), MARK.encode(mark, since))
-    draft.state.inline_bytes += len(inline.sealed)
+    draft.state.inline_bytes += len(inline.ciphertext)
     return inline_id
 
 

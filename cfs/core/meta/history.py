@@ -1,6 +1,6 @@
 """A read-only view of a shard's records as of a snapshot.
 
-`Past` is a `Reader`, so `read`, `pages` and `entries` work on it too. Unversioned records
+`SnapshotReader` is a `Reader`, so `read`, `pages` and `entries` work on it too. Unversioned records
 (sessions, leases, references) appear with their current values; callers never read them from a
 snapshot.
 """
@@ -17,7 +17,7 @@ from cfs.core.meta import keys, local_snapshots, versions
 from cfs.core.meta.records import STATE, since_of
 
 
-class Past:
+class SnapshotReader:
     """A `Reader` over one snapshot, which must exist for as long as it is being read."""
 
     def __init__(self, kv: Reader, epoch: int) -> None:
@@ -72,11 +72,11 @@ class Past:
             yield candidate
 
 
-def past(kv: Reader, epoch: int) -> Reader:
+def snapshot_view(kv: Reader, epoch: int) -> Reader:
     """Return a reader for a snapshot. Raises ESTALE if the snapshot does not exist."""
     if is_local(epoch):
         return local_snapshots.View(kv, epoch)
     value = kv.get(keys.STATE)
     if value is None or epoch not in STATE.decode(value).snapshots:
         raise FsError(errno.ESTALE, f"snapshot {epoch} is gone")
-    return Past(kv, epoch)
+    return SnapshotReader(kv, epoch)

@@ -27,7 +27,7 @@ REPLAY_BYTES_MAX = 2 << 20
 
 def is_open(kv: Reader, journal: JournalId) -> bool:
     """Return whether a journal is still open, so that its records are valid."""
-    if read.write_lease(kv, journal.ino) != journal.session or mirror.follows(kv):
+    if read.write_lease(kv, journal.ino) != journal.session or mirror.is_secondary(kv):
         return False
     session, inode = read.session(kv, journal.session), read.inode(kv, journal.ino)
     if session is None or inode is None:

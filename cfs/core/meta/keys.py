@@ -47,7 +47,7 @@ To add a record:
    `tests/unit/core/meta/test_meta_records.py`.
 2. A command that writes it, with a new `LEVEL`, in `commands` and its union `Command`; it results
    in `Done`, or in a new member of `results.Result`. Its function in `shard._RUN`. A leader
-   proposes it by `LedShard.propose`; by `LedShard.work` if it changes files for no client.
+   proposes it by `ShardLeader.propose`; by `ShardLeader.work` if it changes files for no client.
 3. A line for that level in `cfs.core.levels.TABLE`, which has one level a release.
 
 A second site gets the kinds of `mirror.SHARED`; snapshots show those of `versions._VERSIONED`. The

@@ -31,7 +31,7 @@ class Ledger:
         self._uses: quota.Sums = {}
         self._promised: dict[Domain, int] = {}
 
-    def look(self, draft: Draft, changed: Mapping[int, Inode | None]) -> quota.Sums:
+    def evaluate(self, draft: Draft, changed: Mapping[int, Inode | None]) -> quota.Sums:
         """Return an operation's usage changes. Raises EDQUOT if they exceed an enforced cap."""
         uses = quota.count(draft, changed)
         if self.enforced and draft.state.limits and (uses or self._promised):
@@ -53,7 +53,7 @@ class Ledger:
             for domain, inodes in self._promised.items():
                 usage = self.usage(domain)
                 promised = usage.promised + inodes
-                self._usages[domain] = quota.followed(replace(usage, promised=promised))
+                self._usages[domain] = quota.shrink_caps(replace(usage, promised=promised))
             self._promised.clear()
 
     def forget(self) -> None:

@@ -37,7 +37,7 @@ def charge(draft: Draft, session: int, op: Charge) -> tuple[Attr, ...]:
         raise FsError(errno.EFBIG, f"size {op.size} is beyond {files.SIZE_MAX}")
     charged = 0
     if op.size > inode.size:
-        left = min(quota.room(draft.ledger.usage(d))[0] for d in quota.domains(inode))
+        left = min(quota.remaining(draft.ledger.usage(d))[0] for d in quota.domains(inode))
         spare = left - (op.size - max(inode.size, inode.charged))
         charged = op.size + max(0, min(op.want - op.size, spare // AMPLE))
     if charged != inode.charged:

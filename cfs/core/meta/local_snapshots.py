@@ -31,9 +31,9 @@ from cfs.core.api.snapshots import LOCAL
 from cfs.core.errors import FsError, Refused
 from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import keys, versions
-from cfs.core.meta.keeping import DropLocalSnapshot, PurgeRetired, TakeLocalSnapshot
 from cfs.core.meta.records import INLINE, LOCAL_SNAPSHOTS, PRESENT, LocalSnapshots, Present
 from cfs.core.meta.results import Done, Scanned
+from cfs.core.meta.snapshot_commands import DropLocalSnapshot, PurgeRetired, TakeLocalSnapshot
 
 if TYPE_CHECKING:
     from cfs.core.meta.draft import Draft
@@ -84,7 +84,7 @@ def saved_inline(kv: Reader, ino: int, inline_id: int) -> bytes | None:
 
 
 def take(draft: Draft, command: TakeLocalSnapshot) -> Done:
-    """Apply `TakeLocalSnapshot`."""
+    """Take a local snapshot. Raises Refused if it is late or a recovery point is being applied."""
     number, local = command.epoch - LOCAL, draft.local
     if number in local.numbers:
         return Done()
@@ -97,7 +97,7 @@ def take(draft: Draft, command: TakeLocalSnapshot) -> Done:
 
 
 def drop(draft: Draft, command: DropLocalSnapshot) -> Scanned:
-    """Apply `DropLocalSnapshot`."""
+    """Delete a local snapshot and the next batch of versions that only it needed."""
     number, kv = command.epoch - LOCAL, draft.kv
     if not 0 < number < _END:
         raise Refused(f"{command.epoch} is not the epoch of a local snapshot")
@@ -118,7 +118,7 @@ def drop(draft: Draft, command: DropLocalSnapshot) -> Scanned:
 
 
 def purge_retired(draft: Draft, command: PurgeRetired) -> Scanned:
-    """Apply `PurgeRetired`."""
+    """Erase the next batch of saved inline data that uses retired keys."""
     start = command.after + b"\0" if command.after else b"vb"
     batch = list(itertools.islice(draft.kv.scan(start, prefix_end(b"vb")), STEP_RECORDS))
     floor = draft.state.key_floor

@@ -40,7 +40,7 @@ _OWN = ("hlc", "locks", "file_locks", "condemned", "deleted", "round_closed", "c
 """The fields of the shard state that are not replicated between sites."""
 
 
-def follows(kv: Reader) -> bool:
+def is_secondary(kv: Reader) -> bool:
     """Return whether the shard is a secondary that mirrors another site."""
     return kv.get(keys.FOLLOWS) is not None
 
@@ -76,7 +76,7 @@ def stage(draft: Draft, command: Stage) -> Done:
         if value and key.startswith(_PAGES):
             segments |= dict.fromkeys(ref.segment for ref in PAGE.decode(value).segments)
     collection.check_segments(draft, segments)
-    if command.anew:
+    if command.reset:
         _discard_staged(draft)
     if command.whole:
         kv.put(keys.STAGED, b"\0")
@@ -142,7 +142,7 @@ def follow(draft: Draft, _command: Follow) -> Done:
 
 def lead(draft: Draft, _command: Lead) -> Done:
     """Make a secondary shard writable, discarding staged records (`Lead`)."""
-    if follows(draft.kv):
+    if is_secondary(draft.kv):
         assert not showing(draft.kv)
         _discard_staged(draft)
         draft.kv.delete(keys.FOLLOWS)

@@ -25,7 +25,7 @@ class Stage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="sta
     LEVEL: ClassVar[int] = 2
 
     records: tuple[tuple[bytes, bytes], ...]
-    anew: bool = False
+    reset: bool = False
     whole: bool = False
     number: int = 0
 

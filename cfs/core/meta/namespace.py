@@ -104,7 +104,7 @@ def unlink(draft: Draft, _session: int, op: Unlink) -> tuple[Attr, ...]:
     protection.check_names(draft, slot.ino, -1, keeps_versions=op.keeps_versions)
     remove_entry(draft, op.parent, op.name)
     attr = links.change_links(draft, slot.ino, -1, now=now)
-    trash.throw(draft, slot.ino, op.parent, op.name)
+    trash.move_to_trash(draft, slot.ino, op.parent, op.name)
     return attr, links.change_entries(draft, op.parent, entries=-1, subdirectories=0, now=now)
 
 
@@ -130,7 +130,7 @@ def rmdir(draft: Draft, _session: int, op: Rmdir) -> tuple[Attr, ...]:
     locks.check_removable(draft, slot.ino)
     remove_entry(draft, op.parent, op.name)
     attr = links.change_links(draft, slot.ino, -1, now=now)
-    trash.throw(draft, slot.ino, op.parent, op.name)
+    trash.move_to_trash(draft, slot.ino, op.parent, op.name)
     return attr, links.change_entries(draft, op.parent, entries=-1, subdirectories=-1, now=now)
 
 
@@ -153,7 +153,7 @@ def link(draft: Draft, _session: int, op: Link) -> tuple[Attr, ...]:
     locks.check_ino_free(draft, op.ino)
     if inode.project != parent.project:
         if inode.nlink:
-            raise quota.crossing(op.ino)
+            raise quota.cross_tree_error(op.ino)
         # an inode without links is not bound to a quota tree
         draft.set_inode(op.ino, msgspec.structs.replace(inode, project=parent.project))
     set_entry(draft, op.parent, op.name, op.ino, stat.S_IFMT(inode.mode))
@@ -168,7 +168,7 @@ def new_inode(
 ) -> Inode:  # fmt: skip
     """Build an inode with one link (two for a directory) and add it to the shard's count."""
     draft.state.inodes += 1
-    fields = change.born(
+    fields = change.initial_fields(
         now or draft.now, mode=mode, uid=uid, gid=gid, rdev=rdev, parent=parent, target=target,
         acl=acl, default_acl=default_acl, project=project,
     )  # fmt: skip

@@ -7,24 +7,26 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from cfs.core.api.quota import Want
+from cfs.core.api.quota import QuotaNeed
 from cfs.core.kv import Reader
 from cfs.core.meta import estimates, quota
 from cfs.core.meta.commands import ClientOp, MakeInode, Step
 from cfs.core.meta.operations import OPERATIONS
 
 
-def lacking(kv: Reader, ops: Iterable[ClientOp], steps: Iterable[Step] = ()) -> tuple[Want, ...]:
+def lacking(
+    kv: Reader, ops: Iterable[ClientOp], steps: Iterable[Step] = ()
+) -> tuple[QuotaNeed, ...]:
     """Return the needs of the quota domains whose remaining share is too small."""
     sums: estimates.Sums = {}
     for op in ops:
-        OPERATIONS[type(op)].room(kv, op, sums)
+        OPERATIONS[type(op)].estimate_quota(kv, op, sums)
     for step in steps:
         if isinstance(step, MakeInode):
             estimates.of_step(step, sums)
-    short: list[Want] = []
+    short: list[QuotaNeed] = []
     for domain, (count, inodes) in sums.items():
-        bytes_left, inodes_left = quota.room(quota.usage(kv, domain))
+        bytes_left, inodes_left = quota.remaining(quota.usage(kv, domain))
         if count > max(0, bytes_left) or inodes > max(0, inodes_left):
-            short.append(Want(domain=domain, bytes=count, inodes=inodes))
+            short.append(QuotaNeed(domain=domain, bytes=count, inodes=inodes))
     return tuple(short)

@@ -99,7 +99,7 @@ class Operation(NamedTuple):
     """Other inodes whose data or attributes the operation changes."""
     claims: Callable[[Any], tuple[int, ...]] = _nothing
     """Inodes whose leases are recalled from other sessions although nothing visible changes."""
-    room: Callable[[Reader, Any, estimates.Sums], None] = _no_quota
+    estimate_quota: Callable[[Reader, Any, estimates.Sums], None] = _no_quota
     """Adds the operation's quota needs to an estimate."""
     weight: Callable[[Any], int] = _weight
     """The operation's approximate encoded size in bytes."""
@@ -174,37 +174,47 @@ def _on_inode(apply: Callable[[Draft, int, Any], tuple[Attr, ...]], **columns: A
 
 OPERATIONS: dict[type[Any], Operation] = {
     Create: Operation(
-        namespace.create, _entry, names=_name, room=estimates.of_new, is_answer=_has_entry
+        namespace.create, _entry, names=_name, estimate_quota=estimates.of_new, is_answer=_has_entry
     ),
     Unlink: Operation(namespace.unlink, _entry, names=_name, leads=_name, ends=_name),
     Rmdir: Operation(namespace.rmdir, _entry, names=_name, leads=_name, ends=_name),
-    Link: Operation(namespace.link, _entry, names=_name, changes=_ino, room=estimates.of_link),
+    Link: Operation(
+        namespace.link, _entry, names=_name, changes=_ino, estimate_quota=estimates.of_link
+    ),
     Rename: Operation(
         renaming.rename, _moved, names=_both_names, leads=_both_names, ends=_new_name
     ),
-    SetAttr: _on_inode(attributes.set_attributes, changes=_ino, room=estimates.of_attributes),
+    SetAttr: _on_inode(
+        attributes.set_attributes, changes=_ino, estimate_quota=estimates.of_attributes
+    ),
     SetXattr: _on_inode(
         xattrs.set_xattr, changes=_ino, weight=lambda op: _weight(op) + len(op.value)
     ),
     RemoveXattr: _on_inode(xattrs.remove_xattr, changes=_ino),
     Protect: _on_inode(protection.protect, changes=_ino),
     Commit: _on_inode(
-        files.commit, changes=_ino, room=estimates.of_commit,
+        files.commit,
+        changes=_ino,
+        estimate_quota=estimates.of_commit,
         weight=lambda op: sum(WEIGHT + len(extent.inline) for extent in op.extents),
     ),
     CopyRange: Operation(
-        copying.copy, _ino, changes=_ino, room=estimates.of_copy, is_answer=_has_both_files
+        copying.copy,
+        _ino,
+        changes=_ino,
+        estimate_quota=estimates.of_copy,
+        is_answer=_has_both_files,
     ),
     MakeOrphan: Operation(
-        namespace.make_orphan, _parent, room=estimates.of_new, is_answer=_has_orphan
+        namespace.make_orphan, _parent, estimate_quota=estimates.of_new, is_answer=_has_orphan
     ),
-    Charge: _on_inode(limiting.charge, claims=_ino, room=estimates.of_charge),
+    Charge: _on_inode(limiting.charge, claims=_ino, estimate_quota=estimates.of_charge),
     MakeAnnex: Operation(
-        annexes.make, _parent, names=_name, room=estimates.of_annex, is_answer=_has_annex
+        annexes.make, _parent, names=_name, estimate_quota=estimates.of_annex, is_answer=_has_annex
     ),
     SetExempt: _on_inode(annexes.set_exempt),
     Acquire: _on_inode(leases.acquire, claims=lambda op: (op.ino, *op.more)),
     Release: Operation(leases.release, _nothing, is_reading=lambda _op: True),
     Lock: Operation(file_locks.apply, _ino, is_reading=_is_shared),
     ReserveInos: Operation(namespace.reserve, _nothing, is_answer=_has_number),
-}  # fmt: skip
+}

@@ -16,7 +16,7 @@ from cfs.core.errors import Malformed
 from cfs.core.formats import UNREADABLE
 from cfs.core.ids import SEGMENT_ID_BYTES
 from cfs.core.kv import Reader, prefix_end
-from cfs.core.meta import check, keys, live, read, resealing, totals
+from cfs.core.meta import check, keys, live, read, reencryption, totals
 from cfs.core.meta.records import ENTRIES
 
 SEGMENTS_MAX = 4096
@@ -124,7 +124,7 @@ Query = (
     Candidates | Unreferred | Referred | Referrers | Name | Names
     | check.EntryPage | check.InodePage | check.EntriesOf
     | totals.UsageOf | totals.UsagePage | totals.CountPage
-    | live.Live | resealing.Old
+    | live.Live | reencryption.OldKeyQuery
 )  # fmt: skip
 _QUERY: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Query)
 _SEGMENTS = msgspec.msgpack.Decoder(Segments)
@@ -168,9 +168,9 @@ def decode_live(answer: bytes) -> live.LiveReply:
     return msgspec.msgpack.decode(answer, type=live.LiveReply)
 
 
-def decode_old(answer: bytes) -> resealing.OldReply:
+def decode_old(answer: bytes) -> reencryption.OldReply:
     """Decode the reply to a query for pages that use old volume keys."""
-    return msgspec.msgpack.decode(answer, type=resealing.OldReply)
+    return msgspec.msgpack.decode(answer, type=reencryption.OldReply)
 
 
 def answer(kv: Reader, query: bytes) -> bytes:
@@ -289,5 +289,5 @@ _HANDLERS: dict[type, Callable[[Reader, Any], Any]] = {
     totals.UsagePage: totals.usage_page,
     totals.CountPage: totals.count_page,
     live.Live: live.live_page,
-    resealing.Old: resealing.old_pages,
+    reencryption.OldKeyQuery: reencryption.old_pages,
 }

@@ -74,7 +74,7 @@ def is_limited(current: Usage) -> bool:
     return current.cap_bytes != UNLIMITED or current.cap_inodes != UNLIMITED
 
 
-def room(current: Usage) -> tuple[int, int]:
+def remaining(current: Usage) -> tuple[int, int]:
     """Return the bytes and inodes left under a quota cap; negative if it is exceeded."""
     return (
         keys.OFFSET_MAX
@@ -129,10 +129,10 @@ def added(current: Usage, delta: list[int]) -> Usage:
         inodes=current.inodes + delta[2],
     )
     assert min(updated.bytes, updated.held, updated.inodes) >= 0, updated
-    return followed(updated)
+    return shrink_caps(updated)
 
 
-def followed(current: Usage) -> Usage:
+def shrink_caps(current: Usage) -> Usage:
     """Lower quota caps towards their target shares as far as current usage allows."""
     if current.share_bytes >= 0:
         taken = current.bytes + current.held
@@ -158,7 +158,7 @@ def check(usage_of: Callable[[Domain], Usage], sums: Sums, promised: Mapping[Dom
         if not is_limited(current):
             continue
         delta = differences.get(domain, [0, 0, 0, 0])
-        bytes_left, inodes_left = room(current)
+        bytes_left, inodes_left = remaining(current)
         inodes = delta[2] + promised.get(domain, 0)
         if delta[3] > 0 > bytes_left - delta[0] - delta[1]:
             raise exceeded(domain, "bytes")
@@ -242,11 +242,11 @@ def check_move(
 ) -> None:
     """Raise EXDEV if a rename would cross the boundary of a quota tree."""
     if old_parent.project != new_parent.project:
-        raise crossing(ino)
+        raise cross_tree_error(ino)
     if moved.project != new_parent.project and not is_top(moved, ino):
-        raise crossing(ino)
+        raise cross_tree_error(ino)
 
 
-def crossing(ino: int) -> FsError:
+def cross_tree_error(ino: int) -> FsError:
     """Return the EXDEV error that makes `mv` copy across quota trees."""
     return FsError(errno.EXDEV, f"inode {ino} would change its quota tree: copy it")

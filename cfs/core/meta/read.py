@@ -47,7 +47,7 @@ _EXTENT_BYTES = 160
 
 answer = _sessions.answer
 write_lease = leases.holder
-locks_in_the_way = file_locks.in_the_way
+conflicting_locks = file_locks.conflicting
 locks_of_others = file_locks.of_others
 
 
@@ -56,7 +56,7 @@ class InlineCandidate(msgspec.Struct, frozen=True, array_like=True, kw_only=True
 
     ino: int
     inline_id: int
-    sealed: bytes
+    ciphertext: bytes
     chunk_id: bytes
     raw: int
     key_version: int
@@ -242,7 +242,7 @@ def inline_candidates(kv: Reader, older_than_ns: int, limit: int) -> tuple[Inlin
             InlineCandidate(
                 ino=ino,
                 inline_id=inline_id,
-                sealed=inline.sealed,
+                ciphertext=inline.ciphertext,
                 chunk_id=inline.chunk_id,
                 raw=inline.raw,
                 key_version=inline.key_version,
@@ -368,7 +368,7 @@ def _entry(kv: Reader, hash58: int, slot: Slot, *, plain: bool = False) -> Entry
 def _with_inline(kv: Reader, ino: int, extent: Extent) -> Extent:
     if extent.kind is not ExtentKind.INLINE:
         return extent
-    ciphertext = _inline(kv, ino, extent.inline_id).sealed
+    ciphertext = _inline(kv, ino, extent.inline_id).ciphertext
     return msgspec.structs.replace(extent, inline=ciphertext)
 
 

@@ -148,7 +148,7 @@ class Page(msgspec.Struct, frozen=True, array_like=True):
 class Inline(msgspec.Struct, frozen=True, array_like=True):
     """An encrypted chunk stored inline in the shard."""
 
-    sealed: bytes
+    ciphertext: bytes
     chunk_id: bytes
     raw: int
     key_version: int

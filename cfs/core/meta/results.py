@@ -78,7 +78,7 @@ class Relocated(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
     after: bytes = b""
 
 
-class Resealed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="resealed"):
+class Reencrypted(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="resealed"):
     """The number of extents that now refer to re-encrypted chunks."""
 
     replaced: int
@@ -90,7 +90,7 @@ class Condemned(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
     live: tuple[int, ...]
 
 
-class Stands(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="stands"):
+class CondemnedCount(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="stands"):
     """The number of segments that a garbage collection round condemns."""
 
     count: int
@@ -164,11 +164,11 @@ Result: TypeAlias = (
     | Packed
     | Relocated
     | Scanned
-    | Resealed
+    | Reencrypted
     | Shown
     | Emptied
     | Condemned
-    | Stands
+    | CondemnedCount
     | Gone
     | Prepared
     | Decided

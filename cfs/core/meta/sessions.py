@@ -150,7 +150,7 @@ def drop_leases(draft: Draft, command: DropLeases) -> Done:
 
 
 def open_session(draft: Draft, command: OpenSession) -> Opened:
-    """Apply `OpenSession`."""
+    """Open a new session, reopen an expired one, or report the leases of an open one."""
     session = find(draft, command.session)
     if session is None:
         session = Session(command.name, True, draft.now, 0, 1)
@@ -164,7 +164,7 @@ def open_session(draft: Draft, command: OpenSession) -> Opened:
 
 
 def expire(draft: Draft, command: ExpireSession) -> Done:
-    """Apply `ExpireSession`."""
+    """Expire a session, revoking its WRITE leases and file locks."""
     session = find(draft, command.session)
     if session is None or not session.open:
         return Done()

@@ -17,21 +17,21 @@ from cfs.core.errors import CfsError, Corrupt, FsError
 from cfs.core.ids import ROOT_INO, serial_of
 from cfs.core.kv import Writer
 from cfs.core.levels import Newer
-from cfs.core.machine import readable
+from cfs.core.machine import decode_committed
 from cfs.core.meta import (
     attributes,
     collection,
     journal,
     limiting,
     local_snapshots,
-    mending,
     mirror,
     namespace,
     orphans,
     packing,
     quota,
+    reencryption,
     relocation,
-    resealing,
+    repair,
     sessions,
     transactions,
     trash,
@@ -60,10 +60,10 @@ from cfs.core.meta.commands import (
     PurgeRetired,
     Reclaim,
     Recount,
+    Reencrypt,
     Refuse,
     Relocate,
     Replay,
-    Reseal,
     RetireKeys,
     SetCaps,
     SetTrash,
@@ -95,7 +95,7 @@ class Shard:
 
     def apply(self, kv: Writer, index: int, command: bytes) -> list[Any]:
         """Apply one log entry and return one result per command."""
-        batch = readable(decode_batch, command, index)
+        batch = decode_committed(decode_batch, command, index)
         draft = Draft(kv, self.site, self.shard, batch.time_ns)
         results: list[Any] = []
         for item in batch.commands:
@@ -103,7 +103,7 @@ class Shard:
                 results.append(sessions.run(draft, item))
             else:
                 results.append(_run(draft, item))
-        if not mirror.follows(kv):
+        if not mirror.is_secondary(kv):
             trimming.step(draft)
             quota.step(draft)
             versions.step(draft)
@@ -112,7 +112,7 @@ class Shard:
 
 
 def init(draft: Draft, command: InitShard) -> Done:
-    """Apply `InitShard`."""
+    """Initialise the shard and, in shard 0, create the root directory."""
     if not draft.state.inodes and not draft.state.serial:
         draft.state.counted = quota.ALL  # a new shard counts inodes as they are created
     if draft.is_local(ROOT_INO):
@@ -124,13 +124,13 @@ def init(draft: Draft, command: InitShard) -> Done:
 
 
 def take_snapshot(draft: Draft, command: TakeSnapshot) -> Done:
-    """Apply `TakeSnapshot`."""
+    """Take a snapshot of the shard."""
     versions.take(draft, command.epoch)
     return Done()
 
 
 def drop_snapshot(draft: Draft, command: DropSnapshot) -> Done:
-    """Apply `DropSnapshot`."""
+    """Delete a snapshot of the shard."""
     versions.drop(draft, command.epoch)
     return Done()
 
@@ -145,8 +145,8 @@ _RUN: dict[type[Any], Callable[[Draft, Any], Any]] = {
     Reclaim: orphans.reclaim,
     Pack: packing.pack,
     Relocate: relocation.relocate,
-    Reseal: resealing.reseal,
-    RetireKeys: resealing.retire_keys,
+    Reencrypt: reencryption.reencrypt,
+    RetireKeys: reencryption.retire_keys,
     Condemn: collection.condemn,
     Withdraw: collection.withdraw,
     Standing: lambda draft, command: collection.standing(draft, command.round),
@@ -158,8 +158,8 @@ _RUN: dict[type[Any], Callable[[Draft, Any], Any]] = {
     TxnDecide: transactions.decide,
     TxnFinish: transactions.finish,
     TxnForget: transactions.forget,
-    Mend: mending.mend,
-    DropEntry: mending.drop_entry,
+    Mend: repair.repair_inode,
+    DropEntry: repair.drop_entry,
     TakeSnapshot: take_snapshot,
     DropSnapshot: drop_snapshot,
     TakeLocalSnapshot: local_snapshots.take,

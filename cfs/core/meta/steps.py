@@ -131,7 +131,7 @@ def apply(draft: Draft, step: Step, new_ino: int) -> int | None:
 def _move_to_trash(draft: Draft, step: Adjust | Empty) -> None:
     parent, name = step.thrown_from
     if parent:
-        trash.throw(draft, step.ino, parent, name)
+        trash.move_to_trash(draft, step.ino, parent, name)
 
 
 def _check_attach(draft: Draft, step: Attach) -> None:

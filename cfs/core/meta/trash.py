@@ -28,7 +28,7 @@ EMPTIED_MAX = 256
 """The most inodes that one log entry purges from the trash."""
 
 
-class Thrown(msgspec.Struct, frozen=True, array_like=True):
+class TrashRow(msgspec.Struct, frozen=True, array_like=True):
     """A trash entry: deletion time, inode, and former parent and name."""
 
     stamp: int
@@ -37,7 +37,7 @@ class Thrown(msgspec.Struct, frozen=True, array_like=True):
     name: bytes
 
 
-def throw(draft: Draft, ino: int, parent: int, name: bytes) -> None:
+def move_to_trash(draft: Draft, ino: int, parent: int, name: bytes) -> None:
     """Move an inode to the trash if it just lost its last link and the trash is enabled."""
     if not draft.state.trash_s:
         return
@@ -73,13 +73,13 @@ def take_out(draft: Draft, ino: int, inode: Inode) -> Inode:
 
 
 def set_trash(draft: Draft, command: SetTrash) -> Done:
-    """Apply `SetTrash`."""
+    """Set the shard's trash retention time."""
     draft.state.trash_s = max(0, command.keep_s)
     return Done()
 
 
 def empty(draft: Draft, command: EmptyTrash) -> Emptied:
-    """Apply `EmptyTrash`."""
+    """Purge a batch of listed or expired inodes from the trash."""
     wanted = list(command.inos)
     if command.before_ns:
         for entry in listing(draft, b"", EMPTIED_MAX):
@@ -96,17 +96,17 @@ def empty(draft: Draft, command: EmptyTrash) -> Emptied:
     return Emptied(inos=tuple(purged))
 
 
-def listing(kv: Reader, after: bytes, limit: int) -> Iterator[Thrown]:
+def listing(kv: Reader, after: bytes, limit: int) -> Iterator[TrashRow]:
     """Yield trash entries, oldest first; `after` is the key of the last one seen."""
     start = after + b"\0" if after else b"y"
     for count, (key, value) in enumerate(kv.scan(start, prefix_end(b"y"))):
         if count >= limit:
             return
         record = TRASHED.decode(value)
-        yield Thrown(keys.number_at(key, 1), keys.number_at(key, 9), record.parent, record.name)
+        yield TrashRow(keys.number_at(key, 1), keys.number_at(key, 9), record.parent, record.name)
 
 
-def is_kept(kv: Reader) -> bool:
+def is_enabled(kv: Reader) -> bool:
     """Return whether the trash is enabled."""
     value = kv.get(keys.STATE)
     return value is not None and bool(STATE.decode(value).trash_s)

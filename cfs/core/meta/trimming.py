@@ -41,7 +41,7 @@ def doom(draft: Draft, ino: int, inode: Inode, size: int) -> Inode:
     return replace(inode, size=size, doomed=max(inode.doomed, inode.size))
 
 
-def make_room(draft: Draft, ino: int, inode: Inode, size: int) -> Inode:
+def trim_for_growth(draft: Draft, ino: int, inode: Inode, size: int) -> Inode:
     """Remove the leftover truncated pages that growing a file to `size` would overlap.
 
     Raises Unavailable when they are too many for one entry; later they are fewer.

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from cfs.core.api.meta import Attr, RemoveXattr, SetXattr
 from cfs.core.errors import FsError
 from cfs.core.meta import access, change, keys, protection
-from cfs.core.meta import acl as lists
+from cfs.core.meta import acl as acls
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.links import BARE
 from cfs.core.meta.records import XATTR, Inode, Xattr
@@ -42,11 +42,11 @@ def set_xattr(draft: Draft, _session: int, op: SetXattr) -> tuple[Attr, ...]:
     inode = draft.inode(op.ino)
     protection.check_xattr(inode, op)
     check(inode, op)
-    if op.name in lists.NAMES:
+    if op.name in acls.NAMES:
         return (_set_acl(draft, inode, op),)
     key = keys.xattr(op.ino, op.name)
     if op.flags:
-        check_there(op, there=draft.get(key) is not None)
+        check_existence(op, there=draft.get(key) is not None)
     if inode.flags & BARE:  # the first attribute always fits
         draft.set_inode(op.ino, replace(inode, flags=inode.flags & ~BARE))
     else:
@@ -60,12 +60,12 @@ def remove_xattr(draft: Draft, _session: int, op: RemoveXattr) -> tuple[Attr, ..
     inode = draft.inode(op.ino)
     protection.check_xattr(inode, op)
     check(inode, op)
-    if op.name in lists.NAMES:
-        if not (inode.acl if op.name == lists.ACCESS else inode.default_acl):
+    if op.name in acls.NAMES:
+        if not (inode.acl if op.name == acls.ACCESS else inode.default_acl):
             raise FsError(errno.ENODATA, f"inode {op.ino} has no xattr {op.name!r}")
         return (_store_acl(draft, op.ino, inode, op.name, b"", inode.mode),)
     key = keys.xattr(op.ino, op.name)
-    check_there(op, there=draft.get(key) is not None)
+    check_existence(op, there=draft.get(key) is not None)
     draft.delete(key)
     return (_touch(draft, op),)
 
@@ -82,7 +82,7 @@ def check(inode: Inode | Attr, op: SetXattr | RemoveXattr) -> None:
     access.may_set_xattr(inode, op)
 
 
-def check_there(op: SetXattr | RemoveXattr, *, there: bool) -> None:
+def check_existence(op: SetXattr | RemoveXattr, *, there: bool) -> None:
     """Check an xattr's existence against the CREATE or REPLACE flag. Raises EEXIST, ENODATA."""
     flags = op.flags if isinstance(op, SetXattr) else REPLACE
     if flags & CREATE and there:
@@ -104,27 +104,27 @@ def _check_limits(draft: Draft, op: SetXattr, key: bytes) -> None:
 
 def _set_acl(draft: Draft, inode: Inode, op: SetXattr) -> Attr:
     """Replace an ACL; an access ACL also sets the mode's nine permission bits."""
-    acl = lists.from_xattr(op.value)
-    lists.settable(stat.S_IFMT(inode.mode), op.name, clears=acl is None)
-    existing = inode.acl if op.name == lists.ACCESS else inode.default_acl
-    check_there(op, there=bool(existing))
+    acl = acls.from_xattr(op.value)
+    acls.settable(stat.S_IFMT(inode.mode), op.name, clears=acl is None)
+    existing = inode.acl if op.name == acls.ACCESS else inode.default_acl
+    check_existence(op, there=bool(existing))
     if acl is None:
         return _store_acl(draft, op.ino, inode, op.name, b"", inode.mode)
-    if op.name == lists.DEFAULT:
-        return _store_acl(draft, op.ino, inode, op.name, lists.whole(acl), inode.mode)
+    if op.name == acls.DEFAULT:
+        return _store_acl(draft, op.ino, inode, op.name, acls.encode_default(acl), inode.mode)
     mode = inode.mode & ~0o777 | acl.bits
     caller = op.caller
     if caller is not None and caller.uid and not access.in_group(caller, inode.gid):
         mode &= ~stat.S_ISGID
-    return _store_acl(draft, op.ino, inode, op.name, lists.beside_mode(acl), mode)
+    return _store_acl(draft, op.ino, inode, op.name, acls.encode_access(acl), mode)
 
 
 def _store_acl(draft: Draft, ino: int, inode: Inode, name: bytes, stored: bytes, mode: int) -> Attr:
     after = replace(
         inode,
         mode=mode,
-        acl=stored if name == lists.ACCESS else inode.acl,
-        default_acl=stored if name == lists.DEFAULT else inode.default_acl,
+        acl=stored if name == acls.ACCESS else inode.acl,
+        default_acl=stored if name == acls.DEFAULT else inode.default_acl,
         ctime_ns=draft.now,
         version=inode.version + 1,
         hlc=draft.now,

@@ -81,7 +81,7 @@ def owner_of(
     return (0, 0)
 
 
-def is_hopeless(copies: Copies, index: int) -> bool:
+def is_unrecoverable(copies: Copies, index: int) -> bool:
     """Return whether a fragment can be neither copied nor rebuilt from the listed ones."""
     geometry = copies.held[0][1]
     indexes = {row.index for _, row in copies.held}

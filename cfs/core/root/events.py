@@ -112,7 +112,7 @@ _REFUSED = " certificates are refused from now on"
 _REMOVED = " was removed"
 
 
-def may_have_refused(kv: Reader, since_ms: int) -> bool:
+def may_have_revoked(kv: Reader, since_ms: int) -> bool:
     """Return whether a certificate may have been revoked, or a node removed, since a time.
 
     Older releases delete a revoked certificate's record once it expires, but these events remain.

@@ -53,7 +53,7 @@ def is_over(record: JobRecord) -> bool:
     return record.state in _OVER
 
 
-def refuse_twice(jobs: list[JobRecord], key: str) -> None:
+def refuse_duplicate(jobs: list[JobRecord], key: str) -> None:
     """Raise Refused, naming the job, if an unfinished job has this key."""
     for other in jobs:
         if key and other.key == key and not is_over(other):
@@ -69,7 +69,7 @@ def start(kv: Writer, command: commands.StartJob) -> int:
         raise Malformed(f"the {command.kind} job has oversized parameters or a negative rate")
     jobs = read_jobs(kv)
     active = [j for j in jobs if not is_over(j)]
-    refuse_twice(jobs, command.key)
+    refuse_duplicate(jobs, command.key)
     if len(active) >= ACTIVE_MAX:
         raise Refused(f"{len(active)} jobs are unfinished: cancel some first")
     finished = [j for j in jobs if is_over(j)]

@@ -21,7 +21,7 @@ from cfs.core.api.cluster import Node, NodeState, Role, ShardPlacement
 from cfs.core.errors import CfsError, Malformed, NotFound, Refused, Retryable
 from cfs.core.kv import Reader, Writer
 from cfs.core.levels import Newer
-from cfs.core.machine import readable
+from cfs.core.machine import decode_committed
 from cfs.core.root import (
     commands,
     events,
@@ -62,7 +62,7 @@ class RootMachine:
 
         Raises Newer for what this software cannot read: it must not count as applied.
         """
-        decoded = readable(commands.decode, command, index)
+        decoded = decode_committed(commands.decode, command, index)
         try:
             if not isinstance(decoded, commands.CreateCluster) and (
                 kv.get(records.CLUSTER_KEY) is None

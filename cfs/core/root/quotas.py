@@ -93,7 +93,7 @@ def find(kv: Reader, domain: Domain) -> QuotaRecord | None:
 
 
 def put(kv: Writer, command: PutQuota) -> int:
-    """Apply `PutQuota`."""
+    """Store a quota record and return the new quota version."""
     record = command.record
     check(record)
     existing = find(kv, record.domain)
@@ -107,7 +107,7 @@ def put(kv: Writer, command: PutQuota) -> int:
 
 
 def forget(kv: Writer, command: ForgetQuota) -> int:
-    """Apply `ForgetQuota`."""
+    """Delete the record of a cleared quota and return the new quota version."""
     record = find(kv, command.domain)
     if record is not None and record.phase != QuotaPhase.CLEARING:
         raise Refused(f"the quota of {record.name} is still active: remove it first")

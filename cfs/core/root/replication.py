@@ -58,7 +58,7 @@ def is_paused(kv: Reader) -> bool:
 
 
 def set_replication(kv: Writer, command: SetReplication) -> int:
-    """Apply `SetReplication`."""
+    """Update this site's replication controls."""
     given = {k: v for k, v in msgspec.structs.asdict(command).items() if v is not None}
     record = msgspec.structs.replace(read_replication(kv), **given)
     kv.put(records.REPLICATION_KEY, records.encode(record))

@@ -44,7 +44,7 @@ class SiteRole(enum.StrEnum):
     """A former primary with unmerged changes, which has learned of a failover."""
 
 
-class Opening(enum.IntEnum):
+class PromotionPhase(enum.IntEnum):
     """The progress of a site's promotion to primary."""
 
     DONE = 0
@@ -78,7 +78,7 @@ class SiteRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     handed: int = 0
     """The final recovery point of a planned failover, until the peer continues from it."""
     opening: int = 0
-    """The progress of this site's promotion to primary; see `Opening`."""
+    """The progress of this site's promotion to primary; see `PromotionPhase`."""
 
 
 records.add_kind(SiteRecord)

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 
 import crc32c
 
-from cfs.core.data.pipeline import Sealed
+from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import Corrupt
 from cfs.core.formats import Format
 from cfs.core.ids import CHUNK_ID_BYTES, ChunkId
@@ -65,7 +65,7 @@ def built_length(chunk_count: int, blob_bytes: int) -> int:
     return _HEADER.size + chunk_count * _ROW.size + _CRC.size + blob_bytes
 
 
-def build(chunks: Sequence[Sealed]) -> tuple[bytes, list[Row]]:
+def build(chunks: Sequence[EncryptedChunk]) -> tuple[bytes, list[Row]]:
     """Build a segment and its table. The caller enforces the chunk count and size limits."""
     assert 0 < len(chunks) <= CHUNK_COUNT_MAX
     at = built_length(len(chunks), 0)
@@ -112,18 +112,18 @@ def parse_table(head: bytes | memoryview) -> list[Row]:
     return rows
 
 
-def extract(segment: bytes | memoryview, row: Row) -> Sealed:
+def extract(segment: bytes | memoryview, row: Row) -> EncryptedChunk:
     """Extract and verify one encrypted chunk from a complete segment. Raises Corrupt."""
-    return sealed_of(row, memoryview(segment)[row.at : row.at + row.stored])
+    return chunk_from_row(row, memoryview(segment)[row.at : row.at + row.stored])
 
 
-def sealed_of(row: Row, blob: bytes | memoryview) -> Sealed:
+def chunk_from_row(row: Row, blob: bytes | memoryview) -> EncryptedChunk:
     """Build an encrypted chunk from its table row and bytes, checking both. Raises Corrupt."""
     if len(blob) != row.stored or crc32c.crc32c(blob) != row.checksum:
         raise Corrupt(
             f"chunk {row.chunk_id.hex()[:16]}: its checksum in the segment does not match"
         )
-    return Sealed(row.chunk_id, row.key_version, row.raw, bytes(blob))
+    return EncryptedChunk(row.chunk_id, row.key_version, row.raw, bytes(blob))
 
 
 def _parse_header(prefix: bytes | memoryview) -> tuple[int, int]:

@@ -13,7 +13,7 @@ class Directory:
     """A backup store (`port.Objects`) whose objects are files that only the owner can read."""
 
     def __init__(self, path: Path) -> None:
-        self.place = str(path)
+        self.location = str(path)
         self.proxy = ""
         self._path = path
 

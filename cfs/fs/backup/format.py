@@ -35,7 +35,7 @@ from cfs.core.root import records
 from cfs.core.root.machine import read_secret
 from cfs.fs.backup.port import Objects
 from cfs.fs.meta.state.snapshot import records_of
-from cfs.fs.root.keys.master import mark
+from cfs.fs.root.keys.master import fingerprint
 from cfs.fs.root.keys.vault import Vault
 from cfs.net.wrapping import MASTER_KEY_BYTES
 
@@ -60,7 +60,7 @@ def read_manifest(objects: Objects, name: str = "") -> dict[str, Any]:
         advice = (
             f"choose one of {', '.join(names)}" if names else "specify the backup's destination"
         )
-        raise Refused(f"{objects.place} holds no backup{f' {name}' if name else ''}; {advice}")
+        raise Refused(f"{objects.location} holds no backup{f' {name}' if name else ''}; {advice}")
     at = f"manifests/{chosen[-1]}.json"
     try:
         manifest: dict[str, Any] = json.loads(objects.get(at))
@@ -73,17 +73,17 @@ def read_manifest(objects: Objects, name: str = "") -> dict[str, Any]:
         is_intact = False
     if not is_intact:
         raise Corrupt(
-            f"{objects.place}/{at} is damaged: restore from another copy, or choose another backup "
+            f"{objects.location}/{at} is damaged: use another copy, or choose another backup "
             "with --backup"
         )
-    levels.follow(level, f"{_FORMAT.name}, {chosen[-1]},")
+    levels.require_supported(level, f"{_FORMAT.name}, {chosen[-1]},")
     return manifest
 
 
 def read_records(objects: Objects, names: list[str]) -> Iterator[Records]:
     """Yield the verified records of each piece. Raises Corrupt, Malformed, Unavailable."""
     for name in names:
-        at = f"{objects.place}/{piece_path(name)}"
+        at = f"{objects.location}/{piece_path(name)}"
         try:
             data = _decompress(objects.get(piece_path(name)))
         except (NotFound, zstandard.ZstdError) as error:
@@ -104,7 +104,7 @@ def root_state(objects: Objects, manifest: dict[str, Any]) -> MemoryStore:
 def save_master_key(objects: Objects, key: bytes) -> None:
     """Store the master key with the backups, keeping the previous key for older backups."""
     if objects.has(MASTER_KEY) and (older := objects.get(MASTER_KEY)) != key:
-        objects.put(f"{_OLDER_KEYS}/{mark(older)}", older)
+        objects.put(f"{_OLDER_KEYS}/{fingerprint(older)}", older)
     objects.put(MASTER_KEY, key)
 
 
@@ -114,7 +114,7 @@ def find_master_key(objects: Objects, state: Reader) -> bytes | None:
     authority = read_secret(state, records.SECRET_CA)
     for name in (*names, *objects.names(_OLDER_KEYS)):
         key = objects.get(name)
-        if len(key) == MASTER_KEY_BYTES and Vault.opens(key, records.SECRET_CA, authority):
+        if len(key) == MASTER_KEY_BYTES and Vault.can_unwrap(key, records.SECRET_CA, authority):
             return key
     return None
 

@@ -13,7 +13,7 @@ OBJECT_BYTES_MAX = 1 << 30
 class Objects(Protocol):
     """A store of named backup objects, such as `pieces/ab/abcd`, written atomically."""
 
-    place: str
+    location: str
     """The store's path or URL, for messages."""
     proxy: str
     """The HTTP proxy that the environment selects for this store, or ""."""

@@ -41,10 +41,12 @@ class Bucket:
     """A backup store (`port.Objects`) below a prefix in an S3 bucket."""
 
     def __init__(self, bucket: str, prefix: str, account: Account) -> None:
-        self.place = f"s3://{bucket}/{prefix}".rstrip("/")
+        self.location = f"s3://{bucket}/{prefix}".rstrip("/")
         # the library would search for other credentials
         if not (account.key_id and account.secret):
-            raise Refused(f"{self.place}: the credentials are empty; use another credentials file")
+            raise Refused(
+                f"{self.location}: the credentials are empty; use another credentials file"
+            )
         self.proxy = _proxy_of(account.endpoint)
         options = {
             "endpoint": account.endpoint, "session_token": account.token,
@@ -66,7 +68,7 @@ class Bucket:
         """See `Objects.get`."""
         with self._translating_errors(name):
             result = obstore.get(self._store, name)
-            check_size(f"{self.place}/{name}", result.meta["size"])
+            check_size(f"{self.location}/{name}", result.meta["size"])
             return bytes(result.bytes())
 
     def has(self, name: str) -> bool:
@@ -89,14 +91,16 @@ class Bucket:
         try:
             yield
         except (FileNotFoundError, exceptions.NotFoundError) as error:
-            raise NotFound(f"{self.place}/{name} does not exist") from error
+            raise NotFound(f"{self.location}/{name} does not exist") from error
         except _DENIED as error:
-            raise Refused(f"{self.place} rejects these credentials") from error
+            raise Refused(f"{self.location} rejects these credentials") from error
         except exceptions.BaseError as error:
             if "NoSuchBucket" in str(error):
-                raise Refused(f"{self.place}: there is no such bucket; create it first") from error
+                raise Refused(
+                    f"{self.location}: there is no such bucket; create it first"
+                ) from error
             message = str(error).splitlines()[0]
-            raise Unavailable(f"{self.place}/{name} cannot be reached: {message}") from error
+            raise Unavailable(f"{self.location}/{name} cannot be reached: {message}") from error
 
 
 def _proxy_of(endpoint: str) -> str:

@@ -45,7 +45,7 @@ from cfs.fs.backup.format import (
     piece_path,
 )
 from cfs.fs.backup.port import Objects, Progress
-from cfs.fs.client.numbers import PAST
+from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.fs.meta.state.group_record import record_hash
 from cfs.fs.meta.state.snapshot import piece_of, read_header, records_of
 from cfs.fs.node.process import Process
@@ -242,7 +242,7 @@ def _probe_file(path: Path) -> Iterator[tuple[int, bytes]]:
 async def _has_entry(process: Process, parent: int, name: bytes) -> bool:
     """Return whether the cluster has the entry `name` in the directory with inode `parent`."""
     shard = shard_of(Ino(parent))
-    if not 0 < parent < PAST or shard >= process.view.map.shard_count:
+    if not 0 < parent < SNAPSHOT_BIT or shard >= process.view.map.shard_count:
         return False
     request = meta.Lookup(shard=shard, session=0, parent=parent, name=name, lease=False)
     try:

@@ -22,13 +22,13 @@ from cfs.core.formats import UNREADABLE
 from cfs.core.ids import Ino, shard_of
 from cfs.core.meta import access, protection
 from cfs.fs.client.client import Client
-from cfs.fs.client.inodes.name import UNKNOWN_COOKIE, Name
+from cfs.fs.client.inodes.name import UNKNOWN_COOKIE, CachedEntry
 from cfs.fs.client.listing import Listed
-from cfs.fs.client.numbers import identity, refuse
+from cfs.fs.client.numbers import check_not_snapshot, identity
 
-NOTES = b"user.s3"
+S3_METADATA_XATTR = b"user.s3"
 """The xattr that holds an S3 object's metadata; also the prefix of the other S3 xattrs."""
-_S3_XATTR_PREFIX = NOTES + b"."
+_S3_XATTR_PREFIX = S3_METADATA_XATTR + b"."
 
 
 class Entries(Protocol):
@@ -62,7 +62,7 @@ class Annexes:
 
     def hides_xattr(self, name: bytes) -> bool:
         """Return whether an extended attribute is hidden from this client."""
-        reserved = name == NOTES or name.startswith(_S3_XATTR_PREFIX)
+        reserved = name == S3_METADATA_XATTR or name.startswith(_S3_XATTR_PREFIX)
         return reserved and not self.privileged and self.available
 
     def check_name(self, name: bytes) -> None:
@@ -72,15 +72,15 @@ class Annexes:
 
     async def make(self, parent: int) -> Attr:
         """Create a directory's hidden annex subdirectory. Raises as `MakeAnnex`."""
-        refuse(parent)
+        check_not_snapshot(parent)
         client, op = self._client, MakeAnnex(parent=parent)
         with client.fences.request() as token:
             at, result = await client.session.mutate(
                 shard_of(Ino(parent)), op, deadline=client.deadline()
             )
             annex, directory = result.attrs
-            client.cache.learn_change(directory, token)
-            entry = Name(ANNEX, annex.ino, stat.S_IFDIR, UNKNOWN_COOKIE, at)
+            client.cache.store_change(directory, token)
+            entry = CachedEntry(ANNEX, annex.ino, stat.S_IFDIR, UNKNOWN_COOKIE, at)
             client.cache.change_name(parent, entry, token)
         return annex
 
@@ -129,7 +129,7 @@ class Annexes:
                 yield ino, listed
 
 
-def rebound(value: bytes, source: Attr, copy: Attr) -> bytes:
+def rebind_etag(value: bytes, source: Attr, copy: Attr) -> bytes:
     """Return the S3 metadata xattr for a byte-identical copy of a file.
 
     The stored ETag is valid for one inode and data version (see

@@ -26,12 +26,12 @@ from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.space import Totals
 from cfs.fs.client.client import Client
 from cfs.fs.client.inodes.inode import UNREAD_NS, XATTR_CACHED_MAX
-from cfs.fs.client.inodes.xattr_names import access_list, access_list_kept, xattrs_shown
+from cfs.fs.client.inodes.xattr_names import acl_xattr, stored_acl, visible_xattrs
 from cfs.fs.client.locking import Locking
 from cfs.fs.client.names import Names
-from cfs.fs.client.numbers import PAST, refuse
+from cfs.fs.client.numbers import SNAPSHOT_BIT, check_not_snapshot
 from cfs.fs.client.retention import Protections
-from cfs.fs.client.shards.lane import Follow
+from cfs.fs.client.shards.lane import PiggybackedSetAttr
 from cfs.fs.client.snapshots import Snapshots
 from cfs.fs.client.trash import TRASH
 
@@ -64,7 +64,7 @@ class Attributes:
 
     async def change(self, op: meta.SetAttr) -> Attr:
         """Apply a `SetAttr` operation; see `setattr`."""
-        refuse(op.ino)
+        check_not_snapshot(op.ino)
         client, ino = self.client, op.ino
         attributes.check_values(op)  # an operation that cannot be encoded must not be queued
         if op.size is not None:
@@ -73,7 +73,7 @@ class Attributes:
         if changed is not None:
             return self._names.view(changed)
         file = client.inodes.file(ino)
-        follow = Follow(op)
+        follow = PiggybackedSetAttr(op)
         if file is not None and file.unclean:
             # Take the token now: the flush may send the operation.
             with client.fences.request() as token:
@@ -112,18 +112,18 @@ class Attributes:
         with client.fences.request() as token:
             await client.queue.drained(deadline)
             if held and file is not None:
-                follow = Follow(op)
+                follow = PiggybackedSetAttr(op)
                 follow.begin(await client.session.data_lane(shard, deadline))
                 return await self._await_reply(follow, file, token)
             _, result = await client.session.mutate(shard, op, deadline=deadline)
             return self._apply_reply(result.attrs[0], op, file, token)
 
-    async def _await_reply(self, follow: Follow, file: File, token: int) -> Attr:
-        _, result = await follow.answer(self.client.deadline())
+    async def _await_reply(self, follow: PiggybackedSetAttr, file: File, token: int) -> Attr:
+        _, result = await follow.result(self.client.deadline())
         return self._apply_reply(result.attrs[0], follow.op, file, token)
 
     def _apply_reply(self, attr: Attr, op: meta.SetAttr, file: File | None, token: int) -> Attr:
-        self.client.cache.learn_change(attr, token)
+        self.client.cache.store_change(attr, token)
         if op.atime_ns is not None and (inode := self.client.inodes.get(op.ino)) is not None:
             inode.atime_ns = UNREAD_NS
         if file is not None:
@@ -143,7 +143,7 @@ class Attributes:
             await client.ownership.acquire(file, deadline)
             if client.quotas.admits(file, size):
                 return
-            await client.quotas.make_room(file, size, deadline, ahead=0)
+            await client.quotas.reserve(file, size, deadline, ahead=0)
 
     async def _set_size(self, op: meta.SetAttr, size: int) -> Attr:
         """Set a file's size under the WRITE lease, committing dirty data first."""
@@ -235,7 +235,7 @@ class Attributes:
                 return totals
         if attr is None or not attr.project:
             return totals
-        return await client.quotas.narrowed(totals, attr.project, client.deadline())
+        return await client.quotas.cap_totals(totals, attr.project, client.deadline())
 
     # --- extended attributes
 
@@ -252,13 +252,13 @@ class Attributes:
         """Return an extended attribute. Raises ENODATA, EACCES, ENOTSUP, EINVAL."""
         if self._names.annexes.hides_xattr(name):
             raise FsError(errno.ENODATA)
-        if ino >= PAST:
+        if ino >= SNAPSHOT_BIT:
             return await self._snapshots.getxattr(ino, name, caller)
         check_space(name)
         attr = await self._names.getattr(ino)
         access.may_get_xattr(attr, name, caller)
         if name in lists.NAMES:
-            return access_list(attr, name)
+            return acl_xattr(attr, name)
         names = await self._xattr_names(ino)
         if name not in names:
             raise FsError(errno.ENODATA)
@@ -291,7 +291,7 @@ class Attributes:
             return None
         access.may_get_xattr(attr, name, caller)
         if name in lists.NAMES:
-            return access_list(attr, name)
+            return acl_xattr(attr, name)
         inode = self.client.inodes[ino]
         if inode.xattr_names is None:
             return None
@@ -315,11 +315,11 @@ class Attributes:
     ) -> frozenset[bytes]:
         if names:
             names -= {name for name in names if self._names.annexes.hides_xattr(name)}
-        return xattrs_shown(attr, names, caller)
+        return visible_xattrs(attr, names, caller)
 
     async def _xattr_names(self, ino: int) -> frozenset[bytes]:
-        if ino >= PAST:
-            return await self._snapshots.past.xattr_names(ino)
+        if ino >= SNAPSHOT_BIT:
+            return await self._snapshots.snapshot_view.xattr_names(ino)
         return await self.client.xattr_names.of(ino, self.client.deadline())
 
     async def setxattr(
@@ -340,7 +340,7 @@ class Attributes:
         attr = self.client.cache.attr(ino)
         if attr is not None and name in lists.NAMES:
             access.may_set_xattr(attr, op)
-            access_list_kept(attr, name)
+            stored_acl(attr, name)
         await self._change_xattr(op)
 
     def _set_as_mode(self, ino: int, value: bytes, caller: Caller | None) -> bool:
@@ -348,7 +348,7 @@ class Attributes:
 
         `cp -a` sets such an ACL on every file.
         """
-        inode = self.client.delegations.mine(ino)
+        inode = self.client.delegations.owned(ino)
         attr = inode.attr if inode is not None else None
         acl = lists.from_xattr(value)
         if attr is None or acl is None or acl.extended or attr.acl:
@@ -360,9 +360,9 @@ class Attributes:
 
     async def _change_xattr(self, op: meta.SetXattr | meta.RemoveXattr) -> None:
         if op.ino == TRASH and isinstance(op, meta.SetXattr):
-            await self._snapshots.order(op)
+            await self._snapshots.run_command(op)
             return
-        refuse(op.ino)
+        check_not_snapshot(op.ino)
         if self._names.annexes.hides_xattr(op.name):
             raise FsError(errno.EOPNOTSUPP, f"{op.name!r} is reserved for the S3 gateway")
         client = self.client
@@ -377,4 +377,4 @@ class Attributes:
                 inode.xattrs = {}
                 client.fences.close_ino(op.ino)
             for attr in result.attrs:
-                client.cache.learn_change(attr, token)
+                client.cache.store_change(attr, token)

@@ -50,7 +50,7 @@ class Claim:
         lane = await client.session.data_lane(self._shard, deadline)
         op = Lock(ino=ROOT_INO, owner=OWNER, kind=int(kind), start=OFFSET_MAX, end=OFFSET_MAX)
         try:
-            await lane.answer(lane.enqueue(op), deadline=deadline)
+            await lane.result(lane.enqueue(op), deadline=deadline)
         except FsError as error:
             if error.errno != errno.EAGAIN:
                 raise

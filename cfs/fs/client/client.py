@@ -27,18 +27,18 @@ from cfs.fs.client.inodes.access_times import AccessTimes
 from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.inodes.inode import Inodes
 from cfs.fs.client.inodes.xattr_names import XattrNames
-from cfs.fs.client.landing import Landing
 from cfs.fs.client.leases.delegation import Delegations
 from cfs.fs.client.leases.fences import Fences
+from cfs.fs.client.leases.in_flight import Touched
 from cfs.fs.client.leases.local_changes import LocalChanges
 from cfs.fs.client.leases.lock_table import LockTable
 from cfs.fs.client.leases.queue import Queue
 from cfs.fs.client.leases.states import Leases
-from cfs.fs.client.leases.underway import Touched
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.ports import Fetches, Kernel, MapView, Uploads
+from cfs.fs.client.receive_buffer import ReceiveBuffer
 from cfs.fs.client.shards.router import Router, new_session
-from cfs.fs.client.shards.session import GOODBYE_S, Session
+from cfs.fs.client.shards.session import CLOSE_TIMEOUT_S, Session
 from cfs.fs.data.waits import Waits
 from cfs.net.ports import EagerCalls, WallClock
 from cfs.net.tasks import try_start
@@ -91,31 +91,39 @@ class Client:
         self.leases = Leases(self.inodes, self.session, self.fences, self.limits)
         self.leases.let_go = self._prepare_release
         self.buffer = Buffer(self.limits.dirty)
-        self.landing = Landing(
-            room_bytes=self.limits.write,
-            bytes_max=self.limits.dirty + self.limits.landing_spare,
+        self.receive_buffer = ReceiveBuffer(
+            request_bytes=self.limits.write,
+            bytes_max=self.limits.dirty + self.limits.receive_spare,
         )
         self.space = Space(self.router, self.buffer, self.limits, uploader.spare)
         self.cache = Cache(
-            self.inodes, self.session, self.leases, self.fences, self.limits, self.queue.underway
+            self.inodes, self.session, self.leases, self.fences, self.limits, self.queue.in_flight
         )
         self.ownership = Ownership(
             inodes=self.inodes, leases=self.leases, session=self.session, cache=self.cache,
             fences=self.fences, buffer=self.buffer, limits=self.limits,
         )  # fmt: skip
         self.writeback = Writeback(
-            session=self.session, leases=self.leases, cache=self.cache, ownership=self.ownership,
-            fences=self.fences, buffer=self.buffer, landing=self.landing, space=self.space,
-            uploads=uploader, router=self.router, limits=self.limits,
-        )  # fmt: skip
+            session=self.session,
+            leases=self.leases,
+            cache=self.cache,
+            ownership=self.ownership,
+            fences=self.fences,
+            buffer=self.buffer,
+            receive_buffer=self.receive_buffer,
+            space=self.space,
+            uploads=uploader,
+            router=self.router,
+            limits=self.limits,
+        )
         self.unlinked = Unlinked(self.cache, self.ownership, self.writeback)
         self.xattr_names = XattrNames(self.session, self.fences, self.cache)
         self.delegations = Delegations(
             session=self.session, leases=self.leases, fences=self.fences, cache=self.cache,
-            ownership=self.ownership, limits=self.limits, tell_kernel=self._invalidate_kernel,
+            ownership=self.ownership, limits=self.limits, invalidate_kernel=self._invalidate_kernel,
         )  # fmt: skip
-        self.ownership.take_known = self.delegations.entries.take_known
-        self.queue.keeper = self.delegations
+        self.ownership.acquire_batch = self.delegations.entries.acquire_batch
+        self.queue.listener = self.delegations
         self.quotas = Quotas(self.session, self.router, self.fences, self.cache)
         self.local = LocalChanges(
             session=self.session, leases=self.leases, fences=self.fences, cache=self.cache,
@@ -148,17 +156,17 @@ class Client:
     async def _trim_cache(self) -> None:
         while True:
             await trio.sleep(CACHE_TRIM_S)
-            self.cache.tend()
+            self.cache.trim()
 
-    async def close(self, *, patience_s: float | None = None) -> None:
+    async def close(self, *, timeout_s: float | None = None) -> None:
         """Commit all changes and end the session. The nursery may be cancelled afterwards.
 
-        `patience_s` is how long to retry while the cluster does not respond; the default is the
+        `timeout_s` is how long to retry while the cluster does not respond; the default is the
         operation timeout. Raises if any change could not be stored, including changes acknowledged
         earlier. Raises immediately if the nursery passed to `start` is already cancelled, because
         commits need its tasks.
         """
-        patience_s = self.limits.patience_s if patience_s is None else patience_s
+        timeout_s = self.limits.timeout_s if timeout_s is None else timeout_s
         error: CfsError | None = None
         async with trio.open_nursery() as nursery:
 
@@ -167,8 +175,8 @@ class Client:
                 nursery.cancel_scope.cancel()
 
             nursery.start_soon(give_up)
-            error = await self._store_all(trio.current_time() + patience_s)
-            await self.access_times.tell(trio.current_time() + GOODBYE_S)
+            error = await self._store_all(trio.current_time() + timeout_s)
+            await self.access_times.send(trio.current_time() + CLOSE_TIMEOUT_S)
             await self.session.end()
             nursery.cancel_scope.cancel()
         if self._ended.is_set() and (self.buffer.used or self.queue.length):
@@ -203,7 +211,7 @@ class Client:
 
     def deadline(self) -> float:
         """Return the trio deadline for an operation that starts now."""
-        return trio.current_time() + self.limits.patience_s
+        return trio.current_time() + self.limits.timeout_s
 
     async def commit(self, ino: int) -> None:
         """Commit a file's dirty data, so that the next operation is ordered after it."""
@@ -217,7 +225,7 @@ class Client:
         """Return the leases held in a shard, including the pins of open files."""
         modes = {lease.ino: lease.modes for lease in self.cache.held(shard)}
         for file in self.ownership.files:
-            if file.opens and file.inode.shard == shard and not file.inode.made:
+            if file.opens and file.inode.shard == shard and not file.inode.local_only:
                 modes[file.ino] = modes.get(file.ino, 0) | Lease.OPEN
                 file.pinned = True
         return [Held(ino, int(mode)) for ino, mode in modes.items()]
@@ -251,13 +259,13 @@ class Client:
         """Return the directory entries and inodes that an operation changes."""
         return self.cache.touched(op)
 
-    async def begins(self, inos: Sequence[int]) -> None:
+    async def before_mutation(self, inos: Sequence[int]) -> None:
         """Drop the kernel's cached attributes of inodes that are about to change."""
         await self.kernel.drop_attributes(inos)
 
     def abandoned(self, op: Any) -> None:
         """Invalidate the cached state that an operation with an unprocessed reply changed."""
-        for ino in self.cache.unlearn(op):
+        for ino in self.cache.invalidate(op):
             self._invalidate_kernel(ino)
 
     async def reopened(self, shard: int) -> None:

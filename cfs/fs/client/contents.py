@@ -23,13 +23,13 @@ from cfs.fs.client.attributes import Attributes
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.client import Client
 from cfs.fs.client.handles import Handle, Handles
-from cfs.fs.client.landing import Kept, Landing
 from cfs.fs.client.locking import Locking
 from cfs.fs.client.names import Names
-from cfs.fs.client.numbers import PAST, refuse
-from cfs.fs.client.past import PastFile
+from cfs.fs.client.numbers import SNAPSHOT_BIT, check_not_snapshot
 from cfs.fs.client.reader import Reader
+from cfs.fs.client.receive_buffer import ReceiveBuffer, SlabSlice
 from cfs.fs.client.retention import Protections
+from cfs.fs.client.snapshot_view import SnapshotFile
 from cfs.net.tasks import try_start
 
 BACKOFF_S = 0.02
@@ -62,7 +62,7 @@ class Contents:
         self, ino: int, flags: int, *, caller: Caller | None = None, drop_ids: bool = False
     ) -> int:
         """Open a file and return a handle. Honours O_TRUNC, O_APPEND and O_SYNC."""
-        if ino >= PAST:
+        if ino >= SNAPSHOT_BIT:
             return await self._open_in_snapshot(ino, flags, caller)
         fh = self.try_open(ino, flags, caller=caller)
         if fh is not None:
@@ -72,7 +72,7 @@ class Contents:
         file.opens += 1
         try:
             attr = client.cache.attr(ino)
-            if attr is None and not file.pinned and await file.inode.arrived():
+            if attr is None and not file.pinned and await file.inode.wait_for_prefetch():
                 attr = client.cache.attr(ino)
             if attr is None and not file.pinned:
                 lease = Lease.READ | Lease.OPEN
@@ -135,7 +135,7 @@ class Contents:
         access.check(await self._names.getattr(ino), caller, access.wanted(flags))
         if flags & os.O_ACCMODE != os.O_RDONLY or flags & os.O_TRUNC:
             raise FsError(errno.EROFS)
-        return self.handles.open(PastFile(ino), flags)  # type: ignore[arg-type]
+        return self.handles.open(SnapshotFile(ino), flags)  # type: ignore[arg-type]
 
     async def create_file(
         self, parent: int, name: bytes, mode: int, flags: int, *, uid: int = 0, gid: int = 0,
@@ -187,7 +187,7 @@ class Contents:
             return None
         if attr is None:
             return None
-        file = self._names.made(attr, opened=True)
+        file = self._names.created(attr, opened=True)
         return self.handles.open(file, flags & ~os.O_TRUNC), attr
 
     async def create_unnamed(
@@ -195,7 +195,7 @@ class Contents:
         umask: int = 0, caller: Caller | None = None,
     ) -> tuple[int, Attr]:  # fmt: skip
         """Create and open an unnamed file, like O_TMPFILE; `link` can name it later."""
-        refuse(parent)
+        check_not_snapshot(parent)
         client = self.client
         shard = shard_of(Ino(parent))
         lease = Lease.READ | Lease.WRITE | Lease.OPEN
@@ -207,12 +207,12 @@ class Contents:
             with trio.CancelScope(shield=True):  # cancellation would leak the leases
                 _, result = await client.session.mutate(shard, op, deadline=client.deadline())
             attr = result.attrs[0]
-            inode = client.cache.learn_attr(attr, lease, token)
+            inode = client.cache.store_attr(attr, lease, token)
             file = client.ownership.file(attr.ino)
             if inode is not None:
                 inode.xattr_names = frozenset()
                 file.take_write(attr)
-                file.learn_tiles([], 0, 0)
+                file.store_tiles([], 0, 0)
             file.opens += 1
             if client.fences.passes(token, attr.ino):
                 client.pinned_now(attr.ino)
@@ -230,14 +230,14 @@ class Contents:
             return
         file = self.handles.files.pop(fh).file
         try:
-            await self._locks.drop_left(file.ino)
+            await self._locks.drop_orphaned(file.ino)
         finally:
             self._locks.closed(file)
 
     def try_release(self, fh: int) -> bool | None:
         """Non-blocking form of `release`; returns True if the handle was closed."""
         file = self.handles.handle(fh).file
-        if self._locks.holds_locks(file.ino) and not self.client.locks.alone(file.ino):
+        if self._locks.holds_locks(file.ino) and not self.client.locks.is_local(file.ino):
             return None
         del self.handles.files[fh]
         self._locks.drop_locks(file.ino)
@@ -272,7 +272,7 @@ class Contents:
             except FsError:
                 handle.report()
                 raise
-        await client.queue.passed(handle.file.ino, client.deadline())
+        await client.queue.wait_for_inode(handle.file.ino, client.deadline())
         handle.report()
 
     def try_fsync(self, fh: int) -> bool | None:
@@ -294,19 +294,21 @@ class Contents:
 
     # --- writing
 
-    async def write(self, fh: int, offset: int, data: bytes | Kept, *, placed: bool = False) -> int:
+    async def write(
+        self, fh: int, offset: int, data: bytes | SlabSlice, *, placed: bool = False
+    ) -> int:
         """Buffer a write and return the number of bytes accepted."""
         handle = self.handles.handle(fh)
         at = None if handle.flags & _APPEND and not placed else offset
         while (count := self._buffer(handle, at, data, placed=placed)) is None:
-            await self.make_way(handle.file, at, len(data))
+            await self.prepare_write(handle.file, at, len(data))
             if placed and handle.file.protection is not None:
                 return await self._append_pages(fh, offset, data)
         if count and handle.flags & SYNCED:
             await self.fsync(fh)
         return count
 
-    async def _append_pages(self, fh: int, offset: int, data: bytes | Kept) -> int:
+    async def _append_pages(self, fh: int, offset: int, data: bytes | SlabSlice) -> int:
         """Write a kernel's pages back to a protected file. Raises EPERM unless they only append.
 
         The first page repeats the bytes that the file ends with.
@@ -314,7 +316,7 @@ class Contents:
         handle = self.handles.handle(fh)
         file = handle.file
         file.check_write(appends=True)
-        pages = bytes(data.view if isinstance(data, Kept) else data)
+        pages = bytes(data.view if isinstance(data, SlabSlice) else data)
         with trio.move_on_after(EARLIER_PAGES_S):
             while file.size < offset:  # noqa: ASYNC110 - rare, and nothing signals a new size
                 await trio.sleep(BACKOFF_S)
@@ -322,13 +324,13 @@ class Contents:
         file.check_write(appends=pages.startswith(existing))
         at, new = offset + len(existing), pages[len(existing) :]
         while self._buffer(handle, at, new) is None:
-            await self.make_way(file, at, len(new))
+            await self.prepare_write(file, at, len(new))
         if handle.flags & SYNCED:
             await self.fsync(fh)
         return len(pages)
 
     def try_write(
-        self, fh: int, offset: int, data: Any, landing: Landing | None = None, *,
+        self, fh: int, offset: int, data: Any, landing: ReceiveBuffer | None = None, *,
         placed: bool = False,
     ) -> int | None:  # fmt: skip
         """Non-blocking form of `write`; `data` may be a memoryview. Raises EBADF, EFBIG, EIO."""
@@ -339,7 +341,7 @@ class Contents:
         return self._buffer(handle, at, data, landing, placed=placed)
 
     def _buffer(
-        self, handle: Handle, at: int | None, data: Any, landing: Landing | None = None, *,
+        self, handle: Handle, at: int | None, data: Any, landing: ReceiveBuffer | None = None, *,
         placed: bool = False,
     ) -> int | None:  # fmt: skip
         """Buffer a write if that needs no waiting; `at=None` appends."""
@@ -361,7 +363,7 @@ class Contents:
             file.check_write(appends=offset >= file.size)
         if offset + count > SIZE_MAX:
             count = bytes_left_at(offset)
-            data = data.first(count) if isinstance(data, Kept) else data[:count]
+            data = data.first(count) if isinstance(data, SlabSlice) else data[:count]
         client = self.client
         if landing is not None:
             data = landing.keep(count) or data
@@ -380,7 +382,7 @@ class Contents:
             and client.quotas.admits(file, _end(file, at, count))
         )
 
-    async def make_way(self, file: File, at: int | None, count: int) -> None:
+    async def prepare_write(self, file: File, at: int | None, count: int) -> None:
         """Wait for the lease, buffer memory, quota and free space that a write needs."""
         client = self.client
         deadline = client.deadline()
@@ -401,7 +403,7 @@ class Contents:
                 with trio.move_on_at(deadline):
                     await client.buffer.wait()
             elif not client.quotas.admits(file, _end(file, at, count)):
-                await client.quotas.make_room(file, _end(file, at, count), deadline)
+                await client.quotas.reserve(file, _end(file, at, count), deadline)
             elif not await client.space.check(count):
                 raise FsError(errno.ENOSPC)
 

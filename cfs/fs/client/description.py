@@ -20,10 +20,10 @@ from cfs.net.tasks import run_all
 
 FILES_MAX = 256
 """Maximum number of files in one request."""
-AT_ONCE = 64
+CONCURRENCY = 64
 
 
-class Described(NamedTuple):
+class FileDescription(NamedTuple):
     """A file's attributes and the value of one extended attribute."""
 
     attr: Attr
@@ -31,9 +31,9 @@ class Described(NamedTuple):
     """The xattr's value, or None if the file does not have it."""
 
 
-async def describe(files: Files, inos: Iterable[int], name: bytes) -> dict[int, Described]:
+async def describe(files: Files, inos: Iterable[int], name: bytes) -> dict[int, FileDescription]:
     """Return the attributes and the xattr `name` of each file; deleted files are omitted."""
-    results: dict[int, Described] = {}
+    results: dict[int, FileDescription] = {}
     by_shard: defaultdict[int, list[int]] = defaultdict(list)
     singles: list[int] = []
     for ino in inos:
@@ -51,7 +51,7 @@ async def describe(files: Files, inos: Iterable[int], name: bytes) -> dict[int, 
     async def fetch_single(ino: int) -> None:
         try:
             attr = await files.getattr(ino)
-            results[ino] = Described(attr, await files.find_xattr(ino, name))
+            results[ino] = FileDescription(attr, await files.find_xattr(ino, name))
         except FsError as error:
             if error.errno != errno.ENOENT:
                 raise
@@ -61,8 +61,8 @@ async def describe(files: Files, inos: Iterable[int], name: bytes) -> dict[int, 
         for shard, wanted in by_shard.items()
         for at in range(0, len(wanted), FILES_MAX)
     ]
-    await run_all(fetch_batch, requests, at_once=AT_ONCE)
-    await run_all(fetch_single, singles, at_once=AT_ONCE)
+    await run_all(fetch_batch, requests, at_once=CONCURRENCY)
+    await run_all(fetch_single, singles, at_once=CONCURRENCY)
     return results
 
 
@@ -79,9 +79,11 @@ def _is_local(files: Files, ino: int, name: bytes) -> bool:
     return name not in inode.xattr_names or name in inode.xattrs
 
 
-async def _fetch(files: Files, shard: int, inos: list[int], name: bytes) -> dict[int, Described]:
+async def _fetch(
+    files: Files, shard: int, inos: list[int], name: bytes
+) -> dict[int, FileDescription]:
     client = files.client
-    results: dict[int, Described] = {}
+    results: dict[int, FileDescription] = {}
     with client.fences.request() as token:
         request = Layouts(
             shard=shard, session=client.session.id, inos=tuple(inos), length=0, xattr=name
@@ -90,7 +92,7 @@ async def _fetch(files: Files, shard: int, inos: list[int], name: bytes) -> dict
             shard, "meta.layouts", request, deadline=client.deadline()
         )
         for layout, value in zip(reply.layouts, reply.xattrs or (), strict=False):
-            client.cache.learn_attr(layout.attr, layout.lease & Lease.READ, token)
+            client.cache.store_attr(layout.attr, layout.lease & Lease.READ, token)
             if not files.outdated(layout.attr):
-                results[layout.attr.ino] = Described(files.view(layout.attr), value)
+                results[layout.attr.ino] = FileDescription(files.view(layout.attr), value)
     return results

@@ -21,15 +21,15 @@ from cfs.core.ids import Ino, shard_of
 from cfs.core.meta import access
 from cfs.fs.client.client import Client
 from cfs.fs.client.handles import Directory, Handles
-from cfs.fs.client.inodes.listing_ahead import ListingAhead
-from cfs.fs.client.inodes.name import Name
+from cfs.fs.client.inodes.directory_prefetch import DirectoryPrefetcher
+from cfs.fs.client.inodes.name import CachedEntry
 from cfs.fs.client.listing import Listed
 from cfs.fs.client.names import Names
-from cfs.fs.client.numbers import PAST
+from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.fs.client.snapshots import Snapshots
 from cfs.net.tasks import open_tasks
 
-_Entry = TypeVar("_Entry", Listed, Name)
+_Entry = TypeVar("_Entry", Listed, CachedEntry)
 
 READDIR_ENTRIES = 1024
 
@@ -45,7 +45,7 @@ class Directories:
         self._handles = handles
         self._directories = handles.directories
         self._snapshots = snapshots
-        self._prefetcher = ListingAhead(client)
+        self._prefetcher = DirectoryPrefetcher(client)
 
     async def opendir(self, ino: int, *, caller: Caller | None = None) -> int:
         """Open a directory and return a handle. Raises ENOTDIR, EACCES."""
@@ -75,7 +75,7 @@ class Directories:
     async def fsyncdir(self, handle: int) -> None:
         """Return when every change made in the directory is durable. Raises EIO after a loss."""
         client, ino = self.client, self._directories[handle].ino
-        await client.queue.passed(ino, client.deadline())
+        await client.queue.wait_for_inode(ino, client.deadline())
         refused = client.delegations.unsynced.pop(ino, None)
         error = client.delegations.failed.pop(ino, refused)
         if error is not None:
@@ -99,11 +99,11 @@ class Directories:
 
     async def _read(self, handle: int, cookie: int, limit: int, *, plain: bool) -> list[Listed]:
         directory = self._directories[handle]
-        if directory.ino >= PAST:
+        if directory.ino >= SNAPSHOT_BIT:
             return await self._snapshots.list_page(directory.ino, cookie, limit)
         listed = self._list_cached(directory.ino, cookie, limit)
         inode = self.client.inodes.get(directory.ino) if listed is None else None
-        if inode is not None and await inode.arrived():
+        if inode is not None and await inode.wait_for_prefetch():
             listed = self._list_cached(directory.ino, cookie, limit)
         if listed is None:
             listed = await self._list_page(directory, cookie, limit, plain=plain)
@@ -126,7 +126,7 @@ class Directories:
             else visible
         )
 
-    def try_names(self, ino: int) -> list[Name] | None:
+    def try_names(self, ino: int) -> list[CachedEntry] | None:
         """Return a fully cached directory's entries in cookie order; do not modify the list."""
         names = self.client.cache.listing(ino)
         if names is None:
@@ -192,9 +192,9 @@ class Directories:
             leased = client.cache.grant_directory(ino, reply.lease, token)
             for entry, modes in zip(reply.entries, reply.leased, strict=True):
                 if leased:
-                    client.cache.learn_entry(ino, entry, reply.at, token)
+                    client.cache.store_entry(ino, entry, reply.at, token)
                 if entry.attr is not None:
-                    self._names.learn(entry.attr, modes, token)
+                    self._names.store_attr(entry.attr, modes, token)
                     self._names.found_in(ino, entry.ino)
             self._track_progress(directory, cookie, reply, leased=leased, token=token)
         page = [

@@ -12,7 +12,7 @@ import trio
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Caller
-from cfs.core.api.trees import ControlJob, TakeTree
+from cfs.core.api.trees import CloneTree, ControlJob
 from cfs.fs.client.annexes import Annexes
 from cfs.fs.client.attributes import Attributes
 from cfs.fs.client.buffers.file import File
@@ -21,19 +21,19 @@ from cfs.fs.client.client import Client
 from cfs.fs.client.contents import Contents
 from cfs.fs.client.directories import READDIR_ENTRIES, Directories
 from cfs.fs.client.handles import Handle, Handles
-from cfs.fs.client.handover import Handed, Handover
-from cfs.fs.client.inodes.name import Name
-from cfs.fs.client.landing import Kept, Landing
+from cfs.fs.client.handover import ClientState, Handover
+from cfs.fs.client.inodes.name import CachedEntry
 from cfs.fs.client.leases.recall import Recalls
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.listing import Listed
 from cfs.fs.client.locking import Locking
 from cfs.fs.client.names import Names
-from cfs.fs.client.numbers import PAST
+from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.fs.client.paths import Paths
 from cfs.fs.client.ports import Fetches, Kernel, MapView, Uploads
 from cfs.fs.client.ranges import Ranges
 from cfs.fs.client.reader import Reader
+from cfs.fs.client.receive_buffer import ReceiveBuffer, SlabSlice
 from cfs.fs.client.retention import Protections
 from cfs.fs.client.snapshots import Snapshots
 from cfs.fs.client.trees import Trees
@@ -112,7 +112,7 @@ class Files:
         `patience_s` is how long to retry while the cluster does not respond; the default is the
         operation timeout.
         """
-        await self.client.close(patience_s=patience_s)
+        await self.client.close(timeout_s=patience_s)
 
     def attach(self, kernel: Kernel) -> None:
         """Register a kernel cache to invalidate before each lease is released."""
@@ -121,11 +121,11 @@ class Files:
     async def on_recall(self, context: Any, request: meta.Recall, payload: Any) -> meta.Empty:
         """Handle a lease recall; register this for `client.recall` with the connection pool."""
         del context, payload
-        return await self._recalls.answer(request)
+        return await self._recalls.handle(request)
 
     def trust_left_s(self, ino: int) -> float:
         """Return how many seconds the kernel may cache the attributes of `ino`."""
-        if ino >= PAST:
+        if ino >= SNAPSHOT_BIT:
             return self._snapshots.trust_s(ino)
         client = self.client
         inode = client.inodes.get(ino)
@@ -133,13 +133,13 @@ class Files:
             return 0.0
         if inode.changing:
             return 0.0
-        if inode.file is not None and not inode.file.foreseen:
+        if inode.file is not None and not inode.file.attrs_predictable:
             return 0.0
         return client.session.trust_left_s(inode.shard)
 
     def lease_epoch(self, ino: int) -> int | None:
         """Return an id of the continuous lease held on an inode, or None without a lease."""
-        if ino >= PAST:
+        if ino >= SNAPSHOT_BIT:
             return self._snapshots.lease(ino)
         inode = self.client.inodes.get(ino)
         return inode.epoch if inode is not None and self.client.cache.leased(inode) else None
@@ -322,7 +322,7 @@ class Files:
         """
         return self._directories.pages(ino, plain=plain, caller=caller)
 
-    def try_names(self, ino: int) -> list[Name] | None:
+    def try_names(self, ino: int) -> list[CachedEntry] | None:
         """Return a fully cached directory's entries in cookie order; do not modify the list."""
         return self._directories.try_names(ino)
 
@@ -458,7 +458,9 @@ class Files:
         """Keep a file from being reclaimed for some seconds from now. Raises ENOENT."""
         await self._contents.keep(ino, seconds)
 
-    async def write(self, fh: int, offset: int, data: bytes | Kept, *, placed: bool = False) -> int:
+    async def write(
+        self, fh: int, offset: int, data: bytes | SlabSlice, *, placed: bool = False
+    ) -> int:
         """Buffer a write and return the number of bytes accepted.
 
         O_APPEND ignores `offset` unless `placed` is set. `placed` marks pages modified through
@@ -468,7 +470,7 @@ class Files:
         return await self._contents.write(fh, offset, data, placed=placed)
 
     def try_write(
-        self, fh: int, offset: int, data: Any, landing: Landing | None = None, *,
+        self, fh: int, offset: int, data: Any, landing: ReceiveBuffer | None = None, *,
         placed: bool = False,
     ) -> int | None:  # fmt: skip
         """Non-blocking form of `write`; `data` may be a memoryview. Raises EBADF, EFBIG, EIO.
@@ -640,7 +642,7 @@ class Files:
 
     # --- tree jobs
 
-    async def take_tree(self, request: TakeTree) -> dict[str, Any]:
+    async def take_tree(self, request: CloneTree) -> dict[str, Any]:
         """Start a tree copy job and return a dict with its `id`. Raises Refused."""
         return await self._trees.take_tree(request)
 
@@ -654,7 +656,7 @@ class Files:
 
     # --- handover to another process
 
-    async def hand_over(self, deadline: float) -> Handed:
+    async def hand_over(self, deadline: float) -> ClientState:
         """Commit all changes, suspend the session, and return the state for the new process.
 
         The client must not be used during or after this call, except for `keep_on`. If a commit
@@ -666,6 +668,6 @@ class Files:
         """Resume the session after an aborted handover."""
         self._handover.keep_on()
 
-    def take_over(self, handed: Handed) -> None:
+    def take_over(self, handed: ClientState) -> None:
         """Import another process's state; call this before any other operation."""
         self._handover.take_over(handed)

@@ -24,15 +24,15 @@ from cfs.fs.client.buffers.file import File
 from cfs.fs.client.client import Client
 from cfs.fs.client.handles import Directory, Handle, Handles
 from cfs.fs.client.locking import Locking
-from cfs.fs.client.numbers import PAST
-from cfs.fs.client.past import PastFile
-from cfs.fs.client.shards.session import GOODBYE_S
+from cfs.fs.client.numbers import SNAPSHOT_BIT
+from cfs.fs.client.shards.session import CLOSE_TIMEOUT_S
+from cfs.fs.client.snapshot_view import SnapshotFile
 
 POLL_S = 0.01
 """Poll interval while waiting for in-flight operations to complete."""
 
 
-class Opened(msgspec.Struct, frozen=True, array_like=True):
+class OpenFileState(msgspec.Struct, frozen=True, array_like=True):
     """An open file in a handover; `error` is the errno of an unreported data loss."""
 
     fh: int
@@ -41,7 +41,7 @@ class Opened(msgspec.Struct, frozen=True, array_like=True):
     error: int = 0
 
 
-class Locked(msgspec.Struct, frozen=True, array_like=True):
+class LockState(msgspec.Struct, frozen=True, array_like=True):
     """One owner's locks on one file in a handover."""
 
     ino: int
@@ -52,16 +52,16 @@ class Locked(msgspec.Struct, frozen=True, array_like=True):
     unsure: bool
 
 
-class Handed(msgspec.Struct, frozen=True, array_like=True):
+class ClientState(msgspec.Struct, frozen=True, array_like=True):
     """The client state that the old process passes to the new one."""
 
     session: int
     numbering: dict[int, int]
     """The next sequence number in each shard."""
-    files: tuple[Opened, ...]
+    files: tuple[OpenFileState, ...]
     directories: tuple[tuple[int, int], ...]
     """Open directories as (handle, inode) pairs."""
-    locks: tuple[Locked, ...]
+    locks: tuple[LockState, ...]
     next_handle: int
     next_ticket: int
     losses: tuple[int, ...] = ()
@@ -76,14 +76,14 @@ class Handover:
         self._handles = handles
         self._locks = locks
 
-    async def hand_over(self, deadline: float) -> Handed:
+    async def hand_over(self, deadline: float) -> ClientState:
         """Commit all changes, suspend the session, and return the state for the new process."""
         client = self.client
         try:
             await client.writeback.flush_all(deadline)
             await client.queue.drained(deadline)
             await client.locks.settle_all(deadline)
-            await client.access_times.tell(min(deadline, trio.current_time() + GOODBYE_S))
+            await client.access_times.send(min(deadline, trio.current_time() + CLOSE_TIMEOUT_S))
             for file in list(client.ownership.files):
                 if file.opens and not file.pinned:
                     await client.pin(file.ino, deadline)
@@ -96,13 +96,13 @@ class Handover:
         except CfsError:
             self.keep_on()
             raise
-        return Handed(
+        return ClientState(
             session=client.session.id,
             numbering=client.session.numbering(),
             files=tuple(_opened_file(fh, h) for fh, h in self._handles.files.items()),
             directories=tuple((fh, d.ino) for fh, d in self._handles.directories.items()),
             locks=tuple(
-                Locked(ino, flock, owner, locks.ranges, tuple(locks.fhs), locks.unsure)
+                LockState(ino, flock, owner, locks.ranges, tuple(locks.fhs), locks.unsure)
                 for ino in client.locks.locked()
                 for (flock, owner), locks in client.locks.of(ino).items()
             ),
@@ -113,9 +113,9 @@ class Handover:
 
     def keep_on(self) -> None:
         """Resume the session after an aborted handover."""
-        self.client.session.go_on()
+        self.client.session.resume()
 
-    def take_over(self, handed: Handed) -> None:
+    def take_over(self, handed: ClientState) -> None:
         """Import another process's state; call this before any other operation."""
         client, handles = self.client, self._handles
         client.session.adopt(handed.numbering)
@@ -134,13 +134,13 @@ class Handover:
             handles.directories[fh] = Directory(ino)
         for locked in handed.locks:
             locks = client.locks.enter(locked.ino, (locked.flock, locked.owner))
-            locks.ranges = locks.told = locked.ranges
+            locks.ranges = locks.reported = locked.ranges
             locks.fhs = set(locked.fhs)
             locks.unsure = locked.unsure
 
-    def _file_of(self, opened: Opened) -> File:
-        if opened.ino >= PAST:
-            return PastFile(opened.ino)  # type: ignore[return-value]
+    def _file_of(self, opened: OpenFileState) -> File:
+        if opened.ino >= SNAPSHOT_BIT:
+            return SnapshotFile(opened.ino)  # type: ignore[return-value]
         file = self.client.ownership.file(opened.ino)
         file.opens += 1
         file.pinned = True
@@ -149,9 +149,9 @@ class Handover:
         return file
 
 
-def _opened_file(fh: int, handle: Handle) -> Opened:
+def _opened_file(fh: int, handle: Handle) -> OpenFileState:
     file = handle.file
     if handle.errors_seen == file.error_count:
-        return Opened(fh, file.ino, handle.flags)
+        return OpenFileState(fh, file.ino, handle.flags)
     number = file.error.errno if isinstance(file.error, FsError) else None
-    return Opened(fh, file.ino, handle.flags, number or errno.EIO)
+    return OpenFileState(fh, file.ino, handle.flags, number or errno.EIO)

@@ -10,7 +10,7 @@ MIB = 1 << 20
 class Limits(msgspec.Struct, frozen=True, kw_only=True):
     """The limits of one client; sizes are in bytes."""
 
-    patience_s: float = 60.0
+    timeout_s: float = 60.0
     """An operation is retried this long, then fails with ETIMEDOUT: longer than any failover."""
     attempt_s: float = 4.0
     """Timeout of one call to one node, which detects a dead node that sends no reset."""
@@ -55,7 +55,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     """Maximum dirty data across all files; writers wait above it."""
     write: int = 1 * MIB
     """Maximum size of one write request from a gateway."""
-    landing_spare: int = 16 * MIB
+    receive_spare: int = 16 * MIB
     """Receive buffer space beyond `dirty`: the current slab and a partly committed one."""
     flush_at: int = 8 * MIB
     """Dirty bytes at which a file is flushed immediately, so upload overlaps writing."""

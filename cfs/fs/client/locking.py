@@ -30,9 +30,9 @@ from cfs.core.meta.records import Range
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.client import Client
 from cfs.fs.client.handles import Handles
-from cfs.fs.client.inodes.inode import Owned, Owner
+from cfs.fs.client.inodes.inode import Owner, OwnerLocks
 from cfs.fs.client.leases.lock_table import restoring
-from cfs.fs.client.numbers import PAST
+from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.net.tasks import try_start
 
 _LOG = structlog.get_logger()
@@ -58,7 +58,7 @@ class Locking:
         flock: bool = False, fh: int | None = None,
     ) -> None:  # fmt: skip
         """Lock, convert or unlock the inclusive byte range `[start, end]`."""
-        if ino >= PAST:
+        if ino >= SNAPSHOT_BIT:
             return  # snapshots are immutable and need no locks
         if flock:
             start, end = 0, OFFSET_MAX
@@ -66,7 +66,7 @@ class Locking:
             await self._unlock(ino, owner, start, end, flock=flock)
             return
         table, key = self.client.locks, (flock, owner)
-        if not table.alone(ino):
+        if not table.is_local(ino):
             await table.claim(ino, self.client.deadline())
         if self.try_setlk(ino, owner, start, end, kind, pid, wait=wait, flock=flock, fh=fh):
             return
@@ -91,13 +91,13 @@ class Locking:
     ) -> bool:  # fmt: skip
         """Non-blocking form of `setlk`; returns True if done. Raises EAGAIN, EINVAL, ENOLCK."""
         table, key = self.client.locks, (flock, owner)
-        if not table.alone(ino):
+        if not table.is_local(ino):
             return False
         start, end = (0, OFFSET_MAX) if flock else (start, min(end, OFFSET_MAX))
         if not 0 <= start <= end:
             raise FsError(errno.EINVAL)
         if kind == _NONE:
-            table.give_up(ino, key, start, end)
+            table.unlock(ino, key, start, end)
             return True
         try:
             record = table.take(ino, key, Range(start, end, kind, pid))
@@ -105,7 +105,7 @@ class Locking:
             if error.errno != errno.EAGAIN:
                 raise
             if flock:  # per flock(2), a refused or blocked conversion drops the old lock
-                table.give_up(ino, key)
+                table.unlock(ino, key)
             if wait:
                 return False  # the shard manages the wait queue
             raise
@@ -119,10 +119,10 @@ class Locking:
     ) -> tuple[int, int, int, int] | None:  # fmt: skip
         """Return a conflicting lock as `(start, end, kind, pid)`, or None; pid 0 is remote."""
         del pid
-        if ino >= PAST:
+        if ino >= SNAPSHOT_BIT:
             return None
         client = self.client
-        if client.locks.alone(ino):
+        if client.locks.is_local(ino):
             conflict = client.locks.blocker(ino, (flock, owner), start, end, kind)
             return (
                 None
@@ -161,10 +161,10 @@ class Locking:
         """Release the locks of `owner` or of closed handles; False if that needs the shard."""
         if not self.holds_locks(ino, owner):
             return True
-        if not self.client.locks.alone(ino):
+        if not self.client.locks.is_local(ino):
             return False
         for key in self._orphaned_owners(ino) if owner is None else [(False, owner)]:
-            self.client.locks.give_up(ino, key)
+            self.client.locks.unlock(ino, key)
         return True
 
     async def drop(self, ino: int, owner: int) -> None:
@@ -172,7 +172,7 @@ class Locking:
         if not self.drop_locks(ino, owner):
             await self._unlock(ino, owner, 0, OFFSET_MAX, flock=False)
 
-    async def drop_left(self, ino: int) -> None:
+    async def drop_orphaned(self, ino: int) -> None:
         """Release the locks of owners that have no open handle left."""
         if not self.drop_locks(ino):
             for flock, owner in self._orphaned_owners(ino):
@@ -180,7 +180,7 @@ class Locking:
 
     def closed(self, file: File) -> None:
         """Decrement a file's open count and release locks whose last handle was closed."""
-        if file.ino >= PAST:
+        if file.ino >= SNAPSHOT_BIT:
             return
         client = self.client
         file.opens -= 1
@@ -195,7 +195,7 @@ class Locking:
 
     # --- locking
 
-    async def _take(self, op: Lock, record: Owned, *, wait: bool) -> bool:
+    async def _take(self, op: Lock, record: OwnerLocks, *, wait: bool) -> bool:
         """Request a lock; on a conflict return False with `wait`, else raise EAGAIN."""
         deadline = self.client.deadline()
         pause_s = PAUSE_MIN_S
@@ -218,7 +218,7 @@ class Locking:
                 raise
             return True
 
-    async def _request(self, op: Lock, record: Owned, deadline: float) -> None:
+    async def _request(self, op: Lock, record: OwnerLocks, deadline: float) -> None:
         locks = self.client.locks
         shard = shard_of(Ino(op.ino))
         lane = await self.client.session.data_lane(shard, deadline)
@@ -232,8 +232,8 @@ class Locking:
                 # Repeat if the session expired meanwhile: the lock may have been lost with it.
                 expiries = locks.expiries[shard]
                 with trio.CancelScope(shield=downgrades):
-                    locks.tell(op.ino, lane)
-                    await lane.answer(lane.enqueue(op), deadline=deadline)
+                    locks.report(op.ino, lane)
+                    await lane.result(lane.enqueue(op), deadline=deadline)
         except FsError:
             raise
         except BaseException:
@@ -243,7 +243,7 @@ class Locking:
             record.unsure = True
             raise
         record.ranges = set_range(record.ranges, op.start, op.end, op.kind, op.pid)
-        record.told = set_range(record.told, op.start, op.end, op.kind, op.pid)
+        record.reported = set_range(record.reported, op.start, op.end, op.kind, op.pid)
 
     async def _recall_local_locks(self, op: Lock, deadline: float) -> None:
         """Force the client that manages a file's locks locally to report them to the shard."""
@@ -253,7 +253,7 @@ class Locking:
             )
         await self._find_conflict(op.ino, op.owner, op.start, op.end, op.kind, flock=op.flock)
 
-    async def _wait_and_take(self, op: Lock, record: Owned) -> None:
+    async def _wait_and_take(self, op: Lock, record: OwnerLocks) -> None:
         client = self.client
         if self._waiters >= client.limits.lock_waiters:
             raise FsError(errno.ENOLCK, f"too many blocked lock requests ({self._waiters})")
@@ -298,8 +298,8 @@ class Locking:
             return  # nothing was ever locked
         if start < 0 or end < start:
             raise FsError(errno.EINVAL)
-        if table.alone(ino):
-            table.give_up(ino, key, start, end)
+        if table.is_local(ino):
+            table.unlock(ino, key, start, end)
             return
         left = set_range(record.ranges, start, end, _NONE, 0)
         if left == record.ranges and not record.busy and not record.unsure:
@@ -311,8 +311,8 @@ class Locking:
         try:
             with trio.CancelScope(shield=True):
                 lane = await client.session.data_lane(shard_of(Ino(ino)), deadline)
-            table.tell(ino, lane)
-            record.ranges = record.told = set_range(record.ranges, start, end, _NONE, 0)
+            table.report(ino, lane)
+            record.ranges = record.reported = set_range(record.ranges, start, end, _NONE, 0)
             waiting = lane.enqueue(op)
             with trio.move_on_at(deadline) as scope:
                 await waiting.done.wait()

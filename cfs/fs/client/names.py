@@ -33,15 +33,15 @@ from cfs.fs.client import link_notes
 from cfs.fs.client.annexes import Annexes
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.client import Client
-from cfs.fs.client.inodes.name import UNKNOWN_COOKIE, Name
-from cfs.fs.client.numbers import PAST, refuse
+from cfs.fs.client.inodes.name import UNKNOWN_COOKIE, CachedEntry
+from cfs.fs.client.numbers import SNAPSHOT_BIT, check_not_snapshot
 from cfs.fs.client.snapshots import Snapshots
 from cfs.fs.client.trash import TRASH
 
 _LOG = structlog.get_logger()
 _Op = TypeVar("_Op")
 
-LOOKS_MAX = 16
+LOOKUP_ATTEMPTS_MAX = 16
 """Lookup attempts for a constantly changing entry; the last result is then accepted."""
 RENAME_NOREPLACE = 1
 RENAME_EXCHANGE = 2
@@ -65,7 +65,7 @@ class Names:
     async def lookup(self, parent: int, name: bytes, *, caller: Caller | None = None) -> Attr:
         """Look up a name in a directory. Raises ENOENT, ENOTDIR, ENAMETOOLONG, EACCES."""
         self.annexes.check_name(name)
-        if parent >= PAST or name == SNAPSHOTS:
+        if parent >= SNAPSHOT_BIT or name == SNAPSHOTS:
             return await self._snapshots.lookup(parent, name, caller)
         if len(name) > NAME_BYTES_MAX:
             raise FsError(errno.ENAMETOOLONG)
@@ -120,7 +120,7 @@ class Names:
         return None if cached is None else cached.ino
 
     async def _lookup_uncached(self, parent: int, name: bytes) -> Attr:
-        for retries in reversed(range(LOOKS_MAX)):
+        for retries in reversed(range(LOOKUP_ATTEMPTS_MAX)):
             ino, attr = await self._lookup(parent, name)
             cached = self.client.cache.name(parent, name)
             if cached is not None and cached.ino not in (0, ino):
@@ -161,14 +161,14 @@ class Names:
             leased = client.cache.grant_directory(parent, reply.directory_lease, token)
             if entry is None:
                 if leased:
-                    absent = Name(name, 0, 0, UNKNOWN_COOKIE, reply.at)
-                    client.cache.learn_name(parent, absent, token)
+                    absent = CachedEntry(name, 0, 0, UNKNOWN_COOKIE, reply.at)
+                    client.cache.store_name(parent, absent, token)
                 raise FsError(errno.ENOENT)
             if leased:
-                client.cache.learn_entry(parent, entry, reply.at, token)
+                client.cache.store_entry(parent, entry, reply.at, token)
             attr = entry.attr
             if attr is not None:
-                self.learn(attr, reply.lease, token)
+                self.store_attr(attr, reply.lease, token)
                 self.found_in(parent, attr.ino)
                 if self.outdated(attr):
                     attr = None
@@ -191,12 +191,12 @@ class Names:
 
     async def getattr(self, ino: int) -> Attr:
         """Return an inode's attributes, including uncommitted local changes. Raises ENOENT."""
-        if ino >= PAST:
+        if ino >= SNAPSHOT_BIT:
             return await self._snapshots.getattr(ino)
         client = self.client
         file = client.inodes.file(ino)
         if file is not None and file.unclean:
-            await client.ownership.sure(file, client.deadline())
+            await client.ownership.revalidate(file, client.deadline())
         attr = client.cache.attr(ino)
         while attr is None:
             shard = shard_of(Ino(ino))
@@ -206,7 +206,7 @@ class Names:
                 reply: meta.GetAttrReply = await client.session.read(
                     shard, "meta.getattr", request, deadline=client.deadline()
                 )
-                self.learn(reply.attr, reply.lease, token)
+                self.store_attr(reply.attr, reply.lease, token)
             # If the reply raced with a local change, use the cache or fetch again.
             attr = client.cache.attr(ino) if self.outdated(reply.attr) else reply.attr
         return self.view(attr)
@@ -238,9 +238,9 @@ class Names:
         if inode is not None and inode.attr is not None:
             self.client.access_times.note(inode, inode.attr, inode.attr.mtime_ns)
 
-    def learn(self, attr: Attr, modes: int, token: int) -> None:
+    def store_attr(self, attr: Attr, modes: int, token: int) -> None:
         """Cache attributes and a granted READ lease; `acquire` and `create` handle WRITE."""
-        self.client.cache.learn_attr(attr, modes & Lease.READ, token)
+        self.client.cache.store_attr(attr, modes & Lease.READ, token)
 
     # --- creating
 
@@ -249,7 +249,7 @@ class Names:
         target: bytes = b"", opened: bool = False, umask: int = 0, caller: Caller | None = None,
     ) -> tuple[Attr, File | None]:  # fmt: skip
         """Create an inode of the type in `mode`; return its attributes and any `File`."""
-        refuse(parent)
+        check_not_snapshot(parent)
         client = self.client
         shard, regular = shard_of(Ino(parent)), stat.S_ISREG(mode)
         lease = int(Lease.READ)
@@ -261,18 +261,18 @@ class Names:
         )  # fmt: skip
         created = await client.local.create(op, client.deadline())
         if created is not None:
-            return created, self.made(created, opened=opened) if regular else None
+            return created, self.created(created, opened=opened) if regular else None
         with client.fences.request() as token:
             at, result = await client.session.mutate(shard, op, deadline=client.deadline())
             if not result.attrs:  # happens only for a directory created in another shard
                 client.abandoned(op)
                 return await self.getattr(result.ino), None
             attr, directory = result.attrs[0], result.attrs[1]
-            client.cache.learn_change(directory, token)
-            entry = Name(name, attr.ino, stat.S_IFMT(mode), UNKNOWN_COOKIE, at)
+            client.cache.store_change(directory, token)
+            entry = CachedEntry(name, attr.ino, stat.S_IFMT(mode), UNKNOWN_COOKIE, at)
             client.cache.change_name(parent, entry, token)
             same_shard = shard_of(Ino(attr.ino)) == shard
-            inode = client.cache.learn_attr(attr, lease, token) if same_shard else None
+            inode = client.cache.store_attr(attr, lease, token) if same_shard else None
             if inode is not None:
                 inode.xattr_names = frozenset()
                 inode.complete = stat.S_ISDIR(mode)
@@ -280,7 +280,7 @@ class Names:
                 if inode is not None and inode.modes & Lease.WRITE:
                     client.delegations.keep(attr.ino)
                 elif stat.S_ISDIR(mode):
-                    client.delegations.made(attr.ino)
+                    client.delegations.created(attr.ino)
                 return attr, None
             file = client.ownership.file(attr.ino)
             if inode is not None:
@@ -317,10 +317,10 @@ class Names:
             )
         )  # fmt: skip
         if created is not None and stat.S_ISREG(mode):
-            self.made(created, opened=False)
+            self.created(created, opened=False)
         return created
 
-    def made(self, attr: Attr, *, opened: bool) -> File:
+    def created(self, attr: Attr, *, opened: bool) -> File:
         """Initialize and return the `File` of a locally created file."""
         file = self.client.ownership.file(attr.ino)
         file.begin(attr)
@@ -378,7 +378,7 @@ class Names:
         self, ino: int, parent: int, name: bytes, *, caller: Caller | None = None
     ) -> Attr:
         """Create a hard link to a non-directory."""
-        refuse(ino, parent)
+        check_not_snapshot(ino, parent)
         client = self.client
         op = meta.Link(
             ino=ino, parent=parent, name=name, caller=caller, keeps_versions=self._keeps_versions()
@@ -394,9 +394,9 @@ class Names:
                 client.abandoned(op)
                 return await self.getattr(ino)
             for attr in result.attrs:
-                client.cache.learn_change(attr, token)
+                client.cache.store_change(attr, token)
             attr = result.attrs[0]
-            entry = Name(name, ino, stat.S_IFMT(attr.mode), UNKNOWN_COOKIE, at)
+            entry = CachedEntry(name, ino, stat.S_IFMT(attr.mode), UNKNOWN_COOKIE, at)
             client.cache.change_name(parent, entry, token)
         return self.view(attr)
 
@@ -417,7 +417,7 @@ class Names:
         if parent == TRASH:
             await self._snapshots.trash.purge(name)
             return
-        refuse(parent)
+        check_not_snapshot(parent)
         op = meta.Unlink(
             parent=parent, name=name, ino=ino, caller=caller, keeps_versions=self._keeps_versions()
         )
@@ -484,7 +484,7 @@ class Names:
         """Remove a directory's hidden annex if it alone caused `error`; return whether it did."""
         if error.errno != errno.ENOTEMPTY or self.annexes.privileged or name in DOTS:
             return False
-        if parent >= PAST or not self.annexes.available:
+        if parent >= SNAPSHOT_BIT or not self.annexes.available:
             return False
         target = await self.entry(parent, name)
         access.may_remove(await self.getattr(parent), target, caller)
@@ -500,7 +500,7 @@ class Names:
         if parent == TRASH:
             await self._snapshots.trash.purge(name)
             return
-        refuse(parent)
+        check_not_snapshot(parent)
         op = meta.Rmdir(parent=parent, name=name, caller=caller)
         if await self.client.local.rmdir(op, self.client.deadline()):
             return
@@ -531,8 +531,8 @@ class Names:
                 client.abandoned(op)
                 return None
             for attr in result.attrs:
-                client.cache.learn_change(attr, token)
-            absent = Name(op.name, 0, 0, UNKNOWN_COOKIE, at)
+                client.cache.store_change(attr, token)
+            absent = CachedEntry(op.name, 0, 0, UNKNOWN_COOKIE, at)
             client.cache.change_name(op.parent, absent, token)
         return result.attrs[0]
 
@@ -541,13 +541,13 @@ class Names:
         replaces: int = -1, caller: Caller | None = None,
     ) -> None:  # fmt: skip
         """Rename an entry like renameat2(2); `flags`: RENAME_NOREPLACE, RENAME_EXCHANGE."""
-        if parent == TRASH and new_parent < PAST:
-            ino, note = await self._snapshots.thrown(name)
+        if parent == TRASH and new_parent < SNAPSHOT_BIT:
+            ino, note = await self._snapshots.find_restorable(name)
             await self.link(ino, new_parent, new_name)
             if note:
                 await self._snapshots.trash.purge(name)
             return
-        refuse(parent, new_parent)
+        check_not_snapshot(parent, new_parent)
         op = meta.Rename(
             parent=parent, name=name, new_parent=new_parent, new_name=new_name, flags=flags,
             replaces=replaces, caller=caller, keeps_versions=self._keeps_versions(),
@@ -586,7 +586,7 @@ class Names:
                 client.abandoned(op)
                 return ()
             for attr in result.attrs:
-                client.cache.learn_change(attr, token)
+                client.cache.store_change(attr, token)
             attr = result.attrs[0]
             # A rename between two links of one file keeps both, and another client may have just
             # created the second link.
@@ -594,13 +594,13 @@ class Names:
             plain = single and not flags & RENAME_EXCHANGE and attr.ino == moved
             if plain and shard_of(Ino(parent)) == shard:
                 cache = client.cache
-                cache.change_name(parent, Name(name, 0, 0, UNKNOWN_COOKIE, at), token)
+                cache.change_name(parent, CachedEntry(name, 0, 0, UNKNOWN_COOKIE, at), token)
                 kind = stat.S_IFMT(attr.mode)
-                entry = Name(new_name, moved, kind, UNKNOWN_COOKIE, at)
+                entry = CachedEntry(new_name, moved, kind, UNKNOWN_COOKIE, at)
                 cache.change_name(new_parent, entry, token)
             else:
-                client.cache.unlearn_name(parent, name)
-                client.cache.unlearn_name(new_parent, new_name)
+                client.cache.invalidate_name(parent, name)
+                client.cache.invalidate_name(new_parent, new_name)
         return result.attrs[3:]
 
     def try_rename(

@@ -20,14 +20,14 @@ from cfs.core.api.snapshots import is_local
 from cfs.core.errors import FsError
 from cfs.core.ids import SERIAL_BITS, Ino, serial_of, shard_of
 
-PAST = 1 << 63
+SNAPSHOT_BIT = 1 << 63
 SLOTS = 1 << 12
 _SHARD_SHIFT = 39
 _SERIAL_BITS = 38
 _SHARD_MASK = (1 << 12) - 1
 
 
-def seen_in(slot: int, ino: int) -> int:
+def snapshot_ino(slot: int, ino: int) -> int:
     """Return the number of an inode within a snapshot. Raises EOVERFLOW."""
     serial = serial_of(Ino(ino))
     if serial >> _SERIAL_BITS:
@@ -35,7 +35,13 @@ def seen_in(slot: int, ino: int) -> int:
             errno.EOVERFLOW, f"inode {ino}: the number is too large for access through a snapshot"
         )
     local, slot = divmod(slot, SLOTS)
-    return PAST | slot << 51 | shard_of(Ino(ino)) << _SHARD_SHIFT | local << _SERIAL_BITS | serial
+    return (
+        SNAPSHOT_BIT
+        | slot << 51
+        | shard_of(Ino(ino)) << _SHARD_SHIFT
+        | local << _SERIAL_BITS
+        | serial
+    )
 
 
 def slot_of_epoch(epoch: int) -> int:
@@ -43,9 +49,9 @@ def slot_of_epoch(epoch: int) -> int:
     return epoch % SLOTS + (SLOTS if is_local(epoch) else 0)
 
 
-def refuse(*inos: int) -> None:
+def check_not_snapshot(*inos: int) -> None:
     """Raise EROFS if any of the inodes belongs to a snapshot."""
-    if any(ino >= PAST for ino in inos):
+    if any(ino >= SNAPSHOT_BIT for ino in inos):
         raise FsError(errno.EROFS, "snapshots are read-only")
 
 
@@ -54,7 +60,7 @@ def slot_of(number: int) -> int:
     return (number >> 51 & (SLOTS - 1)) + (number >> _SERIAL_BITS & 1) * SLOTS
 
 
-def of_present(number: int, site: int) -> int:
+def live_ino(number: int, site: int) -> int:
     """Return the live inode number that corresponds to a snapshot inode number."""
     shard = number >> _SHARD_SHIFT & _SHARD_MASK
     return site << (SERIAL_BITS + 12) | shard << SERIAL_BITS | number & ((1 << _SERIAL_BITS) - 1)
@@ -62,5 +68,5 @@ def of_present(number: int, site: int) -> int:
 
 def identity(number: int) -> tuple[int, int]:
     """Return (shard, serial), which identifies an inode across snapshots and the live tree."""
-    ino = of_present(number, 0) if number >= PAST else number
+    ino = live_ino(number, 0) if number >= SNAPSHOT_BIT else number
     return shard_of(Ino(ino)), serial_of(Ino(ino))

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 from cfs.core.api.cluster import ClusterMap
 from cfs.core.api.meta import Extent, Held
-from cfs.fs.client.leases.underway import Touching
+from cfs.fs.client.leases.in_flight import MutationObserver
 from cfs.fs.data.source import Feed, Run
 
 
@@ -86,7 +86,7 @@ class Kernel(Protocol):
         ...
 
 
-class Holder(Touching, Protocol):
+class Holder(MutationObserver, Protocol):
     """The owner of the caches, which the session notifies of lease changes."""
 
     def held(self, shard: int) -> list[Held]:

@@ -32,9 +32,9 @@ from cfs.fs.client.client import Client
 from cfs.fs.client.contents import SYNCED, Contents
 from cfs.fs.client.handles import Handle
 from cfs.fs.client.names import Names
-from cfs.fs.client.numbers import PAST
-from cfs.fs.client.past import PastFile
+from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.fs.client.reader import Reader
+from cfs.fs.client.snapshot_view import SnapshotFile
 from cfs.fs.client.snapshots import Snapshots
 
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 0x01, 0x02, 0x10
@@ -63,7 +63,7 @@ class Ranges:
         self._contents = contents
         self._handles = contents.handles
         self._reader = reader
-        self._snapshot_view = snapshots.past
+        self._snapshot_view = snapshots.snapshot_view
 
     # --- allocating and punching
 
@@ -135,11 +135,11 @@ class Ranges:
             raise FsError(errno.EINVAL)
         if offset < 0:
             raise FsError(errno.ENXIO)
-        if file.ino >= PAST:
-            return await self._seek_in_snapshot(cast("PastFile", file), offset, whence)
+        if file.ino >= SNAPSHOT_BIT:
+            return await self._seek_in_snapshot(cast("SnapshotFile", file), offset, whence)
         while True:
             if file.unclean:
-                await self.client.ownership.sure(file, self.client.deadline())
+                await self.client.ownership.revalidate(file, self.client.deadline())
             seen = file.changes
             position = await self._seek(file, offset, data=whence == os.SEEK_DATA)
             if file.changes == seen:
@@ -166,7 +166,7 @@ class Ranges:
                 return max(at, offset)
             at = max(at, stop)
 
-    async def _seek_in_snapshot(self, file: PastFile, offset: int, whence: int) -> int:
+    async def _seek_in_snapshot(self, file: SnapshotFile, offset: int, whence: int) -> int:
         size = (await self._snapshot_view.attr(file.ino)).size
         if offset >= size:
             raise FsError(errno.ENXIO)
@@ -196,7 +196,7 @@ class Ranges:
         if not length:
             return 0
         same_shard = shard_of(Ino(source.file.ino)) == shard_of(Ino(target.file.ino))
-        share = self._share if same_shard and source.file.ino < PAST else self._share_remote
+        share = self._share if same_shard and source.file.ino < SNAPSHOT_BIT else self._share_remote
         done = await share(source.file, offset_in, target.file, offset_out, length)
         return done or await self._copy_bytes(fh_in, offset_in, fh_out, offset_out, length)
 
@@ -280,7 +280,7 @@ class Ranges:
         """Copy the extents of one layout reply by reference; return the byte count, or 0."""
         client = self.client
         stop = start + min(length, SHARE_BYTES_MAX)
-        if source.ino >= PAST:
+        if source.ino >= SNAPSHOT_BIT:
             request = meta.Layout(shard=0, session=0, ino=0, offset=start, length=stop - start)
             reply = await self._snapshot_view.layout(source.ino, request)
         else:
@@ -360,14 +360,14 @@ class Ranges:
         with client.fences.request() as token, trio.CancelScope(shield=True):
             lane = await client.session.data_lane(file.inode.shard, deadline)
             try:
-                _, result = await lane.answer(lane.enqueue(op), deadline=deadline)
+                _, result = await lane.result(lane.enqueue(op), deadline=deadline)
             except (FsError, Condemned):
                 raise  # it did not take effect
             except CfsError:
                 client.cache.forget(file.ino)
                 raise
             attr = result.attrs[0]
-            client.cache.learn_change(attr, token)
+            client.cache.store_change(attr, token)
             file.committed(list(op.extents) if isinstance(op, meta.Commit) else [], attr)
             if isinstance(op, CopyRange):
                 file.tiles_epoch = -1

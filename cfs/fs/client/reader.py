@@ -14,10 +14,10 @@ from cfs.core.errors import CfsError, NotFound, Retryable
 from cfs.fs.client.buffers.file import File, clip
 from cfs.fs.client.client import Client
 from cfs.fs.client.handles import Handle, Handles
-from cfs.fs.client.inodes.siblings import Siblings
+from cfs.fs.client.inodes.siblings import SiblingPrefetcher
 from cfs.fs.client.names import Names
-from cfs.fs.client.numbers import PAST
-from cfs.fs.client.past import PastFile
+from cfs.fs.client.numbers import SNAPSHOT_BIT
+from cfs.fs.client.snapshot_view import SnapshotFile
 from cfs.fs.client.snapshots import Snapshots
 
 FETCH_PAUSE_S = 0.2
@@ -40,22 +40,22 @@ class Reader:
         self.client = client
         self._names = names
         self._handles = handles
-        self._snapshot_view = snapshots.past
-        self._siblings = Siblings(client)
+        self._snapshot_view = snapshots.snapshot_view
+        self._siblings = SiblingPrefetcher(client)
         client.ownership.begun = self._siblings.take
 
     async def read(self, fh: int, offset: int, length: int) -> bytes:
         """Read up to `length` bytes at `offset`; the result is short only at end of file."""
         handle = self._handles.handle(fh)
         file = handle.file
-        if file.ino >= PAST:
-            return await self._read_in_snapshot(cast("PastFile", file), offset, length)
+        if file.ino >= SNAPSHOT_BIT:
+            return await self._read_in_snapshot(cast("SnapshotFile", file), offset, length)
         if not offset:
             self._siblings.reading(file)
         missing = 0
         while True:
             if file.unclean:
-                await self.client.ownership.sure(file, self.client.deadline())
+                await self.client.ownership.revalidate(file, self.client.deadline())
             seen = file.changes
             tiles, attr = await self.tiles(file, offset, offset + length)
             if file.changes != seen:
@@ -120,7 +120,7 @@ class Reader:
         attr = client.cache.attr(file.ino)
         if attr is not None:
             cached = _cached_tiles(file, attr, offset, stop)
-            if cached is None and await file.inode.arrived():
+            if cached is None and await file.inode.wait_for_prefetch():
                 return await self.tiles(file, offset, stop)
             if cached is not None:
                 return cached, attr
@@ -145,7 +145,7 @@ class Reader:
                 reply: meta.LayoutReply = await client.session.read(
                     file.inode.shard, "meta.layout", request, deadline=client.deadline()
                 )
-                self._names.learn(reply.attr, reply.lease, token)
+                self._names.store_attr(reply.attr, reply.lease, token)
                 if lease & Lease.OPEN and not file.pinned:
                     await self._pin(file, reply.lease, token)
                 tiles.extend(reply.extents)
@@ -196,7 +196,7 @@ class Reader:
             return
         stop = min(size, reached + file.window)
         start, file.ahead_until = file.ahead_until, stop
-        tiles = file.known_tiles(start, min(stop, file.tiles_end))
+        tiles = file.cached_tiles(start, min(stop, file.tiles_end))
         if tiles:
             assert self.client.nursery is not None
             self.client.nursery.start_soon(self._prefetch, tiles)
@@ -217,7 +217,7 @@ class Reader:
 
     # --- files in snapshots
 
-    async def _read_in_snapshot(self, file: PastFile, offset: int, length: int) -> bytes:
+    async def _read_in_snapshot(self, file: SnapshotFile, offset: int, length: int) -> bytes:
         attr = await self._snapshot_view.attr(file.ino)
         stop = min(offset + length, attr.size)
         if stop <= offset:
@@ -263,7 +263,7 @@ class _Span:
 def _cached_tiles(file: File, attr: Attr, offset: int, stop: int) -> list[Extent] | None:
     """Return the cached committed extents of a range, or None on a cache miss."""
     end = min(stop, attr.size)
-    return file.known_tiles(offset, end) if end > offset else []
+    return file.cached_tiles(offset, end) if end > offset else []
 
 
 def _fetch_end(

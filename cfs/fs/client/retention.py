@@ -30,7 +30,7 @@ from cfs.core.ids import ROOT_INO
 from cfs.core.meta import protection
 from cfs.fs.client.client import Client
 from cfs.fs.client.names import Names
-from cfs.fs.client.numbers import refuse
+from cfs.fs.client.numbers import check_not_snapshot
 
 
 class Protections:
@@ -121,11 +121,11 @@ class Protections:
             return attr  # removed but still open: it stays read-only
 
     async def _send(self, op: Protect, feature: str) -> Attr:
-        refuse(op.ino)
+        check_not_snapshot(op.ino)
         client = self._client
         levels.require(PROTECTION_LEVEL, client.router.level(), feature)
         shard = client.inodes[op.ino].shard
         with client.fences.request() as token:
             _, result = await client.session.mutate(shard, op, deadline=client.deadline())
-            client.cache.learn_change(result.attrs[0], token)
+            client.cache.store_change(result.attrs[0], token)
         return self._names.view(result.attrs[0])

@@ -21,10 +21,10 @@ from cfs.core.meta import acl as lists
 from cfs.core.meta.entries import SNAPSHOTS
 from cfs.fs.client import link_notes, trash
 from cfs.fs.client.client import Client
-from cfs.fs.client.inodes.xattr_names import access_list
+from cfs.fs.client.inodes.xattr_names import acl_xattr
 from cfs.fs.client.listing import Listed
-from cfs.fs.client.numbers import PAST, seen_in, slot_of
-from cfs.fs.client.past import Past
+from cfs.fs.client.numbers import SNAPSHOT_BIT, slot_of, snapshot_ino
+from cfs.fs.client.snapshot_view import SnapshotView
 from cfs.fs.client.trash import TRASH, Trash
 
 KERNEL_CACHE_S = 86_400.0
@@ -53,7 +53,7 @@ class Snapshots:
     directories: LiveDirectories
 
     def __init__(self, client: Client) -> None:
-        self.past = Past(client.router, client.deadline)
+        self.snapshot_view = SnapshotView(client.router, client.deadline)
         self.trash = Trash(
             client.router, client.deadline, self._live_attr, self._directories_in,
             client.queue.drained,
@@ -84,46 +84,52 @@ class Snapshots:
         """Look up `.snapshots`, or a name in a snapshot or the trash."""
         directory = await self.names.getattr(parent)
         access.may_enter(directory, caller)
-        if parent < PAST:
+        if parent < SNAPSHOT_BIT:
             assert name == SNAPSHOTS
             if not stat.S_ISDIR(directory.mode):
                 raise FsError(errno.ENOTDIR)
-            return self.past.door(directory)
+            return self.snapshot_view.snapdir_attr(directory)
         if name == b".":
             return directory
         if name == b"..":
             return await self.names.getattr(directory.parent)
         if parent == TRASH:
-            return await self.trash.shown(await self.trash.find(name))
-        if parent == seen_in(0, ROOT_INO) and name == trash.NAME:
+            return await self.trash.entry_attr(await self.trash.find(name))
+        if parent == snapshot_ino(0, ROOT_INO) and name == trash.NAME:
             return self.trash.attr()
-        return await self.past.lookup(parent, name)
+        return await self.snapshot_view.lookup(parent, name)
 
     async def getattr(self, ino: int) -> Attr:
         """Return the attributes of a snapshot inode, `.snapshots` or the trash directory."""
         if slot_of(ino):
-            return await self.past.attr(ino)
+            return await self.snapshot_view.attr(ino)
         if ino == TRASH:
             return self.trash.attr()
-        return self.past.door(await self.names.getattr(self.past.present(ino)))
+        return self.snapshot_view.snapdir_attr(
+            await self.names.getattr(self.snapshot_view.live_ino(ino))
+        )
 
     async def getxattr(self, ino: int, name: bytes, caller: Caller | None) -> bytes:
         """Return an extended attribute of a snapshot inode or the trash directory."""
         attr = await self.getattr(ino)
         access.may_get_xattr(attr, name, caller)
         if ino == TRASH:
-            return await self.trash.told(name)
-        return access_list(attr, name) if name in lists.NAMES else await self.past.xattr(ino, name)
+            return await self.trash.getxattr(name)
+        return (
+            acl_xattr(attr, name)
+            if name in lists.NAMES
+            else await self.snapshot_view.xattr(ino, name)
+        )
 
     async def list_page(self, ino: int, cookie: int, limit: int) -> list[Listed]:
         """List one page of a snapshot directory or the trash."""
         if ino == TRASH:
             return await self.trash.listing(cookie, limit)
-        return await self.past.listing(ino, cookie, limit)
+        return await self.snapshot_view.listing(ino, cookie, limit)
 
     # --- trash commands
 
-    async def thrown(self, name: bytes) -> tuple[int, bool]:
+    async def find_restorable(self, name: bytes) -> tuple[int, bool]:
         """Return the inode to restore for a trash entry, and whether the entry is a link note.
 
         Raises ENOENT, EXDEV for a directory.
@@ -141,14 +147,14 @@ class Snapshots:
             )
         return attr.ino, False
 
-    async def order(self, op: meta.SetXattr) -> None:
+    async def run_command(self, op: meta.SetXattr) -> None:
         """Run a trash command that was issued by setting an extended attribute."""
         access.may_set_xattr(self.trash.attr(), op)
         if op.name != trash.NOTE:
-            await self.trash.order(op.name, op.value)
+            await self.trash.run_command(op.name, op.value)
             return
         directory, _, entry = op.value.partition(b" ")
-        if not directory.isdigit() or len(directory) > len(str(PAST)):
+        if not directory.isdigit() or len(directory) > len(str(SNAPSHOT_BIT)):
             raise FsError(errno.EINVAL)
         record = await self.trash.find(entry)
         link = link_notes.RemovedLink(record.attr.ino, record.parent, record.stamp, record.name)

@@ -34,25 +34,25 @@ from typing import Any
 import trio
 
 from cfs.core.api.meta import Attr
-from cfs.core.api.trash import ListTrash, ListTrashReply, PurgeTrash, Thrown
+from cfs.core.api.trash import ListTrash, ListTrashReply, PurgeTrash, TrashEntry
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO, Ino, ShardId, group_of, shard_of
 from cfs.core.meta.quota import is_top
 from cfs.fs.client import link_notes
 from cfs.fs.client.listing import Listed
-from cfs.fs.client.numbers import PAST
+from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.fs.client.shards.router import Router
 from cfs.net.tasks import run_all
 
 NAME = b".trash"
-TRASH = PAST
+TRASH = SNAPSHOT_BIT
 """The trash directory's inode number: snapshot slot 0 with no directory."""
 PAGE = 1024
 MERGED = 256
 """Entries buffered per shard while the shards' listings are merged."""
 PAGES_PER_CALL = 16
 """Maximum pages scanned per call, which limits the duration of a selective query."""
-ANSWER_BYTES = 60_000
+REPLY_BYTES_MAX = 60_000
 """Maximum size of a JSON page; an extended attribute holds 65,536 bytes."""
 SMALL_BYTES = 128
 """The buffer size that programs such as Python try first in getxattr(2).
@@ -117,24 +117,26 @@ class Trash:
         if not at:
             self._forget()
         for walk in tuple(self._walks):
-            async with walk.turn:
+            async with walk.lock:
                 if walk.can_resume(at):
                     return await walk.page(at, limit)
-        walk = _Walk([_Entries(self._fetch, s) for s in range(self._router.shards())], self.shown)
-        async with walk.turn:
+        walk = _Walk(
+            [_Entries(self._fetch, s) for s in range(self._router.shards())], self.entry_attr
+        )
+        async with walk.lock:
             self._walks.append(walk)
             return await walk.page(at, limit)
 
-    async def find(self, name: bytes) -> Thrown:
+    async def find(self, name: bytes) -> TrashEntry:
         """Look up a trash entry by name. Raises ENOENT."""
         stamp, ino = _parse(name)
         reply = await self._fetch(shard_of(Ino(ino)), stamp, ino - 1, 1)
-        for record in reply.thrown:
+        for record in reply.entries:
             if (record.stamp, record.attr.ino) == (stamp, ino):
                 return record
         raise FsError(errno.ENOENT)
 
-    async def shown(self, record: Thrown) -> Attr:
+    async def entry_attr(self, record: TrashEntry) -> Attr:
         """Return a trash entry's attributes; for a link note, its file's while that exists."""
         if (link := link_notes.read(record.attr)) is not None:
             with contextlib.suppress(FsError):
@@ -147,7 +149,7 @@ class Trash:
 
     # --- extended attributes
 
-    async def told(self, attribute: bytes) -> bytes:
+    async def getxattr(self, attribute: bytes) -> bytes:
         """Return the JSON xattr that describes one trash entry or a page. Raises ENODATA."""
         if attribute.startswith(INFO):
             record = await self.find(attribute.removeprefix(INFO))
@@ -161,7 +163,7 @@ class Trash:
                 self._last_xattr = attribute, value, trio.current_time() + REPLY_CACHE_S
         return value
 
-    async def order(self, attribute: bytes, value: bytes) -> None:
+    async def run_command(self, attribute: bytes, value: bytes) -> None:
         """Permanently delete the inodes in a purge xattr, ignoring missing ones. Raises EINVAL."""
         if attribute != PURGE:
             raise FsError(errno.EROFS, "the attributes of the trash are read-only")
@@ -177,7 +179,7 @@ class Trash:
 
         async def purge(shard: int) -> None:
             request = PurgeTrash(shard=shard, inos=tuple(by_shard[shard]))
-            await self._router.ask(
+            await self._router.call(
                 group_of(ShardId(shard)), "meta.purge", request, deadline=self._deadline()
             )
 
@@ -192,12 +194,12 @@ class Trash:
         if not (shard or stamp):
             self._forget()
         entries: list[dict[str, Any]] = []
-        bytes_left = ANSWER_BYTES
+        bytes_left = REPLY_BYTES_MAX
         for _ in range(PAGES_PER_CALL):
             if shard >= self._router.shards() or bytes_left <= 0:
                 break
             reply = await self._fetch(shard, stamp, ino, PAGE)
-            for record in reply.thrown:
+            for record in reply.entries:
                 if not parent or _former(record).parent == parent[0]:
                     description = await self._describe(record) | {
                         "entry": os.fsdecode(_name(record))
@@ -214,8 +216,8 @@ class Trash:
         next_position = "" if finished else ".".join(map(str, (shard, stamp, ino, *parent)))
         return json.dumps({"entries": entries, "next": next_position}).encode()
 
-    async def _describe(self, record: Thrown) -> dict[str, Any]:
-        attr, former = await self.shown(record), _former(record)
+    async def _describe(self, record: TrashEntry) -> dict[str, Any]:
+        attr, former = await self.entry_attr(record), _former(record)
         return {
             "removed_ns": former.removed_ns or record.stamp,
             "ino": record.attr.ino,
@@ -290,7 +292,7 @@ class Trash:
 
     async def _fetch(self, shard: int, stamp: int, ino: int, limit: int) -> ListTrashReply:
         await self._wait_for_removals(self._deadline())
-        reply: ListTrashReply = await self._router.ask(
+        reply: ListTrashReply = await self._router.call(
             group_of(ShardId(shard)), "meta.trash",
             ListTrash(shard=shard, stamp=stamp, ino=ino, limit=limit), deadline=self._deadline(),
         )  # fmt: skip
@@ -305,18 +307,18 @@ class _Entries:
     ) -> None:
         self._fetch = fetch
         self._shard = shard
-        self._page: deque[Thrown] = deque()
+        self._page: deque[TrashEntry] = deque()
         self._last = 0, 0
         self._ended = False
 
-    async def next(self) -> Thrown | None:
+    async def next(self) -> TrashEntry | None:
         """Return the next trash entry, or None at the end."""
         if not self._page and not self._ended:
             reply = await self._fetch(self._shard, *self._last, MERGED)
-            self._page.extend(reply.thrown)
-            self._ended = reply.end or not reply.thrown
-            if reply.thrown:
-                self._last = reply.thrown[-1].stamp, reply.thrown[-1].attr.ino
+            self._page.extend(reply.entries)
+            self._ended = reply.end or not reply.entries
+            if reply.entries:
+                self._last = reply.entries[-1].stamp, reply.entries[-1].attr.ino
         return self._page.popleft() if self._page else None
 
 
@@ -328,12 +330,12 @@ class _Walk:
     """
 
     def __init__(
-        self, shards: list[_Entries], attr_of: Callable[[Thrown], Awaitable[Attr]]
+        self, shards: list[_Entries], attr_of: Callable[[TrashEntry], Awaitable[Attr]]
     ) -> None:
         self._entry_attr = attr_of
-        self.turn = trio.Lock()
+        self.lock = trio.Lock()
         self._shards = shards
-        self._next: list[Thrown | None] | None = None
+        self._next: list[TrashEntry | None] | None = None
         self._ready: deque[Listed] = deque()
         self._count = 0
         """Number of entries produced so far."""
@@ -357,7 +359,7 @@ class _Walk:
                 self._ready.append(Listed(_name(record), attr.ino, kind, self._count + 2, attr))
         return list(self._ready)[:limit]
 
-    async def _oldest(self) -> Thrown | None:
+    async def _oldest(self) -> TrashEntry | None:
         if self._next is None:
             self._next = [await entries.next() for entries in self._shards]
         heads = [(t.stamp, t.attr.ino, n) for n, t in enumerate(self._next) if t is not None]
@@ -368,11 +370,11 @@ class _Walk:
         return oldest
 
 
-def _name(record: Thrown) -> bytes:
+def _name(record: TrashEntry) -> bytes:
     return (b"%020d.%x." % (record.stamp, record.attr.ino) + _former(record).name)[:NAME_BYTES]
 
 
-def _former(record: Thrown) -> link_notes.RemovedLink:
+def _former(record: TrashEntry) -> link_notes.RemovedLink:
     """Return the inode and former name that a trash entry stands for."""
     own = link_notes.RemovedLink(record.attr.ino, record.parent, record.stamp, record.name)
     return link_notes.read(record.attr) or own

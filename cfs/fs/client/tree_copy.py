@@ -40,10 +40,10 @@ from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError, Refused
 from cfs.core.ids import ROOT_INO
+from cfs.fs.client.entry_copier import EntryCopier, alike, flagged, untouched
 from cfs.fs.client.files import Files
 from cfs.fs.client.listing import Listed
-from cfs.fs.client.numbers import PAST, identity
-from cfs.fs.client.whole_entries import WholeEntries, alike, flagged, untouched
+from cfs.fs.client.numbers import SNAPSHOT_BIT, identity
 from cfs.net.tasks import run_all
 
 PARTIAL = b".cfs-taking-over-"
@@ -68,7 +68,7 @@ RestoreQuota = Callable[[int, int], Awaitable[None]]
 """Callback that moves a removed directory's quota to its replacement, given both inodes."""
 
 
-class Place(msgspec.Struct, array_like=True):
+class DirectoryFrame(msgspec.Struct, array_like=True):
     """A directory being copied: its stage, and the cookie of the last finished source entry."""
 
     source: int
@@ -82,7 +82,7 @@ class Place(msgspec.Struct, array_like=True):
     in_annex: bool = False
 
 
-class Done(msgspec.Struct, array_like=True):
+class CopyProgress(msgspec.Struct, array_like=True):
     """Progress counters of a tree copy."""
 
     files: int = 0
@@ -101,8 +101,8 @@ class Done(msgspec.Struct, array_like=True):
 class Cursor(msgspec.Struct, array_like=True):
     """The saved position from which a tree copy resumes."""
 
-    way: list[Place] = []
-    done: Done = msgspec.field(default_factory=Done)
+    stack: list[DirectoryFrame] = []
+    done: CopyProgress = msgspec.field(default_factory=CopyProgress)
     links: int = 0
     """The temporary directory with a link to each hard-linked file; 0 until created."""
     passes: int = _ONLY_PASS
@@ -114,12 +114,13 @@ class TreeCopy:
     def __init__(
         self, files: Files, *, restore: bool, remove: bool, caller: Caller | None, mark: bytes,
         pace: Callable[[int], Awaitable[None]], working: Callable[[int], bool] = lambda _: False,
-        anew: bool = False, restore_quota: RestoreQuota | None = None,
+        never_in_place: bool = False, restore_quota: RestoreQuota | None = None,
     ) -> None:  # fmt: skip
         """Prepare a copy; `mark` identifies the job and attempt in temporary names.
 
-        `working` returns whether another job still needs its temporary files. With `anew`, files
-        are never changed in place and get a name only when complete (see `Files.beside_exclusive`).
+        `working` returns whether another job still needs its temporary files. With
+        `never_in_place`, files are never changed in place and get a name only when complete (see
+        `Files.beside_exclusive`).
         """
         self._files = files
         files.annexes.privileged = True
@@ -129,7 +130,7 @@ class TreeCopy:
         self._mark = PARTIAL + mark
         self._pace = pace
         self._working = working
-        self._never_in_place = anew
+        self._never_in_place = never_in_place
         self._restore_quota = restore_quota
         self._temporary_count = 0
         self._unlisted: dict[int, int] = {}
@@ -141,14 +142,14 @@ class TreeCopy:
     @property
     def _caller(self) -> Caller | None:
         """The credentials for the directory that is being copied."""
-        stack = self.cursor.way
+        stack = self.cursor.stack
         return None if stack and stack[-1].in_annex else self._user
 
     @property
-    def _entries(self) -> WholeEntries:
-        return WholeEntries(self._files, self._caller)
+    def _entries(self) -> EntryCopier:
+        return EntryCopier(self._files, self._caller)
 
-    async def _owns(self, frame: Place) -> bool:
+    async def _owns(self, frame: DirectoryFrame) -> bool:
         """Return whether the job may copy or remove a directory's hidden annex."""
         both = await self._files.getattr(frame.source), await self._files.getattr(frame.target)
         return all(map(self._entries.owns, both))
@@ -164,17 +165,17 @@ class TreeCopy:
         if not attr.nlink:  # in the trash, and empty: `parent` has taken its place
             await self._finish(attr, parent)
             return
-        if source < PAST:
+        if source < SNAPSHOT_BIT:
             await self._check_apart(source, parent)
         await self._enter(Listed(name, source, 0, 0, attr), parent)
 
     async def resume(self, cursor: bytes) -> None:
         """Resume from the cursor that an earlier attempt saved."""
         self.cursor = msgspec.msgpack.decode(cursor, type=Cursor)
-        self._unvisited = [[] for _ in self.cursor.way]
-        stack, self.cursor.way = self.cursor.way, []
+        self._unvisited = [[] for _ in self.cursor.stack]
+        stack, self.cursor.stack = self.cursor.stack, []
         for depth, frame in enumerate(stack):
-            self.cursor.way.append(frame)  # `_caller` depends on the last one
+            self.cursor.stack.append(frame)  # `_caller` depends on the last one
             if (links := self._links_of(frame)) and not await self._is_complete(links):
                 # The last attempt got past its saved cursor and began removing the links.
                 self._set_links(frame, 0)
@@ -185,10 +186,10 @@ class TreeCopy:
 
     async def step(self) -> bool:
         """Process the next directory page; return whether work remains."""
-        stack = self.cursor.way
+        stack = self.cursor.stack
         if len(stack) == 1 and self.cursor.passes == _FIRST_PASS:
             self.cursor.passes = _LAST_PASS
-            self.cursor.done = Done(removed=self.cursor.done.removed)
+            self.cursor.done = CopyProgress(removed=self.cursor.done.removed)
         if stack:
             try:
                 await self._page(stack[-1])
@@ -212,7 +213,7 @@ class TreeCopy:
             except FsError as error:
                 if error.errno != errno.EDQUOT or not self._restore or trio.current_time() > until:
                     raise
-                if cursor.way and cursor.passes != _LAST_PASS:
+                if cursor.stack and cursor.passes != _LAST_PASS:
                     self._plan_second_pass()
                     return
                 await trio.sleep(FREED_POLL_S)
@@ -223,17 +224,19 @@ class TreeCopy:
         """Schedule a second pass by inserting the root at the bottom of the directory stack."""
         if self.cursor.passes == _ONLY_PASS:
             self.cursor.passes = _FIRST_PASS
-            top = self.cursor.way[0]
-            self.cursor.way.insert(0, Place(top.source, top.target, project=top.project))
+            top = self.cursor.stack[0]
+            self.cursor.stack.insert(0, DirectoryFrame(top.source, top.target, project=top.project))
             self._unvisited.insert(0, [])
 
     async def _source_vanished(self, error: FsError, source: int) -> bool:
         """Return whether `error` is due to a concurrent removal of the source, which is benign."""
         return (
-            error.errno == errno.ENOENT and source < PAST and not await self._entries.attr(source)
+            error.errno == errno.ENOENT
+            and source < SNAPSHOT_BIT
+            and not await self._entries.attr(source)
         )
 
-    async def _page(self, frame: Place) -> None:
+    async def _page(self, frame: DirectoryFrame) -> None:
         if frame.stage == _CLEAN:
             await self._clean(frame, everything=self._remove_new)
             frame.stage = _FILES
@@ -245,7 +248,7 @@ class TreeCopy:
     # --- a directory
 
     async def _enter(self, listed: Listed, parent: int) -> None:
-        if len(self.cursor.way) >= DEPTH_MAX:
+        if len(self.cursor.stack) >= DEPTH_MAX:
             raise Refused(
                 f"the tree is more than {DEPTH_MAX} levels deep: copy its subtrees separately"
             )
@@ -270,13 +273,15 @@ class TreeCopy:
             if self._caller is not None and entries.owns(existing) and closed:
                 mode = stat.S_IMODE(existing.mode) | stat.S_IRWXU  # until `_finish` sets the mode
                 await self._files.setattr(existing.ino, mode=mode, caller=self._caller)
-        in_annex = listed.name == ANNEX or any(frame.in_annex for frame in self.cursor.way[-1:])
-        self.cursor.way.append(
-            Place(listed.ino, existing.ino, stage, project=existing.project, in_annex=in_annex)
+        in_annex = listed.name == ANNEX or any(frame.in_annex for frame in self.cursor.stack[-1:])
+        self.cursor.stack.append(
+            DirectoryFrame(
+                listed.ino, existing.ino, stage, project=existing.project, in_annex=in_annex
+            )
         )
         self._unvisited.append([])
 
-    async def _clean(self, frame: Place, *, everything: bool) -> None:
+    async def _clean(self, frame: DirectoryFrame, *, everything: bool) -> None:
         """Remove stale temporary files and, with `everything`, entries not in the source."""
         wanted: set[bytes] | None = None
         cookie = 0
@@ -289,19 +294,19 @@ class TreeCopy:
                     continue
                 if self._is_leftover(listed.name):
                     await self._entries.remove(
-                        frame.target, listed.name, await self._entries.known(listed)
+                        frame.target, listed.name, await self._entries.entry_attr(listed)
                     )
                 elif wanted is not None and not await self._has(frame, listed, wanted):
                     await self._remove_entry(frame, listed)
 
-    async def _remove_entry(self, frame: Place, listed: Listed) -> None:
-        existing = await self._entries.known(listed)
+    async def _remove_entry(self, frame: DirectoryFrame, listed: Listed) -> None:
+        existing = await self._entries.entry_attr(listed)
         if listed.name != ANNEX:
             self.cursor.done.removed += await self._entries.remove(
                 frame.target, listed.name, existing
             )
         elif await self._owns(frame):
-            await WholeEntries(self._files, None).remove(frame.target, ANNEX, existing)
+            await EntryCopier(self._files, None).remove(frame.target, ANNEX, existing)
 
     def _is_leftover(self, name: bytes) -> bool:
         """Return whether a name is a temporary file of an abandoned attempt."""
@@ -320,7 +325,7 @@ class TreeCopy:
                 break
         return names
 
-    async def _has(self, frame: Place, listed: Listed, names: set[bytes]) -> bool:
+    async def _has(self, frame: DirectoryFrame, listed: Listed, names: set[bytes]) -> bool:
         if listed.name in names:
             return True
         return (
@@ -328,13 +333,15 @@ class TreeCopy:
             and await self._entries.find(frame.source, listed.name) is not None
         )
 
-    async def _copy_files_page(self, frame: Place) -> None:
+    async def _copy_files_page(self, frame: DirectoryFrame) -> None:
         page = await self._entries.page(frame.source, frame.cookie)
         if not page:
             frame.stage, frame.cookie = _DIRECTORIES, 0
             return
         files = [listed for listed in page if listed.kind != stat.S_IFDIR]
-        with_attrs = [msgspec.structs.replace(f, attr=await self._entries.known(f)) for f in files]
+        with_attrs = [
+            msgspec.structs.replace(f, attr=await self._entries.entry_attr(f)) for f in files
+        ]
         single = [f for f in with_attrs if f.attr is not None and f.attr.nlink < 2]
         await run_all(lambda listed: self._file(listed, frame.target), single, at_once=CONCURRENCY)
         for listed in with_attrs:
@@ -342,7 +349,7 @@ class TreeCopy:
                 await self._file(listed, frame.target)
         frame.cookie = page[-1].cookie
 
-    async def _next_directory(self, frame: Place) -> None:
+    async def _next_directory(self, frame: DirectoryFrame) -> None:
         below = self._unvisited[-1]
         while not below:
             page = await self._entries.page(frame.source, frame.cookie)
@@ -357,15 +364,15 @@ class TreeCopy:
             await self._within_quota(lambda: self._enter(listed, frame.target))
         frame.cookie = listed.cookie
 
-    async def _leave(self, frame: Place) -> None:
+    async def _leave(self, frame: DirectoryFrame) -> None:
         if links := self._links_of(frame):
             await self._remove_links_directory(frame.target, links)
             self._set_links(frame, 0)
-        if len(self.cursor.way) == 1:
+        if len(self.cursor.stack) == 1:
             for source, ino in self._unlisted.items():
                 await self._flag(source, ino)
         await self._finish(await self._files.getattr(frame.source), frame.target)
-        self.cursor.way.pop()
+        self.cursor.stack.pop()
         self._unvisited.pop()
 
     async def _finish(self, wanted: Attr, directory: int) -> None:
@@ -393,7 +400,7 @@ class TreeCopy:
         await entries.remove(parent, name, await entries.attr(links))
 
     async def _flag(self, source: int, ino: int) -> None:
-        if self._restore and source >= PAST:
+        if self._restore and source >= SNAPSHOT_BIT:
             await self._entries.flags(await self._files.getattr(source), ino)
 
     # --- a file
@@ -430,7 +437,7 @@ class TreeCopy:
             and flagged(wanted)
             and (created := await self._entries.find(parent, name))
         ):
-            if wanted.nlink > 1 and self.cursor.way:
+            if wanted.nlink > 1 and self.cursor.stack:
                 await self._remember(wanted, created.ino)
             else:
                 await self._entries.flags(wanted, created.ino)
@@ -454,13 +461,13 @@ class TreeCopy:
     async def _replace(self, wanted: Attr, parent: int, name: bytes, existing: Attr | None) -> None:
         """Replace the target file with a copy of the source, or overwrite it in place."""
         if existing is None:
-            await self.make_anew(wanted, parent, name)
+            await self.create_copy(wanted, parent, name)
             return
         may_overwrite = stat.S_ISREG(wanted.mode) and not self._never_in_place
         shared = existing.nlink > 1 and wanted.nlink > 1
         if not (may_overwrite and shared and identity(existing.ino) == identity(wanted.ino)):
             try:
-                await self.make_anew(wanted, parent, name)
+                await self.create_copy(wanted, parent, name)
             except FsError as error:
                 if error.errno != errno.EDQUOT or not self._restore:
                     raise
@@ -468,7 +475,7 @@ class TreeCopy:
                     if existing.nlink == 1 and wanted.size > existing.size:
                         raise  # it might not fit even then: the file stays as it is
                     await self._files.unlink(parent, name, caller=self._caller)
-                    await self.make_anew(wanted, parent, name)
+                    await self.create_copy(wanted, parent, name)
                     return
             else:
                 return
@@ -476,7 +483,7 @@ class TreeCopy:
         await self._entries.attributes(wanted, existing.ino)
         await self._remember(wanted, existing.ino)
 
-    async def make_anew(self, wanted: Attr, parent: int, name: bytes) -> None:
+    async def create_copy(self, wanted: Attr, parent: int, name: bytes) -> None:
         """Copy a file under a temporary name and rename it. A refused copy leaves nothing."""
         files, entries, caller = self._files, self._entries, self._caller
         partial = self._temporary_name()
@@ -545,13 +552,13 @@ class TreeCopy:
 
     async def _copy_of(self, wanted: Attr) -> int:
         """Return the target inode of a hard-linked source file, or 0 if not yet copied."""
-        links = self._links_of(self._quota_root()) if self.cursor.way else 0
+        links = self._links_of(self._quota_root()) if self.cursor.stack else 0
         copy = await self._entries.find(links, b"%x" % wanted.ino) if links else None
         return self._unlisted.get(wanted.ino, 0) if copy is None else copy.ino
 
     async def _remember(self, wanted: Attr, ino: int) -> None:
         """Record the copy of a hard-linked file, so that its other names can link to it."""
-        if wanted.nlink < 2 or not self.cursor.way:
+        if wanted.nlink < 2 or not self.cursor.stack:
             return
         quota_root, owner = self._quota_root(), self._user or Caller()
         if flagged(await self._files.getattr(quota_root.target)):
@@ -572,16 +579,16 @@ class TreeCopy:
             elif error.errno != errno.EEXIST:
                 raise
 
-    def _quota_root(self) -> Place:
+    def _quota_root(self) -> DirectoryFrame:
         """Return the topmost directory on the stack that is in the current quota tree."""
-        stack = self.cursor.way
+        stack = self.cursor.stack
         return next(frame for frame in stack if frame.project == stack[-1].project)
 
-    def _links_of(self, frame: Place) -> int:
-        return self.cursor.links if frame is self.cursor.way[0] else frame.links
+    def _links_of(self, frame: DirectoryFrame) -> int:
+        return self.cursor.links if frame is self.cursor.stack[0] else frame.links
 
-    def _set_links(self, frame: Place, links: int) -> None:
-        if frame is self.cursor.way[0]:
+    def _set_links(self, frame: DirectoryFrame, links: int) -> None:
+        if frame is self.cursor.stack[0]:
             self.cursor.links = links
         else:
             frame.links = links
@@ -606,7 +613,7 @@ async def copy_file(
 
     mark = b"0-%d-%d" % (files.client.session.id, wanted.ino)
     copy = TreeCopy(files, restore=True, remove=False, caller=caller, mark=mark, pace=unpaced)
-    await copy.make_anew(wanted, parent, name)
+    await copy.create_copy(wanted, parent, name)
 
 
 async def count(files: Files, source: int, caller: Caller | None) -> int:

@@ -6,7 +6,7 @@ from typing import Any
 
 from cfs.core.api.meta import Caller
 from cfs.core.api.root import AdminReply
-from cfs.core.api.trees import ControlJob, GetJob, TakeTree
+from cfs.core.api.trees import CloneTree, ControlJob, GetJob
 from cfs.core.ids import ROOT_GROUP
 from cfs.fs.client.client import Client
 from cfs.fs.client.contents import Contents
@@ -19,7 +19,7 @@ class Trees:
         self._client = client
         self._contents = contents
 
-    async def take_tree(self, request: TakeTree) -> dict[str, Any]:
+    async def take_tree(self, request: CloneTree) -> dict[str, Any]:
         """Start a tree copy job and return a dict with its `id`. Raises Refused."""
         await self._contents.sync()
         return await self._call("root.take", request)
@@ -32,8 +32,8 @@ class Trees:
         """Pause, resume, cancel or throttle a job that the caller started; return its status."""
         return await self._call("root.job_control", request)
 
-    async def _call(self, method: str, request: TakeTree | GetJob | ControlJob) -> dict[str, Any]:
+    async def _call(self, method: str, request: CloneTree | GetJob | ControlJob) -> dict[str, Any]:
         client = self._client
-        call = client.router.ask(ROOT_GROUP, method, request, deadline=client.deadline())
+        call = client.router.call(ROOT_GROUP, method, request, deadline=client.deadline())
         reply: AdminReply = await call
         return reply.value

@@ -33,13 +33,13 @@ class Budget:
             await entry[1].wait()
         except trio.Cancelled:
             if entry[1].is_set():
-                self.give(count)
+                self.release(count)
             else:
                 self._waiting.remove(entry)
                 self._serve()
             raise
 
-    def give(self, count: int) -> None:
+    def release(self, count: int) -> None:
         """Return acquired bytes to the budget."""
         self._free += min(count, self._total)
         assert self._free <= self._total

@@ -51,7 +51,7 @@ class Dedupe:
         self._recent: OrderedDict[bytes, tuple[ChunkRef, float]] = OrderedDict()
         self._forgotten: OrderedDict[bytes, None] = OrderedDict()
         self._mute_until: dict[int, float] = {}
-        self.asked = 0
+        self.lookups = 0
         self.hits = 0
         self.failures = 0
 
@@ -61,7 +61,7 @@ class Dedupe:
         """Return references to the chunks already stored, ignoring segments in `avoid`."""
         hits: dict[bytes, ChunkRef] = {}
         queries: dict[int, list[bytes]] = {}
-        self.asked += len(chunk_ids)
+        self.lookups += len(chunk_ids)
         oldest = trio.current_time() - RECENT_S
         while self._recent and next(iter(self._recent.values()))[1] < oldest:
             self._recent.popitem(last=False)
@@ -132,7 +132,7 @@ class Dedupe:
                     and ref.segment not in self._forgotten
                 ]
                 if offered:
-                    verified, republish = await self._references.believed(offered)
+                    verified, republish = await self._references.verify(offered)
                     hits.update({ref.chunk_id: _without_proof(ref) for ref in verified})
                     if republish:
                         await self._publish_to(node, republish)

@@ -17,7 +17,7 @@ import trio
 
 from cfs.core.api.cluster import ClusterMap, Profile
 from cfs.core.api.meta import Extent, ExtentKind
-from cfs.core.data.pipeline import Sealer
+from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import CfsError, Corrupt
 from cfs.fs.data.fragment_client import Buffer, FragmentClient
 from cfs.fs.data.fragments import Fragments, ReadCounters, Segment
@@ -53,7 +53,7 @@ class Fetcher:
         *,
         pool: Calls,
         cluster_map: Callable[[], ClusterMap],
-        sealer: Sealer,
+        cipher: ChunkCipher,
         threads: Threads,
         cache_bytes: int,
         refresh: Callable[[], Awaitable[object]] | None = None,
@@ -65,7 +65,7 @@ class Fetcher:
 
         `keys` fetches the current volume keys when a chunk uses an unknown key version.
         """
-        self.sealer = sealer
+        self.cipher = cipher
         self._keys = keys
         self._offload_bytes = _OFFLOAD_BYTES_FEW_CORES if few_cores else _OFFLOAD_BYTES
         self._threads = threads
@@ -131,7 +131,7 @@ class Fetcher:
     async def _gather(self, extents: Sequence[Extent]) -> dict[bytes, bytes]:
         """Return the plaintext of each extent's chunk, by chunk id."""
         if self._keys is not None and not self._has_keys(extents):
-            self.sealer.learn(await self._keys())
+            self.cipher.learn(await self._keys())
         plains, wanted = self._split_cached(extents)
         while wanted:
             await self._join(wanted, plains)
@@ -139,7 +139,7 @@ class Fetcher:
 
     def _has_keys(self, extents: Sequence[Extent]) -> bool:
         """Return whether the decryption keys for these extents are loaded."""
-        return all(e.kind == ExtentKind.HOLE or self.sealer.knows(e.key_version) for e in extents)
+        return all(e.kind == ExtentKind.HOLE or self.cipher.knows(e.key_version) for e in extents)
 
     def _split_cached(
         self, extents: Sequence[Extent]
@@ -226,9 +226,9 @@ class Fetcher:
                 for extent in span.extents
             ]
             if sum(extent.raw for extent in span.extents) <= self._offload_bytes:
-                decrypted = _decrypt_all(self.sealer, blobs)
+                decrypted = _decrypt_all(self.cipher, blobs)
             else:
-                decrypted = await self._threads.run(_decrypt_all, self.sealer, blobs)
+                decrypted = await self._threads.run(_decrypt_all, self.cipher, blobs)
             for extent, plain in zip(span.extents, decrypted, strict=True):
                 flight = flights[extent.chunk_id]
                 if isinstance(plain, Corrupt):
@@ -243,9 +243,9 @@ class Fetcher:
 
     async def _recover(self, segment: Segment, extent: Extent, corrupt: Corrupt) -> bytes:
         """Try fragment combinations until the chunk authenticates. Raises Corrupt."""
-        if not self.sealer.knows(extent.key_version):
+        if not self.cipher.knows(extent.key_version):
             raise corrupt
-        self.counters.bad_seals += 1
+        self.counters.auth_failures += 1
         async for blob in self._fragments.alternatives(segment, extent.at, extent.stored):
             try:
                 return self._decrypt(extent, blob())
@@ -254,7 +254,7 @@ class Fetcher:
         raise corrupt
 
     def _decrypt(self, extent: Extent, blob: Buffer) -> bytes:
-        return self.sealer.open(extent.chunk_id, extent.key_version, extent.raw, blob)
+        return self.cipher.decrypt(extent.chunk_id, extent.key_version, extent.raw, blob)
 
     def _decrypt_inline(self, extent: Extent) -> bytes:
         return self._decrypt(extent, extent.inline)
@@ -344,12 +344,12 @@ def _assemble(
 
 
 def _decrypt_all(
-    sealer: Sealer, blobs: Sequence[tuple[Extent, memoryview]]
+    cipher: ChunkCipher, blobs: Sequence[tuple[Extent, memoryview]]
 ) -> list[bytes | Corrupt]:
     decrypted: list[bytes | Corrupt] = []
     for extent, blob in blobs:
         try:
-            decrypted.append(sealer.open(extent.chunk_id, extent.key_version, extent.raw, blob))
+            decrypted.append(cipher.decrypt(extent.chunk_id, extent.key_version, extent.raw, blob))
         except Corrupt as error:
             decrypted.append(error)
     return decrypted

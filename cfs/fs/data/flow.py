@@ -25,7 +25,7 @@ import trio
 
 from cfs.core.api.store import ChunkRef
 from cfs.core.data import chunking
-from cfs.core.data.pipeline import Sealed, Sealer
+from cfs.core.data.pipeline import ChunkCipher, EncryptedChunk
 from cfs.core.errors import CfsError
 from cfs.core.ids import ChunkId
 from cfs.core.segment.container import CHUNK_COUNT_MAX, SEGMENT_BYTES_MAX, built_length
@@ -108,7 +108,7 @@ class Flow:
         self.refs: dict[bytes, ChunkRef] = {}
         self._seen: set[bytes] = set()
         self._held = 0
-        self._open: list[Sealed] = []
+        self._open: list[EncryptedChunk] = []
         self._open_bytes = 0
         self._open_held = 0
         self._preparing: deque[_Batch] = deque()
@@ -116,19 +116,21 @@ class Flow:
         self._fast = fast
         self._nursery: trio.Nursery
 
-    async def write(self, sealer: Sealer, source: Source, cuts: list[Cut] | deque[Cut]) -> None:
+    async def write(
+        self, cipher: ChunkCipher, source: Source, cuts: list[Cut] | deque[Cut]
+    ) -> None:
         """Store the source's chunks durably, appending them to `cuts` in order. Raises NoSpace."""
         try:
             async with open_tasks() as self._nursery:
                 while pieces := await source.take():
                     held = sum(len(piece.data) for piece in pieces)
                     await self._acquire(held)
-                    new, left = await self._offload(held, _chunk_and_hash, sealer, pieces)
+                    new, left = await self._offload(held, _chunk_and_hash, cipher, pieces)
                     source.put_back(left)
                     cuts.extend(new)
                     batch = _Batch(self._unseen(new), held)
                     self._preparing.append(batch)
-                    self._nursery.start_soon(self._encrypt, sealer, batch)
+                    self._nursery.start_soon(self._encrypt, cipher, batch)
                     while len(self._preparing) >= _PREPARING_MAX:
                         await self._pack_oldest()
                 await self._drain()
@@ -137,7 +139,9 @@ class Flow:
         self._raise()
 
     async def pack(
-        self, sealed: Sequence[Sealed], accept: Callable[[ChunkRef], bool] = lambda _ref: True
+        self,
+        sealed: Sequence[EncryptedChunk],
+        accept: Callable[[ChunkRef], bool] = lambda _ref: True,
     ) -> None:
         """Store encrypted chunks, reusing dedupe hits that `accept` allows. Raises NoSpace."""
         unique = list({chunk.chunk_id: chunk for chunk in sealed}.values())
@@ -161,7 +165,7 @@ class Flow:
 
     def _end(self) -> None:
         """Return the held budget and drop the reference to the progress callback."""
-        self._engine.budget.give(self._held)
+        self._engine.budget.release(self._held)
         self._settled = lambda: None
 
     def _raise(self) -> None:
@@ -188,25 +192,25 @@ class Flow:
 
     def _release(self, count: int) -> None:
         self._held -= count
-        self._engine.budget.give(count)
+        self._engine.budget.release(count)
 
     async def _offload(self, size: int, function: Callable[[*_Args], _T], *args: *_Args) -> _T:
         if size <= _OFFLOAD_BYTES:
             return function(*args)
         return await self._engine.threads.run(function, *args)
 
-    async def _encrypt(self, sealer: Sealer, batch: _Batch) -> None:
+    async def _encrypt(self, cipher: ChunkCipher, batch: _Batch) -> None:
         hits = await self._engine.dedupe.find([c.chunk_id for c in batch.cuts], self._avoid)
         missing = []
         for cut in batch.cuts:
             ref = hits.get(cut.chunk_id)
-            if ref is not None and ref.raw == len(cut.plain) and sealer.knows(ref.key_version):
+            if ref is not None and ref.raw == len(cut.plain) and cipher.knows(ref.key_version):
                 self.refs[cut.chunk_id] = ref
             else:
                 missing.append(cut)
         if missing:
             size = sum(len(cut.plain) for cut in missing)
-            batch.sealed = await self._offload(size, _encrypt_all, sealer, missing, self._fast)
+            batch.sealed = await self._offload(size, _encrypt_all, cipher, missing, self._fast)
         if len(missing) < len(batch.cuts):
             self._settled()
         batch.ready.set()
@@ -227,7 +231,7 @@ class Flow:
             await self._add(chunk)
         self._open_held += batch.held
 
-    async def _add(self, chunk: Sealed) -> None:
+    async def _add(self, chunk: EncryptedChunk) -> None:
         grown = built_length(len(self._open) + 1, self._open_bytes + len(chunk.blob))
         if grown > SEGMENT_BYTES_MAX or len(self._open) == CHUNK_COUNT_MAX:
             await self._dispatch()
@@ -242,7 +246,7 @@ class Flow:
         self._open, self._open_bytes, self._open_held = [], 0, 0
         self._nursery.start_soon(self._send, chunks, held)
 
-    async def _send(self, chunks: list[Sealed], held: int) -> None:
+    async def _send(self, chunks: list[EncryptedChunk], held: int) -> None:
         try:
             refs = await self._engine.sender.send(chunks, repair=self._repair)
         except CfsError as error:
@@ -264,26 +268,26 @@ class _Batch:
 
     cuts: list[Cut]
     held: int
-    sealed: Sequence[Sealed] = ()
+    sealed: Sequence[EncryptedChunk] = ()
     ready: trio.Event = field(default_factory=trio.Event)
 
 
-def _chunk_and_hash(sealer: Sealer, pieces: Sequence[Piece]) -> tuple[list[Cut], int]:
+def _chunk_and_hash(cipher: ChunkCipher, pieces: Sequence[Piece]) -> tuple[list[Cut], int]:
     """Chunk and hash pieces; return the chunks and the length of the unchunked tail."""
     cuts = []
     left = 0
     for piece in pieces:
         at = 0
         end = len(piece.data)
-        for length in sealer.cutter.cut(piece.data):
+        for length in cipher.chunker.cut(piece.data):
             if at + length == end and length < chunking.CHUNK_BYTES_MAX and not piece.last:
                 break
             plain = piece.data[at : at + length]
-            cuts.append(Cut(piece.run, piece.offset + at, plain, sealer.chunk_id(plain)))
+            cuts.append(Cut(piece.run, piece.offset + at, plain, cipher.chunk_id(plain)))
             at += length
         left = end - at
     return cuts, left
 
 
-def _encrypt_all(sealer: Sealer, cuts: Sequence[Cut], fast: bool) -> list[Sealed]:  # noqa: FBT001
-    return [sealer.seal(cut.plain, cut.chunk_id, fast=fast) for cut in cuts]
+def _encrypt_all(cipher: ChunkCipher, cuts: Sequence[Cut], fast: bool) -> list[EncryptedChunk]:  # noqa: FBT001
+    return [cipher.encrypt(cut.plain, cut.chunk_id, fast=fast) for cut in cuts]

@@ -45,7 +45,7 @@ class FragmentClient:
             )
         return payload
 
-    async def look(
+    async def head(
         self, node: int, segment: bytes, index: int, length: int, *, timeout_s: float
     ) -> tuple[FragmentInfo, Buffer]:
         """Return a fragment's header information and its first `length` bytes."""

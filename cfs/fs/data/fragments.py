@@ -67,7 +67,7 @@ class ReadCounters:
     hedged: int = 0
     corrupt_fragments: int = 0
     """Fragment reads that failed a storage node's checksum."""
-    bad_seals: int = 0
+    auth_failures: int = 0
     """Chunks that failed authentication on the first attempt."""
 
 
@@ -123,7 +123,7 @@ class Fragments:
         profile = segment.profile
         pieces = erasure.locate(at, length, profile, segment.length)
         if profile.data == 1:
-            for node in self._nodes.places(segment.segment_id):
+            for node in self._nodes.candidates(segment.segment_id):
                 copy = await self._try(
                     node, _Range(segment, at, length), ANY, LAST_RESORT_TIMEOUT_S
                 )
@@ -171,7 +171,7 @@ class Fragments:
         """Read a replicated segment from any member."""
         failed: list[CfsError] = []
         for attempt in range(2):
-            members = self._nodes.places(span.segment.segment_id)
+            members = self._nodes.candidates(span.segment.segment_id)
             live = [node for node in members if self._nodes.live(node)]
             for timeout_s, nodes in ((HEDGE_S, live), (LAST_RESORT_TIMEOUT_S, members)):
                 for node in nodes:
@@ -218,7 +218,7 @@ class Fragments:
 
     async def _anywhere(self, span: _Range, index: int, failed: list[CfsError]) -> Buffer | None:
         """Try to read one fragment from each node that may hold it."""
-        for node in self._nodes.places(span.segment.segment_id):
+        for node in self._nodes.candidates(span.segment.segment_id):
             result = await self._try(node, span, index, HEDGE_S)
             if not isinstance(result, CfsError):
                 return result

@@ -54,7 +54,7 @@ class Nodes:
             return ()
         return placement[placement_group_of(SegmentId(segment), len(placement))]
 
-    def places(self, segment: bytes) -> tuple[int, ...]:
+    def candidates(self, segment: bytes) -> tuple[int, ...]:
         """Return all nodes that may hold a segment's fragments, including during a migration."""
         members = self.members(segment)
         if not self.map.moves:
@@ -75,7 +75,7 @@ class Nodes:
         """Return whether a node is live and has not recently reported NoSpace."""
         return self.live(node) and not _marked(self._full_until, node)
 
-    def roomy(self, node: int) -> bool:
+    def has_space(self, node: int) -> bool:
         """Return whether a node is writable and not nearly full."""
         return node not in self._spared and self.writable(node)
 

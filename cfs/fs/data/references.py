@@ -19,7 +19,7 @@ import trio
 
 from cfs.core.api.cluster import Profile
 from cfs.core.api.store import ChunkRef
-from cfs.core.data.pipeline import Sealer
+from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import CfsError
 from cfs.fs.data.fragment_client import Buffer, FragmentClient
 from cfs.fs.data.fragments import Fragments, ReadCounters, Segment
@@ -41,41 +41,39 @@ class References:
         client: FragmentClient,
         nodes: Nodes,
         threads: Threads,
-        sealer: Callable[[], Sealer | None],
+        cipher: Callable[[], ChunkCipher | None],
     ) -> None:
         self._tables = Tables(client, nodes)
         self._fragments = Fragments(
             client=client, nodes=nodes, refresh=None, counters=ReadCounters()
         )
         self._threads = threads
-        self._sealer = sealer
+        self._cipher = cipher
         self.read = 0
         """Number of chunks that were read because their reference had no valid proof."""
 
-    async def believed(
-        self, refs: Collection[ChunkRef]
-    ) -> tuple[list[ChunkRef], Sequence[ChunkRef]]:
+    async def verify(self, refs: Collection[ChunkRef]) -> tuple[list[ChunkRef], Sequence[ChunkRef]]:
         """Return the valid references, and those of them to republish with a proof."""
         confirmed = await self._tables.confirmed(refs)
-        sealer = self._sealer()
-        if sealer is None:
+        cipher = self._cipher()
+        if cipher is None:
             return confirmed, ()
-        proved = [ref for ref in confirmed if sealer.is_proved(ref)]
+        proved = [ref for ref in confirmed if cipher.is_proved(ref)]
         if len(proved) == len(confirmed):
             return confirmed, ()
         proved_ids = {ref.chunk_id for ref in proved}
         authentic = await self._authenticate(
-            sealer,
-            [r for r in confirmed if r.chunk_id not in proved_ids and sealer.knows(r.key_version)],
+            cipher,
+            [r for r in confirmed if r.chunk_id not in proved_ids and cipher.knows(r.key_version)],
         )
         return proved + authentic, self.prove(authentic)
 
     def prove(self, refs: Sequence[ChunkRef]) -> Sequence[ChunkRef]:
         """Return the references with proofs attached, if this process has the key."""
-        sealer = self._sealer()
-        return refs if sealer is None else [sealer.prove(ref) for ref in refs]
+        cipher = self._cipher()
+        return refs if cipher is None else [cipher.prove(ref) for ref in refs]
 
-    async def _authenticate(self, sealer: Sealer, refs: Sequence[ChunkRef]) -> list[ChunkRef]:
+    async def _authenticate(self, cipher: ChunkCipher, refs: Sequence[ChunkRef]) -> list[ChunkRef]:
         """Read chunks and return the references of those that authenticate."""
         authentic: list[ChunkRef] = []
         limiter = trio.CapacityLimiter(CONCURRENCY)
@@ -85,7 +83,7 @@ class References:
                 segment = Segment(ref.segment, Profile(ref.data, ref.parity), ref.segment_length)
                 try:
                     blob: Buffer = await self._fragments.read(segment, ref.at, ref.stored)
-                    if await self._threads.run(sealer.vouches, ref, blob):
+                    if await self._threads.run(cipher.authenticates, ref, blob):
                         authentic.append(ref)
                 except CfsError:
                     return

@@ -22,7 +22,7 @@ import trio
 from cfs.core.api.cluster import Profile
 from cfs.core.api.store import ChunkRef, PutFragment
 from cfs.core.code import erasure
-from cfs.core.data.pipeline import Sealed
+from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import (
     CfsError,
     Malformed,
@@ -109,7 +109,9 @@ class Sender:
         self.counters = SendCounters()
         self.waits = Waits()
 
-    async def send(self, chunks: Sequence[Sealed], *, repair: bool = False) -> list[ChunkRef]:
+    async def send(
+        self, chunks: Sequence[EncryptedChunk], *, repair: bool = False
+    ) -> list[ChunkRef]:
         """Store the chunks durably as one segment, and return their references in order.
 
         Raises NoSpace. A cancelled send leaves fragments that nothing refers to.
@@ -117,7 +119,7 @@ class Sender:
         with self.waits.waiting():
             return await self._send(chunks, repair=repair)
 
-    async def _send(self, chunks: Sequence[Sealed], *, repair: bool) -> list[ChunkRef]:
+    async def _send(self, chunks: Sequence[EncryptedChunk], *, repair: bool) -> list[ChunkRef]:
         blob_bytes = sum(len(chunk.blob) for chunk in chunks)
         length = container.built_length(len(chunks), blob_bytes)
         raw = sum(chunk.raw for chunk in chunks)
@@ -164,7 +166,7 @@ class Sender:
         nodes = self._nodes
         if not nodes.map.placement:
             return None
-        for usable in (nodes.roomy, nodes.writable):
+        for usable in (nodes.has_space, nodes.writable):
             if (plan := self._find(segment_length, usable)) is not None:
                 return plan
         copies = nodes.map.profile.parity + 1
@@ -279,6 +281,6 @@ class Sender:
             pass
 
 
-def _encode(chunks: Sequence[Sealed], profile: Profile) -> _Encoded:
+def _encode(chunks: Sequence[EncryptedChunk], profile: Profile) -> _Encoded:
     segment, rows = container.build(chunks)
     return _Encoded(len(segment), rows, erasure.encode(segment, profile))

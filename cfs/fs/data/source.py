@@ -67,7 +67,7 @@ class Feed(Protocol):
         """
         ...
 
-    def landed(self, extents: Sequence[Extent]) -> None:
+    def on_durable(self, extents: Sequence[Extent]) -> None:
         """Receive the next extents that have become durable, in file order."""
         ...
 

@@ -27,7 +27,7 @@ CACHED_MAX = 1024
 """Maximum cached segment tables, at one hash per chunk: a few MiB."""
 HEAD_BYTES = 4096
 """Size of the first read of a segment, enough for a table of 78 chunks."""
-LOOK_S = 0.5
+READ_TIMEOUT_S = 0.5
 """Timeout for reading segment tables: twice that of a dedupe index query."""
 CONCURRENCY = 16
 
@@ -45,7 +45,7 @@ class Tables:
         unknown = {_cache_key(ref): ref for ref in refs if _cache_key(ref) not in self._cache}
         if unknown:
             limiter = trio.CapacityLimiter(CONCURRENCY)
-            with trio.move_on_after(LOOK_S):
+            with trio.move_on_after(READ_TIMEOUT_S):
                 async with open_tasks() as nursery:
                     for ref in unknown.values():
                         nursery.start_soon(self._load, ref, limiter)
@@ -56,7 +56,7 @@ class Tables:
 
     async def _load(self, ref: ChunkRef, limiter: trio.CapacityLimiter) -> None:
         async with limiter:
-            for node in self._nodes.places(ref.segment):
+            for node in self._nodes.candidates(ref.segment):
                 try:
                     head = await self._head(node, ref)
                     rows = container.parse_table(memoryview(head))
@@ -81,7 +81,9 @@ class Tables:
         index = 0 if ref.data > 1 else -1
         length = min(HEAD_BYTES, longest)
         while True:
-            info, head = await self._client.look(node, ref.segment, index, length, timeout_s=LOOK_S)
+            info, head = await self._client.head(
+                node, ref.segment, index, length, timeout_s=READ_TIMEOUT_S
+            )
             if (info.data, info.parity, info.segment_length) != (
                 ref.data, ref.parity, ref.segment_length,
             ):  # fmt: skip

@@ -15,15 +15,15 @@ import trio
 from cfs.core.api.cluster import ClusterMap
 from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.api.store import ChunkRef
-from cfs.core.data.pipeline import Sealed, Sealer
+from cfs.core.data.pipeline import ChunkCipher, EncryptedChunk
 from cfs.fs.data.dedupe import Dedupe
 from cfs.fs.data.flow import Cut, Engine, Flow, Limits
 from cfs.fs.data.fragment_client import Buffer, FragmentClient
-from cfs.fs.data.gathering import SMALL_BYTES_MAX, Gathering
 from cfs.fs.data.nodes import Nodes
 from cfs.fs.data.references import References
 from cfs.fs.data.sender import Sender
 from cfs.fs.data.source import Feed, Run, Runs, Stream
+from cfs.fs.data.write_batcher import SMALL_BYTES_MAX, WriteBatcher
 from cfs.net.ports import Calls, Threads
 
 __all__ = ["Limits", "Run", "Uploader", "extent_of"]
@@ -42,7 +42,7 @@ class Uploader:
         *,
         pool: Calls,
         cluster_map: Callable[[], ClusterMap],
-        sealer: Sealer | None,
+        cipher: ChunkCipher | None,
         threads: Threads,
         session: Callable[[], int],
         refresh: Callable[[], Awaitable[object]],
@@ -51,16 +51,16 @@ class Uploader:
         nursery: trio.Nursery | None = None,
         keep: Callable[[bytes, bytes], None] = lambda _chunk_id, _plain: None,
     ) -> None:
-        """Create an uploader; without the keys in `sealer` it can only `pack`.
+        """Create an uploader; without the keys in `cipher` it can only `pack`.
 
         `keep` receives the plaintext chunks of small writes, because fresh data is often read next.
         `session` returns a session id under which no other writer has ever stored segments; it may
-        change to another such id. `sealer` may be replaced when the volume key changes.
+        change to another such id. `cipher` may be replaced when the volume key changes.
         """
-        self.sealer = sealer
+        self.cipher = cipher
         client = FragmentClient(pool)
         self.nodes = nodes or Nodes(cluster_map)
-        self.references = References(client, self.nodes, threads, lambda: self.sealer)
+        self.references = References(client, self.nodes, threads, lambda: self.cipher)
         self.dedupe = Dedupe(client, self.nodes, self.references)
         self.sender = Sender(
             client=client,
@@ -76,7 +76,7 @@ class Uploader:
             limits=limits or Limits(),
             published=self._published,
         )
-        self._batcher = Gathering(self._write)
+        self._batcher = WriteBatcher(self._write)
         self._nursery = nursery
         self._keep = keep
         self._publishing = 0
@@ -97,10 +97,10 @@ class Uploader:
     async def _write(
         self, runs: Sequence[Run], avoid: Collection[bytes] = ()
     ) -> list[list[Extent]]:
-        assert self.sealer is not None
+        assert self.cipher is not None
         flow = Flow(self._engine, avoid, fast=sum(len(r.data) for r in runs) >= _STREAM_BYTES)
         cuts: list[Cut] = []
-        await flow.write(self.sealer, Runs(runs, self._engine.limits.batch_bytes), cuts)
+        await flow.write(self.cipher, Runs(runs, self._engine.limits.batch_bytes), cuts)
         extents: list[list[Extent]] = [[] for _ in runs]
         for cut in cuts:
             extent = extent_of(cut.offset, flow.refs[cut.chunk_id])
@@ -114,7 +114,7 @@ class Uploader:
 
         Otherwise as `write`.
         """
-        assert self.sealer is not None
+        assert self.cipher is not None
         cuts: deque[Cut] = deque()
 
         def report_durable() -> None:
@@ -122,16 +122,16 @@ class Uploader:
             while cuts and (ref := flow.refs.get(cuts[0].chunk_id)) is not None:
                 durable.append(extent_of(cuts.popleft().offset, ref))
             if durable:
-                feed.landed(durable)
+                feed.on_durable(durable)
 
         flow = Flow(self._engine, avoid, fast=True, settled=report_durable)
-        await flow.write(self.sealer, Stream(feed, self._engine.limits.batch_bytes), cuts)
+        await flow.write(self.cipher, Stream(feed, self._engine.limits.batch_bytes), cuts)
         report_durable()  # the last chunks may all be duplicates of chunks stored earlier
         assert not cuts
 
     async def pack(
         self,
-        encrypted: Sequence[Sealed],
+        encrypted: Sequence[EncryptedChunk],
         *,
         avoid: Collection[bytes] = (),
         accept: Callable[[ChunkRef], bool] = lambda _ref: True,
@@ -151,8 +151,8 @@ class Uploader:
 
     def inline(self, offset: int, data: Buffer) -> Extent:
         """Encrypt up to 256 KiB (normally 16 KiB) into an inline extent."""
-        assert self.sealer is not None
-        encrypted = self.sealer.seal(data)
+        assert self.cipher is not None
+        encrypted = self.cipher.encrypt(data)
         self._keep(encrypted.chunk_id, bytes(data))
         return Extent(
             offset=offset,

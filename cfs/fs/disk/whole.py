@@ -33,7 +33,7 @@ def sync_directory(path: Path) -> None:
         os.close(descriptor)
 
 
-class Note(Protocol):
+class StateFile(Protocol):
     """A small state file in a node's directory that is replaced atomically."""
 
     def read(self) -> bytes | None:
@@ -45,7 +45,7 @@ class Note(Protocol):
         ...
 
 
-class FileNote:
+class RealStateFile:
     """An atomically replaced state file at a real path."""
 
     def __init__(self, path: Path) -> None:

@@ -15,14 +15,14 @@ import trio
 from cfs.core.api.root import MakeWebCertificate, WebCertificate
 from cfs.core.errors import CfsError, Malformed
 from cfs.net.certificates import make_request, new_key
-from cfs.net.identity import show
+from cfs.net.identity import load_certificate
 from cfs.net.ports import WallClock
 
 _LOG = structlog.get_logger()
 
 RENEW_S = 10 * 86_400
 """Renewal interval: a third of a certificate's lifetime, leaving time for outages."""
-LOOK_S = 60.0
+POLL_S = 60.0
 """Interval for checking whether the CA has changed, and for retrying a failed renewal."""
 
 
@@ -99,7 +99,7 @@ class ClusterCertificate:
         await self._renew()
         task_status.started()
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             if self._now_s() < self._renew_at_s and self._issuer == self._authority():
                 continue
             try:
@@ -114,6 +114,6 @@ class ClusterCertificate:
         authority, key = self._authority(), new_key()
         issued = await self._issue(MakeWebCertificate(csr=make_request(key), names=self._names))
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        show(context, key + issued.certificate)
+        load_certificate(context, key + issued.certificate)
         self._context, self._issuer = context, authority
         self._renew_at_s = self._now_s() + RENEW_S

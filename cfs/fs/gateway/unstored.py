@@ -32,14 +32,14 @@ if TYPE_CHECKING:
 _LOG = structlog.get_logger()
 
 SOCKET = "unstored.sock"
-TELL, GIVE_UP = b"?", b"!"
+REPORT, GIVE_UP = b"?", b"!"
 FILES_MAX = 1000
 """Maximum number of dirty files listed by path in a report."""
 NAMES_MAX = 200_000
 """Maximum number of cached directory entries searched for the paths of dirty files."""
 PROBE_S = 3.0
 """Timeout for checking whether the cluster is reachable."""
-ANSWER_S = 15.0
+REPLY_TIMEOUT_S = 15.0
 """How long a command waits for a reply from the mount daemon, which may be busy."""
 
 
@@ -102,7 +102,7 @@ def _paths(client: Client, root: int, wanted: set[int]) -> dict[int, bytes]:
     return paths
 
 
-class Desk:
+class UnstoredServer:
     """The mount daemon's socket server for reports on uncommitted changes."""
 
     def __init__(
@@ -122,7 +122,7 @@ class Desk:
             task_status.started()
             while True:
                 connection, _ = await listening.accept()
-                with connection, trio.move_on_after(ANSWER_S):
+                with connection, trio.move_on_after(REPLY_TIMEOUT_S):
                     try:
                         await self._answer(connection)
                     except OSError as error:
@@ -149,11 +149,11 @@ class Desk:
         return None
 
 
-def ask(directory: Path, command: bytes = TELL) -> Unstored | None:
+def query_unstored(directory: Path, command: bytes = REPORT) -> Unstored | None:
     """Query a mount daemon for its uncommitted changes; None if it does not respond."""
     try:
         with socket.socket(socket.AF_UNIX) as connection:
-            connection.settimeout(ANSWER_S)
+            connection.settimeout(REPLY_TIMEOUT_S)
             with reachable(directory, SOCKET) as short:
                 connection.connect(short)
             connection.sendall(command)

@@ -1,12 +1,12 @@
 """Checks the integrity of an LMDB environment in a subprocess, which damage may crash.
 
 LMDB trusts its pages, so a corrupt one can kill the reading process. After an unclean shutdown the
-whole environment is therefore checked (`Examination`): every value against its checksum, and the
+whole environment is therefore checked (`IntegrityCheck`): every value against its checksum, and the
 used plus free pages against the total.
 
 There is no timeout, so a slow disk or a large database is never reported as damaged. 64 GB (about
 40 million small files) take ten minutes from memory, an hour or more from a cold SSD, and a day
-from a hard disk. Startup therefore waits only `FIRST_S`, which is usually enough, and uses the
+from a hard disk. So startup waits only `STARTUP_WAIT_S`, which is usually enough, and uses the
 environment while the check continues. The check uses many short transactions, so that it does not
 delay page reuse.
 
@@ -32,7 +32,7 @@ from crc32c import crc32c
 
 from cfs.fs.kv.pages import miscount_of
 
-FIRST_S = 10.0
+STARTUP_WAIT_S = 10.0
 """How long startup waits for the integrity check: enough for about 1 GB from memory."""
 SLICE_S = 0.5
 """Duration of one read transaction, during which freed pages cannot be reused."""
@@ -49,7 +49,7 @@ _CRASH_SIGNALS = frozenset(
 )
 
 
-class Examination:
+class IntegrityCheck:
     """A running integrity check of the LMDB environment at `path`."""
 
     def __init__(self, path: Path) -> None:
@@ -89,7 +89,7 @@ class Examination:
             return f"reading it crashes with {signal.Signals(-code).name}"
         return self._output.strip().rpartition("\n")[2]
 
-    def go_on(self, on_damage: Callable[[str], None]) -> None:
+    def continue_in_background(self, on_damage: Callable[[str], None]) -> None:
         """Wait for the check in a background thread, which calls `on_damage` if it finds damage."""
 
         def work() -> None:
@@ -110,7 +110,7 @@ class Examination:
 
 def examine(path: Path) -> str:
     """Check the environment at `path` and return its damage, or "" if intact. Blocks."""
-    return Examination(path).wait() or ""
+    return IntegrityCheck(path).wait() or ""
 
 
 def damage_of(path: Path, parent: int = 0) -> str:
@@ -136,7 +136,7 @@ def damage_of(path: Path, parent: int = 0) -> str:
                 if after is not None:
                     with suppress(OSError):  # on a full disk the next check starts over
                         progress.write_text(f"{boot} {after.hex()}\n")
-                if not niced and time.monotonic() - began > FIRST_S:
+                if not niced and time.monotonic() - began > STARTUP_WAIT_S:
                     niced = bool(os.nice(_NICE))
             if after is None:
                 progress.unlink(missing_ok=True)

@@ -11,7 +11,7 @@ A read cannot detect a key that damage removed; the callers' digests catch that.
 Invariants: a `write` is one LMDB transaction. The map grows by doubling up to `map_bytes_max`;
 growing needs every read transaction of this process closed, so all readers register here and are
 reset under the lock. A `scan` resumes after its last key on a new transaction; a `View`, which
-promises one instant, raises Unavailable instead. Keys are 1 to `KEY_BYTES_MAX` bytes.
+promises a snapshot, raises Unavailable instead. Keys are 1 to `KEY_BYTES_MAX` bytes.
 
 Durability: with `sync=True` (the default) LMDB orders its own writes and every `write` is durable
 whatever was asked. A sync that fails fails the write, as OSError, and leaves nothing to distrust:
@@ -45,8 +45,8 @@ from crc32c import crc32c
 from cfs.core.errors import Corrupt, NoSpace, Unavailable
 from cfs.fs.disk.real import RealFile
 from cfs.fs.disk.reserve import Reserve
-from cfs.fs.kv.examine import FIRST_S, PROGRESS, Examination
-from cfs.fs.kv.pages import cut_of
+from cfs.fs.kv.examine import PROGRESS, STARTUP_WAIT_S, IntegrityCheck
+from cfs.fs.kv.pages import truncation_of
 
 KEY_BYTES_MAX = 511
 """LMDB's compiled-in limit on key length."""
@@ -92,12 +92,12 @@ class LmdbStore:
         self._map_bytes_max = map_bytes_max
         self._damage = ""
         """The damage that a background integrity check found, or ""."""
-        if self._file.exists() and (truncation := cut_of(self._file)):
+        if self._file.exists() and (truncation := truncation_of(self._file)):
             raise self._damaged(truncation)
-        self._examination: Examination | None = None
+        self._examination: IntegrityCheck | None = None
         if self._in_use.exists() and self._file.exists():
-            self._examination = Examination(path)
-            if damage := self._examination.wait(FIRST_S):
+            self._examination = IntegrityCheck(path)
+            if damage := self._examination.wait(STARTUP_WAIT_S):
                 raise self._damaged(damage)
         self._in_use.touch()
         self._map_bytes = _map_size(self._file, map_bytes, map_bytes_max)
@@ -135,7 +135,7 @@ class LmdbStore:
         self._suspect = False
         """Whether a read hit damage, so that the next open must check the file first."""
         if self._examination is not None and not self._examination.complete:
-            self._examination.go_on(self._on_damage)
+            self._examination.continue_in_background(self._on_damage)
 
     def get(self, key: bytes) -> bytes | None:
         """See `Reader.get`."""
@@ -197,7 +197,7 @@ class LmdbStore:
         return min(info.st_size, info.st_blocks * 512) if self._blocks else info.st_blocks * 512
 
     def is_low(self) -> bool:
-        """See `InstantStore.is_low`."""
+        """See `ViewableStore.is_low`."""
         return self._reserve.is_low()
 
     def close(self) -> None:

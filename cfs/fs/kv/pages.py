@@ -63,7 +63,7 @@ class _Damaged(Exception):
     """The file is not a valid LMDB file."""
 
 
-def cut_of(file: Path) -> str:
+def truncation_of(file: Path) -> str:
     """Describe how an idle LMDB file is truncated; return "" if it is complete.
 
     Raises Newer, OSError.

@@ -29,7 +29,7 @@ ATTEMPT_S = 5.0
 PAUSE_S = 0.25
 
 
-async def ask_by_address(
+async def call_by_address(
     transport: Transport,
     addresses: Sequence[tuple[str, int]],
     method: str,
@@ -46,7 +46,7 @@ async def ask_by_address(
     search = _Search(transport, addresses)
     failure: CfsError = Unavailable("no address of a metadata node is known")
     deadline = trio.current_time() + timeout_s
-    while search.choice and trio.current_time() < deadline:
+    while search.candidates and trio.current_time() < deadline:
         try:
             address = await search.leader(needless)
             if address is None:
@@ -64,13 +64,13 @@ async def ask_by_address(
     raise DeadlineExceeded(f"no root leader answered in {timeout_s:.0f} s: {failure}")
 
 
-async def ask_any_address(
+async def call_any_address(
     transport: Transport, addresses: Sequence[tuple[str, int]], method: str, request: Any
 ) -> Any:
     """Call each address in turn and return the first reply. Raises the last error."""
     search = _Search(transport, addresses)
     failure: CfsError = Unavailable("no address of a metadata node is known")
-    for address in search.choice:
+    for address in search.candidates:
         try:
             return await search.call(address, method, request)
         except CfsError as error:
@@ -90,7 +90,7 @@ class _Search:
         )
         self._addresses: dict[int, tuple[str, int]] = {}
         self._next_index = self._refusals = 0
-        self.choice = list(addresses)
+        self.candidates = list(addresses)
         self.hint: int | None = None
         """The leader's node id, according to the last NotLeader error."""
 
@@ -98,7 +98,7 @@ class _Search:
         """Fetch the map from one node and return the leader's address according to it."""
         address = self._addresses.get(self.hint or 0)
         if address is None:
-            address = self.choice[self._next_index % len(self.choice)]
+            address = self.candidates[self._next_index % len(self.candidates)]
             self._next_index += 1
         reply = await self.call(address, "root.map", root.GetMap())
         if needless(reply):
@@ -106,7 +106,7 @@ class _Search:
         if reply.map is not None:
             metas = [n for n in reply.map.nodes if n.role == Role.META]
             self._addresses = {n.node_id: (n.host, n.port) for n in metas}
-            self.choice += [a for a in self._addresses.values() if a not in self.choice]
+            self.candidates += [a for a in self._addresses.values() if a not in self.candidates]
         return self._addresses.get(reply.root_leader or 0, address)
 
     async def call(self, address: tuple[str, int], method: str, request: Any) -> Any:
@@ -119,4 +119,4 @@ class _Search:
         reason = error.detail.get("reason")
         self._refusals += reason in ("alert", "clock", "impostor", "token")
         node_specific = reason in ("alert", "clock", "lapsed", "impostor", "token")
-        return not node_specific or self._refusals >= len(self.choice)
+        return not node_specific or self._refusals >= len(self.candidates)

@@ -85,7 +85,7 @@ class NodeDirectory:
             raise NotFound(
                 f"{self.path} holds no node: run cfs cluster init or cfs node join first"
             )
-        levels.follow(_level_of(data), f"the cluster of {self.path}")
+        levels.require_supported(_level_of(data), f"the cluster of {self.path}")
         try:
             return _MEMBER_DECODER.decode(data[1:])
         except UNREADABLE as error:

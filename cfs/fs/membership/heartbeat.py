@@ -40,7 +40,7 @@ class ReplicaHost(Protocol):
         ...
 
     @property
-    def room(self) -> Any:
+    def disk_space(self) -> Any:
         """The free-space monitor of this node's metadata disk."""
         ...
 
@@ -91,7 +91,7 @@ class HeartbeatSender:
         while True:
             try:
                 request = self.last = self.make()
-                reply = await self._leader.ask(
+                reply = await self._leader.call(
                     "root.heartbeat", request, timeout_s=TIMEOUT_S, attempt_s=ATTEMPT_S
                 )
                 self._view.on_epoch(reply.epoch)
@@ -103,7 +103,7 @@ class HeartbeatSender:
             await trio.sleep_until(due)
 
     @property
-    def is_shut_out(self) -> bool:
+    def is_rejected(self) -> bool:
         """Whether the cluster rejects this node."""
         return self._logged_event == REJECTED_EVENT
 
@@ -160,7 +160,7 @@ class HeartbeatSender:
             meta_log_bytes=log_bytes,
             meta_state_bytes=state_bytes,
             counters=dict(self._counters()) if self._counters is not None else {},
-            full=self._host.room.lacks if self._host is not None else "",
+            full=self._host.disk_space.full_reason if self._host is not None else "",
             unreached=self._view.unreached,
             now_ms=self._clock.time_ns() // 1_000_000,
             newest=levels.newest(),

@@ -12,10 +12,10 @@ from pathlib import Path
 from cfs.core.api import root
 from cfs.core.api.cluster import Role
 from cfs.core.errors import DeadlineExceeded, Malformed, Refused
-from cfs.fs.membership.by_address import ask_by_address
+from cfs.fs.membership.by_address import call_by_address
 from cfs.fs.membership.directory import Membership, NodeDirectory
 from cfs.net.certificates import make_request, new_key
-from cfs.net.clocks import APART_MS, moment, span
+from cfs.net.clocks import SKEW_MS_MAX, format_duration, format_time
 from cfs.net.identity import Identity
 from cfs.net.ports import Transport, WallClock
 from cfs.net.system import SystemClock
@@ -94,7 +94,7 @@ async def _enrol(
 ) -> root.EnrolReply:
     """Enrol with the root leader. A refusal mentions the clocks if they may be the cause."""
     try:
-        reply = await ask_by_address(
+        reply = await call_by_address(
             transport, token.addresses, "root.enrol", request, timeout_s=timeout_s
         )
     except DeadlineExceeded as error:
@@ -106,15 +106,15 @@ async def _enrol(
             error.detail.get("reason") == "alert" and expires_ms < local_ms
         ):  # older nodes do not say why
             raise Refused(
-                f"this token has expired: it was valid until {moment(expires_ms)}, and "
-                f"this machine's clock says {moment(local_ms)}; create a new one with "
+                f"this token has expired: it was valid until {format_time(expires_ms)}, and "
+                f"this machine's clock says {format_time(local_ms)}; create a new one with "
                 "cfs node token"
             ) from None
-        if not cluster_ms or abs(local_ms - cluster_ms) < APART_MS:
+        if not cluster_ms or abs(local_ms - cluster_ms) < SKEW_MS_MAX:
             raise
-        off = span((local_ms - cluster_ms) / 1000)
+        off = format_duration((local_ms - cluster_ms) / 1000)
         raise Refused(
-            f"{error} (this machine's clock, {off} off, says {moment(local_ms)})"
+            f"{error} (this machine's clock, {off} off, says {format_time(local_ms)})"
         ) from None
     assert isinstance(reply, root.EnrolReply)
     return reply

@@ -24,7 +24,7 @@ class RootLeader:
         self._view = view
         self._leaders = Leaders(self._call, self._voters, attempt_s=ATTEMPT_S)
 
-    async def ask(
+    async def call(
         self, method: str, request: Any, *, timeout_s: float = 15.0, attempt_s: float = ATTEMPT_S
     ) -> Any:
         """Call the root leader and return its reply.
@@ -36,7 +36,7 @@ class RootLeader:
             self._leaders.known[ROOT_GROUP] = tried
         deadline = trio.current_time() + timeout_s
         try:
-            return await self._leaders.ask(
+            return await self._leaders.call(
                 ROOT_GROUP, method, request, deadline=deadline, attempt_s=attempt_s
             )
         finally:
@@ -49,7 +49,7 @@ class RootLeader:
     ) -> tuple[int, Any]:
         """Call a group's leader. Return its node id, for follow-up calls, and the reply."""
         deadline = trio.current_time() + timeout_s
-        reply = await self._leaders.ask(
+        reply = await self._leaders.call(
             group, method, request, deadline=deadline, attempt_s=attempt_s
         )
         return self._leaders.known[group], reply
@@ -63,7 +63,7 @@ class RootLeader:
         reply, _ = await self._calls.call(node, method, request, timeout_s=timeout_s)
         return reply
 
-    async def ask_any(self, method: str, request: Any) -> Any:
+    async def call_any(self, method: str, request: Any) -> Any:
         """Call each metadata node in turn and return the first reply. Raises the last error."""
         error: CfsError = Unavailable("the cluster map names no metadata node")
         for node in self._view.meta_nodes():

@@ -22,20 +22,20 @@ import trio
 from cfs.core.api import root
 from cfs.core.api.cluster import ClusterMap, Role
 from cfs.core.errors import CfsError, Corrupt, DeadlineExceeded, Refused
-from cfs.fs.membership.by_address import ask_any_address, ask_by_address
+from cfs.fs.membership.by_address import call_any_address, call_by_address
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.membership.renewal import renewed
 from cfs.net.certificates import Subject, make_request, new_key
-from cfs.net.clocks import moment
+from cfs.net.clocks import format_time
 from cfs.net.counters import Counters
 from cfs.net.identity import Identity
 from cfs.net.log import LOG
 from cfs.net.ports import Threads, WallClock
-from cfs.net.tls import Standing, TlsTransport
+from cfs.net.tls import ExpiredAccess, TlsTransport
 
 Addresses = tuple[tuple[str, int], ...]
 
-PATIENCE_S = 15.0
+RENEW_TIMEOUT_S = 15.0
 """Timeout for renewing an expired certificate; equal to that of any root leader call."""
 EARLY_RENEW_TIMEOUT_S = 2.0
 """Timeout for renewing a certificate that is still valid; the command continues anyway."""
@@ -67,7 +67,7 @@ class MemberTransport(TlsTransport):
                 return True
             expired = self.subject.ended(self._now_s(clock_ms))
             try:
-                return await self._renew(PATIENCE_S if expired else EARLY_RENEW_TIMEOUT_S)
+                return await self._renew(RENEW_TIMEOUT_S if expired else EARLY_RENEW_TIMEOUT_S)
             except (CfsError, OSError) as error:
                 LOG.warning("certificate_not_renewed", error=str(error))
                 if not expired or clock_ms or self.subject.role == Role.STORAGE:
@@ -131,7 +131,7 @@ class MemberTransport(TlsTransport):
         key = new_key()
         request = root.RenewCertificate(csr=make_request(key))
         plain = TlsTransport(identity, self.counters, clock=self.clock)
-        reply = await ask_by_address(
+        reply = await call_by_address(
             plain, addresses, "root.renew", request, timeout_s=timeout_s, needless=needless
         )
         return None if reply is None else (key, reply)
@@ -141,7 +141,7 @@ class MemberTransport(TlsTransport):
         key = new_key()
         request = root.RenewCertificate(csr=make_request(key), interim=True)
         plain = TlsTransport(self.identity, self.counters, clock=self.clock)
-        reply = await ask_any_address(plain, addresses, "root.renew", request)
+        reply = await call_any_address(plain, addresses, "root.renew", request)
         return Identity(key, reply.certificate, reply.ca_bundle)
 
     def _renewal_error(self, error: Exception) -> CfsError:
@@ -151,22 +151,22 @@ class MemberTransport(TlsTransport):
         kind = DeadlineExceeded if isinstance(error, DeadlineExceeded) else Refused
         return kind(
             f"the certificate of {subject.role} {subject.name} expired "
-            f"{moment(subject.not_after_s * 1000)} and could not be renewed: {error}"
+            f"{format_time(subject.not_after_s * 1000)} and could not be renewed: {error}"
         )
 
-    def _access_of_expired(self, subject: Subject) -> Standing:
+    def _access_of_expired(self, subject: Subject) -> ExpiredAccess:
         """Decide how much access a peer with an expired certificate gets."""
         if self.subject.role != Role.META or subject.role == Role.ENROL:
-            return Standing.REFUSED
+            return ExpiredAccess.REFUSED
         if subject.role != Role.META:
-            return Standing.RETURNING
+            return ExpiredAccess.RETURNING
         cluster_map = _map_of(self._home)
         names = (
             ()
             if cluster_map is None
             else {n.name for n in cluster_map.nodes if n.role == Role.META}
         )
-        return Standing.MEMBER if subject.name in names else Standing.RETURNING
+        return ExpiredAccess.MEMBER if subject.name in names else ExpiredAccess.RETURNING
 
 
 def _map_of(home: NodeDirectory) -> ClusterMap | None:

@@ -27,7 +27,7 @@ ERROR_MAX = 200
 _SERVING = (NodeState.IN, NodeState.DRAINING)
 
 
-class Reach:
+class ReachabilityProbe:
     """Probes the nodes assigned to this one and tracks which of them do not respond."""
 
     def __init__(self, node_id: int) -> None:
@@ -39,9 +39,9 @@ class Reach:
         """The last error for each node that this node cannot reach."""
         return {n: error for n, (tries, error) in self._failures.items() if tries >= TRIES}
 
-    async def look(self, nodes: Sequence[Node], calls: Calls, epoch: int) -> None:
+    async def poll(self, nodes: Sequence[Node], calls: Calls, epoch: int) -> None:
         """Probe each assigned node once."""
-        chosen = called_by(self._node_id, nodes)
+        chosen = probe_targets(self._node_id, nodes)
         self._failures = {
             n: f for n, f in self._failures.items() if any(n == c.node_id for c in chosen)
         }
@@ -66,7 +66,7 @@ class Reach:
             self._failures.pop(node.node_id, None)
 
 
-def called_by(node_id: int, nodes: Iterable[Node]) -> list[Node]:
+def probe_targets(node_id: int, nodes: Iterable[Node]) -> list[Node]:
     """Return the nodes that `node_id` must probe.
 
     Each node is probed by its `PROBERS` predecessors in the ring of ids. Predecessors on the same

@@ -22,7 +22,7 @@ from cfs.net.identity import Identity
 from cfs.net.log import LOG
 from cfs.net.ports import Threads, WallClock
 
-LOOK_S = 2.0
+POLL_S = 2.0
 RETRY_S = 5.0
 COMPARE_S = 3600.0
 """Interval between queries for the cluster's time.
@@ -67,7 +67,7 @@ class Renewal:
         member = await self._threads.run(self._home.membership)
         task_status.started()
         while True:
-            pause_s = LOOK_S
+            pause_s = POLL_S
             try:
                 if member.authority < self._view.map.authority or await self._due(identity):
                     member, identity = await self._renew(member)
@@ -94,7 +94,7 @@ class Renewal:
         """Measure the offset to the cluster's clock. Older nodes do not report their time."""
         request = root.GetMap(have_epoch=self._view.epoch)
         try:
-            reply = await self._leader.ask("root.map", request)
+            reply = await self._leader.call("root.map", request)
         except CfsError as error:
             LOG.debug("clocks_not_compared", error=str(error))
             self._compare_at = trio.current_time() + RETRY_S
@@ -108,14 +108,14 @@ class Renewal:
         key = new_key()
         request = root.RenewCertificate(csr=make_request(key))
         try:
-            reply = await self._leader.ask("root.renew", request)
+            reply = await self._leader.call("root.renew", request)
         except DeadlineExceeded as error:
             if not error.is_turned_away:
                 raise
             # An older leader rejects expired certificates, but accepts an interim certificate from
             # another node.
             request = msgspec.structs.replace(request, interim=True)
-            reply = await self._leader.ask_any("root.renew", request)
+            reply = await self._leader.call_any("root.renew", request)
         self._view.offer(reply.map)
         member, identity = renewed(member, key, reply)
         try:

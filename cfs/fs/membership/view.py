@@ -20,7 +20,7 @@ from cfs.fs.membership import reach
 from cfs.net.log import LOG
 from cfs.net.ports import Calls, Threads
 
-ASK_S = 2.0
+CALL_TIMEOUT_S = 2.0
 """Timeout for fetching the map from one metadata node."""
 PAUSE_S = 0.1
 HOLD_TRIES = 10
@@ -54,7 +54,7 @@ class ClusterView:
         self._next_index = node_id
         self._save_lock = trio.Lock()
         self._watchers: list[Callable[[ClusterMap], None]] = []
-        self._reach = reach.Reach(node_id)
+        self._reach = reach.ReachabilityProbe(node_id)
         self.ahead_ms = 0
         """How far this node's clock is ahead of the cluster median, as last reported."""
         self.root_leader: int | None = None
@@ -166,7 +166,7 @@ class ClusterView:
         while True:
             await trio.sleep(reach.PERIOD_S)
             if self._calls is not None:
-                await self._reach.look(self._map.nodes, self._calls, self._map.epoch)
+                await self._reach.poll(self._map.nodes, self._calls, self._map.epoch)
 
     async def _follow(self) -> None:
         self._saved_epoch = 0  # rewrite the initial map, because the file may be corrupt or missing
@@ -193,7 +193,7 @@ class ClusterView:
         This is for short commands that do not `run` the view, which would otherwise know only the
         nodes that existed when they enrolled. After a failure, the next command tries again.
         """
-        with trio.move_on_after(ASK_S):
+        with trio.move_on_after(CALL_TIMEOUT_S):
             try:
                 if self._wanted > self._map.epoch:
                     await self.refresh()
@@ -243,7 +243,9 @@ class ClusterView:
             node = nodes[(self._next_index + offset) % len(nodes)]
             request = root.GetMap(have_epoch=self._map.epoch)
             try:
-                reply, _ = await self._calls.call(node, "root.map", request, timeout_s=ASK_S)
+                reply, _ = await self._calls.call(
+                    node, "root.map", request, timeout_s=CALL_TIMEOUT_S
+                )
             except (Unavailable, DeadlineExceeded) as error:
                 failure = error
                 continue

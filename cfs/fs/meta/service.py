@@ -26,26 +26,26 @@ from cfs.core.api.locking import LockGraph, LockGraphReply
 from cfs.core.api.meta import Lease
 from cfs.core.api.methods import Internal, InternalReply
 from cfs.core.api.quota import GetLimits
-from cfs.core.api.snapshots import Stage, TakePart
+from cfs.core.api.snapshots import RunStage, Stage
 from cfs.core.api.trash import ListTrash, PurgeTrash
 from cfs.core.errors import FsError, Malformed, Retryable, Unavailable
 from cfs.core.ids import ROOT_GROUP, GroupId, Ino, ShardId, group_of, shard_of, shard_of_group
 from cfs.core.meta import commands, keys, mirror, queries, read, results
-from cfs.core.meta.trash import is_kept
+from cfs.core.meta.trash import is_enabled
 from cfs.fs.meta.leases import lock_graph
 from cfs.fs.meta.leases.holders import holders
 from cfs.fs.meta.leases.leases import Session
 from cfs.fs.meta.replicas.host import Group, Host
-from cfs.fs.meta.shard import access_times, layouts, past, trash, xattrs
+from cfs.fs.meta.shard import access_times, layouts, snapshot_view, trash, xattrs
 from cfs.fs.meta.shard.full_disk import check_replication
-from cfs.fs.meta.shard.led import Belongs, LedShard, MustWaitError, not_led
+from cfs.fs.meta.shard.leader import Belongs, MustWaitError, ShardLeader, not_leader
 from cfs.fs.meta.shard.mutation import Mutations
-from cfs.fs.meta.shard.readers import check_follower, check_reader
+from cfs.fs.meta.shard.readers import check_reader, check_secondary
 from cfs.fs.meta.shard.reaper import reap
 from cfs.fs.meta.transactions import participant
 from cfs.fs.meta.transactions.coordinator import Transactions
 from cfs.fs.meta.transactions.leaders import CALL_S
-from cfs.fs.meta.transactions.participant import NOBODY
+from cfs.fs.meta.transactions.participant import NO_SESSION
 from cfs.net.handlers import Context, Handler
 from cfs.net.ports import WallClock
 from cfs.net.tasks import open_tasks
@@ -68,7 +68,7 @@ class MetaService:
         host: Host,
         clock: WallClock,
         shard_count: Callable[[], int],
-        workers: Sequence[Callable[[LedShard], Awaitable[None]]] = (),
+        workers: Sequence[Callable[[ShardLeader], Awaitable[None]]] = (),
         trash_clock: WallClock | None = None,
         level: Callable[[], int] = lambda: levels.OLDEST,
         belongs: Belongs = lambda _session, _role, _name: True,
@@ -78,9 +78,9 @@ class MetaService:
         """Create the service; `trash_clock` times trash expiry, `level` is the feature level.
 
         `belongs` tells whose a session may be: `SessionNumbers.belongs`. `is_full` tells whether
-        a group's disks are full: `Room.is_full`. `admit` paces changes: `CatchUp.admit`.
+        a group's disks are full: `DiskSpace.is_full`. `admit` paces changes: `CatchUp.admit`.
         """
-        self.transactions = Transactions(shard_count=shard_count, leader_of=self.led)
+        self.transactions = Transactions(shard_count=shard_count, leader_of=self.shard_leader)
         self._host = host
         self._clock = clock
         self._trash_clock = trash_clock or clock
@@ -99,7 +99,7 @@ class MetaService:
             self._replay_journals,
             *map(_while_primary, workers),
         )
-        self._led: dict[int, tuple[LedShard, trio.CancelScope]] = {}
+        self._shard_leaders: dict[int, tuple[ShardLeader, trio.CancelScope]] = {}
         self._wake = trio.Event()
         self.handlers: Mapping[str, Handler] = {
             "meta.mutate": self._mutate,
@@ -145,41 +145,41 @@ class MetaService:
                 with trio.move_on_after(1.0):
                     await self._wake.wait()
 
-    def led(self, shard: int) -> LedShard:
+    def shard_leader(self, shard: int) -> ShardLeader:
         """Return this node's leader object for a shard. Raises NotLeader."""
-        entry = self._led.get(shard)
+        entry = self._shard_leaders.get(shard)
         if entry is None or not entry[0].group.is_leader:
-            raise not_led(shard, self._host.groups.get(group_of(ShardId(shard))))
+            raise not_leader(shard, self._host.groups.get(group_of(ShardId(shard))))
         if entry[0].group.state.get(keys.STATE) is None:
             raise Unavailable(f"shard {shard} is being created; try again")
         return entry[0]
 
-    def shards_led(self) -> list[LedShard]:
+    def shard_leaders(self) -> list[ShardLeader]:
         """List the shards that are served here now."""
-        return [leader for leader, _ in self._led.values() if leader.group.is_leader]
+        return [leader for leader, _ in self._shard_leaders.values() if leader.group.is_leader]
 
     # --- leadership
 
     def _follow(self, nursery: trio.Nursery, group: Group) -> None:
         shard = shard_of_group(GroupId(group.group))
-        current = self._led.get(shard)
+        current = self._shard_leaders.get(shard)
         leads = group.is_leader and group.ready
         if current and not (leads and current[0].term == group.term):
-            del self._led[shard]
+            del self._shard_leaders[shard]
             current[1].cancel()
             _LOG.info("shard_left", shard=shard, leader=group.leader)
             current = None
         if leads and current is None:
             scope = trio.CancelScope()
-            leader = LedShard(
+            leader = ShardLeader(
                 shard=shard, group=group, clock=self._clock, resolve=self.transactions.resolve,
                 belongs=self._belongs, level=self._level,
             )  # fmt: skip
-            self._led[shard] = (leader, scope)
+            self._shard_leaders[shard] = (leader, scope)
             nursery.start_soon(self._serve_term, leader, scope)
             _LOG.info("shard_led", shard=shard, term=group.term)
 
-    async def _serve_term(self, leader: LedShard, scope: trio.CancelScope) -> None:
+    async def _serve_term(self, leader: ShardLeader, scope: trio.CancelScope) -> None:
         with scope:
             try:
                 if leader.group.state.get(keys.STATE) is None:
@@ -188,8 +188,8 @@ class MetaService:
             except Retryable as error:
                 # Leadership has ended or is about to; `_follow` checks again.
                 _LOG.info("shard_term_ended", shard=leader.shard, error=str(error))
-                if self._led.get(leader.shard, (None,))[0] is leader:
-                    del self._led[leader.shard]
+                if self._shard_leaders.get(leader.shard, (None,))[0] is leader:
+                    del self._shard_leaders[leader.shard]
 
     # --- handlers
 
@@ -199,20 +199,22 @@ class MetaService:
         if context.peer.role in (Role.READER, Role.SITE):
             check_reader(request.ops)
         if self._admit is not None:
-            await self._admit(self.led(request.shard).group)
-        return await self._mutations.run(self.led(request.shard), context.peer, request)
+            await self._admit(self.shard_leader(request.shard).group)
+        return await self._mutations.run(self.shard_leader(request.shard), context.peer, request)
 
     def _lookup(self, context: Context, request: meta.Lookup, _payload: Any) -> Any:
-        leader = self.led(request.shard)
+        leader = self.shard_leader(request.shard)
         if request.snapshot:
-            return leader.serve_read(functools.partial(past.lookup, leader.group, request))
+            return leader.serve_read(functools.partial(snapshot_view.lookup, leader.group, request))
         session = _session(leader, request.session, context)
         return leader.serve_read(functools.partial(_lookup_now, leader, session, request))
 
     def _getattr(self, context: Context, request: meta.GetAttr, _payload: Any) -> Any:
-        leader = self.led(request.shard)
+        leader = self.shard_leader(request.shard)
         if request.snapshot:
-            return leader.serve_read(functools.partial(past.attributes, leader.group, request))
+            return leader.serve_read(
+                functools.partial(snapshot_view.attributes, leader.group, request)
+            )
         session = _session(leader, request.session, context)
 
         def now() -> meta.GetAttrReply:
@@ -225,24 +227,26 @@ class MetaService:
         return leader.serve_read(now)
 
     def _readdir(self, context: Context, request: meta.ReadDir, _payload: Any) -> Any:
-        leader = self.led(request.shard)
+        leader = self.shard_leader(request.shard)
         if request.snapshot:
-            return leader.serve_read(functools.partial(past.listing, leader.group, request))
+            return leader.serve_read(
+                functools.partial(snapshot_view.listing, leader.group, request)
+            )
         session = _session(leader, request.session, context)
         return leader.serve_read(functools.partial(_readdir_now, leader, session, request))
 
     def _layout(self, context: Context, request: meta.Layout, _payload: Any) -> Any:
-        leader = self.led(request.shard)
+        leader = self.shard_leader(request.shard)
         session = _session(leader, request.session, context)
 
         if request.offset < 0 or request.length < 0:
             raise Malformed("a layout's offset and length must not be negative")
         if request.snapshot:
-            return leader.serve_read(functools.partial(past.layout, leader.group, request))
+            return leader.serve_read(functools.partial(snapshot_view.layout, leader.group, request))
         return leader.serve_read(functools.partial(layouts.layout, leader, session, request))
 
     async def _layouts(self, context: Context, request: Layouts, _payload: Any) -> LayoutsReply:
-        leader = self.led(request.shard)
+        leader = self.shard_leader(request.shard)
         session = _session(leader, request.session, context)
         if request.length < 0 or len(request.inos) > layouts.LAYOUTS_MAX:
             raise Malformed(
@@ -254,21 +258,21 @@ class MetaService:
         return reply if isinstance(reply, LayoutsReply) else await reply
 
     async def _accessed(self, _context: Context, request: Accessed, _payload: Any) -> meta.Empty:
-        leader = self.led(request.shard)
-        if mirror.follows(leader.group.state):
+        leader = self.shard_leader(request.shard)
+        if mirror.is_secondary(leader.group.state):
             return meta.Empty()
         return await access_times.keep(leader, request)
 
     def _getxattr(self, _context: Context, request: meta.GetXattr, _payload: Any) -> Any:
-        leader = self.led(request.shard)
+        leader = self.shard_leader(request.shard)
         return leader.serve_read(functools.partial(xattrs.value, leader, request))
 
     def _listxattr(self, _context: Context, request: meta.ListXattr, _payload: Any) -> Any:
-        leader = self.led(request.shard)
+        leader = self.shard_leader(request.shard)
         return leader.serve_read(functools.partial(xattrs.names, leader, request))
 
     def _statfs(self, _context: Context, request: meta.StatFs, _payload: Any) -> Any:
-        leader = self.led(request.shard)
+        leader = self.shard_leader(request.shard)
 
         def now() -> meta.StatFsReply:
             totals = read.totals(leader.group.state)
@@ -281,17 +285,17 @@ class MetaService:
         return leader.serve_read(now)
 
     def _limits(self, _context: Context, request: GetLimits, _payload: Any) -> Any:
-        leader = self.led(request.shard)
-        return leader.serve_read(leader.rooms.limited)
+        leader = self.shard_leader(request.shard)
+        return leader.serve_read(leader.quota_shares.limited)
 
     def _getlock(self, _context: Context, request: meta.GetLock, _payload: Any) -> Any:
-        leader = self.led(request.shard)
+        leader = self.shard_leader(request.shard)
 
         def now() -> meta.GetLockReply:
             state = leader.group.state
             leader.check_readable(request.session, (request.ino,), in_doubt=False)
             read.attr(state, request.ino)
-            holder = leader.locks.in_the_way(request)
+            holder = leader.locks.first_conflict(request)
             if holder is not None:
                 record = read.session(state, holder.session)
                 name = record.name if record is not None else ""
@@ -303,22 +307,22 @@ class MetaService:
     async def _lockwait(
         self, context: Context, request: meta.LockWait, _payload: Any
     ) -> meta.LockWaitReply:
-        leader = self.led(request.shard)
-        leader.table.known(request.session, context.peer)
+        leader = self.shard_leader(request.shard)
+        leader.table.require_session(request.session, context.peer)
         return await leader.locks.wait(request)
 
     def _lockgraph(self, _context: Context, request: LockGraph, _payload: Any) -> LockGraphReply:
-        return self.led(ROOT_SHARD).lock_circles.report(request)
+        return self.shard_leader(ROOT_SHARD).deadlock_detector.report(request)
 
-    async def _watch_locks(self, leader: LedShard) -> None:
+    async def _watch_locks(self, leader: ShardLeader) -> None:
         while self._shard_count() > 1:
             await trio.sleep(lock_graph.PERIOD_S)
-            await lock_graph.look(leader.shard, leader.locks, self.transactions.leaders)
+            await lock_graph.report_waits(leader.shard, leader.locks, self.transactions.leaders)
 
     async def _session(
         self, context: Context, request: meta.OpenSession, _payload: Any
     ) -> meta.OpenSessionReply:
-        return await self.led(request.shard).open_session(context.peer, request)
+        return await self.shard_leader(request.shard).open_session(context.peer, request)
 
     def _renew(self, context: Context, request: meta.Renew, _payload: Any) -> meta.RenewReply:
         not_here: list[int] = []
@@ -326,7 +330,7 @@ class MetaService:
         full: list[int] = []
         has_trash = False
         for shard in request.shards:
-            entry = self._led.get(shard)
+            entry = self._shard_leaders.get(shard)
             if entry is None or not entry[0].group.readable():
                 not_here.append(shard)
                 continue
@@ -339,44 +343,44 @@ class MetaService:
                 unknown.append(shard)
             if self._is_full(entry[0].group):
                 full.append(shard)
-            has_trash = has_trash or is_kept(entry[0].group.state)
+            has_trash = has_trash or is_enabled(entry[0].group.state)
         return meta.RenewReply(
-            not_led=tuple(not_here), unknown=tuple(unknown), trash=has_trash, full=tuple(full)
+            not_leader=tuple(not_here), unknown=tuple(unknown), trash=has_trash, full=tuple(full)
         )
 
     async def _holders(self, _context: Context, request: GetHolders, _payload: Any) -> Any:
-        leader = self.led(request.shard)
+        leader = self.shard_leader(request.shard)
         await leader.group.read_barrier()
         return holders(leader, request.ino)
 
     def _trash(self, _context: Context, request: ListTrash, _payload: Any) -> Any:
-        return trash.page(self.led(request.shard), request)
+        return trash.page(self.shard_leader(request.shard), request)
 
     async def _purge(self, _context: Context, request: PurgeTrash, _payload: Any) -> meta.Empty:
-        leader = self.led(request.shard)
-        if mirror.follows(leader.group.state):
-            check_follower((request,))
+        leader = self.shard_leader(request.shard)
+        if mirror.is_secondary(leader.group.state):
+            check_secondary((request,))
         return await trash.purge(leader, request)
 
-    async def _replay_journals(self, leader: LedShard) -> None:
+    async def _replay_journals(self, leader: ShardLeader) -> None:
         await leader.replayer.run(
             lambda node, request: self.transactions.leaders.call_node(
                 node, "meta.collect", request, CALL_S
             )
         )
 
-    async def _empty_trash(self, leader: LedShard) -> None:
+    async def _empty_trash(self, leader: ShardLeader) -> None:
         await trash.expire(leader, self._trash_clock)
 
-    async def _sync_level(self, leader: LedShard) -> None:
+    async def _sync_level(self, leader: ShardLeader) -> None:
         """Keep a shard at the cluster's feature level."""
         while True:
             with suppress(Retryable):  # retried at the next poll
-                await leader.group.rise(self._level())
+                await leader.group.raise_level(self._level())
             await trio.sleep(LEVEL_POLL_S)
 
-    async def _snapshot(self, _context: Context, request: TakePart, _payload: Any) -> meta.Empty:
-        leader = self.led(request.shard)
+    async def _snapshot(self, _context: Context, request: RunStage, _payload: Any) -> meta.Empty:
+        leader = self.shard_leader(request.shard)
         if request.stage == Stage.FREEZE:
             await leader.freezer.freeze(leader, request.epoch)
         elif request.stage == Stage.MARK:
@@ -384,17 +388,17 @@ class MetaService:
         elif request.stage == Stage.HOLD:
             await leader.freezer.hold(leader, request.epoch)
         elif request.stage == Stage.REMEMBER:
-            await leader.freezer.remember(request.epoch)
+            await leader.freezer.mark_recovery_point(request.epoch)
         elif request.stage == Stage.HIDE:
-            await leader.curtain.draw(leader)
+            await leader.barrier.close(leader)
         elif request.stage == Stage.SEEN:
-            leader.curtain.open()
+            leader.barrier.open()
         else:
             leader.freezer.thaw(request.epoch)
         return meta.Empty()
 
     async def _internal(self, _context: Context, request: Internal, _payload: Any) -> InternalReply:  # noqa: C901 - one case per command
-        leader = self.led(shard_of_group(GroupId(request.group)))
+        leader = self.shard_leader(shard_of_group(GroupId(request.group)))
         if request.read:
             await leader.group.read_barrier()
             return InternalReply(result=queries.answer(leader.group.state, request.command))
@@ -402,15 +406,15 @@ class MetaService:
         check_replication(leader.shard, command, full=self._is_full(leader.group))
         match command:
             case commands.TxnPrepare():
-                await leader.rooms.make(self.transactions.ask, (), command.steps)
+                await leader.quota_shares.ensure(self.transactions.call, (), command.steps)
                 result = await participant.prepare(leader, command)
             case commands.TxnDecide():
                 result = await participant.decide(leader, command)
             case commands.TxnFinish():
                 result = await participant.finish(leader, command)
             case commands.Show():
-                if not leader.curtain.drawn:
-                    await leader.curtain.draw(leader)
+                if not leader.barrier.closed:
+                    await leader.barrier.close(leader)
                 _, (result,) = await leader.propose(command)
             case commands.MarkTree():
                 result = await participant.mark(leader, command)
@@ -419,7 +423,7 @@ class MetaService:
             case commands.SetCaps(epoch=epoch) if epoch:
                 result = await leader.freezer.limit(command)
             case commands.Mend(ino=ino) | commands.DropEntry(parent=ino):
-                await leader.recalls.clear(NOBODY, (ino,))
+                await leader.recalls.clear(NO_SESSION, (ino,))
                 _, (result,) = await leader.propose(command)
             case _:
                 _, (result,) = await leader.propose(command)
@@ -428,31 +432,31 @@ class MetaService:
 
 
 def _while_primary(
-    worker: Callable[[LedShard], Awaitable[None]],
-) -> Callable[[LedShard], Awaitable[None]]:
+    worker: Callable[[ShardLeader], Awaitable[None]],
+) -> Callable[[ShardLeader], Awaitable[None]]:
     """Wrap a worker that changes files, so that it pauses on a secondary site."""
 
-    async def run(leader: LedShard) -> None:
+    async def run(leader: ShardLeader) -> None:
         while True:
-            if mirror.follows(leader.group.state):
+            if mirror.is_secondary(leader.group.state):
                 await trio.sleep(SECONDARY_POLL_S)
                 continue
             async with open_tasks() as nursery:
                 nursery.start_soon(worker, leader)
-                while not mirror.follows(leader.group.state):  # noqa: ASYNC110 - applied state
+                while not mirror.is_secondary(leader.group.state):  # noqa: ASYNC110 - applied state
                     await trio.sleep(SECONDARY_POLL_S)
                 nursery.cancel_scope.cancel()
 
     return run
 
 
-def _session(leader: LedShard, session: int, context: Context) -> Session | None:
+def _session(leader: ShardLeader, session: int, context: Context) -> Session | None:
     """Find the caller's session; 0 reads without leases."""
-    return leader.table.known(session, context.peer) if session else None
+    return leader.table.require_session(session, context.peer) if session else None
 
 
 def _lookup_now(
-    leader: LedShard, session: Session | None, request: meta.Lookup
+    leader: ShardLeader, session: Session | None, request: meta.Lookup
 ) -> meta.LookupReply:
     state = leader.group.state
     if lock := leader.locked((request.parent, request.name)):
@@ -472,10 +476,10 @@ def _lookup_now(
 
 
 def _readdir_now(
-    leader: LedShard, session: Session | None, request: meta.ReadDir
+    leader: ShardLeader, session: Session | None, request: meta.ReadDir
 ) -> meta.ReadDirReply:
     state = leader.group.state
-    limit = min(request.limit, past.ENTRIES_MAX)
+    limit = min(request.limit, snapshot_view.ENTRIES_MAX)
     try:
         leader.check_readable(request.session, (request.ino,))
         entries, end = read.listing(state, request.ino, request.cookie, limit, plain=request.plain)

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from cfs.fs.client.files import Files
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.data.uploader import Uploader
-from cfs.fs.gateway.fuse.kernel.measured import Meter
-from cfs.fs.gateway.s3.measured import Meter as S3Meter
+from cfs.fs.gateway.fuse.kernel.metering import Meter
+from cfs.fs.gateway.s3.metering import Meter as S3Meter
 from cfs.fs.metrics import table
 from cfs.fs.metrics.page import Page
 from cfs.fs.metrics.process import STARTING
@@ -60,7 +60,7 @@ def s3(page: Page, meter: S3Meter) -> None:
         page.put(table.S3_ERRORS, count, str(status))
 
 
-def ailment(files: Files | None, others: Sequence[Files] = ()) -> str:
+def health_error(files: Files | None, others: Sequence[Files] = ()) -> str:
     """Return why the client's file operations are stalled, or "" if it is healthy."""
     if files is None:
         return STARTING

@@ -20,9 +20,9 @@ from cfs.core.root.records import JobState
 from cfs.core.root.sites import SiteRole
 from cfs.fs.metrics import table
 from cfs.fs.metrics.page import Page
-from cfs.fs.root.health.exposure import Replication
 from cfs.fs.root.health.kinds import KINDS, Problem
-from cfs.fs.root.office import RootOffice
+from cfs.fs.root.health.replication_lag import Replication
+from cfs.fs.root.server import RootServer
 
 _LOG = structlog.get_logger()
 
@@ -30,10 +30,10 @@ POLL_S = 5.0
 HEALTH = ("ok", "degraded", "down")
 
 
-class ClusterFigures:
+class ClusterMetrics:
     """A periodically refreshed copy of the cluster status, for `/metrics`."""
 
-    def __init__(self, root_server: RootOffice) -> None:
+    def __init__(self, root_server: RootServer) -> None:
         self._root_server = root_server
         self._status: Status | None = None
         self._problems: tuple[Problem, ...] = ()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from cfs.fs.metrics.alerts import rules, span
-from cfs.fs.metrics.table import TABLE, Metric, Shown, Type
+from cfs.fs.metrics.table import TABLE, ExportedBy, Metric, Type
 from cfs.fs.root.health.kinds import Severity
 from cfs.net.histogram import BOUNDS_S
 
@@ -94,9 +94,9 @@ def _alerts() -> Iterator[str]:
 
 
 def _metrics() -> Iterator[str]:
-    for shown in Shown:
-        yield f"\n### Exported by {shown}\n\n"
-        yield from (_row(metric) for metric in TABLE if metric.shown == shown)
+    for exported_by in ExportedBy:
+        yield f"\n### Exported by {exported_by}\n\n"
+        yield from (_row(metric) for metric in TABLE if metric.exported_by == exported_by)
 
 
 def _row(metric: Metric) -> str:

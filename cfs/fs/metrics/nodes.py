@@ -49,12 +49,12 @@ def storage(page: Page, stat: StoreStat, writes: Mapping[str, Histogram]) -> Non
     page.put(table.SCRUB_REPAIRED, stat.scrub_repaired)
 
 
-def ailment(sender: HeartbeatSender) -> str:
+def health_error(sender: HeartbeatSender) -> str:
     """Return why a metadata or storage node is unhealthy, or "" if it is healthy."""
     heartbeat = sender.last
     if heartbeat is None:
         return STARTING
-    if sender.is_shut_out:
+    if sender.is_rejected:
         return "the cluster refuses this node: see its log"
     return _meta_error(heartbeat) if heartbeat.store is None else _storage_error(heartbeat)
 

@@ -20,11 +20,11 @@ _PROCESS = Path("/proc/self")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
-def itself(page: Page, *, version: str, role: str, started_ms: int, epoch: int) -> None:
+def resources(page: Page, *, version: str, role: str, started_ms: int, epoch: int) -> None:
     """Add the process's version, start time and resource usage to the page; see proc(5)."""
     page.put(table.BUILD, 1, version, role)
     page.put(table.STARTED, started_ms / 1000)
-    page.put(table.PROCESSOR, time.process_time())
+    page.put(table.CPU, time.process_time())
     resident = int((_PROCESS / "statm").read_text().split()[1])
     page.put(table.MEMORY, resident * _PAGE_BYTES)
     page.put(table.OPEN_FILES, len(os.listdir(_PROCESS / "fd")))  # noqa: PTH208 - three times faster

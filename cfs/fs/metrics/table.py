@@ -20,7 +20,7 @@ class Type(enum.StrEnum):
     HISTOGRAM = "histogram"
 
 
-class Shown(enum.StrEnum):
+class ExportedBy(enum.StrEnum):
     """The kinds of process that export a metric."""
 
     EVERY = "every process"
@@ -39,7 +39,7 @@ class Metric(msgspec.Struct, frozen=True, kw_only=True):
     type: Type
     unit: str = ""
     labels: tuple[str, ...] = ()
-    shown: Shown
+    exported_by: ExportedBy
     meaning: str
 
 
@@ -48,262 +48,279 @@ COUNTER, GAUGE, HISTOGRAM = Type.COUNTER, Type.GAUGE, Type.HISTOGRAM
 # --- every process
 
 BUILD = Metric(
-    name="cfs_build_info", type=GAUGE, labels=("version", "role"), shown=Shown.EVERY,
+    name="cfs_build_info", type=GAUGE, labels=("version", "role"), exported_by=ExportedBy.EVERY,
     meaning="always 1; the labels give the software version and role",
 )  # fmt: skip
 STARTED = Metric(
-    name="process_start_time_seconds", type=GAUGE, unit="seconds", shown=Shown.EVERY,
+    name="process_start_time_seconds", type=GAUGE, unit="seconds", exported_by=ExportedBy.EVERY,
     meaning="start time of the process, as a Unix timestamp",
 )  # fmt: skip
-PROCESSOR = Metric(
-    name="process_cpu_seconds_total", type=COUNTER, unit="seconds", shown=Shown.EVERY,
+CPU = Metric(
+    name="process_cpu_seconds_total", type=COUNTER, unit="seconds", exported_by=ExportedBy.EVERY,
     meaning="CPU time used",
 )  # fmt: skip
 MEMORY = Metric(
-    name="process_resident_memory_bytes", type=GAUGE, unit="bytes", shown=Shown.EVERY,
+    name="process_resident_memory_bytes", type=GAUGE, unit="bytes", exported_by=ExportedBy.EVERY,
     meaning="resident memory, including mapped files",
 )  # fmt: skip
 OPEN_FILES = Metric(
-    name="process_open_fds", type=GAUGE, shown=Shown.EVERY,
+    name="process_open_fds", type=GAUGE, exported_by=ExportedBy.EVERY,
     meaning="open files and sockets",
 )  # fmt: skip
 OPEN_FILES_MAX = Metric(
-    name="process_max_fds", type=GAUGE, shown=Shown.EVERY,
+    name="process_max_fds", type=GAUGE, exported_by=ExportedBy.EVERY,
     meaning="limit on open files and sockets",
 )  # fmt: skip
 EPOCH = Metric(
-    name="cfs_map_epoch", type=GAUGE, shown=Shown.EVERY,
+    name="cfs_map_epoch", type=GAUGE, exported_by=ExportedBy.EVERY,
     meaning="epoch of the process's cluster map; all processes converge within a second",
 )  # fmt: skip
 NETWORK_EVENTS = Metric(
-    name="cfs_network_events_total", type=COUNTER, labels=("event",), shown=Shown.EVERY,
+    name="cfs_network_events_total", type=COUNTER, labels=("event",), exported_by=ExportedBy.EVERY,
     meaning="failed connections and requests",
 )  # fmt: skip
 REQUESTS = Metric(
     name="cfs_request_seconds", type=HISTOGRAM, unit="seconds", labels=("method",),
-    shown=Shown.EVERY,
+    exported_by=ExportedBy.EVERY,
     meaning="latency of RPC requests served by this process",
 )  # fmt: skip
 RECEIVED = Metric(
-    name="cfs_request_received_bytes_total", type=COUNTER, unit="bytes", shown=Shown.EVERY,
+    name="cfs_request_received_bytes_total",
+    type=COUNTER,
+    unit="bytes",
+    exported_by=ExportedBy.EVERY,
     meaning="payload received in RPC requests",
-)  # fmt: skip
+)
 SENT = Metric(
-    name="cfs_request_sent_bytes_total", type=COUNTER, unit="bytes", shown=Shown.EVERY,
+    name="cfs_request_sent_bytes_total", type=COUNTER, unit="bytes", exported_by=ExportedBy.EVERY,
     meaning="payload sent in RPC replies",
 )  # fmt: skip
 
 # --- metadata nodes
 
 REPLICAS = Metric(
-    name="cfs_meta_replicas", type=GAUGE, labels=("role",), shown=Shown.META,
+    name="cfs_meta_replicas", type=GAUGE, labels=("role",), exported_by=ExportedBy.META,
     meaning="replicas of Raft groups here, by role: `leader`, `follower`, `candidate`, `learner`, "
     "`doubtful` (recovering after losing the end of its log)",
 )  # fmt: skip
 BEHIND = Metric(
-    name="cfs_meta_unapplied_entries", type=GAUGE, shown=Shown.META,
+    name="cfs_meta_unapplied_entries", type=GAUGE, exported_by=ExportedBy.META,
     meaning="largest number of committed but unapplied entries in any local Raft group",
 )  # fmt: skip
 LOG_WRITES = Metric(
-    name="cfs_meta_log_write_seconds", type=HISTOGRAM, unit="seconds", shown=Shown.META,
+    name="cfs_meta_log_write_seconds", type=HISTOGRAM, unit="seconds", exported_by=ExportedBy.META,
     meaning="latency of write-ahead log syncs; every metadata change waits for one",
 )  # fmt: skip
 LOG = Metric(
-    name="cfs_meta_log_bytes", type=GAUGE, unit="bytes", shown=Shown.META,
+    name="cfs_meta_log_bytes", type=GAUGE, unit="bytes", exported_by=ExportedBy.META,
     meaning="size of the write-ahead log",
 )  # fmt: skip
 STATE = Metric(
-    name="cfs_meta_state_bytes", type=GAUGE, unit="bytes", shown=Shown.META,
+    name="cfs_meta_state_bytes", type=GAUGE, unit="bytes", exported_by=ExportedBy.META,
     meaning="size of the metadata store",
 )  # fmt: skip
 META_FULL = Metric(
-    name="cfs_meta_disk_full", type=GAUGE, shown=Shown.META,
+    name="cfs_meta_disk_full", type=GAUGE, exported_by=ExportedBy.META,
     meaning="1 if the disk has no free space for the log or the metadata store",
 )  # fmt: skip
 PACKED = Metric(
-    name="cfs_meta_packed_chunks_total", type=COUNTER, shown=Shown.META,
+    name="cfs_meta_packed_chunks_total", type=COUNTER, exported_by=ExportedBy.META,
     meaning="small files moved from the metadata store into segments",
 )  # fmt: skip
 
 # --- storage nodes
 
 CAPACITY = Metric(
-    name="cfs_storage_capacity_bytes", type=GAUGE, unit="bytes", shown=Shown.STORAGE,
+    name="cfs_storage_capacity_bytes", type=GAUGE, unit="bytes", exported_by=ExportedBy.STORAGE,
     meaning="total size of the usable disks",
 )  # fmt: skip
 FREE = Metric(
-    name="cfs_storage_free_bytes", type=GAUGE, unit="bytes", shown=Shown.STORAGE,
+    name="cfs_storage_free_bytes", type=GAUGE, unit="bytes", exported_by=ExportedBy.STORAGE,
     meaning="free space for new data, excluding the reserve",
 )  # fmt: skip
 STORED = Metric(
-    name="cfs_storage_stored_bytes", type=GAUGE, unit="bytes", shown=Shown.STORAGE,
+    name="cfs_storage_stored_bytes", type=GAUGE, unit="bytes", exported_by=ExportedBy.STORAGE,
     meaning="space used by stored fragments",
 )  # fmt: skip
 FRAGMENTS = Metric(
-    name="cfs_storage_fragments", type=GAUGE, shown=Shown.STORAGE,
+    name="cfs_storage_fragments", type=GAUGE, exported_by=ExportedBy.STORAGE,
     meaning="fragments stored",
 )  # fmt: skip
 QUEUED = Metric(
-    name="cfs_storage_queued_bytes", type=GAUGE, unit="bytes", shown=Shown.STORAGE,
+    name="cfs_storage_queued_bytes", type=GAUGE, unit="bytes", exported_by=ExportedBy.STORAGE,
     meaning="data queued for writing to the disks",
 )  # fmt: skip
 DISK_WRITES = Metric(
     name="cfs_storage_write_seconds", type=HISTOGRAM, unit="seconds", labels=("disk",),
-    shown=Shown.STORAGE,
+    exported_by=ExportedBy.STORAGE,
     meaning="latency of writing and syncing a batch of fragments",
 )  # fmt: skip
 DISK_SIZE = Metric(
     name="cfs_storage_disk_size_bytes", type=GAUGE, unit="bytes", labels=("disk",),
-    shown=Shown.STORAGE,
+    exported_by=ExportedBy.STORAGE,
     meaning="size of a disk",
 )  # fmt: skip
 DISK_FREE = Metric(
     name="cfs_storage_disk_free_bytes", type=GAUGE, unit="bytes", labels=("disk",),
-    shown=Shown.STORAGE,
+    exported_by=ExportedBy.STORAGE,
     meaning="free space for new data on a disk",
 )  # fmt: skip
 DISK_USABLE = Metric(
-    name="cfs_storage_disk_usable", type=GAUGE, labels=("disk",), shown=Shown.STORAGE,
+    name="cfs_storage_disk_usable", type=GAUGE, labels=("disk",), exported_by=ExportedBy.STORAGE,
     meaning="0 if the disk has failed and accepts no writes",
 )  # fmt: skip
 READS_REFUSED = Metric(
-    name="cfs_storage_refused_reads_total", type=COUNTER, shown=Shown.STORAGE,
+    name="cfs_storage_refused_reads_total", type=COUNTER, exported_by=ExportedBy.STORAGE,
     meaning="reads refused because of corrupt data, since the node was created",
 )  # fmt: skip
 SCRUBBED = Metric(
     name="cfs_storage_scrub_finished_timestamp_seconds", type=GAUGE, unit="seconds",
-    shown=Shown.STORAGE,
+    exported_by=ExportedBy.STORAGE,
     meaning="Unix timestamp of the last completed scrub, or 0 if there was none",
 )  # fmt: skip
 SCRUB_DAMAGED = Metric(
-    name="cfs_storage_scrub_damaged_total", type=COUNTER, shown=Shown.STORAGE,
+    name="cfs_storage_scrub_damaged_total", type=COUNTER, exported_by=ExportedBy.STORAGE,
     meaning="damaged fragments found by scrub, since the node was created",
 )  # fmt: skip
 SCRUB_REPAIRED = Metric(
-    name="cfs_storage_scrub_repaired_total", type=COUNTER, shown=Shown.STORAGE,
+    name="cfs_storage_scrub_repaired_total", type=COUNTER, exported_by=ExportedBy.STORAGE,
     meaning="damaged fragments that scrub repaired from other nodes",
 )  # fmt: skip
 
 # --- mounts and gateways
 
 SILENT = Metric(
-    name="cfs_client_silent_seconds", type=GAUGE, unit="seconds", shown=Shown.CLIENT,
+    name="cfs_client_silent_seconds", type=GAUGE, unit="seconds", exported_by=ExportedBy.CLIENT,
     meaning="how long file operations have been stalled on metadata or storage nodes, or 0",
 )  # fmt: skip
 DIRTY = Metric(
-    name="cfs_client_dirty_bytes", type=GAUGE, unit="bytes", shown=Shown.CLIENT,
+    name="cfs_client_dirty_bytes", type=GAUGE, unit="bytes", exported_by=ExportedBy.CLIENT,
     meaning="data written by programs and not stored yet",
 )  # fmt: skip
 LOST = Metric(
-    name="cfs_client_lost_files", type=GAUGE, shown=Shown.CLIENT,
+    name="cfs_client_lost_files", type=GAUGE, exported_by=ExportedBy.CLIENT,
     meaning="files and directories that lost changes during a long disconnection",
 )  # fmt: skip
 CACHED = Metric(
-    name="cfs_client_cached_inodes", type=GAUGE, shown=Shown.CLIENT,
+    name="cfs_client_cached_inodes", type=GAUGE, exported_by=ExportedBy.CLIENT,
     meaning="inodes in the client's attribute cache",
 )  # fmt: skip
 CACHE_HITS = Metric(
-    name="cfs_client_cache_hits_total", type=COUNTER, shown=Shown.CLIENT,
+    name="cfs_client_cache_hits_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
     meaning="chunks read from the cache",
 )  # fmt: skip
 CACHE_MISSES = Metric(
-    name="cfs_client_cache_misses_total", type=COUNTER, shown=Shown.CLIENT,
+    name="cfs_client_cache_misses_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
     meaning="chunks read from storage nodes",
 )  # fmt: skip
 FETCHED = Metric(
-    name="cfs_client_fetched_bytes_total", type=COUNTER, unit="bytes", shown=Shown.CLIENT,
+    name="cfs_client_fetched_bytes_total",
+    type=COUNTER,
+    unit="bytes",
+    exported_by=ExportedBy.CLIENT,
     meaning="data fetched from storage nodes",
-)  # fmt: skip
+)
 DEGRADED = Metric(
-    name="cfs_client_degraded_reads_total", type=COUNTER, shown=Shown.CLIENT,
+    name="cfs_client_degraded_reads_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
     meaning="reads that bypassed a missing, slow or damaged fragment",
 )  # fmt: skip
 CORRUPT = Metric(
-    name="cfs_client_corrupt_fragments_total", type=COUNTER, shown=Shown.CLIENT,
+    name="cfs_client_corrupt_fragments_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
     meaning="fragments that arrived corrupt and were reconstructed",
 )  # fmt: skip
 UPLOADED = Metric(
-    name="cfs_client_stored_bytes_total", type=COUNTER, unit="bytes", shown=Shown.CLIENT,
+    name="cfs_client_stored_bytes_total", type=COUNTER, unit="bytes", exported_by=ExportedBy.CLIENT,
     meaning="data sent to storage nodes, after deduplication and compression, before coding",
 )  # fmt: skip
 OPERATIONS = Metric(
     name="cfs_mount_operation_seconds", type=HISTOGRAM, unit="seconds", labels=("operation",),
-    shown=Shown.MOUNT,
+    exported_by=ExportedBy.MOUNT,
     meaning="latency of FUSE requests; operations served from kernel caches are not counted",
 )  # fmt: skip
 ERRORS = Metric(
-    name="cfs_mount_errors_total", type=COUNTER, labels=("error",), shown=Shown.MOUNT,
+    name="cfs_mount_errors_total", type=COUNTER, labels=("error",), exported_by=ExportedBy.MOUNT,
     meaning="failed FUSE requests: `ENOENT` is routine, `EIO` is not",
 )  # fmt: skip
 READ = Metric(
-    name="cfs_mount_read_bytes_total", type=COUNTER, unit="bytes", shown=Shown.MOUNT,
+    name="cfs_mount_read_bytes_total", type=COUNTER, unit="bytes", exported_by=ExportedBy.MOUNT,
     meaning="data returned by FUSE reads",
 )  # fmt: skip
 WRITTEN = Metric(
-    name="cfs_mount_written_bytes_total", type=COUNTER, unit="bytes", shown=Shown.MOUNT,
+    name="cfs_mount_written_bytes_total", type=COUNTER, unit="bytes", exported_by=ExportedBy.MOUNT,
     meaning="data received in FUSE writes",
 )  # fmt: skip
 S3_REQUESTS = Metric(
     name="cfs_s3_request_seconds", type=HISTOGRAM, unit="seconds", labels=("method",),
-    shown=Shown.S3,
+    exported_by=ExportedBy.S3,
     meaning="latency of S3 requests, until the response starts",
 )  # fmt: skip
 S3_ERRORS = Metric(
-    name="cfs_s3_errors_total", type=COUNTER, labels=("status",), shown=Shown.S3,
+    name="cfs_s3_errors_total", type=COUNTER, labels=("status",), exported_by=ExportedBy.S3,
     meaning="S3 requests that were refused or failed",
 )  # fmt: skip
 
 # --- the whole cluster, as its leader sees it
 
 HEALTH = Metric(
-    name="cfs_cluster_health", type=GAUGE, labels=("health",), shown=Shown.LEADER,
+    name="cfs_cluster_health", type=GAUGE, labels=("health",), exported_by=ExportedBy.LEADER,
     meaning="1 for the current cluster health (`ok`, `degraded` or `down`), 0 for the others",
 )  # fmt: skip
 PROBLEMS = Metric(
-    name="cfs_cluster_problems", type=GAUGE, labels=("kind",), shown=Shown.LEADER,
+    name="cfs_cluster_problems", type=GAUGE, labels=("kind",), exported_by=ExportedBy.LEADER,
     meaning="number of problems that `cfs status` reports; see [Alerts](#alerts)",
 )  # fmt: skip
 NODES = Metric(
-    name="cfs_cluster_node", type=GAUGE, labels=("name", "role", "state"), shown=Shown.LEADER,
+    name="cfs_cluster_node",
+    type=GAUGE,
+    labels=("name", "role", "state"),
+    exported_by=ExportedBy.LEADER,
     meaning="always 1; a node's state is `joining`, `in`, `draining`, `down` or `out`",
-)  # fmt: skip
+)
 SURVIVES = Metric(
-    name="cfs_cluster_survivable_losses", type=GAUGE, labels=("role",), shown=Shown.LEADER,
-    meaning=("number of further node failures that the cluster is sure to survive; if negative, "
-    "some data may be unreadable"),
-)  # fmt: skip
+    name="cfs_cluster_survivable_losses",
+    type=GAUGE,
+    labels=("role",),
+    exported_by=ExportedBy.LEADER,
+    meaning=(
+        "number of further node failures that the cluster is sure to survive; if negative, "
+        "some data may be unreadable"
+    ),
+)
 LOGICAL = Metric(
-    name="cfs_cluster_logical_bytes", type=GAUGE, unit="bytes", shown=Shown.LEADER,
+    name="cfs_cluster_logical_bytes", type=GAUGE, unit="bytes", exported_by=ExportedBy.LEADER,
     meaning="size of all files",
 )  # fmt: skip
 INODES = Metric(
-    name="cfs_cluster_inodes", type=GAUGE, shown=Shown.LEADER,
+    name="cfs_cluster_inodes", type=GAUGE, exported_by=ExportedBy.LEADER,
     meaning="files, directories and links",
 )  # fmt: skip
 JOBS = Metric(
-    name="cfs_cluster_jobs", type=GAUGE, labels=("state",), shown=Shown.LEADER,
+    name="cfs_cluster_jobs", type=GAUGE, labels=("state",), exported_by=ExportedBy.LEADER,
     meaning="unfinished background jobs; see `cfs admin jobs`",
 )  # fmt: skip
 WORKERS = Metric(
-    name="cfs_cluster_worker_failing", type=GAUGE, labels=("worker",), shown=Shown.LEADER,
+    name="cfs_cluster_worker_failing",
+    type=GAUGE,
+    labels=("worker",),
+    exported_by=ExportedBy.LEADER,
     meaning="1 if a background worker's last attempt failed",
-)  # fmt: skip
+)
 SITE_ROLE = Metric(
-    name="cfs_site_role", type=GAUGE, labels=("role",), shown=Shown.LEADER,
+    name="cfs_site_role", type=GAUGE, labels=("role",), exported_by=ExportedBy.LEADER,
     meaning="with a second site, 1 for this site's role: `writes` (primary), `follows` (secondary) "
     "or `aside` (an old primary that waits for failback); 0 for the others",
 )  # fmt: skip
 SITE_TERM = Metric(
-    name="cfs_site_term", type=GAUGE, shown=Shown.LEADER,
+    name="cfs_site_term", type=GAUGE, exported_by=ExportedBy.LEADER,
     meaning="the site term, which increases with every failover",
 )  # fmt: skip
 SITE_LAG = Metric(
-    name="cfs_site_lag_seconds", type=GAUGE, unit="seconds", shown=Shown.LEADER,
+    name="cfs_site_lag_seconds", type=GAUGE, unit="seconds", exported_by=ExportedBy.LEADER,
     meaning="age of the secondary's recovery point, at both sites; absent until the first copy is "
     "complete",
 )  # fmt: skip
 SITE_RECEIVED = Metric(
-    name="cfs_site_received_bytes_total", type=COUNTER, unit="bytes", shown=Shown.LEADER,
+    name="cfs_site_received_bytes_total", type=COUNTER, unit="bytes", exported_by=ExportedBy.LEADER,
     meaning="data and metadata replicated from the other site",
 )  # fmt: skip
 

@@ -1,1 +1,28 @@
-"""The node package."""
+"""Assembles, configures, starts and stops the processes of a cluster.
+
+Assembly
+    ports          the interface to the real or simulated machine
+    process        the parts common to all processes
+    meta_node      a metadata node
+    storage_node   a storage node
+    client_node    a client, and `open_files` for Python programs
+    gateway_node   an S3 gateway
+    site_link      the connection to the peer site
+    volume_keys    fetches a client's encryption keys
+    s3_identity    looks up local users and groups for S3
+    metrics        serves /metrics and /health
+
+Configuration
+    configuration  parses and writes cfs.toml
+    quantity       parses sizes, rates, durations and addresses
+    saved_text     decodes text files that users have saved
+    address        chooses a node's listen address
+    logs           log format and destination
+    malloc         memory allocator tuning
+    version        the package version
+
+Process control
+    processes      pid files; starting and stopping processes
+    daemons        finds the daemons of a mount point
+    stopping       delays a node's shutdown until local mounts have flushed
+"""

@@ -19,7 +19,7 @@ from cfs.core.api.methods import BY_NAME
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError, Unavailable
 from cfs.fs.client.claim import Claim
 from cfs.fs.client.files import Files
-from cfs.fs.client.handover import Handed
+from cfs.fs.client.handover import ClientState
 from cfs.fs.client.limits import Limits
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.data.nodes import Nodes
@@ -42,15 +42,15 @@ class ClientNode:
 
     def __init__(self, directory: Path, *, ports: Ports | None = None) -> None:
         self.files: Files
-        self.is_known = False
+        self.has_files = False
         """Whether `files` has been set."""
         self._others: list[Files] = []
-        self.also_show: list[Callable[[Page], None]] = []
+        self.collectors: list[Callable[[Page], None]] = []
         """Services that start later in this process add their metrics here."""
         self.process = Process(directory, handlers={"client.recall": self._recall}, ports=ports)
 
     async def start(
-        self, nursery: trio.Nursery, adopt: Callable[[], Awaitable[Handed]] | None = None,
+        self, nursery: trio.Nursery, adopt: Callable[[], Awaitable[ClientState]] | None = None,
         *, exclusive: bool = False, wait_s: float = 0.0,
     ) -> Files:  # fmt: skip
         """Start the process and return its client, waiting up to `wait_s` for the cluster."""
@@ -66,31 +66,31 @@ class ClientNode:
 
     async def _reach_leader(self) -> None:
         await self.process.view.refresh()
-        await self.process.leader.ask("root.keys", root.GetVolumeKeys(), timeout_s=PROBE_S)
+        await self.process.leader.call("root.keys", root.GetVolumeKeys(), timeout_s=PROBE_S)
 
-    async def another(self, nursery: trio.Nursery) -> Files:
+    async def add_client(self, nursery: trio.Nursery) -> Files:
         """Create another client in this process, with its own leases; call after `start`."""
         return await connect(self.process, nursery, self._others.append, beside=True)
 
     def _register(self, files: Files) -> None:
         self.files = files
-        self.is_known = True
+        self.has_files = True
 
     async def observe(
-        self, nursery: trio.Nursery, show: Callable[[Page], None], *, patience_s: float = 0.0
+        self, nursery: trio.Nursery, show: Callable[[Page], None], *, timeout_s: float = 0.0
     ) -> None:
         """Serve `/metrics` and `/health` if configured; `show` adds further metrics."""
 
         def show_all(page: Page) -> None:
-            if self.is_known:
+            if self.has_files:
                 clients.client(page, self.files, self._others)
-            for collector in (show, *self.also_show):
+            for collector in (show, *self.collectors):
                 collector(page)
 
         def health_error() -> str:
-            return clients.ailment(self.files if self.is_known else None, self._others)
+            return clients.health_error(self.files if self.has_files else None, self._others)
 
-        await self.process.observe(nursery, show_all, health_error, patience_s=patience_s)
+        await self.process.observe(nursery, show_all, health_error, timeout_s=timeout_s)
 
     async def _recall(self, context: object, request: Recall, payload: object) -> object:
         for files in self._others:
@@ -121,7 +121,7 @@ async def wait_for_cluster(probe: Callable[[], Awaitable[None]], wait_s: float) 
 
 async def connect(
     process: Process, nursery: trio.Nursery, register: Callable[[Files], None],
-    adopt: Callable[[], Awaitable[Handed]] | None = None, *, exclusive: bool = False,
+    adopt: Callable[[], Awaitable[ClientState]] | None = None, *, exclusive: bool = False,
     beside: bool = False,
 ) -> Files:  # fmt: skip
     """Create a client with volume keys and a session, running its tasks in `nursery`.
@@ -135,15 +135,15 @@ async def connect(
     section = process.configuration.client
 
     keys = VolumeKeys(process)
-    sealer = await keys.sealer()
-    session = await process.leader.ask(
+    cipher = await keys.cipher()
+    session = await process.leader.call(
         "root.session", root.NewSession(client=process.member.name), timeout_s=60
     )
     nodes = Nodes(lambda: process.view.map)
     fetcher = Fetcher(
         pool=process.pool,
         cluster_map=lambda: process.view.map,
-        sealer=sealer,
+        cipher=cipher,
         threads=process.threads,
         cache_bytes=section.cache_bytes,
         refresh=process.view.refresh,
@@ -154,7 +154,7 @@ async def connect(
     uploader = Uploader(
         pool=process.pool,
         cluster_map=lambda: process.view.map,
-        sealer=sealer,
+        cipher=cipher,
         threads=process.threads,
         session=lambda: session.session,
         refresh=process.view.refresh,
@@ -173,7 +173,7 @@ async def connect(
     )
     # Calling a method that the role may not use closes the connection.
     may_report = process.member.role in BY_NAME["meta.accessed"].callers
-    files.client.access_times.kept = may_report
+    files.client.access_times.enabled = may_report
     nursery.start_soon(keys.follow, uploader, fetcher)
     register(files)
     handed = await adopt() if adopt is not None else None

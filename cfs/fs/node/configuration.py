@@ -26,11 +26,11 @@ from cfs.fs.disk.whole import write_whole
 from cfs.fs.node import quantity
 from cfs.fs.node.quantity import (
     PORT_MAX,
-    address_of,
-    bytes_of,
-    count_of,
+    parse_address,
+    parse_count,
+    parse_duration,
     parse_rate,
-    seconds_of,
+    parse_size,
 )
 from cfs.fs.node.saved_text import encoding_of
 
@@ -281,10 +281,10 @@ _TYPE_NAMES = {
 }  # fmt: skip
 _PARSERS: dict[str, Callable[[str], float]] = {
     "_bytes_per_s": parse_rate,
-    "_bytes": bytes_of,
-    "_days": lambda text: seconds_of(text) / 86_400,
-    "_s": seconds_of,
-    "": count_of,
+    "_bytes": parse_size,
+    "_days": lambda text: parse_duration(text) / 86_400,
+    "_s": parse_duration,
+    "": parse_count,
 }
 """The parser for a number given as a string, by the suffix of the key."""
 
@@ -295,7 +295,7 @@ def _checked(key: str, value: Any) -> Any:
         near = nearest(value, _CHOICES[key])
         raise ConfigurationError(f"{key} cannot be '{value}'{near}")
     if key == "metrics.listen" and value:
-        address_of(value)
+        parse_address(value)
     if isinstance(value, int | float) and not isinstance(value, bool):
         minimum, maximum = _RANGES.get(key, (0, math.inf))
         if not minimum <= value <= maximum or math.isinf(value):

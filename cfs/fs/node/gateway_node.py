@@ -22,7 +22,7 @@ from cfs.fs.gateway import supervisor
 from cfs.fs.gateway.https import ClusterCertificate
 from cfs.fs.gateway.s3.auth.access import AccessTable
 from cfs.fs.gateway.s3.gateway import Gateway, refuse
-from cfs.fs.gateway.s3.measured import Meter
+from cfs.fs.gateway.s3.metering import Meter
 from cfs.fs.gateway.s3.protocol.hosts import Hosts
 from cfs.fs.metrics import clients
 from cfs.fs.node.client_node import ClientNode
@@ -39,7 +39,7 @@ STOP_S = 60.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class Place:
+class Endpoint:
     """The listen address, domains and TLS settings of a gateway."""
 
     host: str
@@ -54,7 +54,9 @@ class Place:
     """Load balancers whose forwarding headers are trusted."""
 
 
-async def serve(nursery: trio.Nursery, directory: Path, endpoint: Place, metrics: str = "") -> None:
+async def serve(
+    nursery: trio.Nursery, directory: Path, endpoint: Endpoint, metrics: str = ""
+) -> None:
     """Run a gateway until `nursery` is cancelled, then finish requests and store their data."""
     stopped = trio.Event()
 
@@ -92,13 +94,13 @@ async def serve(nursery: trio.Nursery, directory: Path, endpoint: Place, metrics
 
 
 async def _cluster_certificate(
-    process: Process, nursery: trio.Nursery, endpoint: Place
+    process: Process, nursery: trio.Nursery, endpoint: Endpoint
 ) -> Callable[[], ssl.SSLContext]:
     """Obtain an HTTPS certificate from the cluster's CA, and keep renewing it."""
 
     async def fetch(request: MakeWebCertificate) -> WebCertificate:
         try:
-            reply = await process.leader.ask("root.web", request, timeout_s=20)
+            reply = await process.leader.call("root.web", request, timeout_s=20)
         except Refused as error:
             if process.member.role == Role.GATEWAY:
                 raise
@@ -134,12 +136,12 @@ async def names_of(host: str, domains: Iterable[str]) -> list[str]:
     return list(dict.fromkeys([*names, *(name for name in candidates if is_web_name(name))]))
 
 
-async def serve_beside(node: ClientNode, sock: socket.socket, stopped: trio.Event) -> None:
+async def serve_embedded(node: ClientNode, sock: socket.socket, stopped: trio.Event) -> None:
     """Serve S3 from a mount daemon on a listening socket, until `stopped` is set."""
     async with trio.open_nursery() as nursery:
-        files = await node.another(nursery)
+        files = await node.add_client(nursery)
         meter, listen = Meter(), partial(Service.serve, sockets=[sock])
-        node.also_show.append(partial(clients.s3, meter=meter))
+        node.collectors.append(partial(clients.s3, meter=meter))
         await serve_s3(node.process, files, listen, stopped, meter=meter, stop_s=1.0)
         nursery.cancel_scope.cancel()
 
@@ -153,7 +155,7 @@ async def serve_s3(
     """Serve S3 until `stopped`, allow requests `stop_s` to finish, then close the client."""
 
     async def fetch() -> Access | None:
-        reply = await process.leader.ask("root.keys", GetVolumeKeys(access=True), timeout_s=20)
+        reply = await process.leader.call("root.keys", GetVolumeKeys(access=True), timeout_s=20)
         table: Access | None = reply.access
         if table is None and process.member.role == Role.READER:
             raise Refused("a reader cannot be a gateway; join with the role gateway")

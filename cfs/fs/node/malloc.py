@@ -55,7 +55,7 @@ def keep_freed(memory: Memory) -> None:
         libc.mallopt(_ARENA_MAX, memory.arenas)
 
 
-async def give_back(memory: Memory, used: Callable[[], int] = rss_anon_bytes) -> None:
+async def trim_periodically(memory: Memory, used: Callable[[], int] = rss_anon_bytes) -> None:
     """Periodically return free heap memory to the system, until cancelled.
 
     Replaying a long log or streaming large files fragments the heap: a metadata node that had

@@ -39,7 +39,7 @@ from cfs.fs.meta.state.exporter import Exporter
 from cfs.fs.meta.state.state import State
 from cfs.fs.meta.transactions.leaders import Leaders
 from cfs.fs.metrics import nodes
-from cfs.fs.metrics.cluster import ClusterFigures
+from cfs.fs.metrics.cluster import ClusterMetrics
 from cfs.fs.metrics.page import Page
 from cfs.fs.node.client_node import connect
 from cfs.fs.node.ports import Ports
@@ -48,9 +48,9 @@ from cfs.fs.node.site_link import SiteLinks
 from cfs.fs.node.version import VERSION
 from cfs.fs.node.volume_keys import VolumeKeys
 from cfs.fs.root import bootstrap
-from cfs.fs.root.health.skew import AgreedClock
-from cfs.fs.root.office import RootOffice
+from cfs.fs.root.health.skew import MedianCappedClock
 from cfs.fs.root.segments.rewriter import DataPath
+from cfs.fs.root.server import RootServer
 from cfs.fs.root.upgrade import MOUNTS_MAX
 from cfs.net.handlers import Handler
 from cfs.net.peer import Peer
@@ -91,7 +91,7 @@ class MetaNode:
         uploader = self._uploader = Uploader(
             pool=process.pool,
             cluster_map=lambda: process.view.map,
-            sealer=None,
+            cipher=None,
             threads=process.threads,
             session=lambda: self._session,
             refresh=process.view.refresh,
@@ -103,27 +103,27 @@ class MetaNode:
             clock=process.clock,
             shard_count=lambda: process.view.map.shard_count,
             workers=(self._pack,),
-            trash_clock=AgreedClock(process.clock, lambda: process.view.ahead_ms),
+            trash_clock=MedianCappedClock(process.clock, lambda: process.view.ahead_ms),
             level=lambda: process.view.map.level,
             belongs=self._numbers.belongs,
-            is_full=self.host.room.is_full,
+            is_full=self.host.disk_space.is_full,
             admit=self.host.catch_up.admit,
         )
-        self.journals = JournalService(self.host, self.service.led, self._numbers.belongs)
+        self.journals = JournalService(self.host, self.service.shard_leader, self._numbers.belongs)
         self.leaders = Leaders(
             node=node, pool=process.pool, cluster_map=lambda: process.view.map,
             handlers={**self.service.handlers, **self.journals.handlers},
         )  # fmt: skip
         self.service.transactions.leaders = self.leaders
-        self.office = self._root_office(uploader)
-        self.leaders.serve(self.office.handlers)
+        self.root_server = self._root_office(uploader)
+        self.leaders.serve(self.root_server.handlers)
 
     def _is_disk_full(self) -> bool:
-        return bool(self.host.room.lacks)
+        return bool(self.host.disk_space.full_reason)
 
-    def _root_office(self, uploader: Uploader) -> RootOffice:
+    def _root_office(self, uploader: Uploader) -> RootServer:
         process = self.process
-        return RootOffice(
+        return RootServer(
             home=process.home,
             member=process.member,
             host=self.host,
@@ -136,7 +136,7 @@ class MetaNode:
             data=self._data(uploader),
             connect=self._connect,
             scrub_days=process.configuration.meta.scrub_days,
-            links=SiteLinks(process.directory, lambda: self.office.vault),
+            links=SiteLinks(process.directory, lambda: self.root_server.vault),
             number=self._numbers.make,
             outgrown=process.outgrown,
         )
@@ -192,7 +192,7 @@ class MetaNode:
         return {
             **self.service.handlers,
             **self.journals.handlers,
-            **self.office.handlers,
+            **self.root_server.handlers,
             **self.examiner.handlers,
             **self.exporter.handlers,
             "raft.messages": self.host.on_raft_messages,
@@ -216,14 +216,14 @@ class MetaNode:
             memory=process.ports.memory_bytes,
             older_mounts=lambda: _older_mounts(server.peers),
         )
-        self._cluster = ClusterFigures(self.office)
-        await process.observe(nursery, self._show, lambda: nodes.ailment(self._heartbeat))
+        self._cluster = ClusterMetrics(self.root_server)
+        await process.observe(nursery, self._show, lambda: nodes.health_error(self._heartbeat))
         await nursery.start(process.pool.run)
         await nursery.start(process.view.run)
         await nursery.start(self.host.run)
         bootstrap.start_groups(self.host, process.home)
         await nursery.start(self.service.run)
-        await nursery.start(self.office.run)
+        await nursery.start(self.root_server.run)
         await nursery.start(self._heartbeat.run)
         if process.metrics:
             nursery.start_soon(self._cluster.run)
@@ -284,9 +284,9 @@ class MetaNode:
         while not self._session:
             try:
                 name = f"packer of {self.process.member.name}"
-                reply = await self.process.leader.ask("root.session", root.NewSession(client=name))
+                reply = await self.process.leader.call("root.session", root.NewSession(client=name))
                 # The keys are needed to verify hits in the deduplication index.
-                self._uploader.sealer = await VolumeKeys(self.process).sealer()
+                self._uploader.cipher = await VolumeKeys(self.process).cipher()
                 self._session = reply.session
             except CfsError as error:
                 _LOG.info("packer_waits", error=str(error))

@@ -19,7 +19,7 @@ from cfs.fs.metrics import process as common
 from cfs.fs.metrics.page import CONTENT_TYPE, Page
 from cfs.fs.node.process import Process
 from cfs.fs.node.processes import ProcessError
-from cfs.fs.node.quantity import address_of
+from cfs.fs.node.quantity import parse_address
 from cfs.fs.node.version import VERSION
 from cfs.net.http.message import Request, Response
 from cfs.net.http.service import Service
@@ -33,7 +33,7 @@ Show = Callable[[Page], None]
 HealthCheck = Callable[[], str]
 
 
-class Watched:
+class MonitoringHandler:
     """The HTTP handler for one process's `/metrics` and `/health`.
 
     `show` adds the metrics of the role. `health_error` returns why the process is unhealthy, or "".
@@ -45,7 +45,7 @@ class Watched:
         self._health_error = health_error
 
     async def answer(self, request: Request) -> Response:
-        """See `cfs.net.http.message.Answer`."""
+        """See `cfs.net.http.message.RequestHandler`."""
         if request.method not in {"GET", "HEAD"}:
             return _text(405, b"only GET and HEAD are allowed\n", {"allow": "GET, HEAD"})
         match request.path.rstrip("/"):
@@ -60,7 +60,7 @@ class Watched:
     def page(self) -> str:
         """Returnthe text of `/metrics`."""
         process, page = self._process, Page()
-        common.itself(
+        common.resources(
             page,
             version=VERSION,
             role=process.member.role,
@@ -90,29 +90,31 @@ class Watched:
 
 
 async def serve(
-    process: Process, show: Show, health_error: HealthCheck, *, patience_s: float = 0.0,
+    process: Process, show: Show, health_error: HealthCheck, *, timeout_s: float = 0.0,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:  # fmt: skip
     """Serve the monitoring routes until cancelled. Raises ProcessError if binding fails.
 
-    With `patience_s`, the task reports itself started immediately and retries for that long, while
+    With `timeout_s`, the task reports itself started immediately and retries for that long, while
     the previous process releases the address. A failure is then only logged.
     """
-    host, port = address_of(process.metrics)
-    deadline = trio.current_time() + patience_s
-    if patience_s:
+    host, port = parse_address(process.metrics)
+    deadline = trio.current_time() + timeout_s
+    if timeout_s:
         task_status.started()
         task_status = trio.TASK_STATUS_IGNORED
     while True:
         service = Service(
-            Watched(process, show, health_error).answer, name="metrics", log_level="debug",
+            MonitoringHandler(process, show, health_error).answer,
+            name="metrics",
+            log_level="debug",
             entropy=process.entropy,
-        )  # fmt: skip
+        )
         try:
             await service.run(host, port, task_status=task_status)
         except Unavailable as error:
             message = f"/metrics: {error}; 'ss -ltnp' shows which process uses the port"
-            if not patience_s:
+            if not timeout_s:
                 raise ProcessError(message) from None
             if trio.current_time() >= deadline:
                 _LOG.error("metrics_not_served", error=message)

@@ -11,17 +11,17 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Protocol
 
-from cfs.core.kv import InstantStore
+from cfs.core.kv import ViewableStore
 from cfs.fs.disk.port import Directory
 from cfs.fs.disk.real import RealDirectory
-from cfs.fs.disk.whole import FileNote, Note
+from cfs.fs.disk.whole import RealStateFile, StateFile
 from cfs.fs.kv.lmdb_store import LmdbStore, largest_map_bytes
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.membership.heartbeat import rss_anon_bytes
 from cfs.fs.meta.log.log_owner import STATE_NAME, require_own_state
 from cfs.fs.node.address import NodeTransport
 from cfs.fs.node.configuration import FILE_NAME, Configuration, load
-from cfs.fs.store.place import DiskPath, DiskPlace, path_of
+from cfs.fs.store.layout import DiskHandle, DiskPath, path_of
 from cfs.net.counters import Counters
 from cfs.net.identity import Identity
 from cfs.net.ports import Entropy, Threads, Transport, WallClock
@@ -58,15 +58,15 @@ class Ports(Protocol):
         """Lock the directory of the metadata log."""
         ...
 
-    def state_store(self) -> InstantStore:
+    def state_store(self) -> ViewableStore:
         """Open the store of the metadata state."""
         ...
 
-    def disks(self) -> Sequence[DiskPlace | DiskPath]:
+    def disks(self) -> Sequence[DiskHandle | DiskPath]:
         """Return the configured locations of a storage node's disks."""
         ...
 
-    def note(self, name: str) -> Note:
+    def note(self, name: str) -> StateFile:
         """Return a handle for a small state file in the node's directory."""
         ...
 
@@ -98,13 +98,13 @@ class SystemPorts:
         """See `Ports.log_directory`."""
         return RealDirectory(self.directory / "wal")
 
-    def state_store(self) -> InstantStore:
+    def state_store(self) -> ViewableStore:
         """See `Ports.state_store`."""
         path = self.directory / "state"
         member = self.home.membership()
         path.mkdir(parents=True, exist_ok=True)
         require_own_state(
-            FileNote(path / STATE_NAME),
+            RealStateFile(path / STATE_NAME),
             owner=(member.cluster_id, member.node_id),
             name=str(path),
         )
@@ -116,9 +116,9 @@ class SystemPorts:
         paths = [self.directory / d for d in configured] or [self.directory / "disk"]
         return [path_of(path) for path in paths]
 
-    def note(self, name: str) -> Note:
+    def note(self, name: str) -> StateFile:
         """See `Ports.note`."""
-        return FileNote(self.directory / name)
+        return RealStateFile(self.directory / name)
 
     def memory_bytes(self) -> int:
         """See `Ports.memory_bytes`."""

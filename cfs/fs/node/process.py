@@ -25,14 +25,14 @@ from cfs.fs.membership.renewal import Renewal
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.node import processes
 from cfs.fs.node.configuration import FILE_NAME, Configuration, load
-from cfs.fs.node.malloc import DATA, Memory, give_back, keep_freed
+from cfs.fs.node.malloc import DATA, Memory, keep_freed, trim_periodically
 from cfs.fs.node.ports import Ports, SystemPorts
-from cfs.fs.node.stopping import mounts_stored
+from cfs.fs.node.stopping import wait_for_mounts
 from cfs.net.counters import Counters
 from cfs.net.handlers import Handler
 from cfs.net.log import LOG
 from cfs.net.pool import Pool
-from cfs.net.rpc import Outgrown, Server
+from cfs.net.rpc import OutdatedPeers, Server
 from cfs.net.usage import Usage
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ class Process:
         self.entropy = self.ports.entropy
         self.threads = self.ports.threads
         self.counters = Counters()
-        self.outgrown = Outgrown()
+        self.outgrown = OutdatedPeers()
         self.usage = Usage()
         self.metrics = self.configuration.metrics.listen
         """The listen address for `/metrics` and `/health`; empty disables them."""
@@ -111,13 +111,13 @@ class Process:
 
     async def observe(
         self, nursery: trio.Nursery, show: Callable[[Page], None], health_error: Callable[[], str],
-        *, patience_s: float = 0.0,
+        *, timeout_s: float = 0.0,
     ) -> None:  # fmt: skip
         """Serve `/metrics` and `/health` in `nursery`, if an address is configured."""
         if self.metrics:
             serve = importlib.import_module("cfs.fs.node.metrics").serve  # rarely needed
             await nursery.start(
-                functools.partial(serve, self, show, health_error, patience_s=patience_s)
+                functools.partial(serve, self, show, health_error, timeout_s=timeout_s)
             )
 
     async def renew(self) -> None:
@@ -186,12 +186,12 @@ def run_until_signal(
             with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
                 if early:
                     return
-                nursery.start_soon(give_back, memory)
+                nursery.start_soon(trim_periodically, memory)
                 nursery.start_soon(main, nursery)
                 async for number in signals:
                     LOG.info("process_stop", role=name, signal=signal.Signals(number).name)
                     if name in {"meta", "storage"}:
-                        await mounts_stored(directory)
+                        await wait_for_mounts(directory)
                     if before_stop is not None:
                         with trio.move_on_after(BEFORE_STOP_S):
                             await before_stop()

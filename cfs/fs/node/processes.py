@@ -106,7 +106,7 @@ def alive(pid: int) -> bool:
 
 
 def start(
-    arguments: list[str], directory: Path, output: Path | None, *, patience_s: float = 60.0,
+    arguments: list[str], directory: Path, output: Path | None, *, timeout_s: float = 60.0,
     tries: int = 2, environment: Mapping[str, str] | None = None,
 ) -> int:  # fmt: skip
     """Start `cfs ARGUMENTS` in the background, writing to `output`, and return its pid.
@@ -128,12 +128,12 @@ def start(
             start_new_session=True,
             env={**os.environ, **(environment or {}), supervisor.BACKGROUND: "1"},
         )
-    deadline = time.monotonic() + patience_s
+    deadline = time.monotonic() + timeout_s
     while running(directory) != process.pid:
         code = process.poll()
         if code is not None and code < 0 and tries > 1:
             return start(
-                arguments, directory, output, patience_s=patience_s, tries=tries - 1,
+                arguments, directory, output, timeout_s=timeout_s, tries=tries - 1,
                 environment=environment,
             )  # fmt: skip
         if code is not None:
@@ -146,12 +146,12 @@ def start(
     return process.pid
 
 
-def stop(directory: Path, *, patience_s: float) -> bool:
+def stop(directory: Path, *, timeout_s: float) -> bool:
     """Stop a directory's process, with SIGKILL after the timeout; False if none was running."""
     pid = running(directory)
     if pid is None:
         return False
-    for number, wait_s in ((signal.SIGTERM, patience_s), (signal.SIGKILL, 5.0)):
+    for number, wait_s in ((signal.SIGTERM, timeout_s), (signal.SIGKILL, 5.0)):
         try:
             os.kill(pid, number)
         except ProcessLookupError:

@@ -36,7 +36,7 @@ class ConfigurationError(CfsError):
     exit_code = 2
 
 
-def bytes_of(text: str) -> int:
+def parse_size(text: str) -> int:
     """Parse a size: `10G`, `10 GiB`, `1,5 TB`, `500 bytes`. Raises ConfigurationError."""
     return _bytes(text, "size", "10G, 1.5T, 800K or a number of bytes")
 
@@ -62,7 +62,7 @@ def rate_text(rate: int) -> str:
     raise AssertionError
 
 
-def count_of(text: str) -> int:
+def parse_count(text: str) -> int:
     """Parse a count: `100000`, `1 000 000`, `2M`. Raises ConfigurationError."""
     match = re.fullmatch(rf"({_NUMBER})([KMGT]?)", _normalised(text), re.IGNORECASE)
     if match is None:
@@ -70,7 +70,7 @@ def count_of(text: str) -> int:
     return _to_int(_number(match[1], text) * _SCALE[match[2].upper()], text)
 
 
-def seconds_of(text: str) -> int:
+def parse_duration(text: str) -> int:
     """Parse a duration into seconds: `7d`, `1h30m`, `2 weeks`. Raises ConfigurationError."""
     plain = _normalised(text)
     parts = re.findall(rf"({_NUMBER})([a-zA-Z]+)[\s,]*", plain)
@@ -82,7 +82,7 @@ def seconds_of(text: str) -> int:
     return _to_int(sum(times), text)
 
 
-def share_of(text: str) -> float:
+def parse_fraction(text: str) -> float:
     """Parse a fraction: `0.8` or `80%`. Raises ConfigurationError."""
     match = re.fullmatch(r"([\d.,]+)\s*(%?)", _normalised(text))
     share = _number(match[1], text) / (100 if match[2] else 1) if match else -1.0
@@ -91,14 +91,14 @@ def share_of(text: str) -> float:
     return share
 
 
-def port_of(port: int) -> int:
+def check_port(port: int) -> int:
     """Validate a TCP port number. Raises ConfigurationError."""
     if not 1 <= port <= PORT_MAX:
         raise ConfigurationError(f"{port} is not a valid port; choose one from 1 to {PORT_MAX}")
     return port
 
 
-def host_of(text: str) -> str:
+def parse_host(text: str) -> str:
     """Parse a host name or IP address without a port. Raises ConfigurationError."""
     host = _normalised(text)
     bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
@@ -117,7 +117,7 @@ def host_of(text: str) -> str:
     return host
 
 
-def address_of(text: str) -> tuple[str, int]:
+def parse_address(text: str) -> tuple[str, int]:
     """Parse a listen address: `192.0.2.1:9100`, `[::1]:9100`, or `:9100` for all addresses.
 
     Raises ConfigurationError.
@@ -130,10 +130,10 @@ def address_of(text: str) -> tuple[str, int]:
             f"'{text}' is not a listen address; write HOST:PORT, such as "
             "127.0.0.1:9100, [::1]:9100, or :9100 for every address of this machine"
         )
-    return "" if host in {"", "*"} else host_of(host), number
+    return "" if host in {"", "*"} else parse_host(host), number
 
 
-def name_of(text: str, what: str = "name") -> str:
+def parse_name(text: str, what: str = "name") -> str:
     """Read the name of a cluster, node or client. Raises ConfigurationError."""
     name = text.strip()
     if not name or len(name.encode(errors="replace")) > NAME_MAX or not name.isprintable():

@@ -40,7 +40,7 @@ from cfs.fs.membership.join import join
 from cfs.fs.node.client_node import connect
 from cfs.fs.node.configuration import Configuration, NodeSection, write_configuration
 from cfs.fs.node.process import Process
-from cfs.fs.root.bootstrap import Followed
+from cfs.fs.root.bootstrap import PrimarySite
 from cfs.fs.root.keys.vault import VOLUME_KEY_BYTES, Vault
 from cfs.fs.root.replica import RootReplica
 from cfs.net.certificates import subject_of
@@ -69,14 +69,14 @@ def enrol(token: str, directory: Path, name: str) -> dict[str, bytes]:
 
 def inherited(
     directory: Path, name: str, link: dict[str, bytes], keys: GetVolumeKeysReply
-) -> Followed:
+) -> PrimarySite:
     """Return the parameters that a newly enrolled secondary inherits from the primary."""
     peer_map = NodeDirectory(directory).load_map()
     assert peer_map is not None
     if peer_map.name == name:
         raise Refused(f"the other site is named {name}, too: give this one another --name")
     first = keys.keys.get(1) or secrets.token_bytes(VOLUME_KEY_BYTES)  # key 1 is retired and unused
-    return Followed(
+    return PrimarySite(
         name=peer_map.name,
         shard_count=peer_map.shard_count,
         volume_key=first,
@@ -140,7 +140,7 @@ class SiteLinks:
         """Connect to the other site. Raises NotFound when there is none, Unavailable."""
         if not self.known(replica.state):
             raise NotFound("no other site is configured: add one with cfs site invite")
-        packed = self._vault().open_named(replica.state, SECRET_LINK)
+        packed = self._vault().unwrap_named(replica.state, SECRET_LINK)
         stored = msgspec.msgpack.decode(packed, type=dict[str, bytes])
         await trio.to_thread.run_sync(self._write, stored)
         try:
@@ -233,9 +233,9 @@ class SiteLink:
         """The peer site's cluster map."""
         return self._process.view.map
 
-    async def ask(self, method: str, request: Any, *, timeout_s: float = 15.0) -> Any:
+    async def call(self, method: str, request: Any, *, timeout_s: float = 15.0) -> Any:
         """Call a method on the peer site's root leader."""
-        return await self._process.leader.ask(
+        return await self._process.leader.call(
             method, request, timeout_s=timeout_s, attempt_s=timeout_s
         )
 

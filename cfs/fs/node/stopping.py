@@ -26,15 +26,15 @@ from cfs.fs.node import processes
 from cfs.fs.node.daemons import Daemon, all_daemons, is_connected
 from cfs.net.log import LOG
 
-PATIENCE_S = 75.0
+FLUSH_TIMEOUT_S = 75.0
 """Maximum wait for mounts: less than the 90 s that systemd allows at shutdown."""
-HEARD_S = 1.0
+SIGNAL_DELAY_S = 1.0
 """Time for a mount that was signalled together with the node to start its final flush."""
 _POLL_S = 0.1
 UNREADABLE = b""
 
 
-async def mounts_stored(directory: Path) -> None:
+async def wait_for_mounts(directory: Path) -> None:
     """Wait until no local mount of this node's cluster is doing its final flush.
 
     Returns immediately if there is no such mount. Mounts that keep serving are not waited for.
@@ -42,12 +42,12 @@ async def mounts_stored(directory: Path) -> None:
     daemons = await trio.to_thread.run_sync(_mounts, directory)
     if not daemons:
         return
-    with trio.move_on_after(PATIENCE_S) as waiting:
-        await trio.sleep(HEARD_S)
+    with trio.move_on_after(FLUSH_TIMEOUT_S) as waiting:
+        await trio.sleep(SIGNAL_DELAY_S)
         while await trio.to_thread.run_sync(_any_flushing, daemons):  # noqa: ASYNC110 others' ends
             await trio.sleep(_POLL_S)
     if waiting.cancelled_caught:
-        LOG.error("stopped_before_mounts", patience_s=PATIENCE_S)
+        LOG.error("stopped_before_mounts", patience_s=FLUSH_TIMEOUT_S)
 
 
 def _mounts(directory: Path) -> list[Daemon]:
@@ -84,5 +84,5 @@ def _serves(daemon: Daemon) -> bool:
 
     thread = threading.Thread(target=probe, daemon=True)
     thread.start()
-    thread.join(HEARD_S)  # an unresponsive daemon blocks the probe
+    thread.join(SIGNAL_DELAY_S)  # an unresponsive daemon blocks the probe
     return not any(dead)

@@ -80,7 +80,7 @@ class StorageNode:
             started_ms=process.started_ms,
             version=VERSION,
             clock=process.clock,
-            store_stat=lambda: self.scrubber.shown(self.service.stat()),
+            store_stat=lambda: self.scrubber.with_counters(self.service.stat()),
             counters=process.counters.snapshot,
             memory=process.ports.memory_bytes,
         )
@@ -88,7 +88,7 @@ class StorageNode:
     async def run(self, nursery: trio.Nursery) -> None:
         """Run the storage node until cancelled."""
         process = self.process
-        await process.observe(nursery, self._show, lambda: nodes.ailment(self._heartbeat))
+        await process.observe(nursery, self._show, lambda: nodes.health_error(self._heartbeat))
         server = await process.listen(
             {**self.service.handlers, **self.scrubber.handlers, **self.transfers.handlers}
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from cfs.core.api import root
-from cfs.core.data.pipeline import Sealer
+from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import CfsError
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.data.uploader import Uploader
@@ -26,26 +26,26 @@ class VolumeKeys:
         """Return all volume keys, by version."""
         return (await self._request_keys()).keys
 
-    async def sealer(self) -> Sealer:
+    async def cipher(self) -> ChunkCipher:
         """Return a cipher that encrypts with the current key and decrypts with any version."""
         version = self._process.view.map.key_version
         reply = await self._request_keys()
-        return Sealer(reply.keys, version, cuts=reply.cuts)
+        return ChunkCipher(reply.keys, version, cuts=reply.cuts)
 
     async def follow(self, uploader: Uploader, fetcher: Fetcher) -> None:
         """Switch the uploader and fetcher to each new volume key, until cancelled."""
         while True:
             await trio.sleep(POLL_S)
             version = self._process.view.map.key_version
-            if version <= fetcher.sealer.current:
+            if version <= fetcher.cipher.current:
                 continue
             try:
-                uploader.sealer = fetcher.sealer = await self.sealer()
+                uploader.cipher = fetcher.cipher = await self.cipher()
             except (CfsError, KeyError) as error:  # the leader may not have the key yet
                 LOG.info("volume_key_again", version=version, error=str(error))
 
     async def _request_keys(self) -> root.GetVolumeKeysReply:
-        reply: root.GetVolumeKeysReply = await self._process.leader.ask(
+        reply: root.GetVolumeKeysReply = await self._process.leader.call(
             "root.keys", root.GetVolumeKeys(), timeout_s=60
         )
         return reply

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from cfs.core.api.snapshots import Stage, TakePart
+from cfs.core.api.snapshots import RunStage, Stage
 from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import results
@@ -66,7 +66,7 @@ class AllShards:
         """Run one stage of the snapshot protocol on every shard."""
         await self.each(
             lambda shard: self._shards.call(
-                group_of(shard), "meta.snapshot", TakePart(shard=shard, epoch=epoch, stage=stage),
+                group_of(shard), "meta.snapshot", RunStage(shard=shard, epoch=epoch, stage=stage),
                 timeout_s=timeout_s,
             )
         )  # fmt: skip

@@ -38,7 +38,7 @@ SHARD_COUNT = 8
 FIRST_NODE = 1
 
 
-class Followed(msgspec.Struct, frozen=True, kw_only=True):
+class PrimarySite(msgspec.Struct, frozen=True, kw_only=True):
     """The parameters that a new secondary site inherits from its primary."""
 
     name: str
@@ -63,7 +63,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     shard_count: int = SHARD_COUNT
     placement_count: int = PLACEMENT_COUNT
     site: int = 0
-    followed: Followed | None = None
+    followed: PrimarySite | None = None
 
 
 def create_cluster(

@@ -134,7 +134,7 @@ class Members:
         for wanted in self._view.map.groups:
             mine = self._me in wanted.voters or self._me in wanted.learners
             if mine and wanted.group not in self._host.groups:
-                if self._host.room.lacks:
+                if self._host.disk_space.full_reason:
                     return
                 try:
                     self._host.create(wanted.group, ())
@@ -180,7 +180,7 @@ class Members:
                 continue
             caught_up = caught_up_members(group)
             # A preferred voter with a full disk would only hand the group back.
-            full = self._host.room.full_peers.intersection(wanted.voters[:1])
+            full = self._host.disk_space.full_peers.intersection(wanted.voters[:1])
             step = next_step(
                 me=self._me, config=group.config, wanted=wanted, caught_up=caught_up, up=up - full
             )

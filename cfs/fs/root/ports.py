@@ -99,7 +99,7 @@ class Group(Protocol):
         """The feature level, which limits the commands allowed; see `cfs.core.levels`."""
         ...
 
-    async def rise(self, level: int) -> None:
+    async def raise_level(self, level: int) -> None:
         """Raise the group to at least this feature level. Raises NotLeader, Unavailable."""
         ...
 
@@ -129,7 +129,7 @@ class Host(Protocol):
         ...
 
     @property
-    def room(self) -> Any:
+    def disk_space(self) -> Any:
         """The free-space monitor of this node's metadata disk."""
         ...
 

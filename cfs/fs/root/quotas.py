@@ -3,7 +3,7 @@
 A limit takes effect while every shard is frozen, as for a snapshot. At that point no client has
 dirty data, and a client that starts writing again learns of the limit with its lease. From then on
 each shard has a *cap*, which it enforces locally. A shard that needs more asks this worker
-(`make_room`), which moves caps between shards. Caps are lowered first and raised afterwards, so
+(`grant_capacity`), which moves caps between shards. Caps are lowered before any is raised, so
 their sum never exceeds the limit. In-flight commands of an earlier root leader are rejected by
 their term.
 """
@@ -18,7 +18,7 @@ import structlog
 import trio
 
 from cfs.core.api.methods import Internal
-from cfs.core.api.quota import UNLIMITED, Domain, MakeRoom, Want
+from cfs.core.api.quota import UNLIMITED, Domain, QuotaNeed, RequestQuota
 from cfs.core.errors import CfsError, Refused, Retryable, Unavailable
 from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import commands as shard_commands
@@ -37,8 +37,8 @@ from cfs.net.tasks import run_all
 
 _LOG = structlog.get_logger()
 
-LOOK_S = 1.0
-ASK_S = 8.0
+POLL_S = 1.0
+CALL_TIMEOUT_S = 8.0
 SHARDS_AT_ONCE = 64
 FREEZE_ID_BASE = 1 << 40
 """Base of the freeze ids used for quotas; above every snapshot epoch, so they never collide."""
@@ -51,13 +51,13 @@ class Quotas:
 
     def __init__(
         self, *, replica: RootReplica, view: ClusterView, shards: Shards, clock: WallClock,
-        hold_still: WhileFrozen, worker: Worker,
+        while_frozen: WhileFrozen, worker: Worker,
     ) -> None:  # fmt: skip
         self._replica = replica
         self._view = view
         self._shards = shards
         self._clock = clock
-        self._hold_still = hold_still
+        self._hold_still = while_frozen
         self._worker = worker
         self._sharing = trio.Lock()
         self._enforced: dict[Domain, tuple[int, int]] = {}
@@ -97,7 +97,7 @@ class Quotas:
             cap = Cap(domain=domain, bytes=UNLIMITED, inodes=UNLIMITED)
             await self._set(domain, [cap] * self._count, version=version)
 
-    async def make_room(self, request: MakeRoom) -> bool:
+    async def grant_capacity(self, request: RequestQuota) -> bool:
         """Move quota to a shard that needs more; return whether its whole request was met."""
         granted = True
         for want in request.wants:
@@ -115,7 +115,7 @@ class Quotas:
                 granted = granted and _suffices(rows[request.shard], want)
         return granted
 
-    async def _fits(self, record: QuotaRecord, want: Want) -> bool:
+    async def _fits(self, record: QuotaRecord, want: QuotaNeed) -> bool:
         taken = inodes = 0
         query = totals.UsageOf(domains=(record.domain,))
         for answer in await self._query_all(query, totals.UsageRows):
@@ -132,7 +132,7 @@ class Quotas:
             await self._share(record, -1, None)
 
     async def _share(
-        self, record: QuotaRecord, shard: int, want: Want | None
+        self, record: QuotaRecord, shard: int, want: QuotaNeed | None
     ) -> Sequence[CappedRow]:
         domain = record.domain
         limits = quotas.limits(record, self._now_ms())
@@ -183,7 +183,7 @@ class Quotas:
                 self._worker.last_error = str(error)
                 if not isinstance(error, Retryable):
                     _LOG.warning("quotas_failed", error=str(error))
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
 
     async def _check_soft_limits(self) -> None:
         active = [r for r in quotas.read_all(self._replica.state) if r.phase == QuotaPhase.ACTIVE]
@@ -227,7 +227,7 @@ class Quotas:
             )
             group = group_of(ShardId(shard))
             try:
-                result = await self._shards.command(group, command, timeout_s=ASK_S)
+                result = await self._shards.command(group, command, timeout_s=CALL_TIMEOUT_S)
             except Refused as error:
                 await self._raise_term(error, term - base)
                 raise
@@ -252,16 +252,16 @@ class Quotas:
         answers: dict[int, Any] = {}
 
         async def call_shard(shard: int) -> None:
-            answers[shard] = await self.ask(shard, query, kind)
+            answers[shard] = await self.query(shard, query, kind)
 
         await self._for_all_shards(call_shard)
         return [answers[shard] for shard in range(self._count)]
 
-    async def ask(self, shard: int, query: queries.Query, kind: type[Any]) -> Any:
+    async def query(self, shard: int, query: queries.Query, kind: type[Any]) -> Any:
         """Run a read-only query on a shard and decode the reply."""
         group = group_of(ShardId(shard))
         request = Internal(group=group, command=queries.encode(query), read=True)
-        reply = await self._shards.call(group, "meta.internal", request, timeout_s=ASK_S)
+        reply = await self._shards.call(group, "meta.internal", request, timeout_s=CALL_TIMEOUT_S)
         return msgspec.msgpack.decode(reply.result, type=kind)
 
     async def _for_all_shards(self, call: Callable[[int], Awaitable[None]]) -> None:
@@ -280,7 +280,7 @@ def add_up(usage: dict[Domain, tuple[int, int, int]], rows: Sequence[totals.Usag
 
 def _caps(
     domain: Domain, limits: tuple[int, int], rows: Sequence[CappedRow], shard: int = -1,
-    want: Want | None = None,
+    want: QuotaNeed | None = None,
 ) -> list[Cap]:  # fmt: skip
     need = (0, 0) if want is None else (want.bytes, want.inodes)
     by_bytes = quotas.share(limits[0], [r.bytes + r.held for r in rows], shard, need[0])
@@ -299,7 +299,7 @@ def _lower(before: int, wanted: int) -> int:
     return min(before, wanted)
 
 
-def _suffices(row: CappedRow, want: Want) -> bool:
+def _suffices(row: CappedRow, want: QuotaNeed) -> bool:
     bytes_left = row.cap_bytes - row.bytes - row.held
     inodes_left = row.cap_inodes - row.inodes - row.promised
     return (row.cap_bytes == UNLIMITED or bytes_left >= want.bytes) and (

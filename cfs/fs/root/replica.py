@@ -37,7 +37,7 @@ class RootReplica:
         self._host = host
         self._view = view
         self._seen_index = -1
-        self.judging = trio.Lock()
+        self.certificate_lock = trio.Lock()
         """The lock held while certificates are looked up and then recorded or revoked.
 
         Without it, a member revoked during its renewal would keep the new certificate.
@@ -149,7 +149,7 @@ class RootReplica:
             self.sync()
             await trio.sleep(POLL_S)
 
-    async def until_led(self) -> int:
+    async def until_leader(self) -> int:
         """Wait until this node leads and is ready; return the term."""
         while not self.leads:  # noqa: ASYNC110 - polls fields of another object
             await trio.sleep(POLL_S / 2)

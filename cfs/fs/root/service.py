@@ -30,11 +30,11 @@ from cfs.fs.root.commands.s3 import read_access
 from cfs.fs.root.health import skew
 from cfs.fs.root.health.detector import Detector
 from cfs.fs.root.health.status import StatusBuilder
-from cfs.fs.root.keys import admission as standing
+from cfs.fs.root.keys import admission
 from cfs.fs.root.keys.vault import Vault
 from cfs.fs.root.replica import RootReplica
 from cfs.net.certificates import LEAF_VALID_S, Subject, subject_of
-from cfs.net.clocks import moment
+from cfs.net.clocks import format_time
 from cfs.net.ports import WallClock
 from cfs.net.rpc import Context, Handler
 
@@ -49,7 +49,7 @@ Number = Callable[[int, str, str], int]
 """Derives a session number from a counter, a role and a name; see `SessionNumbers`."""
 
 
-def count_alone(count: int, _role: str, _name: str) -> int:
+def plain_session_number(count: int, _role: str, _name: str) -> int:
     """Return the counter as the session number, without binding it to a member."""
     return count
 
@@ -68,7 +68,7 @@ class RootService:
         admin: AdminCommands,
         clock: WallClock,
         repairer: Callable[[bytes], int] = lambda _segment: 0,
-        number: Number = count_alone,
+        number: Number = plain_session_number,
         session_key: bytes = b"",
     ) -> None:
         """Build the handler table.
@@ -149,8 +149,8 @@ class RootService:
             raise Refused(
                 (
                     "this token has expired: it was valid until "
-                    f"{moment(token.expires_ms)}, and the cluster's clock says "
-                    f"{moment(now_ms)}; create a new one with cfs node token"
+                    f"{format_time(token.expires_ms)}, and the cluster's clock says "
+                    f"{format_time(now_ms)}; create a new one with cfs node token"
                 ),
                 now_ms=now_ms,
             )
@@ -181,9 +181,9 @@ class RootService:
         """Admit a member under a free name. `again` marks a retry after a lost reply."""
         state = await self._replica.read()
         if again:
-            standing.check_again(state, command.role, command.name)
+            admission.check_again(state, command.role, command.name)
             return await self._replica.propose(command)
-        superseded = standing.claim_name(state, command.role, command.name, command.now_ms)
+        superseded = admission.claim_name(state, command.role, command.name, command.now_ms)
         node_id = await self._replica.propose(command)
         if superseded:
             await self._replica.propose(commands.RevokeCertificates(serials=superseded))
@@ -195,7 +195,7 @@ class RootService:
         peer, now_ms = context.peer, self._now_ms()
         if request.interim and not self._replica.leads:
             return await self._issue_interim(peer, request.csr, now_ms)
-        async with self._replica.judging:
+        async with self._replica.certificate_lock:
             return await self._renewed(peer, request, now_ms)
 
     async def _renewed(
@@ -204,7 +204,7 @@ class RootService:
         role, name = str(peer.role), peer.name
         state = await self._replica.read()
         try:
-            standing.check_renewal(state, peer, now_ms)
+            admission.check_renewal(state, peer, now_ms)
         except Refused as error:
             waits = (
                 error.detail.get("reason") == "forgotten" and len(self._forgotten) < _WAITING_MAX
@@ -217,11 +217,11 @@ class RootService:
                 raise Refused("only a metadata node may request an administrator's certificate")
             role, name, node_id = Role.ADMIN.value, request.administrator, 0
         else:
-            node_id = standing.node_of(state, peer.serial) or self._node_id(role, name)
+            node_id = admission.node_of(state, peer.serial) or self._node_id(role, name)
         version = self._replica.cluster().authority
         certificate, _digest, subject = self._issue(request.csr, role, name)
         await self._record(subject, node_id)
-        if standing.is_revoked(self._replica.state, peer.serial):
+        if admission.is_revoked(self._replica.state, peer.serial):
             # The peer was revoked during this renewal, so its new certificate is revoked too.
             await self._replica.propose(commands.RevokeCertificates(serials=(subject.serial,)))
             raise Refused(f"certificate {peer.serial:x} of {peer.role} {peer.name} is revoked")
@@ -241,7 +241,7 @@ class RootService:
         It is not recorded and expires in minutes. Raises Refused if the peer must not be renewed.
         """
         await self._view.refresh()
-        standing.check_renewal(self._replica.state, peer, now_ms)
+        admission.check_renewal(self._replica.state, peer, now_ms)
         if self._view.refused(peer.serial):
             raise Refused(f"certificate {peer.serial:x} of {peer.role} {peer.name} is revoked")
         version = self._replica.cluster().authority
@@ -274,7 +274,7 @@ class RootService:
                 name=subject.name,
                 node_id=node_id,
                 expires_ms=subject.not_after_s * 1000,
-                now_ms=max(1, self._now_ms() - standing.KEPT_MS),
+                now_ms=max(1, self._now_ms() - admission.KEPT_MS),
             )
         )
 

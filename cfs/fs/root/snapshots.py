@@ -37,7 +37,7 @@ STAGE_S = 20.0
 """Timeout of a snapshot stage; longer than a shard's freeze, whose own error is clearer."""
 THAW_S = 3.0
 DROP_S = 15.0
-LOOK_S = 5.0
+POLL_S = 5.0
 RETRY_S = 1.0
 SWITCH_S = 60.0
 """How long a local snapshot waits for a secondary to switch to a new recovery point."""
@@ -137,7 +137,7 @@ class Snapshots:
         await self._replica.propose(commands.DeleteSnapshot(epoch=snapshot.epoch))
         self._wake.set()
 
-    async def tell_trash(self) -> None:
+    async def propagate_trash(self) -> None:
         """Send the trash retention period to every shard, unless all have it already."""
         record = snapshots.trash(self._replica.state)
         if record.told:
@@ -156,7 +156,7 @@ class Snapshots:
         """Take scheduled snapshots and delete expired ones, until cancelled."""
         while True:
             self._wake = trio.Event()
-            pause_s = LOOK_S
+            pause_s = POLL_S
             try:
                 await self._pass()
                 self._worker.last_error = ""
@@ -172,7 +172,7 @@ class Snapshots:
     async def _pass(self) -> None:
         try:
             if not sites.follows(self._replica.state):
-                await self.tell_trash()
+                await self.propagate_trash()
                 await self._maintain(local=False)
         except CfsError:
             await self._maintain(local=True)  # one kind failing does not hold up the other
@@ -225,7 +225,7 @@ class Snapshots:
         finally:
             await self._thaw(epoch)
 
-    async def remember(self, number: int) -> None:
+    async def mark_recovery_point(self, number: int) -> None:
         """Mark a recovery point in all shards, blocking writers for a few milliseconds.
 
         Raises Refused if a shard does not quiesce, or Retryable.
@@ -235,7 +235,7 @@ class Snapshots:
                 began = trio.current_time()
                 try:
                     await self._all.stage(number, Stage.HOLD, timeout_s=STAGE_S)
-                    await self.remember_held(number)
+                    await self.mark_while_frozen(number)
                 except Refused:
                     if attempt + 1 == REMEMBER_ATTEMPTS:
                         raise
@@ -247,11 +247,11 @@ class Snapshots:
                     _LOG.info("moment_held", number=number, held_ms=held_ms)
                 await trio.sleep(REMEMBER_PAUSE_S * (attempt + 1))
 
-    async def remember_held(self, number: int) -> None:
+    async def mark_while_frozen(self, number: int) -> None:
         """Mark a recovery point while every shard is already frozen under this number."""
         await self._all.stage(number, Stage.REMEMBER, timeout_s=STAGE_S)
 
-    async def hold_still(self, epoch: int, act: Callable[[], Awaitable[None]]) -> None:
+    async def while_frozen(self, epoch: int, act: Callable[[], Awaitable[None]]) -> None:
         """Run `act` while every shard is frozen. `epoch` must not belong to a snapshot.
 
         Raises the errors of `act`, and Refused or Retryable if the shards do not quiesce.

@@ -15,7 +15,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api import admin
-from cfs.core.api.admin import Standing
+from cfs.core.api.admin import UpgradeProgress
 from cfs.core.api.cluster import NodeState
 from cfs.core.api.root import NodeStatus
 from cfs.core.errors import Refused, Retryable
@@ -25,14 +25,14 @@ from cfs.fs.root.health import kinds
 from cfs.fs.root.health.kinds import Problem
 from cfs.fs.root.replica import RootReplica
 
-LOOK_S = 1.0
-HEARD_S = 3.0
+POLL_S = 1.0
+HEARTBEAT_AGE_S_MAX = 3.0
 QUIET_MS = 86_400_000
 MOUNTS_MAX = 8
 """Maximum number of outdated mounts that a metadata node names in a heartbeat."""
 
 
-def standing(level: int, nodes: Iterable[NodeStatus]) -> Standing:
+def upgrade_status(level: int, nodes: Iterable[NodeStatus]) -> UpgradeProgress:
     """Return the upgrade status according to the nodes' last heartbeats."""
     newest = levels.newest()
     older: list[str] = []
@@ -43,7 +43,11 @@ def standing(level: int, nodes: Iterable[NodeStatus]) -> Standing:
         if node.state == NodeState.OUT:
             continue
         beat = node.heartbeat
-        if beat is None or node.seen_ms_ago is None or node.seen_ms_ago > HEARD_S * 1000:
+        if (
+            beat is None
+            or node.seen_ms_ago is None
+            or node.seen_ms_ago > HEARTBEAT_AGE_S_MAX * 1000
+        ):
             offline.append(node.name)
             continue
         if beat.newest < newest:
@@ -51,13 +55,13 @@ def standing(level: int, nodes: Iterable[NodeStatus]) -> Standing:
         elif beat.level < level:
             behind.append(node.name)
         mounts |= dict.fromkeys(beat.older_mounts)
-    return Standing(
+    return UpgradeProgress(
         level=level, newest=newest, older=tuple(older), away=tuple(offline), mounts=tuple(mounts),
         behind=tuple(behind),
     )  # fmt: skip
 
 
-def open_ends(status: Standing, *, age_ms: int) -> tuple[Problem, ...]:
+def unfinished_steps(status: UpgradeProgress, *, age_ms: int) -> tuple[Problem, ...]:
     """Report the unfinished steps of an upgrade.
 
     A cluster less than a day old has not been upgraded, so it gets no reminder to raise its level.
@@ -78,12 +82,12 @@ def open_ends(status: Standing, *, age_ms: int) -> tuple[Problem, ...]:
     return ()
 
 
-def _may_finish(status: Standing) -> bool:
+def _may_finish(status: UpgradeProgress) -> bool:
     """Return whether all members support a higher feature level than the cluster uses."""
     return status.level < status.newest and not (status.older or status.away or status.mounts)
 
 
-def obstacles(status: Standing, *, shut_out: bool) -> tuple[str, ...]:
+def obstacles(status: UpgradeProgress, *, shut_out: bool) -> tuple[str, ...]:
     """Return the reasons why the feature level cannot be raised now, each with its remedy."""
     reasons: list[str] = []
     if status.older:
@@ -112,9 +116,9 @@ class Upgrade:
             admin.UpgradeFinish: self._finish,
         }
 
-    def standing(self) -> Standing:
+    def upgrade_status(self) -> UpgradeProgress:
         """Return the current upgrade status."""
-        return standing(records.get_counters(self._replica.state).level, self._nodes())
+        return upgrade_status(records.get_counters(self._replica.state).level, self._nodes())
 
     async def run(self) -> None:
         """Raise the map's feature level if an earlier leader raised only the root group's."""
@@ -123,16 +127,16 @@ class Upgrade:
             if group is not None and records.get_counters(group.state).level < group.level:
                 with suppress(Retryable):  # retried at the next poll
                     await self._replica.propose(commands.SetLevel(level=group.level))
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
 
-    async def _status(self, _request: admin.UpgradeStatus, _by: str) -> Standing:
-        return self.standing()
+    async def _status(self, _request: admin.UpgradeStatus, _by: str) -> UpgradeProgress:
+        return self.upgrade_status()
 
-    async def _finish(self, request: admin.UpgradeFinish, _by: str) -> Standing:
-        status = self.standing()
+    async def _finish(self, request: admin.UpgradeFinish, _by: str) -> UpgradeProgress:
+        status = self.upgrade_status()
         if status.level < status.newest:
             if reasons := obstacles(status, shut_out=request.shut_out):
                 raise Refused("; ".join(reasons), obstacles=list(reasons))
-            await self._replica.require().rise(status.newest)
+            await self._replica.require().raise_level(status.newest)
             await self._replica.propose(commands.SetLevel(level=status.newest))
-        return self.standing()
+        return self.upgrade_status()

@@ -40,7 +40,7 @@ class Committer:
         self.writes = Histogram()
         """The latency histogram of group commits."""
 
-    async def carry_out(self, job: Put | Delete) -> None:
+    async def submit(self, job: Put | Delete) -> None:
         """Queue a put or delete and wait until it is durable. Raises the job's error."""
         if self._closed:
             raise Unavailable(f"disk {self.disk.name} is being closed")

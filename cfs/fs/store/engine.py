@@ -44,18 +44,18 @@ from cfs.fs.store.jobs import (
     record_of,
     touched_blocks,
 )
-from cfs.fs.store.place import OpenStore, open_empty_index, open_index
+from cfs.fs.store.layout import OpenStore, open_empty_index, open_index
 from cfs.fs.store.reclaim import (
     PUNCHES_MAX,
     append_or_full,
-    bury,
-    forget_buried,
-    list_dying,
+    append_tombstones,
+    apply_tombstones,
     list_empty,
     punch_dead,
     remove_volumes,
     reserve_of,
     sync_volumes,
+    tombstones_for,
 )
 from cfs.fs.store.recovery import PositionLost, recover
 from cfs.fs.store.verify import damage_of, is_intact
@@ -208,7 +208,7 @@ class Disk:
         """Return the identifier of the disk's file system."""
         return self._directory.device()
 
-    def room(self) -> tuple[int, int]:
+    def space(self) -> tuple[int, int]:
         """Return the total bytes and the free bytes above the reserve (may be negative)."""
         total, free = self._directory.usage()
         return total, free + sum(list(self._index.unpunched.values())) - self.reserve_bytes
@@ -284,11 +284,11 @@ class Disk:
 
     def _commit(self, puts: Sequence[Put], deletes: Sequence[Delete]) -> None:
         began = self._log.active, self._log.end
-        tombstones = list_dying(self._index, deletes)
+        tombstones = tombstones_for(self._index, deletes)
         fresh, replaced = self._admit(puts)
         tombstones += replaced
         try:
-            bury(self._log, self._index, tombstones, self._clock.time_ns())
+            append_tombstones(self._log, self._index, tombstones, self._clock.time_ns())
             locations = self._store(fresh)
             if (self._log.active, self._log.end) != began:
                 self._log.sync()
@@ -298,7 +298,7 @@ class Disk:
             self._log.cut(began[1] if began[0] == self._log.active else 0)
             raise
         self._log.release()
-        forget_buried(self._index, tombstones)
+        apply_tombstones(self._index, tombstones)
         for (put, record), (volume, offset) in zip(fresh, locations, strict=False):
             self._index.insert(put.segment, put.index, Entry.of(record, volume, offset))
         for delete in deletes:
@@ -395,7 +395,7 @@ class Disk:
             self._index.note_loss(self._now_ms() if lost else lost_ms)
         self._recover(synced=synced)
 
-    def complaints(self) -> list[str]:
+    def current_warnings(self) -> list[str]:
         """Return the disk's current warnings; an index rebuild is reported for an hour."""
         old = self._now_ms() - self._rebuilt_ms > REBUILT_MS
         return [

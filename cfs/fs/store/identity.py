@@ -64,7 +64,7 @@ def identify(
     return bytes.fromhex(identity.disk_id)
 
 
-def look_at(directory: Directory, *, name: str, cluster_id: bytes, node_id: int) -> str:
+def read_disk_id(directory: Directory, *, name: str, cluster_id: bytes, node_id: int) -> str:
     """Return a directory's disk id in hex, or "" if it has none. Changes nothing.
 
     Raises Refused as `identify` does, OSError.

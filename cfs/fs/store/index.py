@@ -177,11 +177,11 @@ class FragmentIndex:
             self.lost_ms = now_ms
             self._pending[_LOST_MS] = _u64.pack(now_ms)
 
-    def scrub_note(self) -> bytes | None:
+    def scrub_progress(self) -> bytes | None:
         """Return the scrubber's saved progress, if any."""
         return self._get(_SCRUB)
 
-    def note_scrub(self, progress: bytes) -> None:
+    def save_scrub_progress(self, progress: bytes) -> None:
         """Save the scrubber's progress; it is durable after the next commit."""
         with self._lock:
             self._pending[_SCRUB] = progress

@@ -9,7 +9,7 @@ own directory:
              path is no longer configured; removed from the list once the loss is recorded)
     check    in later formats: see `formats.check_of`
 
-`judge` compares the list with the configured paths before anything is created there:
+`check_disks` compares the list with the configured paths before anything is created there:
 
 * A disk is identified by its id, wherever it is mounted.
 * Nothing else is accepted at a listed disk's path until `cfs node replace-disk` allows it.
@@ -27,7 +27,7 @@ import msgspec
 
 from cfs.core.errors import Corrupt
 from cfs.core.formats import UNREADABLE, Format, read_json
-from cfs.fs.disk.whole import Note
+from cfs.fs.disk.whole import StateFile
 
 FILE_NAME = "disks.json"
 _FORMAT = Format("the list of disks", "the storage node does not start")
@@ -49,7 +49,7 @@ class _List(msgspec.Struct, frozen=True, kw_only=True):
     disks: tuple[OwnedDisk, ...]
 
 
-class Sight(msgspec.Struct, frozen=True, kw_only=True):
+class DiskProbe(msgspec.Struct, frozen=True, kw_only=True):
     """The result of probing a configured disk path."""
 
     path: str
@@ -73,7 +73,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 class Ledger:
     """A node's disk list; `directory` is the node's directory, used in messages."""
 
-    def __init__(self, file: Note, directory: str) -> None:
+    def __init__(self, file: StateFile, directory: str) -> None:
         self._file = file
         self.directory = directory
 
@@ -98,8 +98,8 @@ class Ledger:
         self._file.write(msgspec.json.format(msgspec.json.encode(content)) + b"\n")
 
 
-def judge(
-    owned: Sequence[OwnedDisk] | None, probes: Sequence[Sight], *, served: bool, directory: str
+def check_disks(
+    owned: Sequence[OwnedDisk] | None, probes: Sequence[DiskProbe], *, served: bool, directory: str
 ) -> Verdict:
     """Compare the disk list with the probed paths. `served`: the node had disks before."""
     if owned is None:
@@ -125,12 +125,12 @@ def judge(
     return Verdict(refused=refused, lost=(*given_up, *(() if refused else unconfigured)))
 
 
-def unlisted(probes: Iterable[Sight]) -> tuple[OwnedDisk, ...]:
+def unlisted(probes: Iterable[DiskProbe]) -> tuple[OwnedDisk, ...]:
     """Build the disk list of a node that is assumed to have a disk at every probed path."""
     return tuple(OwnedDisk(disk_id=probe.disk_id, path=probe.path) for probe in probes)
 
 
-def _duplicates(probes: Sequence[Sight]) -> dict[str, str]:
+def _duplicates(probes: Sequence[DiskProbe]) -> dict[str, str]:
     duplicates: dict[str, str] = {}
     first: dict[str, str] = {}
     for probe in probes:
@@ -142,7 +142,7 @@ def _duplicates(probes: Sequence[Sight]) -> dict[str, str]:
     return duplicates
 
 
-def _missing_text(probe: Sight, disk_id: str, directory: str) -> str:
+def _missing_text(probe: DiskProbe, disk_id: str, directory: str) -> str:
     id_text = f" (id {disk_id})" if disk_id else ""
     actual = f"disk {probe.disk_id}" if probe.disk_id else probe.what
     return (
@@ -151,7 +151,7 @@ def _missing_text(probe: Sight, disk_id: str, directory: str) -> str:
     )
 
 
-def _moved_text(probe: Sight, disk: OwnedDisk, directory: str) -> str:
+def _moved_text(probe: DiskProbe, disk: OwnedDisk, directory: str) -> str:
     return (
         f"disk {disk.disk_id} of this node, last at {disk.path}, is missing and "
         f"{probe.what} is at {probe.path}: mount the disk there; if it is permanently "

@@ -1,6 +1,6 @@
 """Opens the disks of a storage node and refuses any that are not its own.
 
-Every configured path is first probed read-only, and `ledger.judge` decides which may be used.
+Every configured path is first probed read-only, and `ledger.check_disks` decides which may be used.
 Refused and failed paths are listed in `failed`. Calling `open` again picks up disks that were
 mounted meanwhile or replaced with `cfs node replace-disk`. A disk that had I/O errors, or that a
 newer release wrote to, needs a node restart.
@@ -19,9 +19,9 @@ from cfs.core.errors import CfsError, Refused, Unavailable
 from cfs.core.levels import Newer
 from cfs.fs.disk.advice import plain, remedy_of
 from cfs.fs.store.engine import Disk
-from cfs.fs.store.identity import identify, look_at
-from cfs.fs.store.ledger import Ledger, OwnedDisk, Sight, Verdict, judge
-from cfs.fs.store.place import DiskPath, DiskPlace
+from cfs.fs.store.identity import identify, read_disk_id
+from cfs.fs.store.layout import DiskHandle, DiskPath
+from cfs.fs.store.ledger import DiskProbe, Ledger, OwnedDisk, Verdict, check_disks
 from cfs.net.ports import Entropy, Threads, WallClock
 from cfs.net.tasks import open_tasks
 
@@ -36,7 +36,7 @@ class DiskOpener:
         *,
         node_id: int,
         cluster_id: bytes,
-        disks: Sequence[DiskPlace | DiskPath],
+        disks: Sequence[DiskHandle | DiskPath],
         threads: Threads,
         clock: WallClock,
         entropy: Entropy,
@@ -46,14 +46,14 @@ class DiskOpener:
     ) -> None:
         self._node_id, self._cluster_id = node_id, cluster_id
         self._paths = {path.path: path for path in map(_path_of, disks)}
-        self._borrowed = {handle.name for handle in disks if isinstance(handle, DiskPlace)}
+        self._borrowed = {handle.name for handle in disks if isinstance(handle, DiskHandle)}
         """Paths whose directories the caller locked and remains responsible for."""
         self._threads, self._clock, self._entropy = threads, clock, entropy
         self._ledger = ledger
         self._served = served
         self._reserve_bytes = reserve_bytes
         self._disks: dict[str, Disk] = {}
-        self._handles: dict[str, DiskPlace] = {}
+        self._handles: dict[str, DiskHandle] = {}
         self.failed: dict[str, str] = {}
         """An error message for each disk path that is not in use."""
         self._broken: dict[str, str] = {}
@@ -66,13 +66,13 @@ class DiskOpener:
 
         Raises Corrupt and Newer (the ledger), OSError.
         """
-        handles: dict[str, DiskPlace] = {}
-        probes: dict[str, Sight] = {}
+        handles: dict[str, DiskHandle] = {}
+        probes: dict[str, DiskProbe] = {}
 
         async def probe_path(path: DiskPath) -> None:
             disk = self._disks.get(path.path)
             if disk is not None:
-                probes[path.path] = Sight(path=path.path, disk_id=disk.disk_id.hex())
+                probes[path.path] = DiskProbe(path=path.path, disk_id=disk.disk_id.hex())
                 return
             probes[path.path], handle = await self._threads.run(self._probe, path)
             if handle is not None:
@@ -114,32 +114,32 @@ class DiskOpener:
 
     # --- blocking
 
-    def _probe(self, path: DiskPath) -> tuple[Sight, DiskPlace | None]:
+    def _probe(self, path: DiskPath) -> tuple[DiskProbe, DiskHandle | None]:
         if message := self._broken.get(path.path) or self._too_new.get(path.path):
-            return Sight(path=path.path, unusable=message), None
-        handle: DiskPlace | None = None
+            return DiskProbe(path=path.path, unusable=message), None
+        handle: DiskHandle | None = None
         try:
             handle = path.open(False)
-            disk_id = look_at(
+            disk_id = read_disk_id(
                 handle.directory, name=handle.name, cluster_id=self._cluster_id,
                 node_id=self._node_id,
             )  # fmt: skip
             files = len(handle.directory.names()) if not disk_id else 0
         except FileNotFoundError:
-            return Sight(path=path.path), handle
+            return DiskProbe(path=path.path), handle
         except (OSError, CfsError) as error:
-            return Sight(path=path.path, unusable=self._record_error(path, error)), handle
+            return DiskProbe(path=path.path, unusable=self._record_error(path, error)), handle
         contents = f"a directory with {files} other files" if files else "an empty directory"
-        return Sight(path=path.path, disk_id=disk_id, what=contents), handle
+        return DiskProbe(path=path.path, disk_id=disk_id, what=contents), handle
 
-    def _judge(self, probes: list[Sight]) -> Verdict:
+    def _judge(self, probes: list[DiskProbe]) -> Verdict:
         if self._ledger is None:
             unusable = {probe.path: probe.unusable for probe in probes if probe.unusable}
             return Verdict(refused=unusable, lost=())
         directory = self._ledger.directory
-        return judge(self._ledger.read(), probes, served=self._served(), directory=directory)
+        return check_disks(self._ledger.read(), probes, served=self._served(), directory=directory)
 
-    def _open(self, path: DiskPath, handle: DiskPlace | None) -> bool:
+    def _open(self, path: DiskPath, handle: DiskHandle | None) -> bool:
         try:
             handle = handle or path.open(True)
             disk_id = identify(
@@ -167,7 +167,7 @@ class DiskOpener:
         self._broken[path.path] = message
         return message
 
-    def _unlock(self, path: DiskPath, handle: DiskPlace | None) -> None:
+    def _unlock(self, path: DiskPath, handle: DiskHandle | None) -> None:
         """Unlock a directory that is not used, so that its file system can be unmounted."""
         close: Callable[[], None] | None = getattr(handle and handle.directory, "close", None)
         if close is not None and path.path not in self._borrowed:
@@ -201,7 +201,7 @@ class DiskOpener:
             self._ledger.write(current)
 
 
-def _path_of(handle: DiskPlace | DiskPath) -> DiskPath:
+def _path_of(handle: DiskHandle | DiskPath) -> DiskPath:
     if isinstance(handle, DiskPath):
         return handle
     return DiskPath(name=handle.name, path=handle.name, open=lambda _make: handle)

@@ -21,7 +21,7 @@ from cfs.core.place.group import placement_group_of
 from cfs.net.handlers import Handler
 from cfs.net.ports import Calls
 
-PATIENCE_S = 10.0
+CALL_TIMEOUT_S = 10.0
 _SERVING = (NodeState.IN, NodeState.DRAINING)
 
 Buffer = bytes | bytearray | memoryview
@@ -119,8 +119,8 @@ class Peers:
         self, node: int, method: str, request: Any, payload: Buffer = b""
     ) -> tuple[Any, Any]:
         if node != self.node_id:
-            return await self._calls.call(node, method, request, payload, timeout_s=PATIENCE_S)
-        with trio.move_on_after(PATIENCE_S):
+            return await self._calls.call(node, method, request, payload, timeout_s=CALL_TIMEOUT_S)
+        with trio.move_on_after(CALL_TIMEOUT_S):
             answer = self._handlers[method](None, request, payload)  # type: ignore[arg-type]
             if inspect.isawaitable(answer):
                 answer = await answer

@@ -57,7 +57,7 @@ def append_or_full(
         return []
 
 
-def list_dying(index: FragmentIndex, deletes: Iterable[Delete]) -> list[Tombstone]:
+def tombstones_for(index: FragmentIndex, deletes: Iterable[Delete]) -> list[Tombstone]:
     """Return one tombstone for each stored fragment that the deletes cover."""
     entries: dict[tuple[bytes, int], Entry | None] = {}
     for delete in deletes:
@@ -72,7 +72,9 @@ def list_dying(index: FragmentIndex, deletes: Iterable[Delete]) -> list[Tombston
     ]
 
 
-def bury(log: VolumeLog, index: FragmentIndex, tombstones: list[Tombstone], now_ns: int) -> None:
+def append_tombstones(
+    log: VolumeLog, index: FragmentIndex, tombstones: list[Tombstone], now_ns: int
+) -> None:
     """Append tombstones; on a full disk, first punch the deleted records to free space.
 
     A crash in between leaves index entries without blocks. That deletion was never acknowledged,
@@ -94,7 +96,7 @@ def bury(log: VolumeLog, index: FragmentIndex, tombstones: list[Tombstone], now_
             raise NoSpace("the disk is full and deleting needs a block: try again")
 
 
-def forget_buried(index: FragmentIndex, tombstones: Iterable[Tombstone]) -> None:
+def apply_tombstones(index: FragmentIndex, tombstones: Iterable[Tombstone]) -> None:
     """Remove the fragments with durable tombstones from the index."""
     for tombstone in tombstones:
         entry = index.get(tombstone.segment, tombstone.index)

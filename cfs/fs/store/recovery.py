@@ -34,7 +34,7 @@ from cfs.core.errors import Corrupt, NoSpace
 from cfs.core.segment.record import ALIGNMENT, RecordKind, decode_tombstones
 from cfs.fs.store.entry import Entry
 from cfs.fs.store.index import PENDING_MAX, FragmentIndex
-from cfs.fs.store.scan import Found, Gap, scan_volume
+from cfs.fs.store.scan import Gap, ScannedRecord, scan_volume
 from cfs.fs.store.volume import VolumeLog
 
 _WINDOW_BYTES = 1 << 20
@@ -139,7 +139,7 @@ def _replay_volume(
 
 
 def _replay_record(
-    index: FragmentIndex, volume: int, scanned: Found, damage: dict[tuple[int, int], int]
+    index: FragmentIndex, volume: int, scanned: ScannedRecord, damage: dict[tuple[int, int], int]
 ) -> None:
     record = scanned.record
     if record.kind is RecordKind.FRAGMENT:

@@ -19,13 +19,13 @@ from cfs.core.errors import Refused
 from cfs.fs.store.engine import Disk
 from cfs.net.ports import Threads
 
-ASK_S = 5.0
+CALL_TIMEOUT_S = 5.0
 
 
 class Leader(Protocol):
     """An RPC client for the root leader."""
 
-    async def ask(self, method: str, request: Any, *, timeout_s: float) -> Any:
+    async def call(self, method: str, request: Any, *, timeout_s: float) -> Any:
         """Call the root leader. Raises CfsError."""
         ...
 
@@ -47,11 +47,11 @@ class Replacements:
             return
         cluster_map = self._cluster_map()
         request = root.GetMap(have_epoch=cluster_map.epoch, repairing=segment)
-        repairer = (await self._leader.ask("root.map", request, timeout_s=ASK_S)).repairer
+        repairer = (await self._leader.call("root.map", request, timeout_s=CALL_TIMEOUT_S)).repairer
         nodes = [
             n.node_id for n in cluster_map.nodes if n.role == Role.STORAGE and n.name == requester
         ]
-        if repairer != root.NOT_TOLD and repairer not in nodes:
+        if repairer != root.NOT_REPORTED and repairer not in nodes:
             raise Refused(
                 f"fragment {segment.hex()}.{index} is intact on {disk.name}, and the "
                 f"root leader has not asked {requester} to repair it: run cfs admin scrub "

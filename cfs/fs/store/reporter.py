@@ -19,14 +19,14 @@ _LOG = structlog.get_logger()
 
 QUEUE_MAX = 1000
 BATCH_MAX = 100
-ASK_S = 10.0
+CALL_TIMEOUT_S = 10.0
 RETRY_S = 1.0
 
 
 class Leader(Protocol):
     """An RPC client for the root leader."""
 
-    async def ask(self, method: str, request: Any, *, timeout_s: float) -> Any:
+    async def call(self, method: str, request: Any, *, timeout_s: float) -> Any:
         """Call the root leader. Raises CfsError."""
         ...
 
@@ -58,7 +58,7 @@ class Reporter:
             while True:
                 try:
                     request = ReportFindings(findings=tuple(batch))
-                    await self._leader.ask("root.findings", request, timeout_s=ASK_S)
+                    await self._leader.call("root.findings", request, timeout_s=CALL_TIMEOUT_S)
                     break
                 except CfsError as error:
                     _LOG.info("findings_not_reported_yet", error=str(error))

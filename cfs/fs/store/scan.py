@@ -32,7 +32,7 @@ Read = Callable[[int, int], bytes]
 """`read(offset, length)` of one volume; short only at its end."""
 
 
-class Found(msgspec.Struct, frozen=True):
+class ScannedRecord(msgspec.Struct, frozen=True):
     """A record found by the scan; `payload` is set only for tombstones."""
 
     offset: int
@@ -52,7 +52,7 @@ class Gap(msgspec.Struct, frozen=True):
 
 def scan_volume(
     read: Read, *, disk_id: bytes, volume: int, start: int, size: int, verify: bool
-) -> Iterator[Found | Gap]:
+) -> Iterator[ScannedRecord | Gap]:
     """Yield the records and gaps of `[start, size)`; the last record may lack its padding."""
     offset = start
     while offset < size:
@@ -67,7 +67,7 @@ def scan_volume(
                 headed=record.kind is RecordKind.FRAGMENT,
             )
         else:
-            yield Found(offset, record, payload)
+            yield ScannedRecord(offset, record, payload)
             offset += record.span
             continue
         yield gap

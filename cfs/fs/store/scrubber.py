@@ -28,10 +28,10 @@ from cfs.core.api.store import StoreStat
 from cfs.core.errors import CfsError, Unavailable
 from cfs.core.formats import UNREADABLE
 from cfs.fs.store.committer import Committer
-from cfs.fs.store.mender import Mender
 from cfs.fs.store.peers import Peers
-from cfs.fs.store.prover import Prover
+from cfs.fs.store.repairer import FragmentRepairer
 from cfs.fs.store.reporter import Reporter
+from cfs.fs.store.stripes import StripeVerifier
 from cfs.net.handlers import Context, Handler
 from cfs.net.ports import Threads, WallClock
 
@@ -55,7 +55,7 @@ RETRY_S = 5.0
 _DAY_MS = 86_400_000
 
 
-class Note(msgspec.Struct, array_like=True, kw_only=True):
+class ScrubProgress(msgspec.Struct, array_like=True, kw_only=True):
     """The scrubber's progress and counters, saved across restarts."""
 
     began_ms: int = 0
@@ -71,7 +71,7 @@ class Note(msgspec.Struct, array_like=True, kw_only=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(Note).decode
+_decode = msgspec.msgpack.Decoder(ScrubProgress).decode
 
 
 class Scrubber:
@@ -94,19 +94,21 @@ class Scrubber:
         self._clock = clock
         self._half_ms = max(1, int(period_days * _DAY_MS / 2))
         self._rate_max = bytes_per_s_max
-        self._progress = Note()
-        self._repairer = Mender(peers=peers, threads=threads, counted=self._count_repaired)
-        self._prover = Prover(peers=peers, threads=threads)
+        self._progress = ScrubProgress()
+        self._repairer = FragmentRepairer(
+            peers=peers, threads=threads, counted=self._count_repaired
+        )
+        self._verifier = StripeVerifier(peers=peers, threads=threads)
         self._suspects: deque[tuple[bytes, int]] = deque(maxlen=SUSPECTS_MAX)
         self._wake = trio.Event()
         self.handlers: Mapping[str, Handler] = {
             "store.verify": self._verify,
-            "store.prove": self._prove,
+            "store.prove": self._verify_stripes,
             "store.entries": self._entries,
             "store.forget": self._forget,
         }
 
-    def shown(self, stat: StoreStat) -> StoreStat:
+    def with_counters(self, stat: StoreStat) -> StoreStat:
         """Return a node's statistics with the scrub counters added."""
         progress = self._progress
         return msgspec.structs.replace(
@@ -171,20 +173,20 @@ class Scrubber:
             repair=request.repair,
         )
 
-    async def _prove(
-        self, context: Context | None, request: scrub.ProveStripes, _payload: Any
-    ) -> scrub.ProveReply:
+    async def _verify_stripes(
+        self, context: Context | None, request: scrub.VerifyStripes, _payload: Any
+    ) -> scrub.VerifyStripesReply:
         bytes_read = 0
         findings: list[Finding] = []
         # Another storage node may request a check, but not a repair.
         repair = request.repair and (context is None or context.peer.role != Role.STORAGE)
         for stripe in request.stripes[:STRIPES_MAX]:
-            proof = await self._prover.prove(stripe, repair=repair)
+            proof = await self._verifier.verify(stripe, repair=repair)
             bytes_read += proof.bytes_read
             findings += proof.findings
         for finding in findings:
             self._count(finding)
-        return scrub.ProveReply(bytes_read=bytes_read, findings=tuple(findings))
+        return scrub.VerifyStripesReply(bytes_read=bytes_read, findings=tuple(findings))
 
     async def _entries(
         self, _context: Context, request: scrub.ListEntries, _payload: Any
@@ -296,7 +298,9 @@ class Scrubber:
         if not damage:
             return entry.span, []
         self._progress.damaged += 1
-        finding = await self._repairer.mend(committer, segment, index, entry, damage, repair=repair)
+        finding = await self._repairer.repair(
+            committer, segment, index, entry, damage, repair=repair
+        )
         return entry.span, [finding]
 
     # --- counters and saved progress
@@ -319,13 +323,13 @@ class Scrubber:
 
     def _load(self) -> None:
         try:
-            progress = self._first().disk.index.scrub_note()
-            self._progress = _decode(progress) if progress else Note()
+            progress = self._first().disk.index.scrub_progress()
+            self._progress = _decode(progress) if progress else ScrubProgress()
         except (CfsError, *UNREADABLE) as error:
             _LOG.info("scrub_begins_anew", error=str(error))
 
     def _save(self) -> None:
-        self._first().disk.index.note_scrub(_encode(self._progress))
+        self._first().disk.index.save_scrub_progress(_encode(self._progress))
 
     def _now_ms(self) -> int:
         return self._clock.time_ns() // 1_000_000

@@ -49,12 +49,12 @@ from cfs.core.segment.record import PAYLOAD_BYTES_MAX, aligned, record_length
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.entry import Entry
-from cfs.fs.store.figures import stat_of
 from cfs.fs.store.index import IndexDamaged
 from cfs.fs.store.jobs import Buffer, Delete, Put
+from cfs.fs.store.layout import DiskHandle, DiskPath
 from cfs.fs.store.ledger import Ledger
 from cfs.fs.store.opener import DiskOpener
-from cfs.fs.store.place import DiskPath, DiskPlace
+from cfs.fs.store.stats import stat_of
 from cfs.net.handlers import Context, Handler
 from cfs.net.ports import Entropy, Threads, WallClock
 
@@ -62,7 +62,7 @@ INLINE_BYTES_MAX = 256 << 10
 QUEUE_BYTES_MAX = 64 << 20
 """Limit on payload bytes queued for the disks; further puts must retry."""
 LIST_LIMIT_MAX = 10_000
-LOOK_S = 5.0
+POLL_S = 5.0
 """How often to check whether a missing disk has appeared."""
 _NS = 1_000_000_000
 
@@ -75,7 +75,7 @@ class StorageService:
         *,
         node_id: int,
         cluster_id: bytes,
-        disks: Sequence[DiskPlace | DiskPath],
+        disks: Sequence[DiskHandle | DiskPath],
         threads: Threads,
         clock: WallClock,
         entropy: Entropy,
@@ -124,7 +124,7 @@ class StorageService:
                 self._opener.require_one()
                 task_status.started()
                 while True:
-                    await trio.sleep(LOOK_S)
+                    await trio.sleep(POLL_S)
                     if self._opener.failed:
                         await self._open_disks(nursery)
         finally:
@@ -278,7 +278,7 @@ class StorageService:
             await self.may_replace(committer.disk, put.segment, put.index, requester)
         if not put.repair or epoch:  # check again: a move may have fenced the group
             self._check_placement(put.segment, epoch)
-        await committer.carry_out(put)
+        await committer.submit(put)
         return Empty()
 
     def _check_placement(self, segment: SegmentId, epoch: int) -> None:
@@ -309,7 +309,7 @@ class StorageService:
             if disk.find(request.segment, request.index) is not None:
                 return committer
             try:
-                free = disk.room()[1] - committer.queued_bytes - span
+                free = disk.space()[1] - committer.queued_bytes - span
             except OSError:
                 continue
             if request.repair:
@@ -359,7 +359,7 @@ async def _refuse_replacement(_disk: Disk, segment: bytes, index: int, _by: str)
 
 async def _try_delete(committer: Committer, delete: Delete) -> None:
     try:
-        await committer.carry_out(delete)
+        await committer.submit(delete)
     except CfsError as error:
         delete.error = error
 

@@ -23,6 +23,7 @@ from cfs.core.api.meta import Empty
 from cfs.core.api.moving import (
     DropFragments,
     DropReply,
+    FenceAt,
     Fetch,
     Fetched,
     FetchFragments,
@@ -31,7 +32,6 @@ from cfs.core.api.moving import (
     ListHeld,
     ListHeldReply,
     Proof,
-    SealAt,
 )
 from cfs.core.api.store import GetFragment, PutFragment
 from cfs.core.code import erasure
@@ -54,7 +54,7 @@ from cfs.net.ports import Calls, Threads
 from cfs.net.tasks import open_tasks
 
 PAGE_ROWS = 2000
-PAGE_LOOKED_AT = 50_000
+PAGE_SCANNED_MAX = 50_000
 """Index entries scanned per disk for one page of results: 0.2 s."""
 FETCHES_MAX = 256
 FETCHES_AT_ONCE = 4
@@ -247,11 +247,11 @@ class Transfers:
 
     # --- fencing and dropping
 
-    async def _fence(self, _context: Context, request: SealAt, _payload: Buffer) -> Empty:
+    async def _fence(self, _context: Context, request: FenceAt, _payload: Buffer) -> Empty:
         await self._hold_epoch(request.epoch)
         for committer in self._committers():
             try:  # a barrier: all puts admitted earlier are ahead in the queue
-                await committer.carry_out(Delete(segments=()))
+                await committer.submit(Delete(segments=()))
             except CfsError:
                 if committer.disk.usable:
                     raise
@@ -269,7 +269,7 @@ class Transfers:
             same = [p for p in held if _matches_digest(disk, p)]
             kept += len(held) - len(same)
             if same:
-                await committer.carry_out(
+                await committer.submit(
                     Delete(segments=(), fragments=tuple((p.segment, p.index) for p in same))
                 )
                 dropped += len(same)
@@ -311,7 +311,7 @@ def page_of(disk: Disk, request: ListHeld) -> tuple[list[Held], _Key | None]:
                     sound=sound,
                 )
             )
-        if len(rows) >= PAGE_ROWS or scanned >= PAGE_LOOKED_AT:
+        if len(rows) >= PAGE_ROWS or scanned >= PAGE_SCANNED_MAX:
             return rows, (segment, index)
     return rows, None
 

@@ -20,13 +20,13 @@ from cfs.core.errors import CfsError
 from cfs.net.http import head
 from cfs.net.http.body import StreamBody
 from cfs.net.http.message import (
-    Answer,
     BadRequest,
+    ErrorResponder,
     Pieces,
-    Refuse,
     Request,
+    RequestHandler,
     Response,
-    refuse_plainly,
+    plain_text_error,
 )
 from cfs.net.http.stream import Gone, Stream
 from cfs.net.tasks import run_all
@@ -43,11 +43,11 @@ _LOG = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Manner:
+class ServiceSettings:
     """The handler and settings shared by all connections of an HTTP service."""
 
-    answer: Answer
-    refuse: Refuse = refuse_plainly
+    answer: RequestHandler
+    refuse: ErrorResponder = plain_text_error
     name: str = "http"
     log_level: str = "info"
 
@@ -55,7 +55,7 @@ class Manner:
 class Connection:
     """One client connection of an HTTP service."""
 
-    def __init__(self, stream: Stream, peer: str, number: str, settings: Manner) -> None:
+    def __init__(self, stream: Stream, peer: str, number: str, settings: ServiceSettings) -> None:
         self.idle_since: float | None = trio.current_time()
         """When the connection became idle, or None while a request is in flight."""
         self.closing = False

@@ -82,14 +82,14 @@ class Response:
     """A task that runs while the body is sent and completes even if the peer disconnects."""
 
 
-Answer = Callable[[Request], Awaitable[Response]]
+RequestHandler = Callable[[Request], Awaitable[Response]]
 """A request handler. An unexpected exception is logged and becomes status 500."""
 
-Refuse = Callable[[int, str, str], Response]
+ErrorResponder = Callable[[int, str, str], Response]
 """Builds the server's own error responses from a status, a reason and the request id."""
 
 
-def refuse_plainly(status: int, reason: str, request_id: str) -> Response:
+def plain_text_error(status: int, reason: str, request_id: str) -> Response:
     """Return an error response with the reason as plain text."""
     del request_id
     return Response(

@@ -16,10 +16,10 @@ import structlog
 import trio
 
 from cfs.core.errors import Unavailable
-from cfs.net.http.connection import Connection, Manner
+from cfs.net.http.connection import Connection, ServiceSettings
 from cfs.net.http.head import HEAD_BYTES_MAX, compose
-from cfs.net.http.message import Answer, Refuse, refuse_plainly
-from cfs.net.http.stream import Gone, Stream, secured
+from cfs.net.http.message import ErrorResponder, RequestHandler, plain_text_error
+from cfs.net.http.stream import Gone, Stream, accept_tls
 from cfs.net.ports import Entropy
 from cfs.net.system import SystemEntropy
 
@@ -44,13 +44,15 @@ class Service:
     """
 
     def __init__(
-        self, answer: Answer, *, name: str, refuse: Refuse = refuse_plainly,
+        self, answer: RequestHandler, *, name: str, refuse: ErrorResponder = plain_text_error,
         tls: Callable[[], ssl.SSLContext] | None = None, log_level: str = "info",
         connections_max: int = CONNECTIONS_MAX, entropy: Entropy | None = None,
     ) -> None:  # fmt: skip
         self.addresses: list[tuple[str, int]] = []
         """The addresses that the server listens on."""
-        self._settings = Manner(answer=answer, refuse=refuse, name=name, log_level=log_level)
+        self._settings = ServiceSettings(
+            answer=answer, refuse=refuse, name=name, log_level=log_level
+        )
         self._tls = tls
         self._connections_max = connections_max
         self._open: dict[Connection, None] = {}
@@ -90,10 +92,10 @@ class Service:
             for sock in sockets:
                 sock.close()
 
-    async def stop(self, patience_s: float = STOP_S) -> None:
+    async def stop(self, timeout_s: float = STOP_S) -> None:
         """Stop accepting requests and wait, up to the timeout, for those in flight."""
         self._stopping.cancel()
-        with trio.move_on_after(patience_s):
+        with trio.move_on_after(timeout_s):
             while self._count:
                 for connection in list(self._open):
                     connection.end()
@@ -155,7 +157,7 @@ class Service:
         with trio.move_on_after(HANDSHAKE_S):
             await trio.lowlevel.wait_readable(sock)
             if sock.recv(1, socket.MSG_PEEK) in {_HELLO, b""}:
-                return await secured(sock, context)
+                return await accept_tls(sock, context)
             sock.recv(HEAD_BYTES_MAX)  # closing with unread data would lose the response
             body = b"this address speaks https\n"
             await Stream(sock).send(compose(400, {"connection": "close"}) + body)

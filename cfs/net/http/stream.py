@@ -18,7 +18,7 @@ import trio
 
 from cfs.core.errors import CfsError
 from cfs.net.http.message import Buffer
-from cfs.net.tls import RECORD_BYTES, shake_hands
+from cfs.net.tls import RECORD_BYTES, handshake
 
 STALL_S = 30.0
 """A peer that neither sends nor receives for this long is disconnected."""
@@ -62,9 +62,9 @@ class Stream:
         self._grace_s = STALL_S if grace_s is None else grace_s
         self._moved_before = self.received + self.sent
 
-    async def receive_into(self, buffer: memoryview, patience_s: float = STALL_S) -> int:
+    async def receive_into(self, buffer: memoryview, timeout_s: float = STALL_S) -> int:
         """Read at least one byte; 0 at the end. Raises Gone."""
-        count = await self._transfer(self._read, buffer, patience_s)
+        count = await self._transfer(self._read, buffer, timeout_s)
         self.received += count
         return count
 
@@ -77,7 +77,7 @@ class Stream:
             self.sent += count
 
     async def _transfer(
-        self, call: Callable[[memoryview], int], buffer: memoryview, patience_s: float
+        self, call: Callable[[memoryview], int], buffer: memoryview, timeout_s: float
     ) -> int:
         self._calls += 1
         if self._calls % CALLS_PER_TURN == 0:
@@ -91,12 +91,12 @@ class Stream:
                 reads = False
             except (OSError, ValueError) as error:
                 raise Gone(f"the connection ended: {error}") from None
-            await self._wait(patience_s, reads=reads)
+            await self._wait(timeout_s, reads=reads)
 
-    async def _wait(self, patience_s: float, *, reads: bool) -> None:
+    async def _wait(self, timeout_s: float, *, reads: bool) -> None:
         started = trio.current_time()
         moved = self.received + self.sent - self._moved_before
-        left_s = min(patience_s, self._grace_s + moved / RATE_MIN - self.waited_s)
+        left_s = min(timeout_s, self._grace_s + moved / RATE_MIN - self.waited_s)
         with trio.move_on_after(max(0, left_s)) as scope:
             if reads:
                 await trio.lowlevel.wait_readable(self._sock)
@@ -133,11 +133,11 @@ def _read_records(read: _ReadRecord, buffer: memoryview) -> int:
     return filled
 
 
-async def secured(sock: socket.socket, context: ssl.SSLContext) -> socket.socket:
+async def accept_tls(sock: socket.socket, context: ssl.SSLContext) -> socket.socket:
     """Perform the server side of the TLS handshake. Raises OSError."""
     wrapped = context.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
     try:
-        await shake_hands(wrapped)
+        await handshake(wrapped)
     except BaseException:
         wrapped.close()
         raise

@@ -21,10 +21,10 @@ def test_an_unfinished_job_is_followed_instead_of_starting_another(monkeypatch, 
         requests.append(request)
         return SimpleNamespace(moves=[1], settings={"move_rate": 5})
 
-    monkeypatch.setattr(admin, "ask_admin", ask)
-    monkeypatch.setattr(jobs, "ask_admin", ask)
+    monkeypatch.setattr(admin, "call_admin", ask)
+    monkeypatch.setattr(jobs, "call_admin", ask)
     monkeypatch.setattr(admin, "show_plan", lambda _plan: None)
-    monkeypatch.setattr(jobs, "known_jobs", lambda _directory: there)
+    monkeypatch.setattr(jobs, "fetch_jobs", lambda _directory: there)
     monkeypatch.setattr(admin, "follow", lambda _directory, number, **_: followed.append(number))
     monkeypatch.setattr(admin, "start_and_follow", lambda _d, kind, *_, **__: started.append(kind))
     done = CliRunner().invoke(admin.app, [*words, "--dir", "administrator"])

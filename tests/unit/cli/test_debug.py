@@ -2,7 +2,7 @@
 
 import pytest
 
-from cfs.cli.commands.debug import censored
+from cfs.cli.commands.debug import redact
 
 LINE = b"MIGHAgEAMBMGByqGSM49AgEGCCqGSM49"
 
@@ -18,6 +18,6 @@ LINE = b"MIGHAgEAMBMGByqGSM49AgEGCCqGSM49"
     ],
 )
 def test_secrets_are_redacted(secret):
-    redacted = censored(b"before " + secret)
+    redacted = redact(b"before " + secret)
     assert redacted.startswith(b"before ")
     assert LINE not in redacted

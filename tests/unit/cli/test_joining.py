@@ -10,7 +10,7 @@ import trio
 
 from cfs.cli import joining, units
 from cfs.cli.commands import node
-from cfs.cli.joining import Joining, enrol_machine, read_token
+from cfs.cli.joining import JoinOptions, enrol_machine, read_token
 from cfs.core.api.admin import Readmit
 from cfs.core.errors import CfsError, Refused
 from cfs.fs.membership.directory import NodeDirectory
@@ -45,7 +45,7 @@ def test_an_interrupted_join_resumes(tmp_path, monkeypatch):
     interrupt("join")
     interrupt("write_configuration")
     home, disk = tmp_path / "machine", tmp_path / "disk"
-    wanted = Joining(name="b", host="127.0.0.1", port=7201, disks=(disk,), log_file="/log/cfs")
+    wanted = JoinOptions(name="b", host="127.0.0.1", port=7201, disks=(disk,), log_file="/log/cfs")
 
     async def main():
         async with first_node(tmp_path) as (_, admin, _first):
@@ -124,13 +124,13 @@ def test_the_directory_of_the_units_may_be_named_for_one_role_too(monkeypatch):
         joining, "enrol_machine", lambda _, directory, *__, **___: done.append(directory)
     )
     monkeypatch.setattr(units, "start", lambda names, **_: done.append(names))
-    node.join(units.PLACE, name="d", token="cfs1.abc", start=True)
-    assert done == [units.PLACE, ["cfs-mount"]]
+    node.join(units.BASE_DIRECTORY, name="d", token="cfs1.abc", start=True)
+    assert done == [units.BASE_DIRECTORY, ["cfs-mount"]]
 
 
 def test_a_member_is_readmitted(monkeypatch, capsys):
     requests = []
-    monkeypatch.setattr(node, "ask_admin", lambda _directory, *what: requests.append(what))
+    monkeypatch.setattr(node, "call_admin", lambda _directory, *what: requests.append(what))
     node.readmit(Path("/admin"), name="b", role="client", as_json=True)
     assert requests == [(Readmit(name="b", role="client"),)]
     offers.check_answers("cfs node readmit", capsys.readouterr().out)

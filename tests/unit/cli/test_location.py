@@ -8,7 +8,7 @@ import typer
 from typer.testing import CliRunner
 
 from cfs.cli import location
-from cfs.cli.commands.cluster import make, write_configuration
+from cfs.cli.commands.cluster import create, write_configuration
 from cfs.fs.membership.directory import Membership, NodeDirectory
 from cfs.fs.node.configuration import Configuration
 from cfs.fs.node.daemons import Daemon
@@ -133,7 +133,7 @@ def test_ambiguous_identities_are_listed_instead_of_guessed(identities, resolve,
 
 
 def test_a_new_cluster_is_found(identities, resolve, tmp_path):
-    make(
+    create(
         directory=tmp_path / "lib/meta", host="127.0.0.1", port=7001, admin=None, name="c",
         node="m", domain="", profile="2+1", shards=1, groups=1, log_file="",
     )  # fmt: skip
@@ -188,7 +188,7 @@ def test_an_excluded_cluster_is_reached_only_by_naming_it(
     assert resolve() == excluded
 
 
-@pytest.mark.parametrize("kind", [location.MadeHere, location.MakeHere])
+@pytest.mark.parametrize("kind", [location.ExistingState, location.UpState])
 def test_up_and_down_leave_an_excluded_cluster_alone_unless_it_is_named(
     identities, monkeypatch, kind
 ):

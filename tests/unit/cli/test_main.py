@@ -83,7 +83,7 @@ def test_a_shell_completes_without_importing_commands(line, expected):
     )  # fmt: skip
     *completions, modules = done.stdout.splitlines()
     assert " ".join(completions) == expected
-    assert not {"trio", "cfs.cli.commands.status", "cfs.cli.ask"} & set(modules.split())
+    assert not {"trio", "cfs.cli.commands.status", "cfs.cli.calls"} & set(modules.split())
 
 
 @pytest.mark.parametrize(

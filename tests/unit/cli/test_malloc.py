@@ -8,7 +8,7 @@ import trio
 import trio.testing
 
 from cfs.fs.node import malloc
-from cfs.fs.node.malloc import DATA, GROWN_BYTES, TRIM_S, give_back
+from cfs.fs.node.malloc import DATA, GROWN_BYTES, TRIM_S, trim_periodically
 
 
 class Ring:
@@ -22,7 +22,7 @@ def test_cycles_are_collected_when_memory_has_grown(monkeypatch: pytest.MonkeyPa
 
     async def main() -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(give_back, DATA, lambda: used[0])
+            nursery.start_soon(trim_periodically, DATA, lambda: used[0])
             await trio.sleep(TRIM_S / 2)
             ring = weakref.ref(Ring())
             await trio.sleep(TRIM_S)

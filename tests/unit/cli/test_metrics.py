@@ -104,7 +104,7 @@ def test_a_new_daemon_waits_for_the_old_one_to_release_the_address():
         async with trio.open_nursery() as nursery:
             await nursery.start(
                 lambda task_status: metrics.serve(
-                    process(f"127.0.0.1:{port}"), lambda _page: None, lambda: "", patience_s=10,
+                    process(f"127.0.0.1:{port}"), lambda _page: None, lambda: "", timeout_s=10,
                     task_status=task_status,
                 )
             )  # fmt: skip
@@ -123,7 +123,7 @@ def test_a_mount_continues_if_the_metrics_address_stays_busy():
     sock, port = taken()
     with sock, structlog.testing.capture_logs() as logs:
         listen = process(f"127.0.0.1:{port}")
-        trio.run(lambda: metrics.serve(listen, None, None, patience_s=0.1))
+        trio.run(lambda: metrics.serve(listen, None, None, timeout_s=0.1))
     assert [entry["event"] for entry in logs] == ["metrics_not_served"]
 
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from cfs.cli import mounted
-from cfs.cli.mounted import KIND, mount_here, place_of, related
+from cfs.cli.mounted import KIND, default_mount, locate, related
 from cfs.core.errors import Refused
 
 
@@ -32,10 +32,10 @@ def test_the_default_mount_is_the_current_or_the_only_one(monkeypatch, points, h
     monkeypatch.setattr(mounted, "mounts", lambda: table)
     monkeypatch.chdir(here)
     if expected.startswith("/"):
-        assert str(mount_here()) == expected
+        assert str(default_mount()) == expected
     else:
         with pytest.raises(Refused, match=expected):
-            mount_here()
+            default_mount()
 
 
 @pytest.mark.parametrize(
@@ -53,7 +53,7 @@ def test_bind_and_subdirectory_mounts_resolve_to_the_same_cfs_path(
     """A bind mount can expose part of a mount that itself exposes only a subdirectory."""
     table = [SimpleNamespace(point=str(tmp_path), kind=KIND, root=root, source=source)]
     monkeypatch.setattr(mounted, "mounts", lambda: table)
-    place = place_of(tmp_path / "b/c")
-    assert (place.seen, place.inside) == (seen, inside)
+    place = locate(tmp_path / "b/c")
+    assert (place.served, place.inside) == (seen, inside)
     assert place.at(inside) == tmp_path / "b/c"
-    assert place_of(tmp_path).at(inside) == tmp_path / "b/c"
+    assert locate(tmp_path).at(inside) == tmp_path / "b/c"

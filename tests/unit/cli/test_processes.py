@@ -45,7 +45,7 @@ def test_a_reused_pid_is_not_mistaken_for_the_process(tmp_path, sleeper):
 def test_an_unreadable_pid_file_falls_back_to_the_command_line(tmp_path, sleeper):
     (tmp_path / processes.PID_FILE).write_text("")
     assert processes.running(tmp_path) == sleeper.pid
-    assert processes.stop(tmp_path, patience_s=5)
+    assert processes.stop(tmp_path, timeout_s=5)
 
 
 @pytest.mark.parametrize(("end", "tries"), [("kill -SEGV $$", 2), ("exit 1", 1)])

@@ -8,37 +8,47 @@ from cfs.fs.node import quantity
 from cfs.fs.node.quantity import ConfigurationError
 
 READ = {
-    quantity.bytes_of: {
+    quantity.parse_size: {
         "500": 500, "500 bytes": 500, "10G": 10 << 30, "10 GB": 10 << 30, "10\u00a0GiB": 10 << 30,
         "1,5 TB": 3 << 39, "1.5t": 3 << 39, "1 000 000": 10**6, "1,000,000": 10**6,
         "1.000.000": 10**6, "1,500.5K": 1_536_512, "1.500,5K": 1_536_512,
     },
     quantity.parse_rate: {"none": 0, "0": 0, "50M": 50 << 20, "1.5GiB/s": 3 << 29},
-    quantity.count_of: {"100000": 100_000, "2M": 2 << 20, "1 000": 1000, "5k": 5120},
-    quantity.seconds_of: {
+    quantity.parse_count: {"100000": 100_000, "2M": 2 << 20, "1 000": 1000, "5k": 5120},
+    quantity.parse_duration: {
         "90s": 90, "1h30m": 5400, "7d": 604_800, "2 weeks": 1_209_600, "1 day, 12 hours": 129_600,
         "1,5h": 5400, "0s": 0,
     },
-    quantity.share_of: {"0.8": 0.8, "80%": 0.8, "0,8": 0.8},
-    quantity.host_of: {"a.example": "a.example", "[::1]": "::1", " 192.0.2.1 ": "192.0.2.1"},
-    quantity.address_of: {
+    quantity.parse_fraction: {"0.8": 0.8, "80%": 0.8, "0,8": 0.8},
+    quantity.parse_host: {"a.example": "a.example", "[::1]": "::1", " 192.0.2.1 ": "192.0.2.1"},
+    quantity.parse_address: {
         "127.0.0.1:9310": ("127.0.0.1", 9310), ":9310": ("", 9310), "*:9310": ("", 9310),
         "[::1]:9310": ("::1", 9310), " a.example:80 ": ("a.example", 80),
     },
-    quantity.name_of: {"[id]": "[id]", " a b ": "a b"},
+    quantity.parse_name: {"[id]": "[id]", " a b ": "a b"},
     quantity.parse_profile: {"4+2": Profile(4, 2), " 4 + 2": Profile(4, 2), "1+0": Profile(1, 0)},
 }  # fmt: skip
 REFUSED = {
-    quantity.bytes_of: ("", "G", "-5", "1,500G", "1.5", "10 Gbit", "1 5G", "1e3", "nan"),
+    quantity.parse_size: ("", "G", "-5", "1,500G", "1.5", "10 Gbit", "1 5G", "1e3", "nan"),
     quantity.parse_rate: ("fast", "10 Mbit/s", "-1M"),
-    quantity.count_of: ("", "x", "1,000", "-1"),
-    quantity.seconds_of: ("", "30", "1:30", "30M", "2 months", "d"),
-    quantity.share_of: ("80", "-1", "x"),
-    quantity.host_of: ("", "http://a", "a:7001", "192.0.2", "a b"),
-    quantity.address_of: ("", "9310", "a", "a:", "::1", "::1:9310", "a:0", "a:99999", "http://a:1"),
-    quantity.name_of: ("", " ", "a\nb", "x" * 256),
+    quantity.parse_count: ("", "x", "1,000", "-1"),
+    quantity.parse_duration: ("", "30", "1:30", "30M", "2 months", "d"),
+    quantity.parse_fraction: ("80", "-1", "x"),
+    quantity.parse_host: ("", "http://a", "a:7001", "192.0.2", "a b"),
+    quantity.parse_address: (
+        "",
+        "9310",
+        "a",
+        "a:",
+        "::1",
+        "::1:9310",
+        "a:0",
+        "a:99999",
+        "http://a:1",
+    ),
+    quantity.parse_name: ("", " ", "a\nb", "x" * 256),
     quantity.parse_profile: ("2", "2+0", "0+1", "30+3"),
-    quantity.port_of: (0, -1, 65536),
+    quantity.check_port: (0, -1, 65536),
 }
 
 

@@ -6,7 +6,7 @@ import pytest
 from typer.testing import CliRunner
 
 from cfs.cli.commands import quota
-from cfs.cli.commands.quota import in_force
+from cfs.cli.commands.quota import describe_limits
 from cfs.core.api.admin import QuotaRemove, QuotaRow
 from cfs.core.api.quota import UNLIMITED, USER
 
@@ -25,11 +25,11 @@ from cfs.core.api.quota import UNLIMITED, USER
 )
 def test_the_current_limits_are_described(limits, expected):
     row = QuotaRow(kind="user", id=7, bytes=1024, inodes=3, promised=0, grace_s=604_800, **limits)
-    assert in_force(row).startswith(expected)
+    assert describe_limits(row).startswith(expected)
 
 
 def test_a_missing_quota_row_means_no_limit():
-    assert in_force(None).startswith("no limit is set")
+    assert describe_limits(None).startswith("no limit is set")
 
 
 @pytest.mark.parametrize(("command", "refused"), [("set", True), ("remove", False)])
@@ -40,7 +40,7 @@ def test_a_quota_for_an_invalid_uid_can_be_removed_but_not_set(monkeypatch, comm
         requests.append(request)
         return SimpleNamespace(job=0, quotas=())
 
-    monkeypatch.setattr(quota, "ask_admin", ask)
+    monkeypatch.setattr(quota, "call_admin", ask)
     words = [command, "--user", str(1 << 32), "--dir", "administrator"]
     done = CliRunner().invoke(quota.app, words + ["--bytes", "1G"] * refused)
     assert bool(done.exit_code) == refused

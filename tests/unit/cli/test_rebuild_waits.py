@@ -26,7 +26,7 @@ def terms_after(*answers: SimpleNamespace) -> dict[int, int]:
     """Return node 2's starting terms, given a fixed sequence of status replies."""
     fetch = mock.Mock(side_effect=answers)
     with mock.patch.object(rebuild_meta, "fetch", fetch), mock.patch.object(waiting, "PAUSE_S", 0):
-        return rebuild_meta.terms_once_led(Path("meta2"), 2)
+        return rebuild_meta.terms_after_elections(Path("meta2"), 2)
 
 
 def test_an_election_is_waited_for() -> None:

@@ -13,7 +13,7 @@ from rich.table import Table
 
 from cfs.cli.commands.jobs import Bar
 from cfs.cli.output import screen
-from cfs.cli.output.screen import Console, one_line, styled, typed
+from cfs.cli.output.screen import Console, one_line, quoted, styled
 from cfs.core.api.admin import Job
 
 COMMANDS = Path(screen.__file__).parents[1]
@@ -63,7 +63,7 @@ def test_one_line_stays_one_line():
 @pytest.mark.parametrize("name", ["a b", "it's", "plain", "a\nb'\\c", os.fsdecode(b"\xffx"), "$x"])
 def test_a_quoted_path_round_trips_through_the_shell(name):
     result = subprocess.run(
-        ["bash", "-c", f"printf %s {typed(name)}"], capture_output=True, check=True
+        ["bash", "-c", f"printf %s {quoted(name)}"], capture_output=True, check=True
     )
     assert result.stdout == os.fsencode(name)
 

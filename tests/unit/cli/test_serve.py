@@ -13,12 +13,12 @@ from cfs.cli.commands import serve
 from cfs.cli.commands.replace_disk import replace_disk
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.disk.advice import one_line
-from cfs.fs.disk.whole import FileNote
+from cfs.fs.disk.whole import RealStateFile
 from cfs.fs.membership.directory import Membership
 from cfs.fs.node.processes import ProcessError
 from cfs.fs.store.identity import Identity
+from cfs.fs.store.layout import lock_disk
 from cfs.fs.store.ledger import FILE_NAME, Ledger
-from cfs.fs.store.place import place_on
 from tests.contract import offers
 
 
@@ -26,7 +26,7 @@ from tests.contract import offers
     ("code", "remedy"),
     [
         (errno.EROFS, "mount it for writing"),
-        (errno.ENOSPC, "make room there"),
+        (errno.ENOSPC, "free some space there"),
         (errno.EACCES, "chown"),
         (errno.ENOTDIR, "a file is where a directory should be"),
         (errno.EIO, "replace it"),
@@ -63,7 +63,7 @@ def node(tmp_path: Path) -> Path:
     (tmp_path / "identity" / "member").write_bytes(b"\x01" + msgspec.msgpack.encode(member))
     (tmp_path / "cfs.toml").write_text('[storage]\ndisks = ["a", "b"]\n')
     identity = b'{"format":1,"cluster_id":"%s","node_id":1,"disk_id":"aa","check":%d}'
-    place = place_on(tmp_path / "a")
+    place = lock_disk(tmp_path / "a")
     text = identity % ((b"c" * 16).hex().encode(), 0)
     check = _check_of(text)
     place.directory.write_whole("cfs-disk.json", text.replace(b'"check":0', b'"check":%d' % check))
@@ -76,7 +76,7 @@ def _check_of(text: bytes) -> int:
 
 
 def test_only_a_missing_disk_can_be_replaced(node: Path, capsys):
-    ledger = Ledger(FileNote(node / FILE_NAME), str(node))
+    ledger = Ledger(RealStateFile(node / FILE_NAME), str(node))
     with pytest.raises(NotFound, match=r"it has .*/a, .*/b"):
         replace_disk(node, Path("c"))
     with pytest.raises(Refused, match=r"/a \(id aa\) is still present"):

@@ -11,7 +11,7 @@ import pytest
 from rich.cells import cell_len
 from rich.console import Console
 
-from cfs.cli.commands.status import as_plain, completed
+from cfs.cli.commands.status import as_plain, with_version_warning
 from cfs.cli.output import overview
 from cfs.cli.output.overview import ROWS_MAX, UNBOUNDED, Overview
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role
@@ -134,6 +134,6 @@ def test_mixed_versions_are_reported_once_with_any_leader(leader_says_so):
     warnings = conditions.versions(nodes)
     problems = (PROBLEM, *warnings) if leader_says_so else (PROBLEM,)
     mixed = msgspec.structs.replace(cluster, nodes=nodes, problems=problems)
-    assert completed(mixed).problems == (PROBLEM, *warnings)
+    assert with_version_warning(mixed).problems == (PROBLEM, *warnings)
     assert "version 2, but 1 on c" in warnings[0]
-    assert completed(cluster) == cluster
+    assert with_version_warning(cluster) == cluster

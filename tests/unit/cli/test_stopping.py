@@ -35,17 +35,17 @@ def test_a_node_waits_only_for_flushing_mounts_of_its_own_cluster(tmp_path, monk
     async def main():
         nonlocal daemons, ends
         ends = trio.current_time() + 30
-        await stopping.mounts_stored(tmp_path / "node")
+        await stopping.wait_for_mounts(tmp_path / "node")
         assert ends <= trio.current_time() < ends + 2 * stopping._POLL_S
         ends = trio.current_time() + 1000
         began = trio.current_time()
-        await stopping.mounts_stored(tmp_path / "node")
-        assert trio.current_time() - began == pytest.approx(stopping.PATIENCE_S)
+        await stopping.wait_for_mounts(tmp_path / "node")
+        assert trio.current_time() - began == pytest.approx(stopping.FLUSH_TIMEOUT_S)
         began, daemons = (
             trio.current_time(),
             [d for d in daemons if d.directory.name == "another's"],
         )
-        await stopping.mounts_stored(tmp_path / "node")
+        await stopping.wait_for_mounts(tmp_path / "node")
         assert trio.current_time() == began
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

@@ -29,10 +29,10 @@ def settings(role):
 
 
 @pytest.mark.parametrize(("role", "longest_stop_s"), [
-    ("meta", stopping.HEARD_S + stopping.PATIENCE_S + process.BEFORE_STOP_S),
-    ("storage", stopping.HEARD_S + stopping.PATIENCE_S),
-    ("gateway", gateway_node.STOP_S + Limits().patience_s),
-    ("mount", umount.DISCONNECT_S + umount.PATIENCE_S),
+    ("meta", stopping.SIGNAL_DELAY_S + stopping.FLUSH_TIMEOUT_S + process.BEFORE_STOP_S),
+    ("storage", stopping.SIGNAL_DELAY_S + stopping.FLUSH_TIMEOUT_S),
+    ("gateway", gateway_node.STOP_S + Limits().timeout_s),
+    ("mount", umount.DISCONNECT_S + umount.STALL_TIMEOUT_S),
 ])  # fmt: skip
 def test_units_wait_for_readiness_never_give_up_and_allow_a_whole_stop(role, longest_stop_s):
     unit = settings(role)
@@ -46,7 +46,7 @@ def test_the_mount_unit_seals_its_directory_and_allows_a_whole_start_and_reload(
     startup = mount_options.parse(unit["Environment"].removeprefix("CFS_MOUNT_OPTIONS=")).startup
     assert startup.seal
     assert unit["ExecReload"].endswith("cfs remount /cfs")
-    longest_s = max(startup.wait_s + mount.MOUNT_S, remount.PATIENCE_S + remount.END_S)
+    longest_s = max(startup.wait_s + mount.MOUNT_S, remount.HANDOVER_TIMEOUT_S + remount.END_S)
     assert int(unit["TimeoutStartSec"]) > longest_s
 
 

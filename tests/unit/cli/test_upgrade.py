@@ -10,8 +10,8 @@ from cfs.cli.commands import upgrade
 from cfs.core.api import admin
 
 
-def upgrade_state(level: int, *away: str) -> admin.Standing:
-    return admin.Standing(level=level, newest=3, older=(), away=away, mounts=(), behind=())
+def upgrade_state(level: int, *away: str) -> admin.UpgradeProgress:
+    return admin.UpgradeProgress(level=level, newest=3, older=(), away=away, mounts=(), behind=())
 
 
 def test_a_node_that_is_starting_is_waited_for() -> None:
@@ -23,13 +23,13 @@ def test_a_node_that_is_starting_is_waited_for() -> None:
         upgrade_state(3),
     ]
     ask = mock.Mock(side_effect=answers)
-    with mock.patch.object(upgrade, "ask_admin", ask), mock.patch.object(waiting, "PAUSE_S", 0):
+    with mock.patch.object(upgrade, "call_admin", ask), mock.patch.object(waiting, "PAUSE_S", 0):
         assert upgrade.raise_level(Path("admin")).level == 3
     assert ask.call_args_list[3].args[1] == admin.UpgradeFinish()
 
 
 def test_the_cluster_decides_about_a_node_that_stays_offline() -> None:
     ask = mock.Mock(return_value=upgrade_state(1, "a-disk"))
-    with mock.patch.multiple(upgrade, ask_admin=ask, STARTING_S=0):
+    with mock.patch.multiple(upgrade, call_admin=ask, STARTING_S=0):
         upgrade.raise_level(Path("admin"))
     assert ask.call_args_list[1].args[1] == admin.UpgradeFinish()

@@ -125,16 +125,16 @@ def test_a_record_reports_its_required_level_and_round_trips(
 
 
 def test_an_unsupported_level_is_named_in_the_error() -> None:
-    assert levels.follow(levels.newest(), "this") == levels.newest()
+    assert levels.require_supported(levels.newest(), "this") == levels.newest()
     with pytest.raises(Newer, match=r"the cluster is at level 99, .* install the release"):
-        levels.follow(99, "the cluster")
+        levels.require_supported(99, "the cluster")
 
 
 @pytest.mark.parametrize("commands", [root_commands.AnyCommand, shard_commands.Command])
 def test_every_command_and_field_is_of_a_known_level_and_later_ones_are_last(
     commands: type,
 ) -> None:
-    for kind in levels.held(commands):
+    for kind in levels.contained_structs(commands):
         assert 1 <= getattr(kind, "LEVEL", 1) <= levels.newest()
         since = [levels.later_fields(kind).get(name, 1) for name in kind.__struct_fields__]
         assert since == sorted(since), kind
@@ -142,7 +142,9 @@ def test_every_command_and_field_is_of_a_known_level_and_later_ones_are_last(
 
 def test_new_commands_and_fields_declare_their_level() -> None:
     """An addition without a feature level would reach old replicas that cannot read it."""
-    kinds = levels.held(root_commands.AnyCommand) | levels.held(shard_commands.Command)
+    kinds = levels.contained_structs(root_commands.AnyCommand) | levels.contained_structs(
+        shard_commands.Command
+    )
     first = {
         " ".join(
             [

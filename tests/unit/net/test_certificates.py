@@ -14,10 +14,10 @@ from cfs.net.certificates import (
     new_key,
     subject_of,
 )
-from cfs.net.clocks import moment
+from cfs.net.clocks import format_time
 from cfs.net.identity import Identity
 from cfs.net.system import SystemEntropy
-from cfs.net.tls import Standing, TlsTransport
+from cfs.net.tls import ExpiredAccess, TlsTransport
 from cfs.net.token import decode_token, decode_tokens, encode_tokens, issue_token
 from cfs.net.wrapping import unwrap, wrap
 
@@ -148,11 +148,11 @@ def test_an_expired_certificate_allows_only_renewal():
     old = identity("client", "c", now_s=NOW_S - 60 * DAY_S)
     good = identity("meta", "m")
     assert isinstance(ask(TlsTransport(good), TlsTransport(old)), CfsError)
-    returning = TlsTransport(good, standing=lambda _subject: Standing.RETURNING)
+    returning = TlsTransport(good, standing=lambda _subject: ExpiredAccess.RETURNING)
     error = ask(returning, TlsTransport(old))
     assert isinstance(error, Refused)
     assert error.detail["reason"] == "lapsed"
-    member = TlsTransport(good, standing=lambda _subject: Standing.MEMBER)
+    member = TlsTransport(good, standing=lambda _subject: ExpiredAccess.MEMBER)
     assert ask(member, TlsTransport(old)) is None
 
 
@@ -166,8 +166,8 @@ def test_large_clock_skew_reports_both_clocks():
     client = TlsTransport(identity("client", "c"), clock=Clock(400))
     error = ask(TlsTransport(identity("meta", "m"), clock=Clock(0)), client)
     for expected in (
-        moment((NOW_S + 400 * DAY_S) * 1000),
-        moment(NOW_S * 1000)[:10],
+        format_time((NOW_S + 400 * DAY_S) * 1000),
+        format_time(NOW_S * 1000)[:10],
         "400 d apart",
     ):
         assert expected in str(error)

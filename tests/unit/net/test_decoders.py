@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from cfs.core.api import meta, root
 from cfs.core.api.methods import METHODS
 from cfs.core.data import compression
-from cfs.core.data.pipeline import Sealer
+from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import CfsError, Corrupt, Malformed, Refused, from_wire
 from cfs.core.formats import UNREADABLE
 from cfs.core.levels import Newer
@@ -137,14 +137,16 @@ def test_tokens_and_invitations_whose_checksum_matches(at: int, value: object) -
 
 
 PLAIN = b"plain " * 50
-SEALER = Sealer({1: bytes(32)}, 1)
-SEALED = SEALER.seal(PLAIN)
+CIPHER = ChunkCipher({1: bytes(32)}, 1)
+ENCRYPTED = CIPHER.encrypt(PLAIN)
 
 
 @seeded
-@given(damaged(SEALED.blob) | st.binary(), damaged(bytes(compression.compress(PLAIN)[1])))
+@given(damaged(ENCRYPTED.blob) | st.binary(), damaged(bytes(compression.compress(PLAIN)[1])))
 def test_encrypted_chunks(blob: bytes, body: bytes) -> None:
-    opened = _read(lambda data: SEALER.open(SEALED.chunk_id, 1, SEALED.raw, data), blob, Corrupt)
+    opened = _read(
+        lambda data: CIPHER.decrypt(ENCRYPTED.chunk_id, 1, ENCRYPTED.raw, data), blob, Corrupt
+    )
     assert opened in {None, PLAIN}
     for codec in compression.Codec:  # as a member with the key could encrypt it
         plain = _read(lambda data, c=codec: compression.expand(c, data, len(PLAIN)), body, Corrupt)

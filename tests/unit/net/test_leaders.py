@@ -53,13 +53,15 @@ class Nodes:
             raise result
         return result
 
-    def ask(self, method: str = AGAIN, within_s: float = 10) -> tuple[Any, float]:
+    def call_leader(self, method: str = AGAIN, within_s: float = 10) -> tuple[Any, float]:
         """Call the leader; return the reply or error, and the elapsed time."""
 
         async def main() -> tuple[Any, float]:
             began = trio.current_time()
             try:
-                result = await self.leaders.ask(GROUP, method, None, deadline=began + within_s)
+                result = await self.leaders.call_leader(
+                    GROUP, method, None, deadline=began + within_s
+                )
             except CfsError as error:
                 result = error
             return result, trio.current_time() - began
@@ -83,17 +85,17 @@ def test_the_leader_is_found(
     nodes: Callable[[], Nodes], asked: list[int], at_most_s: float
 ) -> None:
     cluster = nodes()
-    result, took_s = cluster.ask()
+    result, took_s = cluster.call_leader()
     assert (result, cluster.asked) == ("yes", asked)
     assert took_s <= at_most_s
     cluster.says[asked[-1]] = "again"
-    assert cluster.ask()[0] == "again"
+    assert cluster.call_leader()[0] == "again"
     assert cluster.asked[len(asked) :] == asked[-1:]
 
 
 def test_a_non_idempotent_call_gets_the_full_deadline_and_is_sent_once() -> None:
     nodes = Nodes(n1=None, n2="yes")
-    result, took_s = nodes.ask(ONCE)
+    result, took_s = nodes.call_leader(ONCE)
     assert isinstance(result, DeadlineExceeded)
     assert (nodes.asked, took_s) == ([1], 10)
 
@@ -101,12 +103,12 @@ def test_a_non_idempotent_call_gets_the_full_deadline_and_is_sent_once() -> None
 @pytest.mark.parametrize("final", [Refused("no"), SessionUnknown("who?")])
 def test_a_final_error_is_not_retried(final: CfsError) -> None:
     nodes = Nodes(n1=final)
-    assert nodes.ask()[0] is final
+    assert nodes.call_leader()[0] is final
     assert nodes.asked == [1]
 
 
 def test_without_a_leader_the_last_error_is_reported() -> None:
     offline = Unavailable("the cable is out", refused=True)
-    result, took_s = Nodes(n1=offline, n2=offline, n3=offline).ask()
+    result, took_s = Nodes(n1=offline, n2=offline, n3=offline).call_leader()
     assert str(result) == f"{AGAIN}: no leader of group 3 answered in time (the cable is out)"
     assert (result.detail["refused"], round(took_s)) == (True, 10)

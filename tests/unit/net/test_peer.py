@@ -255,7 +255,7 @@ def test_full_queues_both_ways_do_not_wait_for_one_another(make, monkeypatch):
                 nursery.start_soon(call)
             with trio.move_on_after(0.01):
                 while True:
-                    await peer._outbox.wait_room()
+                    await peer._outbox.wait_for_space()
                     peer.post("meta.statfs", statfs(), bytes(1 << 20))
                     await trio.lowlevel.checkpoint()
 

@@ -5,7 +5,7 @@ import re
 from tests.soak.latency import Latencies
 from tests.soak.page import Soak, page
 from tests.soak.sampler import Sample
-from tests.soak.verdict import growths, paces
+from tests.soak.verdict import growths, latency_trends
 
 MIB = 1 << 20
 
@@ -32,16 +32,18 @@ def soaked():
             + life(9, start=500, memory=lambda n: 90 - n % 9),  # another process, not growth
             "c mount": life(10, start=0, memory=lambda n: 50 + 5 * min(n, 18)),  # its caches fill
         },
-        spells=[(10.0, 12.0, "links <down>")],
+        fault_spans=[(10.0, 12.0, "links <down>")],
     )
 
 
 def test_a_leak_and_a_slowdown_stand_out():
     soak = soaked()
-    assert [(g.process, g.figure) for g in growths(soak.samples) if g.too_much] == [
+    assert [(g.process, g.metric) for g in growths(soak.samples) if g.too_much] == [
         ("a meta", "memory")
     ]
-    assert [p.kind for p in paces(soak.latencies, soak.seconds) if p.too_slow] == ["slower"]
+    assert [p.kind for p in latency_trends(soak.latencies, soak.seconds) if p.too_slow] == [
+        "slower"
+    ]
     text = page(soak)
     assert len(re.findall("<tr class=bad", text)) == 2
     assert "links &lt;down&gt;" in text

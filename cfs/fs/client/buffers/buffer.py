@@ -11,7 +11,7 @@ import trio
 
 from cfs.fs.client.buffers.file import File
 
-LITTLE_BYTES = 256 << 10
+SMALL_WRITER_BYTES = 256 << 10
 RESERVE_DIVISOR = 16
 """The reserve for files with little dirty data is the limit divided by this number."""
 
@@ -32,11 +32,12 @@ class Buffer:
         if used <= bytes_max or self.used == 0:
             return True
         return (
-            used <= bytes_max + bytes_max // RESERVE_DIVISOR and file.held + count <= LITTLE_BYTES
+            used <= bytes_max + bytes_max // RESERVE_DIVISOR
+            and file.held + count <= SMALL_WRITER_BYTES
         )
 
     @property
-    def pressed(self) -> bool:
+    def under_pressure(self) -> bool:
         """Whether more than half of the dirty-data limit is in use."""
         return self.used * 2 > self._bytes_max
 

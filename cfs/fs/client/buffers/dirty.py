@@ -19,7 +19,7 @@ from operator import attrgetter
 from typing import Any
 
 from cfs.core.api.meta import Extent
-from cfs.fs.client.landing import Kept
+from cfs.fs.client.receive_buffer import SlabSlice
 
 RUN_BYTES_MAX = 1 << 20
 """A dirty run stops growing at this length, because growing it copies it repeatedly.
@@ -44,7 +44,7 @@ class Dirty:
     def __init__(self) -> None:
         self._starts: list[int] = []
         self._runs: list[Buffer] = []
-        self._slices: list[Kept | None] = []
+        self._slices: list[SlabSlice | None] = []
         """Each run's position in a receive slab, or None if the run owns its memory."""
         self.size = 0
         """Total dirty bytes, including holes."""
@@ -103,7 +103,7 @@ class Dirty:
                 return
         self._insert(offset, bytearray(data), None)
 
-    def keep(self, offset: int, slab_slice: Kept) -> None:
+    def keep(self, offset: int, slab_slice: SlabSlice) -> None:
         """Store a slab slice at `offset` without copying, and take ownership of it."""
         index = bisect_right(self._starts, offset) - 1
         if index == len(self._starts) - 1 and index >= 0:
@@ -114,7 +114,7 @@ class Dirty:
                 and before.stop == slab_slice.start
                 and self.end == offset
             ):
-                joined = Kept(slab_slice.slab, before.start, slab_slice.stop)
+                joined = SlabSlice(slab_slice.slab, before.start, slab_slice.stop)
                 self._slices[index] = joined
                 self._runs[index] = joined.view
                 self.size += len(slab_slice)
@@ -123,10 +123,10 @@ class Dirty:
 
     def punch(self, offset: int, length: int) -> None:
         """Store a hole of up to `HOLE_BYTES_MAX`, replacing overlapped dirty data."""
-        slab_slice = Kept(_ZEROES, 0, length)
+        slab_slice = SlabSlice(_ZEROES, 0, length)
         self._insert(offset, slab_slice.view, slab_slice)
 
-    def _insert(self, offset: int, run: Buffer, slab_slice: Kept | None) -> None:
+    def _insert(self, offset: int, run: Buffer, slab_slice: SlabSlice | None) -> None:
         self.cut(offset, offset + len(run))
         index = bisect_right(self._starts, offset)
         self._starts.insert(index, offset)
@@ -134,7 +134,7 @@ class Dirty:
         self._slices.insert(index, slab_slice)
         self._count(run, slab_slice, 1)
 
-    def _count(self, run: Buffer, slab_slice: Kept | None, sign: int) -> None:
+    def _count(self, run: Buffer, slab_slice: SlabSlice | None, sign: int) -> None:
         self.size += sign * len(run)
         if _is_hole(slab_slice):
             self.holes += sign * len(run)
@@ -145,7 +145,7 @@ class Dirty:
         if first < 0 or self._starts[first] + len(self._runs[first]) <= start:
             first += 1
         last = first
-        remnants: list[tuple[int, Buffer, Kept | None]] = []
+        remnants: list[tuple[int, Buffer, SlabSlice | None]] = []
         while last < len(self._starts) and self._starts[last] < stop:
             offset, run = self._starts[last], self._runs[last]
             self._count(run, self._slices[last], -1)
@@ -160,18 +160,18 @@ class Dirty:
         self._runs[first:last] = [run for _, run, _ in remnants]
         self._slices[first:last] = [slab_slice for _, _, slab_slice in remnants]
 
-    def _part(self, index: int, low: int, high: int) -> tuple[int, Buffer, Kept | None]:
+    def _part(self, index: int, low: int, high: int) -> tuple[int, Buffer, SlabSlice | None]:
         slab_slice = self._slices[index]
         if slab_slice is not None:
-            slab_slice = Kept(slab_slice.slab, slab_slice.start + low, slab_slice.start + high)
+            slab_slice = SlabSlice(slab_slice.slab, slab_slice.start + low, slab_slice.start + high)
         return self._starts[index] + low, self._runs[index][low:high], slab_slice
 
-    def take_first(self) -> tuple[int, Kept]:
+    def take_first(self) -> tuple[int, SlabSlice]:
         """Remove the first run and return its offset and memory. The run no longer grows."""
         slab_slice = self._slices.pop(0)
         run = self._runs.pop(0)
         self._count(run, slab_slice, -1)
-        return self._starts.pop(0), slab_slice or Kept(memoryview(run), 0, len(run))
+        return self._starts.pop(0), slab_slice or SlabSlice(memoryview(run), 0, len(run))
 
     def overlaps(self, offset: int, length: int) -> bool:
         """Return whether any byte of the range is dirty."""
@@ -215,8 +215,8 @@ class Dirty:
         for index, run in enumerate(self._runs):
             low = max(0, start - self._starts[index])
             if low < len(run):
-                slab_slice = self._slices[index] or Kept(memoryview(run), 0, len(run))
-                slab_slice = Kept(slab_slice.slab, slab_slice.start + low, slab_slice.stop)
+                slab_slice = self._slices[index] or SlabSlice(memoryview(run), 0, len(run))
+                slab_slice = SlabSlice(slab_slice.slab, slab_slice.start + low, slab_slice.stop)
                 tail.keep(self._starts[index] + low, slab_slice)
         self.cut(start, max(start, self.end))
         return tail
@@ -231,5 +231,5 @@ class Dirty:
             self._insert(offset, run, slab_slice)
 
 
-def _is_hole(slab_slice: Kept | None) -> bool:
+def _is_hole(slab_slice: SlabSlice | None) -> bool:
     return slab_slice is not None and slab_slice.slab is _ZEROES

@@ -26,10 +26,10 @@ from cfs.core.api.protection import Protection
 from cfs.core.errors import CfsError
 from cfs.core.meta import extents, protection
 from cfs.fs.client.buffers.dirty import Dirty
+from cfs.fs.client.buffers.fifo_lock import FifoLock
 from cfs.fs.client.buffers.journal import Journal
-from cfs.fs.client.buffers.turn import Turn
 from cfs.fs.client.inodes.inode import Inode
-from cfs.fs.client.landing import Kept
+from cfs.fs.client.receive_buffer import SlabSlice
 
 TILES_MAX = 16_384
 """Maximum extents cached per file (about 1 GiB of chunks, 8 MiB of memory)."""
@@ -54,11 +54,11 @@ class File:
     __slots__ = (
         "acquiring",
         "ahead_until",
-        "alone_epoch",
         "base_size",
         "base_version",
         "changes",
         "charged",
+        "commit_queued",
         "cut_to",
         "dirty",
         "dirty_since",
@@ -67,10 +67,10 @@ class File:
         "flush_after",
         "flush_lock",
         "flushing",
-        "in_line",
         "ino",
         "inode",
         "journal",
+        "local_locks_epoch",
         "mtime_ns",
         "next_offset",
         "opens",
@@ -93,7 +93,7 @@ class File:
         self.ino = inode.ino
         self.inode = inode
         self.opens = 0
-        self.alone_epoch = -1
+        self.local_locks_epoch = -1
         """The lease epoch in which no other client has locks on the file; see `lock_table`."""
         self.pinned = False
         """Whether the client holds the OPEN pin that keeps an unlinked file alive.
@@ -122,8 +122,8 @@ class File:
         """Target size of a truncate in progress; committed data beyond it must not be read."""
         self.dirty_since = 0.0
         self.flush_after = 0.0
-        self.flush_lock = Turn()
-        self.in_line = False
+        self.flush_lock = FifoLock()
+        self.commit_queued = False
         """Whether the commit of `flushing` is queued, so that new operations follow it."""
         self.stream: Streaming | None = None
         """The streaming flush in progress, if any."""
@@ -135,7 +135,7 @@ class File:
 
         The leader may have replayed that record, which would explain the next data version.
         """
-        self.acquiring = Turn()
+        self.acquiring = FifoLock()
         self.error: CfsError | None = None
         self.error_count = 0
         self.tiles: list[Extent] = []
@@ -168,7 +168,7 @@ class File:
         return self.unclean and not self.inode.modes & Lease.WRITE
 
     @property
-    def foreseen(self) -> bool:
+    def attrs_predictable(self) -> bool:
         """Whether the attributes from `view` will still be correct after the next commit.
 
         The allocated size cannot be predicted when data is overwritten.
@@ -184,8 +184,8 @@ class File:
     def begin(self, attr: Attr) -> None:
         """Initialize the state of a newly created file, which comes with a WRITE lease."""
         self.take_write(attr)
-        self.learn_tiles([], 0, 0)
-        self.alone_epoch = self.inode.epoch
+        self.store_tiles([], 0, 0)
+        self.local_locks_epoch = self.inode.epoch
 
     def take_write(self, attr: Attr) -> bool:
         """Adopt a newly granted WRITE lease; return False if older dirty data is now lost."""
@@ -249,7 +249,7 @@ class File:
 
     def _allocated(self, start: int, stop: int) -> int:
         """Return the committed non-hole bytes in a range; 0 if its extents are not cached."""
-        tiles = self.known_tiles(start, min(stop, self.tiles_end)) or []
+        tiles = self.cached_tiles(start, min(stop, self.tiles_end)) or []
         return sum(
             min(stop, t.offset + t.length) - max(start, t.offset)
             for t in tiles
@@ -258,10 +258,10 @@ class File:
 
     # --- dirty bytes
 
-    def write(self, offset: int, data: bytes | Kept, now_ns: int) -> int:
+    def write(self, offset: int, data: bytes | SlabSlice, now_ns: int) -> int:
         """Buffer a write, copying all but slab slices; return the change in memory use."""
         before = self.dirty.cost
-        if isinstance(data, Kept):
+        if isinstance(data, SlabSlice):
             self.dirty.keep(offset, data)
         else:
             self.dirty.write(offset, data)
@@ -297,7 +297,7 @@ class File:
         self.changes += 1
         self.base_size = size
         if tiles is not None:
-            self.learn_tiles(tiles, 0, size)
+            self.store_tiles(tiles, 0, size)
         return change
 
     def flush_more(self) -> int:
@@ -336,7 +336,7 @@ class File:
 
     # --- committed extents
 
-    def known_tiles(self, offset: int, stop: int) -> list[Extent] | None:
+    def cached_tiles(self, offset: int, stop: int) -> list[Extent] | None:
         """Return the extents covering `[offset, stop)` if cached under the current lease."""
         if (
             self.tiles_epoch != self.inode.epoch
@@ -381,7 +381,7 @@ class File:
             return (begin, reach) if reach <= reach_max else (offset, ahead // RANDOM_READ_DIVISOR)
         return default
 
-    def learn_tiles(self, tiles: list[Extent], start: int, end: int) -> None:
+    def store_tiles(self, tiles: list[Extent], start: int, end: int) -> None:
         """Cache extents, extending the cached range if they adjoin it, else replacing it."""
         cached = self.tiles_epoch == self.inode.epoch and self.tiles
         fits = len(self.tiles) + len(tiles) <= TILES_MAX
@@ -406,12 +406,12 @@ class File:
             return
         if tiles and tiles[0].offset < start:
             start = tiles[0].offset
-        self.learn_tiles(tiles, start, end)
+        self.store_tiles(tiles, start, end)
 
     def committed(self, new: list[Extent], attr: Attr) -> None:
         """Update the cached extents and attributes after a successful commit."""
         if not self.base_size and self.tiles_epoch != self.inode.epoch:
-            self.learn_tiles([], 0, 0)  # the file was empty, so these are all its extents
+            self.store_tiles([], 0, 0)  # the file was empty, so these are all its extents
         complete = self.tiles_end >= self.base_size  # otherwise the last extents are not cached
         self.base_version, self.base_size = attr.data_version, attr.size
         self.changed(attr)

@@ -18,8 +18,8 @@ import trio
 from cfs.core.api.journal import EXTENTS_MAX, RECORDS_MAX, JournalId, JournalRecord, RecordKept
 from cfs.core.api.meta import Commit
 from cfs.core.ids import Ino, group_of, shard_of
-from cfs.fs.client.buffers.turn import Turn
-from cfs.fs.client.shards.lane import Waiting
+from cfs.fs.client.buffers.fifo_lock import FifoLock
+from cfs.fs.client.shards.lane import PendingOp
 from cfs.fs.client.shards.router import Router
 
 AGE_S_MAX = 0.25
@@ -32,16 +32,16 @@ class Journal:
     """The fsync journal of one file; `commit` queues the data of all its records."""
 
     def __init__(
-        self, name: JournalId, *, at: int, router: Router, commit: Callable[[], Waiting]
+        self, name: JournalId, *, at: int, router: Router, commit: Callable[[], PendingOp]
     ) -> None:
         self.name = name
-        self.turn = Turn()
+        self.lock = FifoLock()
         """Serializes records; `fsync` calls that wait here share the next record."""
         self.durable_count = 0
         self.whole = True
         """Whether every record added to the journal is durable."""
         self.last: Commit | None = None
-        self.closing: Waiting | None = None
+        self.closing: PendingOp | None = None
         """The commit that closes the journal, once it is queued."""
         self.closed = trio.Event()
         self.ended = trio.Event()
@@ -68,7 +68,7 @@ class Journal:
                 self.close()
         return self.whole
 
-    def close(self) -> Waiting:
+    def close(self) -> PendingOp:
         """Queue the closing commit, unless it is already queued, and return it."""
         if self.closing is None:
             self.closing = self._commit()

@@ -66,7 +66,7 @@ class Ownership:
         self._settled = 0
         self.begun: Callable[[File], None] = lambda _file: None
         """Called with each new `File`."""
-        self.take_known: Callable[[int, float], Awaitable[bool]]
+        self.acquire_batch: Callable[[int, float], Awaitable[bool]]
         """Acquires the leases on an inode and its likely successors; see `EntryLeases`."""
 
     def file(self, ino: int) -> File:
@@ -140,16 +140,16 @@ class Ownership:
                     continue
                 if not skip_batch:
                     skip_batch = True
-                    if await self.take_known(file.ino, deadline):
+                    if await self.acquire_batch(file.ino, deadline):
                         continue
-                await self.taken_back(inode, deadline)
+                await self.wait_for_return(inode, deadline)
                 with self._fences.request() as token:
                     _, result = await self._session.mutate(
                         inode.shard, meta.Acquire(ino=file.ino), deadline=deadline
                     )
                     self.granted(file, result.attrs[0], token)
 
-    async def sure(self, file: File, deadline: float) -> None:
+    async def revalidate(self, file: File, deadline: float) -> None:
         """Wait until the file's dirty data is covered by a valid lease or is discarded."""
         while file.unclean:
             if not self._session.trusted(file.inode.shard):
@@ -159,7 +159,7 @@ class Ownership:
             else:
                 return
 
-    async def taken_back(self, inode: Inode, deadline: float) -> None:
+    async def wait_for_return(self, inode: Inode, deadline: float) -> None:
         """Wait until the shard has processed the return of a recalled WRITE lease.
 
         The shard may process our reply to the recall late, and would then silently revoke a lease
@@ -176,8 +176,8 @@ class Ownership:
                     inode.shard, "meta.getattr", request, deadline=deadline
                 )
                 if reply.lease & (Lease.READ | Lease.WRITE):
-                    self._cache.learn_attr(reply.attr, reply.lease & Lease.READ, token)
-                    self._leases.taken_in(inode)
+                    self._cache.store_attr(reply.attr, reply.lease & Lease.READ, token)
+                    self._leases.return_confirmed(inode)
                     return
             if trio.current_time() >= deadline:
                 raise DeadlineExceeded(
@@ -187,7 +187,7 @@ class Ownership:
 
     def granted(self, file: File, attr: meta.Attr, token: int) -> None:
         """Adopt a granted WRITE lease, unless it was recalled before the reply arrived."""
-        if self._cache.learn_attr(attr, Lease.WRITE, token) is None:
+        if self._cache.store_attr(attr, Lease.WRITE, token) is None:
             return
         if not file.take_write(attr):
             message = f"inode {file.ino}: dirty data was discarded because the WRITE lease was lost"

@@ -50,7 +50,7 @@ _LOG = structlog.get_logger()
 
 WINDOW = 4 << 20
 """Quota reserved beyond the written size when plenty is available: one segment."""
-LOOK_S = 0.3
+POLL_S = 0.3
 IDLE_POLLS = 2
 """A clean file releases its unused quota reservation after this many polls without growth."""
 OPEN_IDLE_POLLS = 8
@@ -64,14 +64,14 @@ FULL_S = 6.0
 class _Reservation:
     """A file with a quota reservation, as of the last poll."""
 
-    __slots__ = ("file", "looks", "size", "wanted")
+    __slots__ = ("file", "polls", "size", "wanted")
 
     def __init__(self, file: File, wanted: int = 0) -> None:
         self.file = file
         self.wanted = wanted
         """End offset of a write that may be about to start; quota up to it stays reserved."""
         self.size = file.size
-        self.looks = 0
+        self.polls = 0
 
 
 class Quotas:
@@ -104,7 +104,7 @@ class Quotas:
             return None
         return not cached[1].isdisjoint(domains)
 
-    async def learn(self, shard: int, deadline: float) -> None:
+    async def fetch_limits(self, shard: int, deadline: float) -> None:
         """Fetch a shard's limited quota domains, unless they are cached."""
         if self.limited(shard) is not None:
             return
@@ -113,16 +113,16 @@ class Quotas:
             shard, "meta.limits", request, deadline=deadline
         )
         self._cached_limits[shard] = reply.version, frozenset(reply.domains)
-        state = self._session.known(shard)
+        state = self._session.shard_state(shard)
         if state is not None:
             state.limits = max(state.limits, reply.version)
 
     def _version(self, shard: int) -> int:
         """Return the version of a shard's quota limits; 0 for no limits, -1 if unknown."""
-        state = self._session.known(shard)
+        state = self._session.shard_state(shard)
         return -1 if state is None else state.limits
 
-    def may_make(self, shard: int, directory: Attr, op: meta.Create) -> bool:
+    def may_create(self, shard: int, directory: Attr, op: meta.Create) -> bool:
         """Return whether a new inode in the directory is subject to no quota."""
         if not self._version(shard):
             return True
@@ -157,11 +157,9 @@ class Quotas:
         attr = file.inode.attr
         return attr is not None and self.limited(shard, *quota.domains(attr)) is False
 
-    async def make_room(
-        self, file: File, end: int, deadline: float, *, ahead: int = WINDOW
-    ) -> None:
+    async def reserve(self, file: File, end: int, deadline: float, *, ahead: int = WINDOW) -> None:
         """Reserve quota up to `end`, plus `ahead` bytes if available. Raises EDQUOT, ENOENT."""
-        await self.learn(file.inode.shard, deadline)
+        await self.fetch_limits(file.inode.shard, deadline)
         attr = file.inode.attr
         owners = quota.domains(attr) if attr is not None else ()
         while True:
@@ -196,15 +194,15 @@ class Quotas:
                 self._cache.forget(file.ino)  # the lease was lost; acquire it again
                 return False
             attr = result.attrs[0]
-            held = self._cache.learn_attr(attr, 0, token)
+            held = self._cache.store_attr(attr, 0, token)
             if held is not None and file.inode.modes & Lease.WRITE:
                 file.charged = max(file.charged, attr.charged)
                 self._charged[file] = _Reservation(file, end)
         return True
 
-    async def narrowed(self, totals: Totals, tree: int, deadline: float) -> Totals:
+    async def cap_totals(self, totals: Totals, tree: int, deadline: float) -> Totals:
         """Return the cluster's totals capped by a directory quota."""
-        reply: GetQuotaReply = await self._router.ask(
+        reply: GetQuotaReply = await self._router.call(
             ROOT_GROUP, "root.quota", GetQuota(tree=tree), deadline=deadline
         )
         if reply.bytes_max != UNLIMITED:
@@ -221,7 +219,7 @@ class Quotas:
 
     async def _run(self) -> None:
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             async with open_tasks() as nursery:
                 for file, reservation in list(self._charged.items()):
                     if self._has_ended(reservation):
@@ -238,10 +236,10 @@ class Quotas:
     def _is_idle(self, reservation: _Reservation) -> bool:
         file = reservation.file
         if file.unclean or file.size != reservation.size:
-            reservation.size, reservation.looks = file.size, 0
+            reservation.size, reservation.polls = file.size, 0
             return False
-        reservation.looks += 1
-        return reservation.looks >= (OPEN_IDLE_POLLS if file.opens else IDLE_POLLS)
+        reservation.polls += 1
+        return reservation.polls >= (OPEN_IDLE_POLLS if file.opens else IDLE_POLLS)
 
     async def _trim(self, requester: File) -> None:
         """Release the quota that other files have reserved beyond their sizes."""

@@ -55,7 +55,7 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True):
     inodes_max: int = INODES_MAX
     available: int = 0
     """The part of `free` that the cluster can actually store; set by `Attributes.statfs`."""
-    known: bool = True
+    complete: bool = True
     """Whether every storage node has reported; unknown free space is not treated as zero."""
     age_s: float = 0.0
     """Age of the oldest node statistics when these totals were received."""
@@ -76,7 +76,7 @@ class Space:
         self._spare = spare
         self._buffer = buffer
         self._limits = limits
-        self._totals = Totals(capacity=0, free=0, inodes=0, known=False)
+        self._totals = Totals(capacity=0, free=0, inodes=0, complete=False)
         self._seen_at = -math.inf
         self._sampled_at = -math.inf
         self._lock = trio.Lock()
@@ -134,8 +134,8 @@ class Space:
         newer statistics. Raises DeadlineExceeded if free space stays unknown for the whole
         operation timeout.
         """
-        deadline = trio.current_time() + self._limits.patience_s
-        while not (await self.totals()).known:
+        deadline = trio.current_time() + self._limits.timeout_s
+        while not (await self.totals()).complete:
             if trio.current_time() >= deadline:
                 raise DeadlineExceeded(
                     "too few storage nodes are online for writes: start the missing nodes"
@@ -159,10 +159,10 @@ class Space:
         async with self._lock:
             if trio.current_time() < self._seen_at + self._limits.space_age_s:
                 return self._totals
-            timeout_s = self._limits.patience_s if self._seen_at == -math.inf else 5.0
+            timeout_s = self._limits.timeout_s if self._seen_at == -math.inf else 5.0
             requested_at = trio.current_time()
             try:
-                status = await self._router.ask(
+                status = await self._router.call(
                     ROOT_GROUP,
                     "root.status",
                     root.GetStatus(),
@@ -179,12 +179,12 @@ class Space:
                     if node.heartbeat and node.heartbeat.store and node.heartbeat.store.full
                 )
                 totals = self._sum(status)
-                if totals.known or not self._totals.known:
+                if totals.complete or not self._totals.complete:
                     self._totals = totals
                     self._sampled_at = (
                         requested_at  # a lower bound: the reply may have been delayed
                     )
-            if self._totals.known:
+            if self._totals.complete:
                 self._seen_at = trio.current_time()
             return self._totals
 
@@ -223,7 +223,7 @@ class Space:
             capacity=left + allocated * cluster.profile.data // cluster.profile.total,
             free=left,
             inodes=status.inodes,
-            known=complete,
+            complete=complete,
             age_s=age_ms / 1000,
         )
 

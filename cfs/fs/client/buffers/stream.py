@@ -108,7 +108,7 @@ class Stream:
         self._end = offset + len(slab_slice)
         return Part(slab_slice.slab, slab_slice.start, slab_slice.stop)
 
-    def landed(self, extents: Sequence[Extent]) -> None:
+    def on_durable(self, extents: Sequence[Extent]) -> None:
         """Queue durable extents for the next commit."""
         self._uploaded += extents
         self._progress.set()

@@ -44,12 +44,12 @@ from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.buffers.space import Space
 from cfs.fs.client.buffers.stream import STREAM_BYTES_MIN, Stream
 from cfs.fs.client.inodes.cache import Cache
-from cfs.fs.client.landing import Landing
 from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.leases.states import Leases
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.ports import Uploads
-from cfs.fs.client.shards.lane import Follow, Lane, Waiting
+from cfs.fs.client.receive_buffer import ReceiveBuffer
+from cfs.fs.client.shards.lane import Lane, PendingOp, PiggybackedSetAttr
 from cfs.fs.client.shards.router import Router
 from cfs.fs.client.shards.session import Session
 from cfs.fs.data.source import Run
@@ -73,7 +73,7 @@ class Writeback:
         ownership: Ownership,
         fences: Fences,
         buffer: Buffer,
-        landing: Landing,
+        receive_buffer: ReceiveBuffer,
         space: Space,
         uploads: Uploads,
         router: Router,
@@ -87,7 +87,7 @@ class Writeback:
         self._fences = fences
         self._buffer = buffer
         self._limits = limits
-        self._receive_buffer = landing
+        self._receive_buffer = receive_buffer
         self._space = space
         self._uploads = uploads
         self._router = router
@@ -112,7 +112,7 @@ class Writeback:
             self._unclean[file] = None
         if file.stream is not None:
             file.stream.wrote()
-        elif file.dirty.size >= self._limits.flush_at or self._buffer.pressed:
+        elif file.dirty.size >= self._limits.flush_at or self._buffer.under_pressure:
             self._kick.set()
 
     def cut(self, change: int) -> None:
@@ -132,7 +132,7 @@ class Writeback:
 
     async def flush(
         self, file: File, deadline: float, *, synced: bool = False, hold_tail: bool = False,
-        for_recall: bool = False, follow: Follow | None = None,
+        for_recall: bool = False, follow: PiggybackedSetAttr | None = None,
     ) -> None:  # fmt: skip
         """Commit all data written before the call; `hold_tail` may leave a partial chunk.
 
@@ -142,7 +142,7 @@ class Writeback:
         """
         if file.journal is not None:
             await self._end_journal(file.journal, deadline)
-        if file.in_line and file.flushing is not None:  # queued behind lazy operations
+        if file.commit_queued and file.flushing is not None:  # queued behind lazy operations
             lane = self._session.trusted_lane(file.inode.shard)
             if lane is not None:
                 lane.hurry()
@@ -175,7 +175,7 @@ class Writeback:
 
     async def flush_held(
         self, file: File, deadline: float, *, synced: bool = False, hold_tail: bool = False,
-        follow: Follow | None = None,
+        follow: PiggybackedSetAttr | None = None,
     ) -> None:  # fmt: skip
         """Flush with the flush lock already held; returns early if the WRITE lease is lost."""
         avoid: tuple[bytes, ...] = ()
@@ -201,7 +201,7 @@ class Writeback:
         *,
         synced: bool,
         avoid: tuple[bytes, ...],
-        follow: Follow | None,
+        follow: PiggybackedSetAttr | None,
     ) -> None:
         taken, size = self._take(file), file.size
         try:
@@ -212,12 +212,12 @@ class Writeback:
                 # Chain with the queued operations of a new file, so they share one log entry.
                 inline = all(e.kind is not ExtentKind.CHUNK for e in new)
                 waiting = lane.enqueue(commit, chained=inline and _has_queued_changes(file))
-                file.in_line = True
+                file.commit_queued = True
                 if follow is not None and file.size <= self._limits.inline:
                     follow.begin(lane)
-                _, result = await lane.answer(waiting, deadline=deadline)
+                _, result = await lane.result(waiting, deadline=deadline)
                 attr = result.attrs[0]
-                self._cache.learn_change(attr, token)
+                self._cache.store_change(attr, token)
         except BaseException as error:
             if self._put_back(file, error):
                 return
@@ -233,11 +233,11 @@ class Writeback:
             op = _commit(file, extents)
             latest = deadline
             if until is None:
-                latest = trio.current_time() + self._limits.patience_s
+                latest = trio.current_time() + self._limits.timeout_s
             with self._fences.request() as token:
                 lane = await self._session.data_lane(file.inode.shard, latest)
-                _, result = await lane.answer(lane.enqueue(op), deadline=latest)
-                self._cache.learn_change(result.attrs[0], token)
+                _, result = await lane.result(lane.enqueue(op), deadline=latest)
+                self._cache.store_change(result.attrs[0], token)
             before, size = taken.cost, taken.size
             taken.cut(taken.start, end_of(extents))
             self._buffer.add(taken.cost - before)
@@ -246,7 +246,7 @@ class Writeback:
 
         stream = file.stream = Stream(file, commit, self._buffer.add, until)
         file.flushing = stream.taken
-        file.in_line = False
+        file.commit_queued = False
         try:
             await stream.run(self._uploads, avoid)
         except BaseException as error:
@@ -258,7 +258,7 @@ class Writeback:
         self._buffer.add(file.put_back())  # the tail
         self._cleaned(file)
 
-    def commit_ahead(self, file: File, *, awaited: bool) -> bool:
+    def queue_commit(self, file: File, *, awaited: bool) -> bool:
         """Queue the commit of a small file's dirty data ahead of a dependent operation.
 
         `awaited` means that the operation would otherwise wait for a flush, which raises the size
@@ -268,7 +268,7 @@ class Writeback:
             file.journal.close()
             return file.journal.whole and not file.dirty
         if file.flushing is not None:
-            return file.in_line and not file.dirty
+            return file.commit_queued and not file.dirty
         if not file.dirty:
             return True
         lane = self._session.trusted_lane(file.inode.shard)
@@ -282,17 +282,17 @@ class Writeback:
         commit = _commit(file, self._inline(self._take(file)), file.size)
         token = self._fences.begin()
         waiting = lane.enqueue(commit, chained=True, lazy=True)
-        file.in_line = True
+        file.commit_queued = True
         self._nursery.start_soon(self._finish_queued_commit, file, lane, waiting, token)
         return True
 
     async def _finish_queued_commit(
-        self, file: File, lane: Lane, waiting: Waiting, token: int
+        self, file: File, lane: Lane, waiting: PendingOp, token: int
     ) -> None:
         """Process the reply to the queued commit of `flushing`, then release the flush lock."""
         try:
-            _, result = await lane.answer(waiting, deadline=math.inf)
-            self._cache.learn_change(result.attrs[0], token)
+            _, result = await lane.result(waiting, deadline=math.inf)
+            self._cache.store_change(result.attrs[0], token)
             self._committed(file, list(waiting.op.extents), result.attrs[0])
         except BaseException as error:
             if file.journal is not None and _is_stale(error):
@@ -312,7 +312,7 @@ class Writeback:
     def _take(self, file: File) -> Dirty:
         taken = file.flushing = file.dirty
         file.dirty = Dirty()
-        file.in_line = False
+        file.commit_queued = False
         return taken
 
     def _put_back(self, file: File, error: BaseException) -> bool:
@@ -409,16 +409,16 @@ class Writeback:
 
     def _begin_journal(self, file: File) -> Journal | None:
         """Open a journal if its first record can be sent immediately."""
-        shard = self._session.known(file.inode.shard)
+        shard = self._session.shard_state(file.inode.shard)
         if shard is None or self._router.level() < levels.JOURNALS:
             return None
         if not file.dirty or file.flush_lock.taken or not self._may_record(file):
             return None
         taken = file.flushing = Dirty()
-        file.in_line = False
+        file.commit_queued = False
 
-        def commit() -> Waiting:
-            file.in_line = True
+        def commit() -> PendingOp:
+            file.commit_queued = True
             return shard.data.enqueue(_commit(file, self._inline(taken)))
 
         name = JournalId(
@@ -433,7 +433,7 @@ class Writeback:
 
     async def _record(self, file: File, journal: Journal) -> bool:
         """Write the dirty data to the journal; return False if it must be flushed instead."""
-        await journal.turn.acquire()
+        await journal.lock.acquire()
         try:
             if journal.closing is not None:
                 return False
@@ -445,7 +445,7 @@ class Writeback:
             self._buffer.add(file.flush_more())
             return await journal.add(commit)
         finally:
-            journal.turn.release()
+            journal.lock.release()
 
     async def _run_journal(self, file: File, journal: Journal, lane: Lane, token: int) -> None:
         try:
@@ -502,7 +502,7 @@ class Writeback:
             return
         large = file.dirty.size >= self._limits.flush_at
         old = now - file.dirty_since >= self._limits.flush_age_s
-        if large or old or self._buffer.pressed:
+        if large or old or self._buffer.under_pressure:
             self._flushing.add(file)
             self._due.append((file, large and not old))
             if self._flushers < self._limits.flushes_of(file.size):
@@ -515,7 +515,7 @@ class Writeback:
             try:
                 await self.flush(
                     file,
-                    trio.current_time() + self._limits.patience_s,
+                    trio.current_time() + self._limits.timeout_s,
                     hold_tail=hold_tail and file.size > self._limits.inline,
                 )
             except CfsError as error:

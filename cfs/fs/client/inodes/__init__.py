@@ -1,12 +1,12 @@
-"""What is known of inodes, and how this client comes to know it before it is asked.
+"""The client's cache of inodes and directory entries, and prefetching into it.
 
-inode       all that is known of one inode, and the table of all inodes
-name        an entry of a directory
-cache       learning attributes and directory entries, valid under a lease only
-xattr_names which extended attributes inodes have, for many at once
-access_times  when inodes were read here
-directory_reader  every entry of a directory, for the cache
-walks       whoever goes through a directory: how far they are, what to have ready
-siblings    files likely to be read next, asked for many at once
-listing_ahead  directories likely to be listed next
+inode               the in-memory inode and the inode table
+name                the cached directory entry
+cache               caches attributes and directory entries under leases
+xattr_names         caches xattr names, for many inodes per request
+access_times        batches atime updates
+directory_reader    loads whole directories into the cache
+walks               detects sequential directory traversals
+siblings            prefetches the files likely to be read next
+directory_prefetch  prefetches the directories likely to be listed next
 """

@@ -19,7 +19,7 @@ from cfs.net.ports import WallClock
 
 _LOG = structlog.get_logger()
 
-TELL_S = 10.0
+SEND_INTERVAL_S = 10.0
 BATCH_MAX = 256
 """Maximum atimes per message; applying them takes a shard a few milliseconds."""
 PENDING_MAX = 1 << 16
@@ -30,7 +30,7 @@ class AccessTimes:
     """Access times that have not been sent to the shards yet."""
 
     def __init__(self, router: Router, inodes: Inodes, clock: WallClock) -> None:
-        self.kept = True
+        self.enabled = True
         """Whether reads update access times; false on read-only and `noatime` mounts."""
         self._router = router
         self._inodes = inodes
@@ -39,7 +39,7 @@ class AccessTimes:
 
     def note(self, inode: Inode, attr: Attr, mtime_ns: int) -> None:
         """Record a read of an inode; `mtime_ns` is its last write, possibly newer than `attr`."""
-        if not self.kept:
+        if not self.enabled:
             return
         seen_ns = max(attr.atime_ns, inode.atime_ns)
         now_ns = self._clock.time_ns()
@@ -52,10 +52,10 @@ class AccessTimes:
     async def run(self) -> None:
         """Send the pending access times periodically, until cancelled."""
         while True:
-            await trio.sleep(TELL_S)
-            await self.tell(trio.current_time() + TELL_S)
+            await trio.sleep(SEND_INTERVAL_S)
+            await self.send(trio.current_time() + SEND_INTERVAL_S)
 
-    async def tell(self, deadline: float) -> None:
+    async def send(self, deadline: float) -> None:
         """Send the pending access times, except for inodes with queued operations."""
         pending, self._pending = self._pending, {}
         by_shard: dict[int, list[tuple[int, int]]] = {}
@@ -73,7 +73,7 @@ class AccessTimes:
     async def _send(self, request: Accessed, deadline: float) -> None:
         group = group_of(ShardId(request.shard))
         try:
-            await self._router.ask(group, "meta.accessed", request, deadline=deadline)
+            await self._router.call(group, "meta.accessed", request, deadline=deadline)
         except (Retryable, DeadlineExceeded):
             self._pending = dict(request.times) | self._pending
         except CfsError as error:

@@ -27,10 +27,10 @@ from cfs.core.api.meta import Attr, Entry, Held, Lease
 from cfs.core.meta import keys
 from cfs.core.meta.name_filter import NameFilter
 from cfs.fs.client.inodes.inode import UNREAD_NS, Inode, Inodes
-from cfs.fs.client.inodes.name import COOKIE, UNKNOWN_COOKIE, Name
+from cfs.fs.client.inodes.name import COOKIE, UNKNOWN_COOKIE, CachedEntry
 from cfs.fs.client.leases.fences import Fences
+from cfs.fs.client.leases.in_flight import InFlight, Touched, touched_by
 from cfs.fs.client.leases.states import Leases
-from cfs.fs.client.leases.underway import Touched, Underway, touched_by
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.shards.session import Session
 
@@ -42,13 +42,13 @@ class Cache:
 
     def __init__(
         self, inodes: Inodes, session: Session, leases: Leases, fences: Fences, limits: Limits,
-        underway: Underway,
+        in_flight: InFlight,
     ) -> None:  # fmt: skip
         self.inodes = self._inodes = inodes
         inodes.shrink = self._shrink
         self._session = session
-        self._in_flight = underway
-        underway.known = self._resolve_cached
+        self._in_flight = in_flight
+        in_flight.resolve = self._resolve_cached
         self._fences = fences
         self._limits = limits
         self._leases = leases
@@ -77,17 +77,17 @@ class Cache:
         self._inodes.move_to_end(ino)
         return inode.attr
 
-    def name(self, parent: int, name: bytes) -> Name | None:
+    def name(self, parent: int, name: bytes) -> CachedEntry | None:
         """Return a valid cached directory entry, possibly negative; None on a cache miss."""
         inode = self._inodes.get(parent)
         if inode is None or not self.leased(inode) or (parent, name) in self._in_flight.names:
             return None
         entry = inode.entries.get(name)
         if entry is None and inode.complete and inode.decides(name):
-            return Name(name, 0, 0, UNKNOWN_COOKIE, 0)
+            return CachedEntry(name, 0, 0, UNKNOWN_COOKIE, 0)
         return entry
 
-    def listing(self, ino: int) -> list[Name] | None:
+    def listing(self, ino: int) -> list[CachedEntry] | None:
         """Return a directory's entries in cookie order, if all are cached and valid."""
         inode = self._inodes.get(ino)
         if inode is None or not inode.complete or inode.folded or not self.leased(inode):
@@ -105,7 +105,7 @@ class Cache:
             inode.listing = sorted(present, key=COOKIE)
         return inode.listing
 
-    def present(self, ino: int) -> list[Name]:
+    def present(self, ino: int) -> list[CachedEntry]:
         """Return the cached positive entries of a complete directory, in any order."""
         inode = self._inodes.get(ino)
         if inode is None or not inode.complete or not self.leased(inode):
@@ -114,7 +114,7 @@ class Cache:
 
     # --- filling the cache
 
-    def learn_attr(self, attr: Attr, modes: int, token: int) -> Inode | None:
+    def store_attr(self, attr: Attr, modes: int, token: int) -> Inode | None:
         """Cache attributes and granted lease modes; return None if the lease is already lost."""
         ino = attr.ino
         if not self._fences.passes(token, ino):
@@ -134,7 +134,7 @@ class Cache:
             inode.attr = attr
         return inode
 
-    def learn_change(self, attr: Attr, token: int) -> None:
+    def store_change(self, attr: Attr, token: int) -> None:
         """Cache the attributes returned by this client's mutation, if a lease covers them.
 
         The shard does not recall leases from the client that makes a change. So if the reply cannot
@@ -148,19 +148,19 @@ class Cache:
         if inode.pending is not None:
             _defer(inode, attr)
             return
-        if self.learn_attr(attr, 0, token) is None:
+        if self.store_attr(attr, 0, token) is None:
             inode.attr = None
             self._fences.close_ino(attr.ino)
 
-    def change_name(self, parent: int, name: Name, token: int) -> None:
-        """Cache a directory entry changed by this client's mutation; see `learn_change`."""
+    def change_name(self, parent: int, name: CachedEntry, token: int) -> None:
+        """Cache a directory entry changed by this client's mutation; see `store_change`."""
         inode = self._inodes.get(parent)
         if inode is not None and inode.modes & _DATA and self._fences.passes(token, parent):
-            self.learn_name(parent, name, token)
+            self.store_name(parent, name, token)
         else:
-            self.unlearn_name(parent, name.name)
+            self.invalidate_name(parent, name.name)
 
-    def set_name(self, inode: Inode, name: Name) -> None:
+    def set_name(self, inode: Inode, name: CachedEntry) -> None:
         """Cache a directory entry changed by a locally applied operation."""
         old = inode.entries.pop(name.name, None)
         if old is None:
@@ -180,7 +180,7 @@ class Cache:
             self._leases.granted(inode, Lease.READ)
         return inode is not None and bool(inode.modes & _DATA)
 
-    def learn_name(self, parent: int, name: Name, token: int) -> None:
+    def store_name(self, parent: int, name: CachedEntry, token: int) -> None:
         """Cache a positive or negative entry, if it is leased and nothing newer is cached."""
         inode = self._inodes.get(parent)
         if inode is None or not inode.modes & _DATA or not self._fences.passes(token, parent):
@@ -190,7 +190,7 @@ class Cache:
             if old.at > name.at:
                 return
             if old.at == name.at and old.ino != name.ino:
-                self.unlearn_name(parent, name.name)  # same batch, so the order is unknown
+                self.invalidate_name(parent, name.name)  # same batch, so the order is unknown
                 return
             if old.ino == name.ino and old.cookie and not name.cookie:
                 name = msgspec.structs.replace(name, cookie=old.cookie)
@@ -202,7 +202,7 @@ class Cache:
         if self._entries > self._entries_max:
             self._shrink()
 
-    def unlearn_name(self, parent: int, name: bytes) -> None:
+    def invalidate_name(self, parent: int, name: bytes) -> None:
         """Invalidate a directory entry and fence off replies to earlier requests."""
         self._fences.close_ino(parent)
         inode = self._inodes.get(parent)
@@ -226,11 +226,11 @@ class Cache:
         attr = inode.attr if (inode := self._inodes.get(entry.ino)) is not None else None
         return entry.ino, attr is None or attr.nlink <= 1 or entry.kind == stat.S_IFDIR
 
-    def unlearn(self, op: Any) -> tuple[int, ...]:
+    def invalidate(self, op: Any) -> tuple[int, ...]:
         """Invalidate the cached state that an operation changed; return the affected inodes."""
         touched = self.touched(op)
         for parent, name in touched.names:
-            self.unlearn_name(parent, name)
+            self.invalidate_name(parent, name)
         for ino in touched.inos:
             self._fences.close_ino(ino)
             inode = self._inodes.get(ino)
@@ -240,10 +240,10 @@ class Cache:
                 inode.xattrs = {}
         return touched.inos
 
-    def learn_entry(self, parent: int, entry: Entry, at: int, token: int) -> None:
+    def store_entry(self, parent: int, entry: Entry, at: int, token: int) -> None:
         """Cache a directory entry from a shard's reply."""
-        name = Name(entry.name, entry.ino, entry.kind, entry.cookie, at)
-        self.learn_name(parent, name, token)
+        name = CachedEntry(entry.name, entry.ino, entry.kind, entry.cookie, at)
+        self.store_name(parent, name, token)
 
     def complete(self, ino: int, token: int, folded: NameFilter | None = None) -> None:
         """Mark a directory as fully cached, if its lease has been held since `token`."""
@@ -273,13 +273,13 @@ class Cache:
         return [
             Held(n.ino, int(n.modes))
             for n in self._inodes.values()
-            if n.shard == shard and n.modes and not n.made  # granted at creation
+            if n.shard == shard and n.modes and not n.local_only  # granted at creation
         ]
 
     def _clear(self, inode: Inode) -> None:
         self._entries -= len(inode.entries)
         inode.entries = {}
-        inode.listing = inode.folded = inode.following = None
+        inode.listing = inode.folded = inode.predictor = None
         inode.complete = False
         inode.attr = None
         inode.atime_ns = UNREAD_NS
@@ -287,7 +287,7 @@ class Cache:
         inode.xattrs = {}
         self._leases.lost(inode)
 
-    def tend(self) -> None:
+    def trim(self) -> None:
         """Evict inodes that were pinned when the cache overflowed; call periodically."""
         if len(self._inodes) > self._limits.inodes or self._entries > self._limits.entries:
             self._shrink()
@@ -296,7 +296,7 @@ class Cache:
         """Evict the least recently used inodes, an eighth at a time to keep eviction rare.
 
         If pinned inodes keep the cache above its limit, eviction is retried after it has grown by
-        another eighth, or by `tend`.
+        another eighth, or by `trim`.
         """
         limits = self._limits
         if self._entries > limits.entries * 7 // 8:
@@ -347,7 +347,7 @@ class Cache:
         if modes & Lease.WRITE:
             self._leases.release(inode.ino)
         if modes & Lease.READ:
-            self._session.part(inode.ino)
+            self._session.release_later(inode.ino)
 
 
 def _defer(inode: Inode, attr: Attr) -> None:
@@ -356,10 +356,10 @@ def _defer(inode: Inode, attr: Attr) -> None:
         inode.newer = attr
 
 
-def _with_cookies(names: list[Name]) -> list[Name] | None:
+def _with_cookies(names: list[CachedEntry]) -> list[CachedEntry] | None:
     """Predict the readdir cookies of new entries; return None on a hash collision."""
     hashes: set[int] = set()
-    out: list[Name] = []
+    out: list[CachedEntry] = []
     for name in names:
         hash58 = keys.name_hash(name.name)
         if hash58 in hashes:

@@ -76,6 +76,6 @@ class DirectoryReader:
 
     def _learn_page(self, ino: int, reply: meta.ReadDirReply, token: int) -> None:
         for entry, modes in zip(reply.entries, reply.leased, strict=True):
-            self._cache.learn_entry(ino, entry, reply.at, token)
+            self._cache.store_entry(ino, entry, reply.at, token)
             if entry.attr is not None:
-                self._cache.learn_attr(entry.attr, modes & Lease.READ, token)
+                self._cache.store_attr(entry.attr, modes & Lease.READ, token)

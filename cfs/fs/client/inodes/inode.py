@@ -21,10 +21,10 @@ from cfs.core.api.meta import Attr, Lease
 from cfs.core.ids import Ino, shard_of
 from cfs.core.meta.name_filter import NameFilter
 from cfs.core.meta.records import Range
-from cfs.fs.client.buffers.turn import Turn
-from cfs.fs.client.inodes.name import COOKIE, Name
-from cfs.fs.client.leases.following import Following
-from cfs.fs.client.shards.lane import Waiting
+from cfs.fs.client.buffers.fifo_lock import FifoLock
+from cfs.fs.client.inodes.name import COOKIE, CachedEntry
+from cfs.fs.client.leases.predictor import EntryPredictor
+from cfs.fs.client.shards.lane import PendingOp
 
 if TYPE_CHECKING:
     from cfs.fs.client.buffers.file import File
@@ -33,7 +33,7 @@ _WRITE = int(Lease.WRITE)
 UNREAD_NS = -(1 << 63)
 """The local atime of an inode that this client has not read; below any settable time."""
 
-NO_PAUSE = -math.inf, 0.0
+NO_BACKOFF = -math.inf, 0.0
 XATTR_CACHED_MAX = 4096
 """Longest extended attribute value that is cached."""
 
@@ -45,10 +45,10 @@ class Inode:
     """The client's cached state for one inode."""
 
     __slots__ = (
-        "atime_ns", "attr", "barred", "changing", "coming", "complete", "entries", "epoch", "file",
-        "folded", "following", "ino", "listing", "locks", "made", "modes", "newer", "parent",
-        "pause", "pending", "pins", "recall", "row", "shard", "strides", "taking", "uses",
-        "xattr_names", "xattrs",
+        "atime_ns", "attr", "backoff", "barred", "changing", "complete", "entries", "epoch", "file",
+        "folded", "ino", "lease_batch", "listing", "local_only", "locks", "modes", "newer",
+        "parent", "pending", "pins", "predictor", "prefetch", "recall", "shard", "strides",
+        "taking", "uses", "xattr_names", "xattrs",
     )  # fmt: skip
 
     def __init__(self, ino: int) -> None:
@@ -67,39 +67,39 @@ class Inode:
         """Reference count that prevents eviction, held by a `File` or in-flight operations."""
         self.file: File | None = None
         """The file's data state while it is open, dirty or write-leased."""
-        self.pending: Waiting | None = None
+        self.pending: PendingOp | None = None
         """The inode's last queued operation; while set, `attr` is newer than any reply."""
         self.newer: Attr | None = None
         """The newest attributes received while operations were queued; applied afterwards."""
-        self.made = False
+        self.local_only = False
         """Whether the inode was created locally and does not exist in its shard yet."""
         self.changing = 0
         """Number of in-flight mutations that may already have changed the inode."""
         self.barred = 0
         """Number of in-flight operations that block queueing new operations on the inode."""
-        self.coming: trio.Event | None = None
+        self.prefetch: trio.Event | None = None
         """Present while a prefetch is in flight; set when it completes or fails."""
-        self.locks: dict[Owner, Owned] | None = None
+        self.locks: dict[Owner, OwnerLocks] | None = None
         """Locks that local applications hold on the file, by owner; see `lock_table`."""
         self.uses = 0
         """Number of directory changes or file locks since the last lease contention."""
-        self.pause = NO_PAUSE
+        self.backoff = NO_BACKOFF
         """End time and length of the backoff after a lease recall; see `backoff`."""
         self.parent = 0
         """A hint: the directory in which the inode was last looked up, or 0."""
-        self.entries: dict[bytes, Name] = {}
+        self.entries: dict[bytes, CachedEntry] = {}
         self.complete = False
         self.folded: NameFilter | None = None
         """Bloom filter of a complete directory's evicted names; none has a queued operation."""
-        self.listing: list[Name] | None = None
+        self.listing: list[CachedEntry] | None = None
         """The directory's positive entries in cookie order."""
-        self.taking: Turn | None = None
+        self.taking: FifoLock | None = None
         """Held by the task that is acquiring the directory's delegation."""
         self.strides: dict[bool, Stride] | None = None
         """Lease-batching state for subdirectories (key True) and other entries (key False)."""
-        self.row: tuple[int, ...] = ()
+        self.lease_batch: tuple[int, ...] = ()
         """The directories whose leases were acquired in one batch with this one, in order."""
-        self.following: Following | None = None
+        self.predictor: EntryPredictor | None = None
         self.xattr_names: frozenset[bytes] | None = None
         self.xattrs: dict[bytes, bytes] = {}
 
@@ -113,23 +113,23 @@ class Inode:
         """Whether the inode is known to be a file with more than one hard link."""
         return self.attr is not None and self.attr.nlink > 1 and not stat.S_ISDIR(self.attr.mode)
 
-    def ask_ahead(self) -> None:
-        """Mark a prefetch of this inode as in flight; `came` must follow."""
+    def begin_prefetch(self) -> None:
+        """Mark a prefetch of this inode as in flight; `end_prefetch` must follow."""
         self.pins += 1
-        self.coming = trio.Event()
+        self.prefetch = trio.Event()
 
-    def came(self) -> None:
+    def end_prefetch(self) -> None:
         """Mark the prefetch as completed or failed, and wake its waiters."""
-        assert self.coming is not None
-        self.coming.set()
-        self.coming = None
+        assert self.prefetch is not None
+        self.prefetch.set()
+        self.prefetch = None
         self.pins -= 1
 
-    async def arrived(self) -> bool:
+    async def wait_for_prefetch(self) -> bool:
         """Wait for an in-flight prefetch; return False if there is none."""
-        if self.coming is None:
+        if self.prefetch is None:
             return False
-        await self.coming.wait()
+        await self.prefetch.wait()
         return True
 
     def decides(self, name: bytes) -> bool:
@@ -144,7 +144,7 @@ class Inode:
         self.folded.add(name)
         self.listing = None
 
-    def relist(self, old: Name | None, new: Name) -> None:
+    def relist(self, old: CachedEntry | None, new: CachedEntry) -> None:
         """Update the sorted `listing` after an entry change if cheap, else invalidate it.
 
         Removals are applied in place, so alternating readdir and unlink does not sort repeatedly.
@@ -162,14 +162,14 @@ class Inode:
                 del listing[index]
 
 
-class Owned:
+class OwnerLocks:
     """The locks that one owner holds on one file."""
 
-    __slots__ = ("busy", "fhs", "ranges", "told", "unsure")
+    __slots__ = ("busy", "fhs", "ranges", "reported", "unsure")
 
     def __init__(self) -> None:
         self.ranges: tuple[Range, ...] = ()
-        self.told: tuple[Range, ...] = ()
+        self.reported: tuple[Range, ...] = ()
         """The ranges that the shard will have on record once queued operations are applied."""
         self.fhs: set[int] = set()
         """The handles through which the locks were taken, if the gateway supplied them."""
@@ -182,16 +182,16 @@ class Owned:
 class Stride:
     """The access pattern used to batch lease requests for a directory's entries."""
 
-    __slots__ = ("ask", "guess", "last", "taken", "version")
+    __slots__ = ("fetch_next", "guess", "last", "taken", "version")
 
-    def __init__(self, first: Name, taken: int) -> None:
+    def __init__(self, first: CachedEntry, taken: int) -> None:
         self.taken = taken
         self.last = first
-        self.guess: Name | None = None
+        self.guess: CachedEntry | None = None
         """The predicted next entry; correct if removed or changed by the next lease request."""
         self.version = 0
         """The predicted entry's attribute version when its lease was acquired."""
-        self.ask = False
+        self.fetch_next = False
         """Whether to fetch the next entries from the shard, as the cache predicted wrongly."""
 
 

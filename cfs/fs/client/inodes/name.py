@@ -10,7 +10,7 @@ COOKIE = attrgetter("cookie")
 UNKNOWN_COOKIE = 0
 
 
-class Name(msgspec.Struct, frozen=True, gc=False):
+class CachedEntry(msgspec.Struct, frozen=True, gc=False):
     """A cached directory entry; `ino` is 0 for a negative entry."""
 
     name: bytes

@@ -23,12 +23,12 @@ from cfs.core.errors import CfsError
 from cfs.core.ids import Ino, shard_of
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.client import Client
-from cfs.fs.client.inodes.name import Name
+from cfs.fs.client.inodes.name import CachedEntry
 from cfs.fs.client.inodes.walks import Walks
 
 LENGTH = 128 << 10
 """Bytes prefetched from the start of each file: the size of the kernel's first read."""
-KEPT_MAX = 256
+PREFETCHED_MAX = 256
 PREFETCHED_BYTES_MAX = 4 << 20
 """Maximum prefetched inline data for files that are not open yet."""
 
@@ -43,7 +43,7 @@ class _Prefetched(msgspec.Struct, frozen=True):
     weight: int
 
 
-class Siblings:
+class SiblingPrefetcher:
     """Prefetches files when a directory's files are read in sequence."""
 
     def __init__(self, client: Client) -> None:
@@ -89,7 +89,7 @@ class Siblings:
 
     # --- fetching
 
-    def _begin(self, names: list[Name], parent: int, shard: int) -> None:
+    def _begin(self, names: list[CachedEntry], parent: int, shard: int) -> None:
         client = self._client
         inos: list[int] = []
         cached: list[Extent] = []
@@ -100,7 +100,7 @@ class Siblings:
                 continue
             inode = client.inodes.get(name.ino)
             file = None if inode is None else inode.file
-            if inode is not None and inode.coming is not None:
+            if inode is not None and inode.prefetch is not None:
                 continue
             if file is not None and file.unclean:
                 continue
@@ -109,7 +109,9 @@ class Siblings:
                 continue
             if inode is None or inode.attr is None or inode.attr.size:
                 inos.append(name.ino)
-                client.inodes[name.ino].ask_ahead()  # now, so that other hard links are skipped
+                client.inodes[
+                    name.ino
+                ].begin_prefetch()  # now, so that other hard links are skipped
         if inos or cached:
             assert client.nursery is not None
             client.nursery.start_soon(self._fetch, parent, shard, inos, cached)
@@ -122,7 +124,7 @@ class Siblings:
             return
         finally:
             for ino in inos:
-                self._client.inodes[ino].came()
+                self._client.inodes[ino].end_prefetch()
         await self._client.fetches.prefetch([e for e in extents if e.offset < LENGTH])
 
     async def _fetch_layouts(self, parent: int, shard: int, inos: list[int]) -> list[Extent]:
@@ -137,7 +139,7 @@ class Siblings:
             )
             for layout in reply.layouts:
                 ino = layout.attr.ino
-                inode = client.cache.learn_attr(layout.attr, layout.lease & Lease.READ, token)
+                inode = client.cache.store_attr(layout.attr, layout.lease & Lease.READ, token)
                 if inode is None or not client.cache.leased(inode) or self._busy(ino):
                     continue
                 inode.parent = parent  # no lookup will set this for a cached inode
@@ -157,6 +159,6 @@ class Siblings:
         self._prefetched[ino] = _Prefetched(
             epoch, layout.attr.data_version, layout.extents, end, weight
         )
-        while len(self._prefetched) > KEPT_MAX or self._weight > PREFETCHED_BYTES_MAX:
+        while len(self._prefetched) > PREFETCHED_MAX or self._weight > PREFETCHED_BYTES_MAX:
             _, oldest = self._prefetched.popitem(last=False)
             self._weight -= oldest.weight

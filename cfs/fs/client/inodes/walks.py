@@ -8,10 +8,10 @@ from collections import OrderedDict
 import msgspec
 
 from cfs.fs.client.inodes.cache import Cache
-from cfs.fs.client.inodes.name import Name
+from cfs.fs.client.inodes.name import CachedEntry
 
-AHEAD_MIN = 8
-AHEAD_MAX = 64
+WINDOW_MIN = 8
+WINDOW_MAX = 64
 """Maximum prefetch window in entries; the window doubles up to this size."""
 SKIPPED_MAX = 8
 """Largest step between accessed entries that still counts as sequential."""
@@ -23,9 +23,9 @@ ENTRIES_MAX = 8_192
 class _Walk(msgspec.Struct):
     """The position and prefetch window of one directory traversal."""
 
-    listing: list[Name]
-    names: list[Name]
-    places: dict[int, int]
+    listing: list[CachedEntry]
+    names: list[CachedEntry]
+    positions: dict[int, int]
     last: int = -1
     reached: int = 0
     window: int = 0
@@ -43,13 +43,13 @@ class Walks:
         self._directories = directories
         self._walks: OrderedDict[int, _Walk] = OrderedDict()
 
-    def ahead(self, parent: int, ino: int, *, linked: bool = False) -> list[Name]:
+    def ahead(self, parent: int, ino: int, *, linked: bool = False) -> list[CachedEntry]:
         """Record an access to an entry; return the entries to prefetch if it is sequential.
 
         `linked` means that the inode may have another hard link in the same directory.
         """
         walk = self._walk(parent)
-        position = walk.places.get(ino) if walk is not None else None
+        position = walk.positions.get(ino) if walk is not None else None
         if (
             walk is None
             or position is None
@@ -65,7 +65,7 @@ class Walks:
         walk.reached = max(walk.reached, position + 1)
         if walk.reached - position - 1 > walk.window // 2:
             return []
-        walk.window = min(max(AHEAD_MIN, 2 * walk.window), AHEAD_MAX)
+        walk.window = min(max(WINDOW_MIN, 2 * walk.window), WINDOW_MAX)
         names = walk.names[walk.reached : walk.reached + walk.window]
         walk.reached += len(names)
         return names
@@ -81,10 +81,10 @@ class Walks:
         walk = self._walks.get(parent)
         if walk is None or walk.listing is not listing:
             names = [n for n in listing if (n.kind == stat.S_IFDIR) == self._directories]
-            places: dict[int, int] = {}
+            positions: dict[int, int] = {}
             for position, name in enumerate(names):
-                places.setdefault(name.ino, position)
-            walk = self._walks[parent] = _Walk(listing, names, places)
+                positions.setdefault(name.ino, position)
+            walk = self._walks[parent] = _Walk(listing, names, positions)
             if len(self._walks) > DIRECTORIES_MAX:
                 self._walks.popitem(last=False)
         self._walks.move_to_end(parent)

@@ -71,15 +71,15 @@ class XattrNames:
         ]
 
 
-def access_list(attr: Attr, name: bytes) -> bytes:
+def acl_xattr(attr: Attr, name: bytes) -> bytes:
     """Return an ACL in its xattr encoding. Raises ENODATA."""
-    value = lists.shown(name, attr.mode, attr.acl, attr.default_acl)
+    value = lists.xattr_value(name, attr.mode, attr.acl, attr.default_acl)
     if value is None:
         raise FsError(errno.ENODATA)
     return value
 
 
-def access_list_kept(attr: Attr, name: bytes) -> bytes:
+def stored_acl(attr: Attr, name: bytes) -> bytes:
     """Return the part of an ACL that is stored in addition to the mode. Raises ENODATA."""
     stored = attr.acl if name == lists.ACCESS else attr.default_acl
     if not stored:
@@ -87,7 +87,7 @@ def access_list_kept(attr: Attr, name: bytes) -> bytes:
     return stored
 
 
-def xattrs_shown(attr: Attr, names: frozenset[bytes], caller: Caller | None) -> frozenset[bytes]:
+def visible_xattrs(attr: Attr, names: frozenset[bytes], caller: Caller | None) -> frozenset[bytes]:
     """Return the xattr names visible to a caller: ACLs included, `trusted.*` only for root."""
     if attr.acl:
         names |= {lists.ACCESS}

@@ -25,14 +25,14 @@ from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Lease
 from cfs.core.errors import CfsError, FsError
 from cfs.core.ids import Ino, shard_of
+from cfs.fs.client.buffers.fifo_lock import FifoLock
 from cfs.fs.client.buffers.ownership import Ownership
-from cfs.fs.client.buffers.turn import Turn
 from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.inodes.directory_reader import DirectoryReader
 from cfs.fs.client.inodes.inode import Inode
+from cfs.fs.client.leases.backoff import in_backoff, start_backoff
 from cfs.fs.client.leases.entry_leases import EntryLeases
 from cfs.fs.client.leases.fences import Fences
-from cfs.fs.client.leases.pauses import begin_pause, is_paused
 from cfs.fs.client.leases.states import Leases
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.shards.session import Session
@@ -50,7 +50,7 @@ class Delegations:
 
     def __init__(
         self, *, session: Session, leases: Leases, fences: Fences, cache: Cache,
-        ownership: Ownership, limits: Limits, tell_kernel: Callable[[int], None],
+        ownership: Ownership, limits: Limits, invalidate_kernel: Callable[[int], None],
     ) -> None:  # fmt: skip
         self.failed: dict[int, FsError] = {}
         """By directory, a loss caused by session expiry; the next operation there reports it."""
@@ -63,12 +63,12 @@ class Delegations:
         self._inodes = cache.inodes
         self._ownership = ownership
         self._limits = limits
-        self._invalidate_kernel = tell_kernel
+        self._invalidate_kernel = invalidate_kernel
         self._retained: OrderedDict[int, None] = OrderedDict()
         self.reader = DirectoryReader(session, fences, cache, limits)
         self.entries = EntryLeases(
             session=session, fences=fences, cache=cache, ownership=ownership, reader=self.reader,
-            mine=self.mine, keep=self.keep,
+            owned=self.owned, keep=self.keep,
         )  # fmt: skip
         self._numbers: dict[int, tuple[int, int]] = {}
         self._reserving: dict[int, trio.Lock] = {}
@@ -80,16 +80,16 @@ class Delegations:
 
     # --- held delegations
 
-    def mine(self, ino: int) -> Inode | None:
+    def owned(self, ino: int) -> Inode | None:
         """Return the inode if this client holds its WRITE lease; ignores session expiry."""
         inode = self._cache.use(ino)
         if inode is None or not inode.writable or inode.attr is None:
             return None
         return inode
 
-    def here(self, ino: int) -> Inode | None:
+    def local_directory(self, ino: int) -> Inode | None:
         """Return the directory if its entries may be changed locally; ignores session expiry."""
-        inode = self.mine(ino)
+        inode = self.owned(ino)
         if inode is None or not inode.complete or inode.attr is None or not inode.attr.nlink:
             return None
         return inode
@@ -111,10 +111,10 @@ class Delegations:
 
     def recalled(self, ino: int) -> None:
         """Start the backoff for a directory whose delegation was recalled."""
-        begin_pause(self._inodes[ino], self._limits)
+        start_backoff(self._inodes[ino], self._limits)
         self._retained.pop(ino, None)
 
-    def made(self, ino: int) -> None:
+    def created(self, ino: int) -> None:
         """Record a directory that this client created without receiving a lease on it."""
         self._inodes[ino].uses = 1
 
@@ -122,7 +122,7 @@ class Delegations:
 
     async def directory(self, ino: int, deadline: float) -> Inode | None:
         """Return a locally changeable directory, acquiring its delegation if worthwhile."""
-        inode = self.here(ino)
+        inode = self.local_directory(ino)
         return inode if inode is not None else await self._take(ino, deadline)
 
     def _candidate(self, ino: int) -> Inode | None:
@@ -135,7 +135,7 @@ class Delegations:
             or not inode.attr.nlink
             or not self._cache.leased(inode)
             or inode.recall is not None
-            or is_paused(inode)
+            or in_backoff(inode)
         ):
             return None
         uses = inode.uses = inode.uses + 1
@@ -150,26 +150,26 @@ class Delegations:
         if inode is None:
             return None
         if inode.taking is None:
-            inode.taking = Turn()
+            inode.taking = FifoLock()
         async with inode.taking:
             try:
-                if self.mine(ino) is None:
+                if self.owned(ino) is None:
                     await self._acquire(inode, deadline)
-                if self.mine(ino) is not None and not inode.complete:
+                if self.owned(ino) is not None and not inode.complete:
                     await self.reader.list(inode, deadline)
             except CfsError as error:
                 _LOG.debug("delegation_not_taken", ino=ino, error=str(error))
-        return self.here(ino)
+        return self.local_directory(ino)
 
     async def _acquire(self, inode: Inode, deadline: float) -> None:
-        if await self.entries.take_known(inode.ino, deadline):
+        if await self.entries.acquire_batch(inode.ino, deadline):
             return
-        await self._ownership.taken_back(inode, deadline)
+        await self._ownership.wait_for_return(inode, deadline)
         with self._fences.request() as token:
             _, result = await self._session.mutate(
                 inode.shard, meta.Acquire(ino=inode.ino), deadline=deadline
             )
-            if self._cache.learn_attr(result.attrs[0], Lease.WRITE, token) is not None:
+            if self._cache.store_attr(result.attrs[0], Lease.WRITE, token) is not None:
                 self.keep(inode.ino)
 
     # --- inode numbers
@@ -197,7 +197,7 @@ class Delegations:
 
     # --- callbacks from the queue
 
-    def answered(self, inode: Inode, attr: Attr) -> None:
+    def completed(self, inode: Inode, attr: Attr) -> None:
         """Cache an inode's attributes after its last queued operation has completed."""
         newer, inode.newer = inode.newer, None
         if not inode.modes:
@@ -209,7 +209,9 @@ class Delegations:
         if file is not None:
             file.changed(attr)
             file.base_version = attr.data_version
-            if file.flushing is None or not file.in_line:  # else `committed` needs the old size
+            if (
+                file.flushing is None or not file.commit_queued
+            ):  # else `committed` needs the old size
                 file.base_size = attr.size
         if not attr.nlink and (file is None or not (file.opens or file.dirty)):
             self._cache.forget(ino)

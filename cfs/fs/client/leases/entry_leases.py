@@ -22,9 +22,9 @@ from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.inodes.directory_reader import PAGE_ENTRIES, DirectoryReader
 from cfs.fs.client.inodes.inode import Inode, Stride
-from cfs.fs.client.inodes.name import Name
+from cfs.fs.client.inodes.name import CachedEntry
 from cfs.fs.client.leases.fences import Fences
-from cfs.fs.client.leases.following import Following, place_of
+from cfs.fs.client.leases.predictor import EntryPredictor, cookie_of
 from cfs.fs.client.shards.session import Session
 
 _LOG = structlog.get_logger()
@@ -45,7 +45,7 @@ class EntryLeases:
     def __init__(
         self, *, session: Session, fences: Fences, cache: Cache, ownership: Ownership,
         reader: DirectoryReader,
-        mine: Callable[[int], Inode | None], keep: Callable[[int], None],
+        owned: Callable[[int], Inode | None], keep: Callable[[int], None],
     ) -> None:  # fmt: skip
         self._session = session
         self._cache = cache
@@ -53,12 +53,12 @@ class EntryLeases:
         self._fences = fences
         self._ownership = ownership
         self._reader = reader
-        self._owned = mine
+        self._owned = owned
         self._keep = keep
         self._last_streak = 0
         """The prediction streak of the previous directory, with which the next one starts."""
 
-    async def take(self, parent: int, entry: Name, deadline: float) -> bool:
+    async def take(self, parent: int, entry: CachedEntry, deadline: float) -> bool:
         """Acquire the WRITE leases on a directory entry and its predicted successors.
 
         Returns False if no request was made. The successors are in the directory's shard, so the
@@ -78,7 +78,7 @@ class EntryLeases:
             stride = directory.strides[kind] = Stride(entry, max(0, self._last_streak))
         try:
             more = await self._predict(parent, stride, entry, deadline)
-            await self._ownership.taken_back(inode, deadline)
+            await self._ownership.wait_for_return(inode, deadline)
             with self._fences.request() as token:
                 _, result = await self._session.mutate(
                     inode.shard, meta.Acquire(ino=inode.ino, more=more), deadline=deadline
@@ -90,13 +90,13 @@ class EntryLeases:
             if entry.kind == stat.S_IFDIR and more:
                 row = entry.ino, *more
                 for ino in row:
-                    self._inodes[ino].row = row
+                    self._inodes[ino].lease_batch = row
                 await self._reader.list_small(self._held(more), deadline)
         except CfsError as error:
             _LOG.debug("lease_not_taken", ino=entry.ino, error=str(error))
         return True
 
-    async def take_known(self, ino: int, deadline: float) -> bool:
+    async def acquire_batch(self, ino: int, deadline: float) -> bool:
         """Acquire a batch of leases starting at an inode whose entry is cached (`chmod -R`)."""
         inode = self._inodes.get(ino)
         if inode is None:
@@ -116,20 +116,20 @@ class EntryLeases:
 
     def _later_in_batch(self, directory: Inode) -> list[Inode]:
         """Return the directories after `directory` in its lease batch that are still held."""
-        row = directory.row
+        row = directory.lease_batch
         return self._held(row[row.index(directory.ino) + 1 :] if row else ())
 
     async def _predict(
-        self, parent: int, stride: Stride, entry: Name, deadline: float
+        self, parent: int, stride: Stride, entry: CachedEntry, deadline: float
     ) -> tuple[int, ...]:
         """Predict the next entries, changing strategy after a misprediction."""
         inode = self._inodes[parent]
         if self._mispredicted(stride, inode):
-            stride.taken, stride.ask = (
+            stride.taken, stride.fetch_next = (
                 -MISPREDICTION_PENALTY,
-                not stride.ask and inode.folded is not None,
+                not stride.fetch_next and inode.folded is not None,
             )
-            inode.following = None
+            inode.predictor = None
         last, stride.last, stride.guess = stride.last, entry, None
         batch_max = DIRECTORY_BATCH_MAX if entry.kind == stat.S_IFDIR else BATCH_MAX
         count = min(batch_max, 4 ** max(0, stride.taken)) - 1
@@ -137,17 +137,17 @@ class EntryLeases:
         self._last_streak = stride.taken
         if count <= 0:
             return ()
-        if inode.following is None or inode.following.worn:
-            if stride.ask:
-                inode.following = Following(await self._names_after(inode, entry, deadline))
+        if inode.predictor is None or inode.predictor.stale:
+            if stride.fetch_next:
+                inode.predictor = EntryPredictor(await self._names_after(inode, entry, deadline))
             else:
-                inode.following = Following(self._cache.present(parent), len(inode.entries))
-        candidates = inode.following.after(last, entry, 2 * count)
+                inode.predictor = EntryPredictor(self._cache.present(parent), len(inode.entries))
+        candidates = inode.predictor.after(last, entry, 2 * count)
         selected = self._batchable(inode, candidates, entry)[:count]
         if selected:
             stride.guess, stride.last = selected[0], selected[-1]
         else:
-            inode.following.missed()
+            inode.predictor.missed()
         for directory in self._later_in_batch(inode):
             if len(selected) >= count:
                 break
@@ -171,27 +171,31 @@ class EntryLeases:
         entry = parent.entries.get(guess.name)
         return entry is not None and entry.ino == guess.ino
 
-    async def _names_after(self, inode: Inode, there: Name, deadline: float) -> list[Name]:
-        """Fetch the entries that follow `there`; few of a large directory's entries are cached."""
+    async def _names_after(
+        self, inode: Inode, start: CachedEntry, deadline: float
+    ) -> list[CachedEntry]:
+        """Fetch the entries that follow `start`; few of a large directory's entries are cached."""
         with self._fences.request() as token:
             request = meta.ReadDir(
                 shard=inode.shard, session=self._session.id, ino=inode.ino,
-                cookie=place_of(there), limit=PAGE_ENTRIES, lease=False, plain=True,
+                cookie=cookie_of(start), limit=PAGE_ENTRIES, lease=False, plain=True,
             )  # fmt: skip
             reply: meta.ReadDirReply = await self._session.read(
                 inode.shard, "meta.readdir", request, deadline=deadline
             )
             for entry in reply.entries:
-                self._cache.learn_entry(inode.ino, entry, reply.at, token)
-        return [Name(e.name, e.ino, e.kind, e.cookie, reply.at) for e in reply.entries]
+                self._cache.store_entry(inode.ino, entry, reply.at, token)
+        return [CachedEntry(e.name, e.ino, e.kind, e.cookie, reply.at) for e in reply.entries]
 
-    def _batchable(self, parent: Inode, names: Iterable[Name], like: Name) -> list[Name]:
+    def _batchable(
+        self, parent: Inode, names: Iterable[CachedEntry], like: CachedEntry
+    ) -> list[CachedEntry]:
         """Select the entries that can share a lease batch with `like`.
 
         A batch holds only directories or no directories. `names` may be stale.
         """
         directories = like.kind == stat.S_IFDIR
-        selected: list[Name] = []
+        selected: list[CachedEntry] = []
         for name in names:
             ino = name.ino
             current = parent.entries.get(name.name)
@@ -209,7 +213,7 @@ class EntryLeases:
 
     def _granted(self, attr: Attr, token: int) -> None:
         if not stat.S_ISREG(attr.mode):
-            if self._cache.learn_attr(attr, Lease.WRITE, token) is not None:
+            if self._cache.store_attr(attr, Lease.WRITE, token) is not None:
                 self._keep(attr.ino)
             return
         file = self._ownership.file(attr.ino)

@@ -34,7 +34,7 @@ from cfs.fs.client.buffers.unlinked import Unlinked
 from cfs.fs.client.buffers.writeback import Writeback
 from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.inodes.inode import UNREAD_NS, XATTR_CACHED_MAX, Inode
-from cfs.fs.client.inodes.name import UNKNOWN_COOKIE, Name
+from cfs.fs.client.inodes.name import UNKNOWN_COOKIE, CachedEntry
 from cfs.fs.client.inodes.xattr_names import XattrNames
 from cfs.fs.client.leases.delegation import Delegations
 from cfs.fs.client.leases.fences import Fences
@@ -78,7 +78,7 @@ class LocalChanges:
         """Create an inode locally, or return None. Raises as `Create`."""
         created = self.try_create(op)
         if created is None and await self._prepare((op.parent,), deadline):
-            await self._quotas.learn(self._inodes[op.parent].shard, deadline)
+            await self._quotas.fetch_limits(self._inodes[op.parent].shard, deadline)
             await self._delegations.reserve(self._inodes[op.parent].shard, deadline)
             if stat.S_ISDIR(op.mode):
                 await self._xattr_names.of(op.parent, deadline)  # to check for `SPREAD_XATTR`
@@ -91,7 +91,7 @@ class LocalChanges:
         if lane is None:
             return None
         inode = self._inodes[op.parent]
-        directory = known(inode)
+        directory = cached_attr(inode)
         check_name(op.name)
         access.may_enter(directory, op.caller)
         if self._find(inode, op.name) is not None:
@@ -99,7 +99,7 @@ class LocalChanges:
         kind = namespace.check_new(op)
         access.may_make(directory, op)
         self._session.check_space(inode.shard)
-        if not self._quotas.may_make(inode.shard, directory, op):
+        if not self._quotas.may_create(inode.shard, directory, op):
             return None
         is_directory = kind == stat.S_IFDIR
         if is_directory:
@@ -114,13 +114,13 @@ class LocalChanges:
         self._put(lane, replace(op, ino=ino, time_ns=now, lease=int(_HELD)), (op.parent, ino))
         attr = Attr(
             ino=ino,
-            **change.born(
+            **change.initial_fields(
                 now, **change.inherit(directory, op), rdev=op.rdev, target=op.target,
                 parent=op.parent if is_directory else 0,
             ),
         )  # fmt: skip
         created = self._inodes[ino]
-        self._leases.made(created)
+        self._leases.created(created)
         created.attr = attr
         created.xattr_names = frozenset()
         created.complete = is_directory
@@ -145,19 +145,19 @@ class LocalChanges:
         if lane is None or target is None:
             return None
         inode = self._inodes[op.parent]
-        attr = known(target)
+        attr = cached_attr(target)
         check_name(op.name)
-        access.may_enter(known(inode), op.caller)
+        access.may_enter(cached_attr(inode), op.caller)
         if stat.S_ISDIR(attr.mode):
             raise FsError(errno.EPERM)
         if self._find(inode, op.name) is not None:
             raise FsError(errno.EEXIST)
         if not attr.nlink:
             return None
-        access.may_add(known(inode), op.caller)
+        access.may_add(cached_attr(inode), op.caller)
         check_links(attr)
         self._session.check_space(inode.shard)
-        if attr.project != known(inode).project or not self._queue_commit(op.ino):
+        if attr.project != cached_attr(inode).project or not self._queue_commit(op.ino):
             return None
         now = self._clock.time_ns()
         self._put(lane, replace(op, time_ns=now), (op.parent, op.ino))
@@ -186,7 +186,7 @@ class LocalChanges:
         if lane is None:
             return None
         inode = self._inodes[op.parent]
-        access.may_enter(known(inode), op.caller)
+        access.may_enter(cached_attr(inode), op.caller)
         entry = self._require(inode, op.name)
         if entry.kind == stat.S_IFDIR:
             raise FsError(errno.EISDIR)
@@ -209,25 +209,25 @@ class LocalChanges:
         if lane is None or op.name in DOTS:
             return None
         inode = self._inodes[op.parent]
-        access.may_enter(known(inode), op.caller)
+        access.may_enter(cached_attr(inode), op.caller)
         entry = self._require(inode, op.name)
         if entry.kind != stat.S_IFDIR:
             raise FsError(errno.ENOTDIR)
         target = self._removable(entry.ino, lane)
         if target is None:
             return None
-        access.may_remove(known(inode), known(target), op.caller)
-        namespace.check_empty(known(target), entry.ino)
+        access.may_remove(cached_attr(inode), cached_attr(target), op.caller)
+        namespace.check_empty(cached_attr(target), entry.ino)
         return self._remove(lane, inode, entry, op, subdirectories=-1)
 
     def _remove(
-        self, lane: Lane, inode: Inode, entry: Name, op: meta.Unlink | meta.Rmdir, *,
+        self, lane: Lane, inode: Inode, entry: CachedEntry, op: meta.Unlink | meta.Rmdir, *,
         subdirectories: int,
     ) -> bool | None:  # fmt: skip
         target = self._removable(entry.ino, lane)
         if target is None:
             return None
-        access.may_remove(known(inode), known(target), op.caller)
+        access.may_remove(cached_attr(inode), cached_attr(target), op.caller)
         if not self._may_drop(entry.ino):
             return None
         now = self._clock.time_ns()
@@ -264,8 +264,8 @@ class LocalChanges:
         if lane is None:
             return None
         old, new = self._inodes[op.parent], self._inodes[op.new_parent]
-        access.may_enter(known(old), op.caller)
-        access.may_enter(known(new), op.caller)
+        access.may_enter(cached_attr(old), op.caller)
+        access.may_enter(cached_attr(new), op.caller)
         source, entry = self._names_moved(op, old, new)
         if entry is not None and entry.ino == source.ino:
             return True
@@ -273,13 +273,18 @@ class LocalChanges:
         moved = self._held(source.ino, lane)
         if moved is None or (is_directory and old is not new):
             return None
-        if old is not new and not known(old).project == known(new).project == known(moved).project:
+        if (
+            old is not new
+            and not cached_attr(old).project
+            == cached_attr(new).project
+            == cached_attr(moved).project
+        ):
             return None
         replaced = None if entry is None else self._replaceable(source, entry, lane)
         if op.caller is not None and (entry is None or replaced is not None):
             access.may_rename(
-                op.caller, known(old), known(new), known(moved),
-                None if replaced is None else known(replaced), crosses=old is not new,
+                op.caller, cached_attr(old), cached_attr(new), cached_attr(moved),
+                None if replaced is None else cached_attr(replaced), crosses=old is not new,
             )  # fmt: skip
         overwritten = entry.ino if entry is not None else 0
         if (overwritten and replaced is None) or not (
@@ -291,7 +296,7 @@ class LocalChanges:
         self._put(lane, replace(op, ino=source.ino, replaces=overwritten, time_ns=now), inos)
         self._set_name(old, op.name, 0, 0)
         self._set_name(new, op.new_name, source.ino, source.kind)
-        moved.attr = replace(known(moved), **change.links(known(moved), now, 0))
+        moved.attr = replace(cached_attr(moved), **change.links(cached_attr(moved), now, 0))
         if replaced is not None:
             self._drop_link(replaced, now)
         lost = int(is_directory)
@@ -300,7 +305,9 @@ class LocalChanges:
         self._count(new, now, came=int(entry is None), subdirectories=came)
         return True
 
-    def _names_moved(self, op: meta.Rename, old: Inode, new: Inode) -> tuple[Name, Name | None]:
+    def _names_moved(
+        self, op: meta.Rename, old: Inode, new: Inode
+    ) -> tuple[CachedEntry, CachedEntry | None]:
         for name in (op.name, op.new_name):
             renaming.check_renamed(name)
         source = self._require(old, op.name)
@@ -310,11 +317,11 @@ class LocalChanges:
         renaming.check_replaced(op, 0 if entry is None else entry.ino)
         return source, entry
 
-    def _replaceable(self, source: Name, entry: Name, lane: Lane) -> Inode | None:
+    def _replaceable(self, source: CachedEntry, entry: CachedEntry, lane: Lane) -> Inode | None:
         renaming.check_kinds(source.kind, entry.kind, entry.name)
         replaced = self._removable(entry.ino, lane)
         if replaced is not None and entry.kind == stat.S_IFDIR:
-            namespace.check_empty(known(replaced), entry.ino)
+            namespace.check_empty(cached_attr(replaced), entry.ino)
         return replaced
 
     # --- attributes
@@ -323,8 +330,8 @@ class LocalChanges:
         """Change attributes locally, or return None. Raises as `SetAttr`."""
         changed = self.try_setattr(op)
         if changed is None and op.size is None and self._delegations.wanted:
-            await self._delegations.entries.take_known(op.ino, deadline)
-        inode = self._delegations.mine(op.ino) if changed is None else None
+            await self._delegations.entries.acquire_batch(op.ino, deadline)
+        inode = self._delegations.owned(op.ino) if changed is None else None
         if inode is not None and await self._wait_for_queue(inode.shard, (op.ino,), deadline):
             if op.size is None:
                 await self._flush(op.ino, deadline)
@@ -333,11 +340,11 @@ class LocalChanges:
 
     def try_setattr(self, op: meta.SetAttr) -> Attr | None:
         """Non-blocking form of `setattr`."""
-        inode = self._delegations.mine(op.ino)
+        inode = self._delegations.owned(op.ino)
         lane = self._session.trusted_lane(inode.shard) if inode is not None else None
         if inode is None or lane is None or self._held(op.ino, lane) is None:
             return None
-        attr = known(inode)
+        attr = cached_attr(inode)
         file = inode.file
         attributes.check(attr, op)
         if not attr.nlink and op.size is None and (file is None or not file.opens):
@@ -375,7 +382,7 @@ class LocalChanges:
 
         ACLs are not handled here. Raises as the operation.
         """
-        inode = self._delegations.mine(op.ino)
+        inode = self._delegations.owned(op.ino)
         lane = self._session.trusted_lane(inode.shard) if inode is not None else None
         if inode is None or lane is None or not self._queue.admits(lane, (op.ino,)):
             return False
@@ -392,9 +399,9 @@ class LocalChanges:
         value = op.value if isinstance(op, meta.SetXattr) else b""
         if len(value) > XATTR_CACHED_MAX:
             return False
-        attr = known(inode)
+        attr = cached_attr(inode)
         xattrs.check(attr, op)
-        xattrs.check_there(op, there=op.name in names)
+        xattrs.check_existence(op, there=op.name in names)
         if isinstance(op, meta.SetXattr):
             self._session.check_space(inode.shard)
         now = self._clock.time_ns()
@@ -437,7 +444,7 @@ class LocalChanges:
                     raise error
         shard = -1
         for ino, name in entries:
-            inode = delegations.here(ino)
+            inode = delegations.local_directory(ino)
             if inode is None or shard not in {-1, inode.shard} or not inode.decides(name):
                 return None
             if _is_flagged(inode):
@@ -460,15 +467,15 @@ class LocalChanges:
     async def _wait_for_queue(self, shard: int, inos: tuple[int, ...], deadline: float) -> bool:
         lane = self._session.trusted_lane(shard)
         if lane is not None and not self._queue.admits(lane, inos):
-            await self._queue.room(lane, deadline)
+            await self._queue.wait_for_space(lane, deadline)
         return lane is not None
 
     def _held(self, ino: int, lane: Lane) -> Inode | None:
         """Return the inode if it is in the lane's shard and may be changed locally."""
-        inode = self._delegations.mine(ino)
+        inode = self._delegations.owned(ino)
         if inode is None or self._session.trusted_lane(inode.shard) is not lane:
             return None
-        if known(inode).protection is not None:
+        if cached_attr(inode).protection is not None:
             return None
         return inode if self._queue.admits(lane, (ino,)) else None
 
@@ -484,7 +491,7 @@ class LocalChanges:
         file = self._inodes.file(ino)
         if file is None or not file.unclean:
             return True
-        return self._writeback.commit_ahead(file, awaited=awaited)
+        return self._writeback.queue_commit(file, awaited=awaited)
 
     def _may_drop(self, ino: int) -> bool:
         """Queue the dirty data of a file that outlives an unlink; False if it must be flushed."""
@@ -502,11 +509,11 @@ class LocalChanges:
     def _put(self, lane: Lane, op: object, inos: tuple[int, ...]) -> None:
         self._queue.put(lane, op, tuple(dict.fromkeys(inos)))
 
-    def _find(self, inode: Inode, name: bytes) -> Name | None:
+    def _find(self, inode: Inode, name: bytes) -> CachedEntry | None:
         entry = inode.entries.get(name)
         return entry if entry is not None and entry.ino else None
 
-    def _require(self, inode: Inode, name: bytes) -> Name:
+    def _require(self, inode: Inode, name: bytes) -> CachedEntry:
         if len(name) > NAME_BYTES_MAX:
             raise FsError(errno.ENAMETOOLONG)
         entry = self._find(inode, name)
@@ -516,21 +523,21 @@ class LocalChanges:
 
     def _set_name(self, inode: Inode, name: bytes, ino: int, kind: int) -> None:
         self._fences.close_ino(inode.ino)  # replies to earlier requests are now stale
-        self._cache.set_name(inode, Name(name, ino, kind, UNKNOWN_COOKIE, 0))
+        self._cache.set_name(inode, CachedEntry(name, ino, kind, UNKNOWN_COOKIE, 0))
 
     def _count(self, inode: Inode, now: int, *, came: int, subdirectories: int) -> None:
-        attr = known(inode)
+        attr = cached_attr(inode)
         fields = change.entries(attr, now, came=came, subdirectories=subdirectories)
         inode.attr = replace(attr, **fields)
 
     def _drop_link(self, inode: Inode, now: int) -> None:
-        attr = known(inode)
+        attr = cached_attr(inode)
         inode.attr = attr = replace(attr, **change.links(attr, now, -1))
         if not attr.nlink and inode.file is not None:
             self._unlinked.removed(inode.file)
 
 
-def known(inode: Inode) -> Attr:
+def cached_attr(inode: Inode) -> Attr:
     """Return an inode's attributes, which must be cached."""
     assert inode.attr is not None
     return inode.attr
@@ -538,13 +545,13 @@ def known(inode: Inode) -> Attr:
 
 def _is_flagged(inode: Inode) -> bool:
     """Return whether an inode is immutable or append-only."""
-    protection = known(inode).protection
+    protection = cached_attr(inode).protection
     return protection is not None and protection.flagged
 
 
 def _is_reclaimable(inode: Inode) -> bool:
     """Return whether the shard may reclaim an inode, because it has no link and no pin."""
-    return not known(inode).nlink and (inode.file is None or not inode.file.pinned)
+    return not cached_attr(inode).nlink and (inode.file is None or not inode.file.pinned)
 
 
 def check_links(attr: Attr) -> None:

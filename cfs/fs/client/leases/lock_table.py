@@ -5,9 +5,9 @@ have the lease recalled first. So a client that holds the lease, and knows that 
 holds or awaits a lock, can grant and refuse locks *locally*. It knows this for files that it
 created, and asks the shard about other files once they are locked repeatedly.
 
-An owner's actual locks (`Owned.ranges`) then differ from the shard's record (`Owned.told`). `tell`
-queues the difference in the strictly ordered data lane, before the lease is released and before any
-lock request for the file goes to the shard.
+An owner's actual locks (`OwnerLocks.ranges`) then differ from the shard's record
+(`OwnerLocks.reported`). `report` queues the difference in the strictly ordered data lane, before
+the lease is released and before any lock request for the file goes to the shard.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from cfs.core.meta.file_locks import FILE_RANGES_MAX, RANGES_MAX, set_range
 from cfs.core.meta.records import Range
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.ownership import Ownership
-from cfs.fs.client.inodes.inode import Owned, Owner
+from cfs.fs.client.inodes.inode import Owner, OwnerLocks
+from cfs.fs.client.leases.backoff import in_backoff, start_backoff
 from cfs.fs.client.leases.fences import Fences
-from cfs.fs.client.leases.pauses import begin_pause, is_paused
 from cfs.fs.client.limits import Limits
-from cfs.fs.client.shards.lane import Lane, Waiting
+from cfs.fs.client.shards.lane import Lane, PendingOp
 from cfs.fs.client.shards.session import Session
 
 _LOG = structlog.get_logger()
@@ -56,15 +56,15 @@ class LockTable:
         self._inodes = ownership.inodes
         self._limits = limits
 
-    def enter(self, ino: int, key: Owner) -> Owned:
+    def enter(self, ino: int, key: Owner) -> OwnerLocks:
         """Return an owner's lock record for a file, creating it if necessary."""
         inode = self._inodes[ino]
         if inode.locks is None:
             inode.pins += 1
             inode.locks = {}
-        return inode.locks.setdefault(key, Owned())
+        return inode.locks.setdefault(key, OwnerLocks())
 
-    def of(self, ino: int) -> dict[Owner, Owned]:
+    def of(self, ino: int) -> dict[Owner, OwnerLocks]:
         """Return a file's locks by owner."""
         inode = self._inodes.get(ino)
         return (inode.locks if inode is not None else None) or {}
@@ -73,9 +73,9 @@ class LockTable:
         """Return the inodes that have lock records on this client."""
         return [ino for ino, inode in self._inodes.items() if inode.locks]
 
-    def tidy(self, ino: int, key: Owner, record: Owned) -> None:
+    def tidy(self, ino: int, key: Owner, record: OwnerLocks) -> None:
         """Drop an owner's lock record if it is empty."""
-        if record.ranges or record.told or record.busy or record.unsure:
+        if record.ranges or record.reported or record.busy or record.unsure:
             return
         inode = self._inodes.get(ino)
         if inode is not None and inode.locks is not None and inode.locks.get(key) is record:
@@ -86,12 +86,12 @@ class LockTable:
 
     # --- local locking
 
-    def alone(self, ino: int) -> bool:
+    def is_local(self, ino: int) -> bool:
         """Return whether locks on a file may currently be granted locally."""
         file = self._inodes.file(ino)
         return (
             file is not None
-            and file.alone_epoch == file.inode.epoch
+            and file.local_locks_epoch == file.inode.epoch
             and file.inode.writable
             and self._session.trusted(file.inode.shard)
             and not any(record.busy or record.unsure for record in self.of(ino).values())
@@ -106,8 +106,8 @@ class LockTable:
                         return held
         return None
 
-    def take(self, ino: int, key: Owner, wanted: Range) -> Owned:
-        """Lock a range locally; requires `alone`. Raises EAGAIN, ENOLCK."""
+    def take(self, ino: int, key: Owner, wanted: Range) -> OwnerLocks:
+        """Lock a range locally; requires `is_local`. Raises EAGAIN, ENOLCK."""
         blocker = self.blocker(ino, key, wanted.start, wanted.end, wanted.kind)
         if blocker is not None:
             raise FsError(errno.EAGAIN, f"process {blocker.pid} has locked inode {ino}")
@@ -120,8 +120,8 @@ class LockTable:
         record.ranges = after
         return record
 
-    def give_up(self, ino: int, key: Owner, start: int = 0, end: int = OFFSET_MAX) -> None:
-        """Unlock a range locally; requires `alone`."""
+    def unlock(self, ino: int, key: Owner, start: int = 0, end: int = OFFSET_MAX) -> None:
+        """Unlock a range locally; requires `is_local`."""
         record = self.of(ino).get(key)
         if record is not None:
             record.ranges = set_range(record.ranges, start, end, _NONE, 0)
@@ -129,26 +129,26 @@ class LockTable:
 
     # --- reporting to the shard
 
-    def tell(self, ino: int, lane: Lane) -> list[Waiting]:
+    def report(self, ino: int, lane: Lane) -> list[PendingOp]:
         """Queue operations that bring the shard's record of a file's locks up to date."""
-        waiting: list[Waiting] = []
+        waiting: list[PendingOp] = []
         for (flock, owner), record in list(self.of(ino).items()):
-            if record.told == record.ranges:
+            if record.reported == record.ranges:
                 continue
             unlock_all = Lock(ino=ino, owner=owner, kind=_NONE, flock=flock, held=True)
             waiting += [lane.enqueue(op) for op in restoring(unlock_all, record.ranges)]
-            record.told = record.ranges
+            record.reported = record.ranges
             self.tidy(ino, (flock, owner), record)
         return waiting
 
     async def settle(self, ino: int, deadline: float) -> None:
         """Report a file's local locks to the shard and wait, before its lease is released."""
-        if all(record.told == record.ranges for record in self.of(ino).values()):
+        if all(record.reported == record.ranges for record in self.of(ino).values()):
             return
         lane = await self._session.data_lane(shard_of(Ino(ino)), deadline)
         try:
-            for waiting in self.tell(ino, lane):
-                await lane.answer(waiting, deadline=deadline)
+            for waiting in self.report(ino, lane):
+                await lane.result(waiting, deadline=deadline)
         except CfsError as error:
             _LOG.warning("locks_not_taken_over", ino=ino, error=str(error))
             self._lose(ino)
@@ -163,10 +163,10 @@ class LockTable:
     def recalled(self, ino: int) -> None:
         """Disable local locking for a file whose lease was recalled, and start a backoff."""
         file = self._inodes.file(ino)
-        if file is None or file.alone_epoch != file.inode.epoch:
+        if file is None or file.local_locks_epoch != file.inode.epoch:
             return
-        file.alone_epoch = -1
-        begin_pause(file.inode, self._limits)
+        file.local_locks_epoch = -1
+        start_backoff(file.inode, self._limits)
 
     async def claim(self, ino: int, deadline: float) -> None:
         """Try to enable local locking for a frequently locked file."""
@@ -187,19 +187,19 @@ class LockTable:
                 )
                 free = reply.holder is None and self._fences.passes(token, ino)
                 if free and file.inode.epoch == epoch and file.inode.writable:
-                    file.alone_epoch = epoch
+                    file.local_locks_epoch = epoch
                     return
         except CfsError as error:
             _LOG.debug("locks_not_claimed", ino=ino, error=str(error))
-        begin_pause(file.inode, self._limits)
+        start_backoff(file.inode, self._limits)
 
     def _candidate(self, ino: int) -> File | None:
         file = self._inodes.file(ino)
         if file is None or not file.opens or not self._limits.delegate:
             return None
-        if file.alone_epoch == file.inode.epoch or file.inode.recall is not None:
+        if file.local_locks_epoch == file.inode.epoch or file.inode.recall is not None:
             return None
-        if is_paused(file.inode):
+        if in_backoff(file.inode):
             return None
         if any(record.busy for record in self.of(ino).values()):
             return None
@@ -220,7 +220,7 @@ class LockTable:
         owned = self.of(ino)
         held = any(record.ranges for record in owned.values())
         for key, record in list(owned.items()):
-            record.ranges = record.told = ()
+            record.ranges = record.reported = ()
             self.tidy(ino, key, record)
         file = self._inodes.file(ino)
         if held:

@@ -8,7 +8,7 @@ A crash leaves a prefix of this order:
 
 * within a shard the lane is FIFO, and it also carries the commits of the files involved;
 * an operation for another shard is queued only after all earlier operations have completed;
-* a synchronous operation (`alone`) waits for the whole queue, and while it is in flight no
+* a synchronous operation (`synchronous`) waits for the whole queue, and while it is in flight no
   operation on the same inodes is queued.
 
 A queued operation was validated against state that no other client may change, so it should fail
@@ -35,20 +35,20 @@ from cfs.core.api.meta import Acquire, Release, ReserveInos
 from cfs.core.errors import DeadlineExceeded, FsError
 from cfs.core.meta.operations import OPERATIONS
 from cfs.fs.client.inodes.inode import Inode, Inodes
-from cfs.fs.client.leases.underway import Touched, Underway
+from cfs.fs.client.leases.in_flight import InFlight, Touched
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.shards.dependencies import describe
-from cfs.fs.client.shards.lane import Lane, Waiting
+from cfs.fs.client.shards.lane import Lane, PendingOp
 
 _LOG = structlog.get_logger()
 _UNORDERED = (Acquire, Release, ReserveInos)
 """Operations with no visible effect, which need no ordering with the rest of the queue."""
 
 
-class Keeper(Protocol):
+class QueueListener(Protocol):
     """Updates the cache when queued operations complete or fail."""
 
-    def answered(self, inode: Inode, attr: Any) -> None:
+    def completed(self, inode: Inode, attr: Any) -> None:
         """Cache an inode's attributes after its last queued operation has completed."""
         ...
 
@@ -61,11 +61,11 @@ class Queue:
     """Operations acknowledged to applications but not yet confirmed by their shards."""
 
     def __init__(self, inodes: Inodes, limits: Limits) -> None:
-        self.keeper: Keeper
-        self.underway = Underway(inodes)
+        self.listener: QueueListener
+        self.in_flight = InFlight(inodes)
         self._inodes = inodes
         self._limits = limits
-        self._newest: Waiting | None = None
+        self._newest: PendingOp | None = None
         self._lane: Lane | None = None
         self.length = 0
         """Number of queued operations."""
@@ -80,16 +80,16 @@ class Queue:
             return False
         if self.length and lane is not self._lane:
             return False
-        return not self.underway.bars or not self.underway.in_the_way(tuple(inos))
+        return not self.in_flight.bars or not self.in_flight.conflicts(tuple(inos))
 
-    async def room(self, lane: Lane, deadline: float) -> None:
+    async def wait_for_space(self, lane: Lane, deadline: float) -> None:
         """Wait until the queue has space and holds no operations for another shard."""
         while self.length and (self.length >= self._limits.queue_ops or lane is not self._lane):
             await self._wait(self._newest, deadline)
 
     def put(self, lane: Lane, op: Any, inos: tuple[int, ...]) -> None:
         """Queue an operation whose effect on `inos` the caller applies to the cache."""
-        waiting = lane.enqueue(op, chained=True, lazy=True, told=self._on_reply)
+        waiting = lane.enqueue(op, chained=True, lazy=True, on_reply=self._on_reply)
         self._lane, self._newest = lane, waiting
         self.length += 1
         waiting.inos = inos
@@ -99,7 +99,7 @@ class Queue:
                 inode.pins += 1
             inode.pending = waiting
 
-    def _on_reply(self, waiting: Waiting) -> None:
+    def _on_reply(self, waiting: PendingOp) -> None:
         self.length -= 1
         if waiting is self._newest:
             self._newest = None
@@ -118,29 +118,30 @@ class Queue:
                 inode = self._inodes.get(ino)
                 if inode is None:
                     continue
-                inode.made = False
+                inode.local_only = False
                 if inode.pending is waiting:
                     _clear_pending(inode)
-                    self.keeper.answered(inode, attr)
+                    self.listener.completed(inode, attr)
             return
         error = FsError(errno.EIO, f"{type(op).__name__} was lost: {failure}")
         for ino in dict.fromkeys((*waiting.inos, *about)):
             inode = self._inodes[ino]
             if inode.pending is waiting:
                 _clear_pending(inode)
-            inode.made = False
-            self.keeper.lost(ino, error, expired=waiting.unleased)
+            inode.local_only = False
+            self.listener.lost(ino, error, expired=waiting.unleased)
 
     # --- waiting
 
-    async def passed(self, ino: int, deadline: float = math.inf) -> None:
+    async def wait_for_inode(self, ino: int, deadline: float = math.inf) -> None:
         """Wait for the inode's currently queued operations. Raises DeadlineExceeded."""
         await self._wait(self._pending(ino), deadline)
 
     async def settled(self, ino: int, deadline: float = math.inf) -> None:
         """Wait until an inode has no queued operations. Raises DeadlineExceeded.
 
-        The caller must block new operations, or this may never return; otherwise use `passed`.
+        The caller must block new operations, or this may never return; otherwise use
+        `wait_for_inode`.
         """
         while (waiting := self._pending(ino)) is not None:
             await self._wait(waiting, deadline)
@@ -153,11 +154,11 @@ class Queue:
         """Return whether an inode has queued operations."""
         return self._pending(ino) is not None
 
-    def _pending(self, ino: int) -> Waiting | None:
+    def _pending(self, ino: int) -> PendingOp | None:
         inode = self._inodes.get(ino)
         return None if inode is None else inode.pending
 
-    async def _wait(self, waiting: Waiting | None, deadline: float) -> None:
+    async def _wait(self, waiting: PendingOp | None, deadline: float) -> None:
         if waiting is not None and not waiting.done.is_set():
             assert self._lane is not None
             self._lane.hurry()
@@ -177,10 +178,10 @@ class Queue:
             for field in ("ino", "parent"):
                 ino = getattr(request, field, 0)
                 if ino:
-                    await self.passed(ino, deadline)
+                    await self.wait_for_inode(ino, deadline)
 
     @contextlib.asynccontextmanager
-    async def alone(self, op: Any, touched: Touched, deadline: float) -> AsyncIterator[None]:
+    async def synchronous(self, op: Any, touched: Touched, deadline: float) -> AsyncIterator[None]:
         """Order a synchronous operation after the queue, and block conflicting operations.
 
         Nothing is queued meanwhile on the inodes that it names or may delete. Otherwise an
@@ -193,16 +194,16 @@ class Queue:
                 await self.settled(ino, deadline)
             yield
             return
-        inos = {*about, *touched.kept}
-        self.underway.ending(touched.ends)
-        self.underway.begin_bar(inos)
+        inos = {*about, *touched.blocked}
+        self.in_flight.ending(touched.ends)
+        self.in_flight.begin_bar(inos)
         try:
             if self.length:
                 await self.drained(deadline)
             yield
         finally:
-            self.underway.ended(touched.ends)
-            self.underway.end_bar(inos)
+            self.in_flight.ended(touched.ends)
+            self.in_flight.end_bar(inos)
 
 
 def _clear_pending(inode: Inode) -> None:

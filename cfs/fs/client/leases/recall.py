@@ -33,7 +33,7 @@ class Recalls:
     def __init__(self, client: Client) -> None:
         self._client = client
 
-    async def answer(self, request: meta.Recall) -> meta.Empty:
+    async def handle(self, request: meta.Recall) -> meta.Empty:
         """Release all leases named in a recall request."""
         if request.session != self._client.session.id:
             return meta.Empty()  # an earlier session, of which no state remains

@@ -14,8 +14,8 @@ When the client wants a recalled WRITE lease again, the shard may not have proce
 The client therefore requests READ first (`returned`), which the shard grants only afterwards.
 
 The client also releases leases voluntarily when it holds too many: READ with a renewal
-(`Session.part`), WRITE as an ordered operation (`release`), which `granted` cancels if it has not
-been sent.
+(`Session.release_later`), WRITE as an ordered operation (`release`), which `granted` cancels if it
+has not been sent.
 
 Lock ordering: a task that holds one lock may wait only for those to its right.
 
@@ -127,9 +127,9 @@ class Leases:
         if waiting and inode.ino in waiting:
             waiting.remove(inode.ino)
 
-    def made(self, inode: Inode) -> None:
+    def created(self, inode: Inode) -> None:
         """Record a locally created inode; its shard grants both leases when it creates it."""
-        inode.made = True
+        inode.local_only = True
         inode.modes = int(Lease.READ | Lease.WRITE)
 
     # --- recalled
@@ -163,7 +163,7 @@ class Leases:
         """Return whether the shard may not yet have processed a lease's return."""
         return inode.ino in self._returned
 
-    def taken_in(self, inode: Inode) -> None:
+    def return_confirmed(self, inode: Inode) -> None:
         """Record that the shard has processed a lease's return."""
         self._returned.pop(inode.ino, None)
 
@@ -187,7 +187,7 @@ class Leases:
             nursery.start_soon(self._send, shard, tuple(inos))
 
     async def _send(self, shard: int, inos: tuple[int, ...]) -> None:
-        deadline = trio.current_time() + self._limits.patience_s
+        deadline = trio.current_time() + self._limits.timeout_s
         for ino in inos:
             self._fences.hold_ino(ino)
         try:

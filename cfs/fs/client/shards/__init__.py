@@ -1,9 +1,9 @@
-"""Speaking with shards.
+"""The client's communication with the metadata shards.
 
-router      finds the node that leads a group, and retries what may be retried
-session     leases' terms: opening, renewing, reasserting, giving back; the trust deadline
-shard_session  what is known of the session in one shard
-lane        numbers the mutations of one shard, batches them, repeats them until answered
-dependencies  which queued operations fail with one that was refused
-shapes      whether an answer is one to the operation that was sent
+router         finds the leader of a Raft group and retries transient failures
+session        opens, renews and reasserts sessions; tracks lease validity
+shard_session  the session state for one shard
+lane           sequences, batches and retries the mutations for one shard
+dependencies   decides which queued operations fail with a refused one
+shapes         validates that a result matches its operation
 """

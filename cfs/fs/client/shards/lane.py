@@ -63,7 +63,7 @@ PAUSE_MAX_S = 0.2
 Send = Callable[[meta.Mutate], Awaitable[meta.MutateReply]]
 
 
-class Numbers:
+class SequenceNumbers:
     """The mutation sequence numbers of one session in one shard."""
 
     __slots__ = ("_open", "held", "next")
@@ -86,25 +86,25 @@ class Numbers:
         self._open[first] = None
         return first, next(iter(self._open))
 
-    def answered(self, first: int) -> None:
+    def completed(self, first: int) -> None:
         """Mark the batch that starts at sequence number `first` as completed."""
         del self._open[first]
 
 
-class Waiting:
+class PendingOp:
     """A queued or in-flight operation and, once it completes, its result."""
 
     __slots__ = (
-        "abandoned", "at", "chained", "done", "error", "inos", "op", "result", "size", "told",
+        "abandoned", "at", "chained", "done", "error", "inos", "on_reply", "op", "result", "size",
         "unleased", "withdrawn",
     )  # fmt: skip
 
     def __init__(
-        self, op: Any, *, chained: bool = False, told: Callable[[Waiting], None] | None = None
+        self, op: Any, *, chained: bool = False, on_reply: Callable[[PendingOp], None] | None = None
     ) -> None:
         self.op = op
         self.chained = chained
-        self.told = told
+        self.on_reply = on_reply
         self.inos: tuple[int, ...] = ()
         """The inodes affected by a locally acknowledged operation; see `queue`."""
         self.done = trio.Event()
@@ -122,8 +122,8 @@ class Waiting:
     def settle(self) -> None:
         """Mark the operation as completed and run its callback."""
         self.done.set()
-        if self.told is not None:
-            self.told(self)
+        if self.on_reply is not None:
+            self.on_reply(self)
 
     @property
     def over(self) -> bool:
@@ -146,7 +146,7 @@ class Lane:
         *,
         shard: int,
         session: int,
-        numbers: Numbers,
+        numbers: SequenceNumbers,
         send: Send,
         nursery: trio.Nursery,
         limits: Limits,
@@ -161,9 +161,9 @@ class Lane:
         self._limits = limits
         self._overtake = overtake
         self._abandoned = abandoned
-        self._queue: deque[Waiting] = deque()
+        self._queue: deque[PendingOp] = deque()
         self._sent_at: dict[int, float] = {}
-        self._in_flight: set[Waiting] = set()
+        self._in_flight: set[PendingOp] = set()
         """Operations that have been sent and await a reply."""
         self._watching = False
         self._urgent = False
@@ -175,10 +175,10 @@ class Lane:
         *,
         chained: bool = False,
         lazy: bool = False,
-        told: Callable[[Waiting], None] | None = None,
-    ) -> Waiting:
-        """Queue an operation; get its result from `answer` or through the `told` callback."""
-        waiting = Waiting(op, chained=chained, told=told)
+        on_reply: Callable[[PendingOp], None] | None = None,
+    ) -> PendingOp:
+        """Queue an operation; get its result from `result` or through the `on_reply` callback."""
+        waiting = PendingOp(op, chained=chained, on_reply=on_reply)
         self._queue.append(waiting)
         if not lazy:
             self._urgent = True
@@ -202,7 +202,7 @@ class Lane:
         self._urgent = bool(self._queue)
         self._ready.set()
 
-    async def answer(self, waiting: Waiting, *, deadline: float) -> tuple[int, meta.OpResult]:
+    async def result(self, waiting: PendingOp, *, deadline: float) -> tuple[int, meta.OpResult]:
         """Wait until an operation is applied exactly once; return (applied index, result).
 
         Raises the operation's error, or DeadlineExceeded after `deadline`. After a timeout or
@@ -249,8 +249,8 @@ class Lane:
         self._watching = False
         self._pump()
 
-    def _take(self) -> list[Waiting]:
-        batch: list[Waiting] = []
+    def _take(self) -> list[PendingOp]:
+        batch: list[PendingOp] = []
         size = 0
         while self._queue and len(batch) < self._limits.batch_ops:
             if self._queue[0].error is not None:
@@ -291,7 +291,7 @@ class Lane:
                 await self._send_batch(batch, first, acked)
             finally:
                 self._in_flight.difference_update(batch)
-                self._numbers.answered(first)
+                self._numbers.completed(first)
                 del self._sent_at[first]
             if self._sent_at:
                 break
@@ -301,11 +301,11 @@ class Lane:
                 self._sent_at.pop(0, None)
         self._pump()
 
-    async def _send_batch(self, batch: list[Waiting], first: int, acked: int) -> None:
+    async def _send_batch(self, batch: list[PendingOp], first: int, acked: int) -> None:
         """Send a batch until every operation has a result; retries keep their numbers."""
         pause_s = PAUSE_MIN_S
         done, step = 0, len(batch)
-        skipped: list[Waiting] = []
+        skipped: list[PendingOp] = []
         while done < len(batch):
             part = batch[done : done + step]
             try:
@@ -337,12 +337,12 @@ class Lane:
             self._queue.extendleft(reversed(skipped))
             self._urgent = True
 
-    def _settle(self, waiting: Waiting) -> None:
+    def _settle(self, waiting: PendingOp) -> None:
         waiting.settle()
         if waiting.abandoned and waiting.failure is None:
             self._abandoned(waiting.op)
 
-    async def _send_part(self, part: list[Waiting], first: int, acked: int) -> meta.MutateReply:
+    async def _send_part(self, part: list[PendingOp], first: int, acked: int) -> meta.MutateReply:
         """Send operations in one request, or raise the first one's dependency error."""
         if part[0].error is not None:
             raise part[0].error
@@ -356,7 +356,7 @@ class Lane:
         )
         return await self._send(request)
 
-    def _fail(self, waiting: Waiting, error: CfsError, behind: list[Waiting]) -> None:
+    def _fail(self, waiting: PendingOp, error: CfsError, behind: list[PendingOp]) -> None:
         """Fail an operation with an error that leaves its outcome unknown."""
         if waiting.error is None:
             waiting.error = error
@@ -365,7 +365,7 @@ class Lane:
         if not waiting.chained:
             self._abandoned(waiting.op)
 
-    def _fail_dependents(self, failed: Waiting, behind: list[Waiting]) -> None:
+    def _fail_dependents(self, failed: PendingOp, behind: list[PendingOp]) -> None:
         """Mark the chained operations that must not run after `failed`, directly or not.
 
         `behind` is the rest of its batch. The marked ones are settled when their turn comes.
@@ -384,7 +384,7 @@ class Lane:
                 lost.append(waiting)
 
 
-class Follow:
+class PiggybackedSetAttr:
     """A `SetAttr` that may share a round trip with the file's commit."""
 
     __slots__ = ("_lane", "_waiting", "op")
@@ -392,7 +392,7 @@ class Follow:
     def __init__(self, op: meta.SetAttr) -> None:
         self.op = op
         self._lane: Lane | None = None
-        self._waiting: Waiting | None = None
+        self._waiting: PendingOp | None = None
 
     @property
     def begun(self) -> bool:
@@ -404,8 +404,8 @@ class Follow:
         if self._waiting is None:
             self._lane, self._waiting = lane, lane.enqueue(self.op)
 
-    async def answer(self, deadline: float) -> tuple[int, meta.OpResult]:
-        """Wait for the operation's result, like `Lane.answer`. Call after `begin`."""
+    async def result(self, deadline: float) -> tuple[int, meta.OpResult]:
+        """Wait for the operation's result, like `Lane.result`. Call after `begin`."""
         assert self._lane is not None
         assert self._waiting is not None
-        return await self._lane.answer(self._waiting, deadline=deadline)
+        return await self._lane.result(self._waiting, deadline=deadline)

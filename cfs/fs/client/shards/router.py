@@ -14,7 +14,7 @@ from cfs.core.ids import ROOT_GROUP
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.ports import MapView
 from cfs.net.leaders import Leaders
-from cfs.net.ports import EagerCalls, Told
+from cfs.net.ports import EagerCalls, ReplyCallback
 
 _LOG = structlog.get_logger()
 
@@ -35,7 +35,7 @@ class Router:
         self._leaders = Leaders(
             self._call, self.voters, attempt_s=limits.attempt_s, refresh=self._refresh
         )
-        self.ask = self._leaders.ask
+        self.call = self._leaders.call
         self.forget = self._leaders.forget
 
     def site(self) -> int:
@@ -59,7 +59,7 @@ class Router:
         reply, _ = await self._calls.call(node, method, request, timeout_s=timeout_s)
         return reply
 
-    def start_call(self, node: int, method: str, request: Any, on_reply: Told) -> None:
+    def start_call(self, node: int, method: str, request: Any, on_reply: ReplyCallback) -> None:
         """Start a call to a specific node, without retries or waiting; see `EagerCalls`."""
         self._calls.start_call(node, method, request, on_reply, timeout_s=self._limits.attempt_s)
 
@@ -92,7 +92,7 @@ class Router:
 
 async def new_session(router: Router, name: str, *, deadline: float) -> int:
     """Request a new, unique session id from the root group."""
-    reply = await router.ask(
+    reply = await router.call(
         ROOT_GROUP, "root.session", root.NewSession(client=name), deadline=deadline
     )
     assert isinstance(reply, root.NewSessionReply)

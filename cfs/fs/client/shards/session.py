@@ -29,14 +29,14 @@ from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.leases.queue import Queue
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.ports import Holder
-from cfs.fs.client.shards.lane import Lane, Numbers
+from cfs.fs.client.shards.lane import Lane, SequenceNumbers
 from cfs.fs.client.shards.router import Router
 from cfs.fs.client.shards.shard_session import ShardSession
 from cfs.net.tasks import open_tasks
 
 _LOG = structlog.get_logger()
 
-GOODBYE_S = 2.0
+CLOSE_TIMEOUT_S = 2.0
 ADOPTED_S = 3.0
 """Lease term assumed for a session taken over from another process, until it is known."""
 DROPS_MAX = 4096
@@ -58,7 +58,7 @@ class Session:
         self._shards: dict[int, ShardSession] = {}
         self._nursery: trio.Nursery | None = None
         self._reasserting: set[int] = set()
-        self._numberings: dict[int, Numbers] = {}
+        self._numberings: dict[int, SequenceNumbers] = {}
         self._stopped = False
 
     async def start(self, nursery: trio.Nursery, session: int) -> None:
@@ -89,7 +89,7 @@ class Session:
         state = self._shards.get(shard_of(Ino(ino)))
         return state is not None and state.trash
 
-    def known(self, shard: int) -> ShardSession | None:
+    def shard_state(self, shard: int) -> ShardSession | None:
         """Return the session state for a shard, if the shard is in use."""
         return self._shards.get(shard)
 
@@ -124,7 +124,7 @@ class Session:
             numbers.held = True
         return True
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Resume a suspended session; the cache is valid again after the next renewal."""
         self._stopped = False
         for shard, numbers in self._numberings.items():
@@ -141,7 +141,7 @@ class Session:
     def adopt(self, numbering: dict[int, int]) -> None:
         """Continue another process's sequence numbers and reassert its session."""
         for shard, number in numbering.items():
-            state = self._enter(shard, Numbers(number))
+            state = self._enter(shard, SequenceNumbers(number))
             state.term_s = ADOPTED_S  # marks it as already open, so pins are reasserted
             self._reassert(state)
 
@@ -156,12 +156,12 @@ class Session:
     async def mutate(self, shard: int, op: Any, *, deadline: float) -> tuple[int, meta.OpResult]:
         """Apply an operation exactly once, after the queue; return (applied index, result)."""
         touched = self._holder.touched(op)
-        async with self._queue.alone(op, touched, deadline):
+        async with self._queue.synchronous(op, touched, deadline):
             state = self._shards.get(shard)
             if state is None or trio.current_time() >= state.trust_until:
                 state = await self.ensure(shard, deadline)
-            underway = self._queue.underway
-            return await underway.answer(state.names, op, touched, self._holder, deadline)
+            in_flight = self._queue.in_flight
+            return await in_flight.send(state.names, op, touched, self._holder, deadline)
 
     def trusted_lane(self, shard: int) -> Lane | None:
         """Return the shard's data lane if its leases are currently valid."""
@@ -181,12 +181,12 @@ class Session:
         if state is not None:
             state.drops[ino] = state.drops.get(ino, 0) | modes
 
-    def part(self, ino: int) -> None:
+    def release_later(self, ino: int) -> None:
         """Release the READ lease on `ino` once the kernel's cache of it has timed out."""
         self._fences.close_ino(ino)
         state = self._shards.get(shard_of(Ino(ino)))
         if state is not None:
-            state.parting[ino] = state.trust_until
+            state.deferred_drops[ino] = state.trust_until
 
     def drop_pin(self, ino: int) -> None:
         """Release the OPEN pin of `ino` with the next renewal."""
@@ -200,7 +200,7 @@ class Session:
         if state is None:
             return
         if modes & Lease.READ:
-            state.parting.pop(ino, None)
+            state.deferred_drops.pop(ino, None)
         if ino not in state.drops:
             return
         state.drops[ino] &= ~modes
@@ -209,14 +209,14 @@ class Session:
 
     # --- opening
 
-    def _enter(self, shard: int, numbers: Numbers | None = None) -> ShardSession:
+    def _enter(self, shard: int, numbers: SequenceNumbers | None = None) -> ShardSession:
         assert self._nursery is not None, "start the session first"
         nursery = self._nursery
-        numbers = self._numberings[shard] = numbers or Numbers()
+        numbers = self._numberings[shard] = numbers or SequenceNumbers()
 
         async def send(request: meta.Mutate) -> meta.MutateReply:
             while True:
-                deadline = trio.current_time() + self._limits.patience_s
+                deadline = trio.current_time() + self._limits.timeout_s
                 try:
                     reply = await self._call(shard, "meta.mutate", request, deadline)
                 except DeadlineExceeded:
@@ -252,7 +252,7 @@ class Session:
         while True:
             seen = state.trust_until
             try:
-                return await self._router.ask(group, method, request, deadline=deadline)
+                return await self._router.call(group, method, request, deadline=deadline)
             except SessionUnknown:
                 await self._open(state, deadline, seen)
             except SessionExpired:
@@ -278,7 +278,7 @@ class Session:
                 _LOG.warning("session_expired", shard=shard, session=self.id)
                 state.trust_until = -math.inf
                 state.drops.clear()
-                state.parting.clear()
+                state.deferred_drops.clear()
                 state.data.session_expired()
                 self._holder.expired(shard)
                 await self._assert(state, (), deadline, renewed=True)
@@ -286,7 +286,7 @@ class Session:
                 self._nursery.start_soon(self._holder.reopened, shard)
 
     def _held(self, state: ShardSession) -> list[Held]:
-        held = dict.fromkeys(state.parting, int(Lease.READ))
+        held = dict.fromkeys(state.deferred_drops, int(Lease.READ))
         held |= {lease.ino: lease.modes for lease in self._holder.held(state.shard)}
         for ino in self._pins_in_use(state):
             held[ino] = held.get(ino, 0) | int(Lease.OPEN)
@@ -302,7 +302,7 @@ class Session:
     ) -> None:
         request = meta.OpenSession(shard=state.shard, session=self.id, held=held, renewed=renewed)
         sent = trio.current_time()
-        reply = await self._router.ask(
+        reply = await self._router.call(
             group_of(ShardId(state.shard)), "meta.session", request, deadline=deadline
         )
         assert isinstance(reply, meta.OpenSessionReply)
@@ -351,7 +351,7 @@ class Session:
         async def send_end(node: int, shards: list[int]) -> None:
             request = meta.Renew(session=self.id, shards=tuple(shards), end=True)
             try:
-                await self._router.call_node(node, "meta.renew", request, timeout_s=GOODBYE_S)
+                await self._router.call_node(node, "meta.renew", request, timeout_s=CLOSE_TIMEOUT_S)
             except CfsError as error:  # refusals too: ending the session is best effort
                 _LOG.debug("session_end_failed", node=node, error=str(error))
 
@@ -378,14 +378,14 @@ class Session:
             return
         for lease in drops:
             self._fences.release_ino(lease.ino)
-        failed = set(reply.not_led) | set(reply.unknown)
+        failed = set(reply.not_leader) | set(reply.unknown)
         for state in states:
             if state.shard not in failed:
                 if sent + state.term_s >= state.trust_until:  # replies may overtake each other
                     state.trust_until, state.trash = sent + state.term_s, reply.trash
                     state.full = state.shard in reply.full
                 continue
-            if state.shard in reply.not_led:
+            if state.shard in reply.not_leader:
                 self._router.forget(group_of(ShardId(state.shard)), node)
             self._reassert(state)
 
@@ -393,8 +393,8 @@ class Session:
         drops: list[Held] = []
         now = trio.current_time()
         for state in states:
-            while state.parting and next(iter(state.parting.values())) <= now:
-                del state.parting[ino := next(iter(state.parting))]
+            while state.deferred_drops and next(iter(state.deferred_drops.values())) <= now:
+                del state.deferred_drops[ino := next(iter(state.deferred_drops))]
                 state.drops[ino] = state.drops.get(ino, 0) | Lease.READ
             later = {ino: state.drops.pop(ino) for ino in self._pins_in_use(state)}
             while state.drops and len(drops) < DROPS_MAX:
@@ -423,7 +423,7 @@ class Session:
 
     async def _reassert_one(self, state: ShardSession, seen: float) -> None:
         try:
-            await self._open(state, trio.current_time() + self._limits.patience_s, seen)
+            await self._open(state, trio.current_time() + self._limits.timeout_s, seen)
         except CfsError as error:
             _LOG.warning("reassert_failed", shard=state.shard, error=str(error))
         finally:

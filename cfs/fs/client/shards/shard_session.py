@@ -13,8 +13,8 @@ class ShardSession:
     """The state of the client's session in one shard."""
 
     __slots__ = (
-        "at", "data", "drops", "full", "limits", "names", "opened", "opening", "parting", "shard",
-        "term_s", "trash", "trust_until",
+        "at", "data", "deferred_drops", "drops", "full", "limits", "names", "opened", "opening",
+        "shard", "term_s", "trash", "trust_until",
     )  # fmt: skip
 
     def __init__(self, shard: int, data: Lane, names: Lane) -> None:
@@ -35,5 +35,5 @@ class ShardSession:
         self.trust_until = -math.inf
         self.opening = trio.Lock()
         self.drops: dict[int, int] = {}
-        self.parting: dict[int, float] = {}
+        self.deferred_drops: dict[int, float] = {}
         """READ leases to release, each with the time at which the kernel's cache expires."""

@@ -59,7 +59,7 @@ class MountOptions(msgspec.Struct, frozen=True, kw_only=True):
     with the tasks behind `files` cannot commit.
     """
 
-    def words(self) -> set[str]:
+    def option_strings(self) -> set[str]:
         """Return the option strings for libfuse and fusermount3."""
         name = self.name.replace("\\", "\\\\").replace(",", "\\,")
         words = {"default_permissions", f"fsname={name}", "subtype=cfs"}

@@ -23,8 +23,8 @@ from cfs.core.api.meta import Attr, Caller
 ROOT_NODE = 1
 """The FUSE node id of a mount's root directory."""
 NOBODY = 65_534
-REMEMBERED_S = 1.0
-REMEMBERED_MAX = 1024
+GROUP_CACHE_S = 1.0
+GROUP_CACHE_MAX = 1024
 """Maximum number of threads with cached groups. A cache miss costs 12 µs of CPU."""
 GROUPS_MAX = 65_536
 """Maximum number of supplementary groups per thread: Linux's NGROUPS_MAX."""
@@ -96,7 +96,7 @@ def groups_of(pid: int) -> tuple[int, ...]:
     return () if thread is None else thread.groups
 
 
-class Maker(TypedDict):
+class Creator(TypedDict):
     """The owner of a new inode, and the credentials used to create it."""
 
     uid: int
@@ -135,13 +135,13 @@ class Callers:
             gid = gid or NOBODY
             groups = tuple(group for group in groups if group)
         caller = Caller(uid, gid, groups)
-        if len(self._cache) >= REMEMBERED_MAX:
+        if len(self._cache) >= GROUP_CACHE_MAX:
             self._cache.clear()
-        self._cache[key] = self._now() + REMEMBERED_S, caller
+        self._cache[key] = self._now() + GROUP_CACHE_S, caller
         return caller
 
 
-def outward(root: int, notify: Callable[[int, _T], None]) -> Callable[[int, _T], None]:
+def with_root_node(root: int, notify: Callable[[int, _T], None]) -> Callable[[int, _T], None]:
     """Wrap a kernel notifier to translate the mount's root inode to FUSE node id 1."""
 
     def translated(ino: int, argument: _T) -> None:

@@ -16,7 +16,7 @@ ERRNO: tuple[tuple[type[CfsError], int | None], ...] = (
 )
 """The errno for each error class. The first matching row wins."""
 
-LOUD = frozenset({errno.EIO, errno.ETIMEDOUT})
+LOGGED_ERRNOS = frozenset({errno.EIO, errno.ETIMEDOUT})
 """The errno values that are logged when a request fails with them."""
 
 

@@ -101,7 +101,7 @@ class Invalidator:
 
     async def invalidate(self, ino: int) -> None:
         """Invalidate an inode's attributes and pages; return when its lease may be released."""
-        if self._stopped or not self._inodes.known(ino):
+        if self._stopped or not self._inodes.is_cached(ino):
             return
         pending = self._pending.get(ino)
         if pending is None:
@@ -112,7 +112,7 @@ class Invalidator:
 
     async def drop_attributes(self, inos: Sequence[int]) -> None:
         """Invalidate only the attributes of these inodes; never waits for a page or a lock."""
-        cached = [ino for ino in inos if self._inodes.known(ino)]
+        cached = [ino for ino in inos if self._inodes.is_cached(ino)]
         if cached and not self._stopped:
             await self._drop_attributes(cached)
 
@@ -124,7 +124,7 @@ class Invalidator:
         each of thousands of files would halve a client's file creation rate.
         """
         in_flight = [self._pending[ino] for ino in inos if ino in self._pending]
-        cached = [ino for ino in inos if self._inodes.known(ino) and ino not in self._pending]
+        cached = [ino for ino in inos if self._inodes.is_cached(ino) and ino not in self._pending]
         if cached and not self._stopped:
             await self._drop_attributes(cached)
             if self._end_names is not None:
@@ -158,10 +158,10 @@ class Invalidator:
         """
         while (earlier := self._stores.get(ino)) is not None:
             await earlier.wait()
-        if self._stopped or self._store is None or not self._inodes.known(ino):
+        if self._stopped or self._store is None or not self._inodes.is_cached(ino):
             return
         if len(data) % PAGE:
-            self._inodes.ended(ino, offset + len(data))
+            self._inodes.padded(ino, offset + len(data))
         done = self._stores[ino] = trio.Event()
         try:
             await trio.to_thread.run_sync(self._store, ino, offset, data, limiter=self._limiter)
@@ -184,20 +184,20 @@ class Invalidator:
         while (pending := self._pending.get(ino)) is not None:
             await pending.done.wait()
 
-    def hides(self, ino: int, size: int) -> bool:
+    def padding_hides(self, ino: int, size: int) -> bool:
         """Return whether zero padding in a cached page could hide data of a file of this size."""
         if self._inodes.ends.get(ino, size) < size:
             return True
         drop = self._ends.get(ino)
         return drop is not None and drop.end < size
 
-    async def grown(self, ino: int, size: int) -> None:
+    async def before_size(self, ino: int, size: int) -> None:
         """Wait until the kernel can safely be given `size` as a file's size.
 
         Pages read in the meantime extend to that size, so the loop repeats only if the file is
         truncated again.
         """
-        while self.hides(ino, size) and not self._stopped:
+        while self.padding_hides(ino, size) and not self._stopped:
             drop = self._ends.get(ino)
             if drop is None:
                 assert self._nursery is not None, "start the invalidator first"

@@ -53,7 +53,7 @@ class Inodes:
 
     def report_to(self, unlinked: Unlinked) -> None:
         """Let a client know which of its unlinked files the kernel still refers to."""
-        unlinked.referenced, self.on_forget = self.known, unlinked.forgotten
+        unlinked.referenced, self.on_forget = self.is_cached, unlinked.forgotten
 
     def __len__(self) -> int:
         return len(self._counts)
@@ -79,7 +79,7 @@ class Inodes:
                 self.reowned.discard(ino)
                 self.sticky.discard(ino)
 
-    def shown(self, attr: Attr, *, set_here: bool = False) -> None:
+    def reported(self, attr: Attr, *, set_here: bool = False) -> None:
         """Record attributes reported to the kernel; `set_here` marks a reply to SETATTR."""
         ino, owner = attr.ino, attr.uid << 32 | attr.gid
         before = self._owners.get(ino, 0)
@@ -94,16 +94,18 @@ class Inodes:
 
     def has_owner(self, attr: Attr) -> bool:
         """Return whether the kernel has an inode cached with this uid and gid."""
-        return self.known(attr.ino) and self._owners.get(attr.ino, 0) == attr.uid << 32 | attr.gid
+        return (
+            self.is_cached(attr.ino) and self._owners.get(attr.ino, 0) == attr.uid << 32 | attr.gid
+        )
 
-    def ended(self, ino: int, end: int, reader: int = 0) -> None:
+    def padded(self, ino: int, end: int, reader: int = 0) -> None:
         """Record that the kernel has padded a cached page with zeroes from offset `end`."""
         if not self.writes_back:
             alone = ino not in self.ends or self._readers.get(ino) == reader
             self._readers[ino] = reader if alone else 0
             self.ends[ino] = min(end, self.ends.get(ino, end))
 
-    def cut(self, ino: int, size: int) -> None:
+    def truncated(self, ino: int, size: int) -> None:
         """Record a local truncate, after which the kernel pads the last page with zeroes."""
         if size and not self.writes_back:
             self.ends[ino] = size
@@ -130,7 +132,7 @@ class Inodes:
         """Return the kernel's lookup count for each cached inode."""
         return dict(self._counts)
 
-    def doubtful(self) -> tuple[int, ...]:
+    def with_pages(self) -> tuple[int, ...]:
         """Return the inodes that may have pages in the kernel's cache."""
         return tuple(self.tainted | self._kept.keys())
 
@@ -139,7 +141,7 @@ class Inodes:
         self._counts = dict(counts)
         self.tainted = set(tainted)
 
-    def known(self, ino: int) -> bool:
+    def is_cached(self, ino: int) -> bool:
         """Return whether the kernel may have an inode cached."""
         return ino in self._counts or ino == self._root
 

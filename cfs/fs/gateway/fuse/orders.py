@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from cfs.core.api.meta import Attr, Caller
-from cfs.core.api.trees import ControlJob, TakeTree
+from cfs.core.api.trees import CloneTree, ControlJob
 from cfs.core.errors import CfsError, FsError
 from cfs.core.formats import UNREADABLE
 
@@ -28,7 +28,7 @@ ATTRIBUTE = "system.cfs.order"
 ORDER_BYTES_MAX = 8188
 
 
-class Order(msgspec.Struct, frozen=True, kw_only=True):
+class ControlRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A control request from a `cfs` command to a mount.
 
     `sync` commits all changes. `job` queries or controls a job. Otherwise the cluster clones or
@@ -49,7 +49,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
     rate: int | None = None
 
 
-async def carry_out(
+async def execute(
     files: Files, root: int, directory: int, caller: Caller | None, order: bytes
 ) -> bytes:
     """Execute a control request and return the encoded reply, which includes any error."""
@@ -63,7 +63,7 @@ async def carry_out(
 async def _execute(
     files: Files, root: int, directory: int, caller: Caller | None, order: Any
 ) -> dict[str, Any]:
-    request = msgspec.convert(order, Order)
+    request = msgspec.convert(order, ControlRequest)
     if request.sync:
         await files.sync()
         return {}
@@ -82,7 +82,7 @@ async def _execute(
     if request.restore and (attr := await files.getattr(source)).nlink == 0 and request.name:
         return await _copy_from_trash(files, attr, directory, request.name, caller)
     return await files.take_tree(
-        TakeTree(
+        CloneTree(
             source=source, parent=directory, name=request.name, path=request.path,
             restore=request.restore, remove=request.remove, caller=caller, rate=request.rate,
         )

@@ -25,7 +25,7 @@ from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
 from cfs.core.meta import access, acl
 from cfs.fs.client.files import Files
-from cfs.fs.gateway.fuse.callers import NO_ID, NOBODY, Callers, Capability, Maker, read_thread
+from cfs.fs.gateway.fuse.callers import NO_ID, NOBODY, Callers, Capability, Creator, read_thread
 from cfs.fs.gateway.fuse.known_inodes import Inodes
 
 _T = TypeVar("_T")
@@ -79,7 +79,7 @@ class Permissions:
 
     # --- new inodes
 
-    def maker(self, origin: Origin, mode: int = 0) -> Maker:
+    def creator(self, origin: Origin, mode: int = 0) -> Creator:
         """Return the owner of a new inode and the caller; `mode` is that of a new file."""
         unchecked = mode & _RUNS_AS_GROUP == _RUNS_AS_GROUP and not self.kernel_strips_group_id
         caller = self.credentials(origin) if unchecked else self.caller(origin)
@@ -91,15 +91,15 @@ class Permissions:
         self, origin: Origin, name: Name, mode: int, flags: int, umask: int
     ) -> tuple[int, Attr]:
         """Create and open a file, as `Files.create_file` does."""
-        create, maker = self._files.create_file, self.maker(origin, mode)
-        if maker["caller"] is None:
+        create, creator = self._files.create_file, self.creator(origin, mode)
+        if creator["caller"] is None:
             try:
-                return await create(*name, mode, flags | os.O_EXCL, umask=umask, **maker)
+                return await create(*name, mode, flags | os.O_EXCL, umask=umask, **creator)
             except FsError as error:
                 if error.errno != errno.EEXIST or flags & os.O_EXCL:
                     raise
-            maker["caller"] = self.credentials(origin)
-        return await create(*name, mode, flags, umask=umask, **maker)
+            creator["caller"] = self.credentials(origin)
+        return await create(*name, mode, flags, umask=umask, **creator)
 
     # --- changes that only the owner may make
 

@@ -32,7 +32,7 @@ _POINTER = ctypes.c_void_p
 _CLIENT = re.compile(rf"(?:OPTS=|,){re.escape(OPTION)}=([^, ]*)")
 
 
-def tell(mountpoint: str, source: str, directory: Path, *, network: bool = True) -> None:
+def register(mountpoint: str, source: str, directory: Path, *, network: bool = True) -> None:
     """Replace a mount point's utab entries with a new one; `network` adds `_netdev`."""
     library = _library()
     if library is None or os.geteuid():

@@ -10,15 +10,21 @@ from functools import partial
 
 from cfs.core.errors import CfsError
 from cfs.fs.client.files import Files
-from cfs.fs.gateway.s3.api.acl_operations import AccessLists
+from cfs.fs.gateway.s3.api.acl_operations import AclOperations
 from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations
 from cfs.fs.gateway.s3.api.cors import granted
-from cfs.fs.gateway.s3.api.fixed import FixedAnswers
+from cfs.fs.gateway.s3.api.fixed import FixedResponses
 from cfs.fs.gateway.s3.api.form_operations import Check, FormOperations
 from cfs.fs.gateway.s3.api.lock_operations import LockOperations
 from cfs.fs.gateway.s3.api.members import ENCRYPTION, checked
 from cfs.fs.gateway.s3.api.object_operations import ObjectOperations
-from cfs.fs.gateway.s3.api.operations import COPIES, Operation, missing, table_of, word_of
+from cfs.fs.gateway.s3.api.operations import (
+    COPIES,
+    Operation,
+    not_implemented,
+    subresource_of,
+    table_of,
+)
 from cfs.fs.gateway.s3.api.removal_operations import RemovalOperations
 from cfs.fs.gateway.s3.api.settings_operations import SettingsOperations
 from cfs.fs.gateway.s3.api.sharing_operations import SharingOperations
@@ -32,14 +38,14 @@ from cfs.fs.gateway.s3.objects.buckets import Buckets
 from cfs.fs.gateway.s3.objects.expiry import Expiry
 from cfs.fs.gateway.s3.objects.listing import Lister
 from cfs.fs.gateway.s3.objects.migration import Migration
-from cfs.fs.gateway.s3.objects.tree import Tree, anew
+from cfs.fs.gateway.s3.objects.tree import Tree, retry_on_enoent
 from cfs.fs.gateway.s3.objects.uploads import Uploads
 from cfs.fs.gateway.s3.objects.versions import Versions
 from cfs.fs.gateway.s3.objects.writing import Writer
 from cfs.fs.gateway.s3.protocol.errors import S3Error, by_http_status
 from cfs.fs.gateway.s3.protocol.hosts import Hosts
 from cfs.fs.gateway.s3.protocol.query_headers import with_query_headers
-from cfs.fs.gateway.s3.protocol.request import Ask, taken_apart
+from cfs.fs.gateway.s3.protocol.request import S3Request, split_path
 from cfs.fs.gateway.s3.protocol.responses import failure, refusal
 from cfs.net.http.message import Request, Response
 from cfs.net.http.proxies import TrustedProxies
@@ -93,10 +99,10 @@ class Gateway:
             settings,
             objects,
             uploads,
-            FixedAnswers(buckets),
+            FixedResponses(buckets),
             VersionOperations(buckets, lister, versions),
             FormOperations(buckets, writer, objects, self._authenticate),
-            AccessLists(buckets, objects),
+            AclOperations(buckets, objects),
             RemovalOperations(buckets, tree, versions, locks),
             SharingOperations(buckets, files),
             locks,
@@ -111,7 +117,7 @@ class Gateway:
         more = {"x-amz-request-id": request.id}
         if "origin" in request.headers and request.method != "OPTIONS":
             with suppress(CfsError):
-                bucket, _ = taken_apart(self._hosts.path(request))
+                bucket, _ = split_path(self._hosts.path(request))
                 method = request.headers.get(_REQUEST_METHOD, request.method)
                 more |= await self._cors_headers(request, bucket, method)
         response.headers = _safe_headers({**response.headers, **more})
@@ -120,7 +126,7 @@ class Gateway:
     async def _dispatch(self, request: Request) -> Response:
         query = parse_query(request.query)
         path = self._hosts.path(request)
-        bucket, key = taken_apart(path)
+        bucket, key = split_path(path)
         if request.method == "OPTIONS":
             return await self._preflight(request, bucket)
         values = dict(query)
@@ -129,8 +135,8 @@ class Gateway:
         signed = await self._authenticate(
             lambda keys, now_s: verify(request, query, keys, now_s, path)
         )
-        ask = Ask(
-            request=checked(operation.name, effective, values),
+        s3_request = S3Request(
+            http=checked(operation.name, effective, values),
             query=values,
             bucket=bucket,
             key=key,
@@ -140,16 +146,16 @@ class Gateway:
             access=self._access.table,
         )
         # only requests without a body can be retried
-        retrying = partial(anew, partial(operation.run, ask))
+        retrying = partial(retry_on_enoent, partial(operation.run, s3_request))
         if request.method in {"GET", "HEAD"}:
             return await retrying()
         lost_count = self._queue.lost_count
-        response = await (retrying() if operation.name in COPIES else operation.run(ask))
+        response = await (retrying() if operation.name in COPIES else operation.run(s3_request))
         if self._queue.lost_count != lost_count:  # the lost changes may be this request's
             raise S3Error(
                 "ServiceUnavailable", "changes were lost before they were committed; try again"
             )
-        if ask.headers.get(ENCRYPTION):  # all data is encrypted
+        if s3_request.headers.get(ENCRYPTION):  # all data is encrypted
             response.headers = {**response.headers, ENCRYPTION: "AES256"}
         return response
 
@@ -157,11 +163,11 @@ class Gateway:
         self, request: Request, query: Mapping[str, str], bucket: str, key: bytes
     ) -> Operation:
         level = "object" if key else "bucket" if bucket else "service"
-        subresource = word_of(request.method, level, query)
+        subresource = subresource_of(request.method, level, query)
         copies = "+copy" if key and "x-amz-copy-source" in request.headers else ""
         operation = self._table.get((request.method, level, subresource + copies))
         if operation is None:
-            raise missing(request.method, level, subresource, query)
+            raise not_implemented(request.method, level, subresource, query)
         return operation
 
     async def _preflight(self, request: Request, bucket: str) -> Response:

@@ -32,14 +32,14 @@ from cfs.net.tasks import open_tasks
 _LOG = structlog.get_logger()
 
 EVERY_SESSION = 0
-LOOK_S = 1.0
+POLL_S = 1.0
 """Poll interval. A journal open at two polls is replayed; live clients commit sooner."""
-AGAIN_S = 0.1
+RETRY_S = 0.1
 """Delay before asking an unresponsive replica for its records again."""
 COLLECT_S = 5.0
 """After this long, a pending collection is logged and its waiters get Unavailable."""
 
-Ask = Callable[[int, Collect], Awaitable[Collected]]
+FetchRecords = Callable[[int, Collect], Awaitable[Collected]]
 """Fetches the journal records of a node, which may be this one."""
 
 
@@ -107,18 +107,18 @@ class Replayer:
             raise
         self._blocked -= block
 
-    async def run(self, fetch: Ask) -> None:
+    async def run(self, fetch: FetchRecords) -> None:
         """Replay the records of earlier terms, then uncommitted journals, until cancelled."""
         while not self._collected.is_set():
             try:
                 await self._replay(await self._collect(fetch))
             except Retryable:
-                await trio.sleep(AGAIN_S)
+                await trio.sleep(RETRY_S)
             else:
                 self._collected.set()
         seen: set[JournalId] = set()
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             before, seen = seen, {record.journal for record in self._records()}
             with suppress(Retryable):  # retried at the next poll
                 for session in sorted({old.session for old in before & seen}):
@@ -142,7 +142,7 @@ class Replayer:
             self._abandoned -= abandoned
             self._blocked -= abandoned
 
-    async def _collect(self, fetch: Ask) -> list[JournalRecord]:
+    async def _collect(self, fetch: FetchRecords) -> list[JournalRecord]:
         """Return the records of as many voters as an election needs: see `raft.election`."""
         group, config = self._group.group, self._group.config
         voters = sorted(voters_of(config))
@@ -153,7 +153,7 @@ class Replayer:
                 try:
                     replies[node] = await fetch(node, Collect(group=group, term=self._term))
                 except CfsError:
-                    await trio.sleep(AGAIN_S)
+                    await trio.sleep(RETRY_S)
             vote = joint_vote(config, {n: True for n, a in replies.items() if not a.doubtful})
             if vote is Outcome.WON or unanimous(config, dict.fromkeys(replies, True)):
                 tasks.cancel_scope.cancel()

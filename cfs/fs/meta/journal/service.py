@@ -21,19 +21,21 @@ from cfs.core.ids import GroupId, Ino, group_of, shard_of, shard_of_group
 from cfs.core.meta import journal, read
 from cfs.fs.meta.leases.leases import not_owned
 from cfs.fs.meta.replicas.host import Group, Host
-from cfs.fs.meta.shard.led import Belongs, LedShard
+from cfs.fs.meta.shard.leader import Belongs, ShardLeader
 from cfs.fs.meta.transactions.leaders import CALL_S, Leaders
 from cfs.net.handlers import Context, Handler
 from cfs.net.tasks import run_all
 
-LOOK_S = 0.3
+POLL_S = 0.3
 """How often to drop obsolete records and check on recovering replicas."""
 
 
 class JournalService:
     """Serves the journal methods for all replicas on one node."""
 
-    def __init__(self, host: Host, leader_of: Callable[[int], LedShard], belongs: Belongs) -> None:
+    def __init__(
+        self, host: Host, leader_of: Callable[[int], ShardLeader], belongs: Belongs
+    ) -> None:
         self._host = host
         self._leader_of = leader_of
         self._belongs = belongs
@@ -55,7 +57,7 @@ class JournalService:
             group.end_doubt()
 
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             groups = [g for g in self._host.groups.values() if g.has_journals and not g.paused]
             with suppress(CfsError):  # retried at the next poll
                 for group in groups:
@@ -75,7 +77,7 @@ class JournalService:
         voters: tuple[int, ...] = ()
         if group.is_leader:
             leader = self._leader_of(shard)
-            leader.table.known(session, peer)
+            leader.table.require_session(session, peer)
             if leader.freezer.epoch or not leader.replayer.admits(record):
                 raise Unavailable(f"shard {shard} accepts no record of this journal now: commit")
             voters = group.config.voters

@@ -6,10 +6,10 @@ import trio
 
 from cfs.core.api.insight import GetHoldersReply, HolderInfo
 from cfs.core.meta import file_locks, read
-from cfs.fs.meta.shard.led import LedShard
+from cfs.fs.meta.shard.leader import ShardLeader
 
 
-def holders(leader: LedShard, ino: int) -> GetHoldersReply:
+def holders(leader: ShardLeader, ino: int) -> GetHoldersReply:
     """Return the sessions that hold leases or locks on an inode, and the reasons to wait."""
     state, table = leader.group.state, leader.table
     held: dict[int, list[str]] = {}

@@ -53,7 +53,7 @@ class Session:
         self.doomed = False
         self.reconnected = trio.Event()
 
-    def hear(self, peer: Peer) -> None:
+    def bind(self, peer: Peer) -> None:
         """Bind the session to the connection `peer`. Raises Refused for another member."""
         if peer is not self.peer:
             if (peer.role, peer.name) != self.owner:
@@ -97,7 +97,7 @@ class LeaseTable:
 
     # --- sessions
 
-    def known(self, session: int, peer: Peer) -> Session:
+    def require_session(self, session: int, peer: Peer) -> Session:
         """Return a session that is open with this leader.
 
         Raises SessionUnknown, SessionExpired, or Refused if it belongs to another member.
@@ -106,7 +106,7 @@ class LeaseTable:
         if entry is None:
             message = f"session {session} is not open with this leader; open it, then retry"
             raise SessionUnknown(message)
-        entry.hear(peer)
+        entry.bind(peer)
         if entry.doomed:
             raise SessionExpired(f"session {session} did not answer a recall in time")
         return entry
@@ -118,14 +118,14 @@ class LeaseTable:
             entry = self.sessions[session] = Session(session, peer, trio.current_time())
             for lease in held:
                 self._add(entry, lease.ino, lease.modes)
-        entry.hear(peer)
+        entry.bind(peer)
         entry.renewed_at = max(entry.renewed_at, trio.current_time())
         entry.reconnected.set()
         entry.reconnected = trio.Event()
         self.settle(session)
         return entry
 
-    def give_time(self, seconds: float) -> None:
+    def extend_deadlines(self, seconds: float) -> None:
         """Extend all leases by the time this leader was suspended and could not renew them."""
         for entry in self.sessions.values():
             entry.renewed_at = min(entry.renewed_at + seconds, trio.current_time())

@@ -42,7 +42,7 @@ class _Report:
         self.since = self.until = now
 
 
-class Circles:
+class DeadlockDetector:
     """The cluster-wide deadlock detector, which runs on shard 0's leader."""
 
     def __init__(self) -> None:
@@ -77,7 +77,7 @@ class Circles:
         return victims
 
 
-async def look(shard: int, queue: LockQueue, leaders: Leaders) -> None:
+async def report_waits(shard: int, queue: LockQueue, leaders: Leaders) -> None:
     """Report a shard's lock waits to shard 0's leader and fail the deadlock victims."""
     edges = queue.edges(WAITED_S)
     if not edges:

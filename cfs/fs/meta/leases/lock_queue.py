@@ -42,11 +42,11 @@ from cfs.fs.meta.leases.leases import LeaseTable
 from cfs.fs.meta.leases.recalls import Recalls
 from cfs.fs.meta.replicas.host import Group
 
-POLL_S = 2.0
+LONG_POLL_S = 2.0
 """Long-poll duration of a lock wait, well below the client's timeout per attempt."""
-LOOK_S = 0.5
+POLL_S = 0.5
 """How often a waiter checks for dead lock holders and expired queue positions."""
-PLACE_S = 3.0
+POSITION_TTL_S = 3.0
 """How long a waiter keeps its queue position after its last poll."""
 WAITERS_MAX = 16_384
 """Limit on lock waiters per shard; further ones get ENOLCK."""
@@ -61,7 +61,7 @@ class Waiter:
 
     __slots__ = (
         "asking", "deadlocked", "end", "event", "flock", "ino", "kind", "leave_at", "owner",
-        "session", "since", "start", "ticket", "told",
+        "recalled", "session", "since", "start", "ticket",
     )  # fmt: skip
 
     def __init__(self, request: LockWait, now: float) -> None:
@@ -74,7 +74,7 @@ class Waiter:
         self.end = request.end
         self.kind = request.kind
         self.since = now - request.waited_ms / 1000
-        self.leave_at = now + PLACE_S
+        self.leave_at = now + POSITION_TTL_S
         self.asking = 0
         self.deadlocked = False
         self.recalled = False
@@ -87,14 +87,14 @@ class Waiter:
         return self.session, self.flock, self.owner
 
     @property
-    def wish(self) -> LockHolder:
+    def requested_lock(self) -> LockHolder:
         """The requested lock."""
         return LockHolder(
             session=self.session, owner=self.owner, start=self.start, end=self.end, kind=self.kind,
             pid=0, flock=self.flock,
         )  # fmt: skip
 
-    def lapsed(self, now: float) -> bool:
+    def expired(self, now: float) -> bool:
         """Return whether the waiter's queue position has expired."""
         return not self.asking and self.leave_at <= now
 
@@ -137,10 +137,10 @@ class LockQueue:
             waiter = self._enqueue(request)
         waiter.asking += 1
         try:
-            granted = await self._wait_turn(waiter, trio.current_time() + POLL_S)
+            granted = await self._wait_turn(waiter, trio.current_time() + LONG_POLL_S)
         finally:
             waiter.asking -= 1
-            waiter.leave_at = trio.current_time() + PLACE_S
+            waiter.leave_at = trio.current_time() + POSITION_TTL_S
         return LockWaitReply(granted=granted)
 
     async def _wait_turn(self, waiter: Waiter, until: float) -> bool:
@@ -169,21 +169,23 @@ class LockQueue:
                 return False
             if waiter.event.is_set():
                 waiter.event = trio.Event()
-            with trio.move_on_at(min(until, now + LOOK_S)):
+            with trio.move_on_at(min(until, now + POLL_S)):
                 await waiter.event.wait()
 
-    def in_the_way(self, request: GetLock) -> LockHolder | None:
+    def first_conflict(self, request: GetLock) -> LockHolder | None:
         """Return the first known lock that conflicts with a `GetLock` request."""
         state, ino, session = self._group.state, request.ino, request.session
         if not request.others:
-            conflicts = read.locks_in_the_way(
+            conflicts = read.conflicting_locks(
                 state, ino, session, request.owner, request.start, request.end, request.kind,
                 flock=request.flock,
             )  # fmt: skip
             return next(conflicts, None)
         now = trio.current_time()
         requested = (
-            w.wish for w in self._queues.get(ino, ()) if w.session != session and not w.lapsed(now)
+            w.requested_lock
+            for w in self._queues.get(ino, ())
+            if w.session != session and not w.expired(now)
         )
         return next(itertools.chain(read.locks_of_others(state, ino, session), requested), None)
 
@@ -200,13 +202,13 @@ class LockQueue:
             for op in ops
         )
 
-    async def make_way(self, session: int, ops: Iterable[Any]) -> None:
+    async def expire_dead_holders(self, session: int, ops: Iterable[Any]) -> None:
         """Expire dead sessions whose locks conflict with the lock operations in `ops`."""
         state = self._group.state
         for op in ops:
             if _acquires(op):
                 await self._expire_dead(
-                    read.locks_in_the_way(
+                    read.conflicting_locks(
                         state, op.ino, session, op.owner, op.start, op.end, op.kind, flock=op.flock
                     )
                 )
@@ -234,8 +236,8 @@ class LockQueue:
     def sweep(self) -> None:
         """Remove waiters whose queue positions have expired."""
         now = trio.current_time()
-        self._sweep_at = now + LOOK_S / 2
-        lapsed = [w for queue in self._queues.values() for w in queue if w.lapsed(now)]
+        self._sweep_at = now + POLL_S / 2
+        lapsed = [w for queue in self._queues.values() for w in queue if w.expired(now)]
         for waiter in lapsed:
             self._remove(waiter)
 
@@ -298,7 +300,7 @@ class LockQueue:
         self._count -= 1
 
     def _holders(self, waiter: Waiter) -> Iterator[LockHolder]:
-        return read.locks_in_the_way(
+        return read.conflicting_locks(
             self._group.state, waiter.ino, waiter.session, waiter.owner, waiter.start, waiter.end,
             waiter.kind, flock=waiter.flock,
         )  # fmt: skip
@@ -311,7 +313,7 @@ class LockQueue:
         for other in self._queues.get(waiter.ino, ()):
             if other is waiter:
                 return
-            if other.key != waiter.key and other.conflicts(waiter) and not other.lapsed(now):
+            if other.key != waiter.key and other.conflicts(waiter) and not other.expired(now):
                 yield other
 
     def _is_behind(self, waiter: Waiter) -> bool:
@@ -331,7 +333,7 @@ class LockQueue:
                 if (waiter.start, waiter.end, waiter.kind) == (op.start, op.end, op.kind):
                     return False
                 continue
-            if waiter.lapsed(now) or not waiter.conflicts(op):
+            if waiter.expired(now) or not waiter.conflicts(op):
                 continue
             if self._waits_for(waiter.key, key, queued=True):
                 continue
@@ -350,7 +352,7 @@ class LockQueue:
         now = trio.current_time()
         while stack and len(seen) < GRAPH_MAX:
             for waiter in self._by_owner.get(stack.pop(), ()):
-                if waiter.lapsed(now):
+                if waiter.expired(now):
                     continue
                 keys = [(h.session, h.flock, h.owner) for h in self._holders(waiter)]
                 if queued:

@@ -31,10 +31,10 @@ from cfs.net.tasks import open_tasks
 _LOG = structlog.get_logger()
 
 RECALL_S_MAX = 20.0
-PRESS_S_MAX = 15.0
-GUESS_S_MAX = 1.0
+TRY_RECALL_S_MAX = 15.0
+SPECULATIVE_S_MAX = 1.0
 """Timeout of a speculative recall; it ends before the client's lease can expire."""
-ASK_S = 5.0
+CALL_TIMEOUT_S = 5.0
 """Timeout of one recall attempt on one connection."""
 AWAKE_S = 3 * TICK_S
 """The time that a resumed process needs to notice that it was suspended."""
@@ -43,18 +43,18 @@ AWAKE_S = 3 * TICK_S
 class _Recall:
     """A recall in flight: its start time and its optional soft timeout."""
 
-    __slots__ = ("began", "done", "patience_s")
+    __slots__ = ("began", "done", "soft_timeout_s")
 
-    def __init__(self, began: float, patience_s: float) -> None:
+    def __init__(self, began: float, soft_timeout_s: float) -> None:
         self.began = began
-        self.patience_s = patience_s
+        self.soft_timeout_s = soft_timeout_s
         """When to give up on a slow client; 0 waits until it replies or is expired."""
         self.done = trio.Event()
 
     @property
     def limit_s(self) -> float:
         """The recall's time limit."""
-        return self.patience_s or RECALL_S_MAX
+        return self.soft_timeout_s or RECALL_S_MAX
 
 
 class Recalls:
@@ -82,11 +82,11 @@ class Recalls:
         self._running: dict[tuple[int, int], _Recall] = {}
         self._stopped_s = 0.0
 
-    def give_time(self, seconds: float) -> None:
+    def extend_deadlines(self, seconds: float) -> None:
         """Extend all lease and recall deadlines by the time this leader was suspended."""
         self._stopped_s += seconds
         self.term_over_at += seconds
-        self._table.give_time(seconds)
+        self._table.extend_deadlines(seconds)
 
     async def _was_awake(self) -> bool:
         """Confirm a timeout: wait briefly and return False if this leader was just suspended."""
@@ -121,14 +121,16 @@ class Recalls:
                 for session, held in holders.items():
                     nursery.start_soon(self._recall_session, session, held, keep)
 
-    async def press(self, inos: Iterable[int]) -> None:
+    async def try_recall(self, inos: Iterable[int]) -> None:
         """Try once to recall the WRITE leases on `inos`; a slow client keeps its lease."""
         holders = self._holders(inos, 0, readers=False)
         async with open_tasks() as nursery:
             for session, held in holders.items():
-                nursery.start_soon(self._recall_session, session, held, Lease.READ, PRESS_S_MAX)
+                nursery.start_soon(
+                    self._recall_session, session, held, Lease.READ, TRY_RECALL_S_MAX
+                )
 
-    async def ask_back(self, inos: Iterable[int], *, but: int, readers: bool) -> None:
+    async def recall_speculatively(self, inos: Iterable[int], *, but: int, readers: bool) -> None:
         """Speculatively recall WRITE leases (all leases with `readers`) on `inos`.
 
         A slow or silent client keeps its leases. Recalls already in flight are not awaited.
@@ -140,8 +142,8 @@ class Recalls:
         async with open_tasks() as nursery:
             for session, held in holders.items():
                 entry = self._table.sessions.get(session)
-                if entry is not None and entry.trusted_until() - now > GUESS_S_MAX:
-                    nursery.start_soon(self._recall_session, session, held, keep, GUESS_S_MAX)
+                if entry is not None and entry.trusted_until() - now > SPECULATIVE_S_MAX:
+                    nursery.start_soon(self._recall_session, session, held, keep, SPECULATIVE_S_MAX)
 
     def running(self, session: int, ino: int) -> bool:
         """Return whether a session's lease on the inode is being recalled."""
@@ -193,17 +195,17 @@ class Recalls:
                 await asserted.wait()
 
     async def _recall_session(
-        self, session: int, inos: list[int], keep: int, patience_s: float = 0.0
+        self, session: int, inos: list[int], keep: int, soft_timeout_s: float = 0.0
     ) -> None:
-        """Recall leases from a session; with `patience_s`, give up on a slow client."""
+        """Recall leases from a session; with `soft_timeout_s`, give up on a slow client."""
         running = [self._running[session, i] for i in inos if (session, i) in self._running]
         if running:
             for recall in running:
-                if not patience_s:
-                    recall.patience_s = 0.0
+                if not soft_timeout_s:
+                    recall.soft_timeout_s = 0.0
                 await recall.done.wait()
             return  # the caller checks the holders again
-        recall = _Recall(trio.current_time() - self._stopped_s, patience_s)
+        recall = _Recall(trio.current_time() - self._stopped_s, soft_timeout_s)
         for ino in inos:
             self._running[session, ino] = recall
         try:
@@ -247,7 +249,7 @@ class Recalls:
                     await asserted.wait()
                 continue
             late = now >= recall.began + recall.limit_s + self._stopped_s
-            if recall.patience_s and late:
+            if recall.soft_timeout_s and late:
                 return True
             if late or now >= entry.trusted_until():
                 if not confirmed:
@@ -271,7 +273,7 @@ class Recalls:
             shard=self._shard, session=entry.session, at=self._group.applied, leases=leases
         )
         try:
-            await peer.call("client.recall", message, timeout_s=ASK_S)
+            await peer.call("client.recall", message, timeout_s=CALL_TIMEOUT_S)
         except (Unavailable, DeadlineExceeded):
             return False
         for ino in inos:

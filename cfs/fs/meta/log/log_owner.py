@@ -23,7 +23,7 @@ from cfs.core.api.cluster import ClusterMap
 from cfs.core.errors import Refused
 from cfs.core.formats import UNREADABLE, Format, read_json
 from cfs.fs.disk.port import Directory
-from cfs.fs.disk.whole import Note
+from cfs.fs.disk.whole import StateFile
 from cfs.net.ports import Entropy
 
 _FORMAT = Format("the owner file of a log", "the metadata node does not start")
@@ -55,7 +55,7 @@ class LogNote(msgspec.Struct, frozen=True, kw_only=True):
 
 def require_own_log(
     directory: Directory,
-    file: Note,
+    file: StateFile,
     *,
     owner: tuple[bytes, int],
     entropy: Entropy,
@@ -93,7 +93,7 @@ def require_own_log(
         file.write(msgspec.json.encode(LogNote(log_id=saved.log_id)))
 
 
-def require_own_state(file: Note, *, owner: tuple[bytes, int], name: str) -> None:
+def require_own_state(file: StateFile, *, owner: tuple[bytes, int], name: str) -> None:
     """Verify or claim the state directory `name` for a node; `file` is its owner file.
 
     An empty directory is safe: the log either refills it, or lacks entries and is refused. Raises
@@ -129,7 +129,7 @@ def _read(directory: Directory) -> LogOwner | None:
         file.close()
 
 
-def _expected_log_id(file: Note) -> str:
+def _expected_log_id(file: StateFile) -> str:
     data = file.read()
     try:
         return "" if data is None else read_json(data, LogNote, _FORMAT, NOTE_NAME).log_id

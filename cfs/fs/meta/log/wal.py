@@ -55,7 +55,7 @@ SEGMENTS_MAX = 3
 COPY_BYTES_MAX = 16 << 20
 """Live entry bytes to copy to free a segment; with more, it stays until the next roll."""
 PADDING = bytes(256 << 10)
-"""Zeroes written ahead of journal records: a sync without a size change is twice as fast."""
+"""Zeroes written ahead of journal records: syncs are over twice as fast without growth."""
 
 
 class LogFailed(CfsError):

@@ -108,14 +108,14 @@ class Applier:
             elif entry.kind is EntryKind.CONFIG:
                 config = decode_config(entry.data)
             elif entry.kind is EntryKind.LEVEL:
-                state.rise(entry.data[0])
+                state.raise_level(entry.data[0])
             elif entry.kind is EntryKind.MARK:
                 state.mark(int.from_bytes(entry.data, "big"))
             state.advance(entry.index, entry.term, config)
             self._wake_proposer(entry, result)
         self._waiters.applied(state.applied)
 
-    def go_on(self, peers: Collection[int]) -> None:
+    def apply_held(self, peers: Collection[int]) -> None:
         """Apply the held entries unless the in-memory state is still full."""
         if self.held and not self._host.state.full:
             held, self.held = self.held, []
@@ -141,7 +141,7 @@ class Applier:
         if peers and index % OWN_EVERY and len(entry.data) <= COMMAND_BYTES_MAX:
             own = Outcome(state.group, index, entry.term, before, transaction.changes, state.digest)
             if len(data := _encode(own)) <= OUTCOME_BYTES_MAX:
-                self._host.outbox.tell(peers, data)
+                self._host.outbox.add_outcome(peers, data)
         return result
 
     def _wake_proposer(self, entry: Entry, result: Any) -> None:
@@ -150,7 +150,7 @@ class Applier:
             return
         term, token = proposed
         if term == entry.term:
-            self._waiters.give(token, (entry.index, result))
+            self._waiters.complete(token, (entry.index, result))
         else:
             self._waiters.refuse(token, unknown(self._state.group))
 

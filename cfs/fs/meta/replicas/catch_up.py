@@ -28,7 +28,7 @@ from cfs.core.errors import Corrupt, NoSpace, Unavailable
 from cfs.core.raft import message as raft
 from cfs.core.raft.settings import Settings
 from cfs.fs.meta.log.backlog import Backlog
-from cfs.fs.meta.log.disk_room import Room
+from cfs.fs.meta.log.disk_space import DiskSpace
 from cfs.fs.meta.log.wal import Wal
 from cfs.fs.meta.replicas.group import Group
 from cfs.net.ports import Threads
@@ -52,7 +52,7 @@ class Node(Protocol):
     """The part of a `Host` that is used here."""
 
     log: Wal
-    room: Room
+    disk_space: DiskSpace
     settings: Settings
     threads: Threads
 
@@ -254,7 +254,7 @@ class CatchUp:
                 await self._abandon(group, error)
                 raise Unavailable(f"group {group.group}: its backlog cannot be read") from error
         for term, entries in batches:
-            group.hear(raft.Backfill(peer=peer, previous_term=term, entries=entries))
+            group.enqueue(raft.Backfill(peer=peer, previous_term=term, entries=entries))
         return batches[-1][1][-1].index
 
     async def _append(self, group: Group, term: int, entries: Sequence[raft.Entry]) -> None:
@@ -266,7 +266,10 @@ class CatchUp:
 
     def _check_space(self) -> None:
         """Raise NoSpace once backlogs take half of the space that would be free without them."""
-        if self._host.room.lacks or self.backlog_bytes > self._host.log.directory.usage()[1]:
+        if (
+            self._host.disk_space.full_reason
+            or self.backlog_bytes > self._host.log.directory.usage()[1]
+        ):
             raise NoSpace("the disk of the write-ahead log has too little free space")
 
     async def _abandon(self, group: Group, error: Exception) -> None:

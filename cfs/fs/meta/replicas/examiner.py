@@ -12,7 +12,7 @@ from cfs.core.api.meta import Empty
 from cfs.core.api.scrub import DigestOf, DigestReply, RebuildReplica
 from cfs.core.errors import Corrupt, NotFound
 from cfs.fs.meta.replicas.host import Host
-from cfs.fs.meta.replicas.rebuild import Note, rebuild
+from cfs.fs.meta.replicas.rebuild import RebuildMarker, rebuild
 from cfs.fs.meta.state.snapshot import check_digest
 from cfs.net.handlers import Context, Handler
 
@@ -20,7 +20,7 @@ from cfs.net.handlers import Context, Handler
 class Examiner:
     """Answers `meta.digest` and `meta.rebuild`."""
 
-    def __init__(self, host: Host, marker: Note) -> None:
+    def __init__(self, host: Host, marker: RebuildMarker) -> None:
         self._host = host
         self._marker = marker
         self.handlers: Mapping[str, Handler] = {
@@ -43,7 +43,7 @@ class Examiner:
                 damage = str(error)
         if request.log:
             log_damage = await host.threads.run(host.log.damage)
-            if log_damage and request.mend:
+            if log_damage and request.repair_log:
                 await host.flush()
                 repaired = host.renew_log() and not await host.threads.run(host.log.damage)
         return DigestReply(
@@ -52,7 +52,7 @@ class Examiner:
             term=group.term,
             damage=damage,
             log_damage=log_damage,
-            log_mended=repaired,
+            log_repaired=repaired,
         )
 
     async def _rebuild(self, _context: Context, request: RebuildReplica, _payload: Any) -> Empty:

@@ -1,6 +1,6 @@
 """One replica of one Raft group, as the services above see it.
 
-Executes what its machine decides: sends, saves, applies, and answers whoever waits. The host owns
+Executes what its machine decides: sends, saves, applies, and wakes waiting tasks. The host owns
 the loop, the log and the state that all groups share.
 
 Invariants:
@@ -11,7 +11,7 @@ Invariants:
   overtakes a deferred one.
 * A waiter is answered once: with the result when its entry is applied here, with NotLeader when
   the proposal was not taken, with Unavailable when leadership ended first (the outcome is unknown).
-* Applied state changes only in `_apply`, a whole command at a time, between two awaits of anyone.
+* Applied state changes only in `_apply`, a whole command at a time, without an await.
 """
 
 from __future__ import annotations
@@ -167,7 +167,7 @@ class Group:
         )
         return result
 
-    async def rise(self, level: int) -> None:
+    async def raise_level(self, level: int) -> None:
         """Raise the group's feature level to at least `level`.
 
         Raises NotLeader, or Unavailable if the outcome is unknown.
@@ -267,7 +267,7 @@ class Group:
             self._scheduled = True
             self._host.schedule(self)
 
-    def hear(self, event: raft.Event) -> None:
+    def enqueue(self, event: raft.Event) -> None:
         """Queue a Raft event for the host's next turn."""
         if not isinstance(event, raft.Received) or self._can_queue(event.message):
             self._push(event)
@@ -285,7 +285,7 @@ class Group:
         if self.paused or self.removed:
             return
         if self.applier.held:
-            self.applier.go_on(self._peers())
+            self.applier.apply_held(self._peers())
             self._applied()
         if self._inbox:
             events, self._inbox = self._inbox, []
@@ -395,7 +395,7 @@ class Group:
                 self._waiters.refuse(effect.token, self._refusal(effect.leader))
             case raft.ReadReady():
                 if effect.index <= self.state.applied:
-                    self._waiters.give(effect.token, None)
+                    self._waiters.complete(effect.token, None)
                 else:
                     self._waiters.await_applied(effect.token, effect.index)
             case raft.ReadFailed():

@@ -35,17 +35,17 @@ from cfs.core.machine import StateMachine
 from cfs.core.raft import message as raft
 from cfs.core.raft.machine import Machine
 from cfs.core.raft.settings import Settings
-from cfs.fs.meta.log.disk_room import Room
+from cfs.fs.meta.log.disk_space import DiskSpace
 from cfs.fs.meta.log.log_writer import LogWriter
 from cfs.fs.meta.log.wal import SEGMENTS_MAX, LogFailed, LogFull, Replayed, Wal
 from cfs.fs.meta.log.wal_format import Kind, Record
 from cfs.fs.meta.replicas.applier import decode_outcome
 from cfs.fs.meta.replicas.catch_up import CatchUp
 from cfs.fs.meta.replicas.group import Group
-from cfs.fs.meta.replicas.lost_tails import DoubtReport
+from cfs.fs.meta.replicas.lost_tails import TornLogReport
 from cfs.fs.meta.replicas.peers import Outbox, Sender
 from cfs.fs.meta.replicas.reconcile import reconcile
-from cfs.fs.meta.replicas.ticks import tell_time
+from cfs.fs.meta.replicas.ticks import send_ticks
 from cfs.fs.meta.replicas.transfer import Transfers
 from cfs.fs.meta.state.group_record import meta_key
 from cfs.fs.meta.state.snapshot import wipe, wipe_orphans
@@ -103,10 +103,10 @@ class Host:
         self._token = 0
         self._flush_now = trio.Event()
         self._failure: BaseException | None = None
-        self.room = Room(node, self.writer, lambda: log.is_low() or state.store.is_low())
+        self.disk_space = DiskSpace(node, self.writer, lambda: log.is_low() or state.store.is_low())
         self.catch_up = CatchUp(self)
         self._transfers = Transfers(self)
-        self._doubt_report = DoubtReport()
+        self._doubt_report = TornLogReport()
         self._open()
         state.on_damage = self.fail
 
@@ -127,7 +127,7 @@ class Host:
                 self.nursery = nursery
                 self.writer.start(nursery)
                 nursery.start_soon(self._pumping)
-                nursery.start_soon(tell_time, self._groups)
+                nursery.start_soon(send_ticks, self._groups)
                 nursery.start_soon(self._flushing)
                 task_status.started()
         finally:
@@ -140,7 +140,7 @@ class Host:
             self.writer.stop()
             if self._failure is not None:  # also when a task that met it has cancelled this one
                 raise self._failure
-            if not self.room.blocked:
+            if not self.disk_space.blocked:
                 with trio.CancelScope(shield=True):
                     self.writer.write_rest()
                     await self.flush()
@@ -218,7 +218,7 @@ class Host:
         del context, payload
         if self.nursery is None:
             return Empty()
-        self.room.heard(request.sender, full=request.disk_full)
+        self.disk_space.record_peer(request.sender, full=request.disk_full)
         for data in request.outcomes:
             outcome = decode_outcome(data)
             if (group := self._groups.get(outcome.group)) is not None:
@@ -231,7 +231,7 @@ class Host:
             if message.sender != request.sender:
                 raise Malformed(f"node {request.sender} sent a message of node {message.sender}")
             if (group := self._groups.get(message.group)) is not None:
-                group.hear(raft.Received(message=message))
+                group.enqueue(raft.Received(message=message))
         return Empty()
 
     async def on_snapshot_chunk(self, context: Any, request: SnapshotChunk, payload: Any) -> Empty:
@@ -300,7 +300,7 @@ class Host:
 
     async def flush_locked(self) -> None:
         """Flush while already holding `flush_lock`. Raises NoSpace, which changes nothing."""
-        await self.room.flush(self.state, self.threads)
+        await self.disk_space.flush(self.state, self.threads)
 
     # --- the loop
 
@@ -346,7 +346,7 @@ class Host:
             self._wake_pump()
 
     def _submit_output(self) -> None:
-        self.outbox.let_go(self.sender)
+        self.outbox.flush(self.sender)
         self.writer.submit()
 
     def _written(self, saves: Mapping[Group, int], error: LogFailed | None) -> None:
@@ -364,12 +364,12 @@ class Host:
             try:
                 with suppress(NoSpace, LogFull):  # retried; `disk_space` reports it
                     await self.flush()
-                    if self.log.reserve_spent and not self.room.blocked:
+                    if self.log.reserve_spent and not self.disk_space.blocked:
                         self.renew_log()
             except Exception as error:  # noqa: BLE001 - `run` raises it
                 self.fail(error)
                 return
-            self.room.look(self._groups.values())
+            self.disk_space.poll(self._groups.values())
             for group in list(self._groups.values()):
                 if group.machine.log_bytes > self.settings.log_bytes_max // 2:
                     await self.catch_up.compact(group)
@@ -427,5 +427,5 @@ class Host:
         if replayed.doubtful:
             self._doubt_report.opened(group, self.log.torn)
         if self.nursery is not None:
-            group.hear(raft.Tick(now_ms=self.now_ms()))
+            group.enqueue(raft.Tick(now_ms=self.now_ms()))
         return group

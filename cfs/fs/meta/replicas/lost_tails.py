@@ -18,7 +18,7 @@ WARN_INTERVAL_S = 5.0
 """Minimum interval between warnings about the same group."""
 
 
-class DoubtReport:
+class TornLogReport:
     """Logs rate-limited warnings about a node's replicas that lost their log tail."""
 
     def __init__(self) -> None:

@@ -63,7 +63,7 @@ class Outbox:
         """Put a message into its receiver's batch."""
         self._messages.setdefault(message.receiver, []).append(raft.encode(message))
 
-    def tell(self, nodes: Iterable[int], outcome: bytes) -> None:
+    def add_outcome(self, nodes: Iterable[int], outcome: bytes) -> None:
         """Send an outcome along with the next batch to each node."""
         for node in nodes:
             waiting = self._outcomes.setdefault(node, [])
@@ -71,7 +71,7 @@ class Outbox:
             if len(waiting) > OUTCOMES_MAX:
                 del waiting[0]
 
-    def let_go(self, sender: Sender) -> None:
+    def flush(self, sender: Sender) -> None:
         """Send all batches."""
         if self._messages:
             batches, self._messages = self._messages, {}

@@ -32,7 +32,7 @@ _LOG = structlog.get_logger()
 EMPTY = SnapshotMeta(index=0, term=0, config=Config())
 
 
-class Note(Protocol):
+class RebuildMarker(Protocol):
     """Persists the list of groups being rebuilt; implemented by `NodeDirectory`."""
 
     def rebuilding(self) -> dict[int, int]:
@@ -56,7 +56,7 @@ def begin_empty(log: Wal, state: State, terms: dict[int, int]) -> None:
         _LOG.warning("replica_begins_empty", group=group, term=hard.term)
 
 
-async def rebuild(host: Host, number: int, marker: Note) -> None:
+async def rebuild(host: Host, number: int, marker: RebuildMarker) -> None:
     """Durably discard a replica's state, so that its leader sends a fresh copy.
 
     Raises NotFound, Refused if there are no peers, or Unavailable if it leads and no peer takes
@@ -89,7 +89,7 @@ async def _hand_over(group: Group, others: list[int]) -> None:
     )
 
 
-async def _replace(host: Host, group: Group, marker: Note) -> None:
+async def _replace(host: Host, group: Group, marker: RebuildMarker) -> None:
     number, hard = group.group, HardState(term=group.term, vote=0, commit=0)
     terms = await host.threads.run(marker.rebuilding)
     await host.threads.run(marker.write_rebuilding, {**terms, number: hard.term})

@@ -14,14 +14,14 @@ LATE_S = 0.25
 """A tick that is this late means that the process was not getting CPU time."""
 
 
-async def tell_time(groups: Mapping[int, Group]) -> None:
+async def send_ticks(groups: Mapping[int, Group]) -> None:
     """Send periodic ticks to all groups until cancelled."""
     due = trio.current_time()
     while True:
         now = trio.current_time()
         missed_ms = int((now - due) * 1000) if now - due > LATE_S else 0
         for group in groups.values():
-            group.hear(raft.Tick(now_ms=int(now * 1000), missed_ms=missed_ms))
+            group.enqueue(raft.Tick(now_ms=int(now * 1000), missed_ms=missed_ms))
             if missed_ms:
                 group.stopped(missed_ms / 1000)
         due = trio.current_time() + TICK_S

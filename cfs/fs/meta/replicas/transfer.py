@@ -79,7 +79,7 @@ class Transfers:
         finally:
             self._sending.discard(key)
             if not group.removed and not self._host.stopped:
-                group.hear(raft.SnapshotSent(peer=peer, ok=ok))
+                group.enqueue(raft.SnapshotSent(peer=peer, ok=ok))
 
     async def receive(self, group: Group, chunk: SnapshotChunk, payload: Any) -> None:
         """Receive a snapshot piece. Raises Unavailable if it does not continue a stream."""

@@ -31,7 +31,7 @@ class Waiters:
 
         return await trio.lowlevel.wait_task_rescheduled(abort)
 
-    def give(self, token: int, value: Any) -> None:
+    def complete(self, token: int, value: Any) -> None:
         """Wake a waiter with a value."""
         if (task := self.tasks.pop(token, None)) is not None:
             trio.lowlevel.reschedule(task, outcome.Value(value))
@@ -49,7 +49,7 @@ class Waiters:
         """Answer the reads that waited for up to `index`."""
         reads = self._reads
         while reads and reads[0][0] <= index:
-            self.give(heapq.heappop(reads)[1], None)
+            self.complete(heapq.heappop(reads)[1], None)
 
     def fail_taken(self, error: Exception) -> None:
         """Fail the proposals and reads that Raft has accepted, after losing leadership."""

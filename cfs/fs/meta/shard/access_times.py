@@ -8,12 +8,12 @@ from cfs.core.api.access_times import Accessed
 from cfs.core.api.meta import Empty
 from cfs.core.errors import Malformed
 from cfs.core.meta import attributes, read
-from cfs.fs.meta.shard.led import LedShard
+from cfs.fs.meta.shard.leader import ShardLeader
 
 TIMES_MAX = 1024
 
 
-async def keep(leader: LedShard, request: Accessed) -> Empty:
+async def keep(leader: ShardLeader, request: Accessed) -> Empty:
     """Replicate the reported reads that advance an inode's access time."""
     if len(request.times) > TIMES_MAX:
         raise Malformed(f"a request may report up to {TIMES_MAX} access times")

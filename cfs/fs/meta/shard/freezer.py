@@ -30,14 +30,14 @@ from cfs.fs.meta.replicas.host import Group
 FREEZE_S_MAX = 15.0
 """Maximum duration of a freeze, well within the client timeout of 60 s."""
 LEASES_AT_ONCE = 512
-LOOK_S = 0.01
+POLL_S = 0.01
 HOLD_S = 0.03
 """Maximum wait for requests in flight; short, as recovery points are frequent."""
 HOLD_POLL_S = 0.001
 
 
 class Term(Protocol):
-    """Runs tasks for as long as this node leads the shard: see `LedShard`."""
+    """Runs tasks for as long as this node leads the shard: see `ShardLeader`."""
 
     def background(self, function: Callable[..., Awaitable[None]], *args: Any) -> bool: ...
 
@@ -105,11 +105,11 @@ class Freezer:
         while not self._stopped:
             held = read.write_leases(self._group.state, LEASES_AT_ONCE)
             if held:
-                await self._recalls.press(held)
+                await self._recalls.try_recall(held)
             elif not self._in_flight:
                 self._stopped = True
                 break
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             if self.epoch != epoch:
                 raise Refused("clients did not commit their writes in time; try again")
 
@@ -127,7 +127,7 @@ class Freezer:
                 raise Refused("requests in flight did not finish in time; try again")
             await trio.sleep(HOLD_POLL_S)
 
-    async def remember(self, number: int) -> None:
+    async def mark_recovery_point(self, number: int) -> None:
         """Mark a recovery point for site replication in a stopped shard. Raises Refused."""
         while self._holds(number) and _in_doubt(self._group):  # noqa: ASYNC110 - as in `mark`
             await trio.sleep(HOLD_POLL_S)
@@ -139,7 +139,7 @@ class Freezer:
     async def mark(self, epoch: int) -> None:
         """Take the snapshot of a shard that is stopped for it, durably. Raises Refused."""
         while self._holds(epoch) and _in_doubt(self._group):  # noqa: ASYNC110 - applied state
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
         async with self._marking:
             if not self._holds(epoch) or _in_doubt(self._group):
                 raise Refused("the shard did not stay frozen long enough; try again")

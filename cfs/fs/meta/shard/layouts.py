@@ -11,26 +11,30 @@ from cfs.core.api.meta import ExtentKind, Lease
 from cfs.core.errors import Corrupt, FsError
 from cfs.core.meta import read
 from cfs.fs.meta.leases.leases import Session
-from cfs.fs.meta.shard import past
-from cfs.fs.meta.shard.led import LedShard, MustWaitError
+from cfs.fs.meta.shard import snapshot_view
+from cfs.fs.meta.shard.leader import MustWaitError, ShardLeader
 
 LAYOUTS_MAX = 256
 
 
-def layout(leader: LedShard, session: Session | None, request: meta.Layout) -> meta.LayoutReply:
+def layout(leader: ShardLeader, session: Session | None, request: meta.Layout) -> meta.LayoutReply:
     """Read extents of one file. Raises ENOENT, MustWaitError."""
     leader.check_pinnable(request.ino, request.lease)
     leader.check_readable(request.session, (request.ino,))
     attr = read.attr(leader.group.state, request.ino)
     extents, end = read.layout(
-        leader.group.state, request.ino, request.offset, request.length, past.LAYOUT_BYTES_MAX
+        leader.group.state,
+        request.ino,
+        request.offset,
+        request.length,
+        snapshot_view.LAYOUT_BYTES_MAX,
     )
     return _granted(leader, session, attr, extents, end, request.lease)
 
 
-def layouts(leader: LedShard, session: Session | None, request: Layouts) -> LayoutsReply:
+def layouts(leader: ShardLeader, session: Session | None, request: Layouts) -> LayoutsReply:
     """Read the extents of many regular files, skipping missing ones and any that would block."""
-    budget = past.LAYOUT_BYTES_MAX
+    budget = snapshot_view.LAYOUT_BYTES_MAX
     replies: list[meta.LayoutReply] = []
     values: list[bytes | None] = []
     for ino in request.inos:
@@ -52,7 +56,7 @@ def layouts(leader: LedShard, session: Session | None, request: Layouts) -> Layo
     return LayoutsReply(layouts=tuple(replies), xattrs=tuple(values) if request.xattr else None)
 
 
-def _xattr(leader: LedShard, ino: int, name: bytes) -> bytes | None:
+def _xattr(leader: ShardLeader, ino: int, name: bytes) -> bytes | None:
     """Return an extended attribute's value, or None if it is missing or `name` is empty."""
     try:
         return read.xattr(leader.group.state, ino, name) if name else None
@@ -63,7 +67,7 @@ def _xattr(leader: LedShard, ino: int, name: bytes) -> bytes | None:
 
 
 def _granted(
-    leader: LedShard, session: Session | None, attr: meta.Attr, extents: tuple[meta.Extent, ...],
+    leader: ShardLeader, session: Session | None, attr: meta.Attr, extents: tuple[meta.Extent, ...],
     end: int, modes: int,
 ) -> meta.LayoutReply:  # fmt: skip
     """Build a layout reply, granting as many of the requested lease modes as possible."""

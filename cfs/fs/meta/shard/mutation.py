@@ -28,11 +28,11 @@ from cfs.fs.meta.leases.latch import Key, ino_key, name_key
 from cfs.fs.meta.leases.leases import Session
 from cfs.fs.meta.replicas.host import Group
 from cfs.fs.meta.shard.full_disk import needs_space
-from cfs.fs.meta.shard.led import LedShard
-from cfs.fs.meta.shard.readers import check_follower
+from cfs.fs.meta.shard.leader import ShardLeader
+from cfs.fs.meta.shard.readers import check_secondary
 from cfs.fs.meta.shard.reaper import reclaims
 from cfs.fs.meta.transactions.coordinator import Transactions
-from cfs.fs.meta.transactions.participant import NOBODY, in_doubt
+from cfs.fs.meta.transactions.participant import NO_SESSION, in_doubt
 from cfs.fs.meta.transactions.plan import EXCHANGE
 
 ATTEMPTS_MAX = 64
@@ -45,15 +45,15 @@ class Mutations:
         self._is_full = is_full
         self._transactions = transactions
 
-    async def run(self, leader: LedShard, peer: Any, request: meta.Mutate) -> meta.MutateReply:
+    async def run(self, leader: ShardLeader, peer: Any, request: meta.Mutate) -> meta.MutateReply:
         """Apply the operations, each exactly once; see `meta.Mutate`."""
-        session = leader.table.known(request.session, peer)
-        await leader.rooms.make(self._transactions.ask, request.ops)
+        session = leader.table.require_session(request.session, peer)
+        await leader.quota_shares.ensure(self._transactions.call, request.ops)
         freezer = leader.freezer
         if freezer.epoch:
             await freezer.admitted(session.session, request)
-        if mirror.follows(leader.group.state):
-            check_follower(request.ops)
+        if mirror.is_secondary(leader.group.state):
+            check_secondary(request.ops)
         freezer.enter()
         try:
             return await self._run(leader, session, request)
@@ -61,7 +61,7 @@ class Mutations:
             freezer.leave()
 
     async def _run(
-        self, leader: LedShard, session: Session, request: meta.Mutate
+        self, leader: ShardLeader, session: Session, request: meta.Mutate
     ) -> meta.MutateReply:
         if not leader.group.readable():
             await leader.group.read_barrier()  # everything the old leader committed is applied now
@@ -96,11 +96,11 @@ class Mutations:
             at = max(at, index)
         at = at or leader.group.applied
         return meta.MutateReply(
-            at=at, results=tuple(results), limits=leader.rooms.version, full=full
+            at=at, results=tuple(results), limits=leader.quota_shares.version, full=full
         )
 
     async def _refuse_for_space(
-        self, leader: LedShard, session: Session, request: meta.Mutate, start: int
+        self, leader: ShardLeader, session: Session, request: meta.Mutate, start: int
     ) -> OpResult | None:
         """Answer an operation with ENOSPC if it needs space; None if it is to be carried out."""
         op, seq, state = request.ops[start], request.first_seq + start, leader.group.state
@@ -117,7 +117,7 @@ class Mutations:
             leader.latches.release(names)
 
     async def _run_spanning(
-        self, leader: LedShard, session: Session, request: meta.Mutate, start: int
+        self, leader: ShardLeader, session: Session, request: meta.Mutate, start: int
     ) -> tuple[int, OpResult]:
         op, seq = request.ops[start], request.first_seq + start
         names = dict.fromkeys(op_names(op), True)
@@ -141,7 +141,7 @@ class Mutations:
         return index, answers[0]
 
     async def _try_spanning(
-        self, leader: LedShard, session: int, seq: int, op: Any
+        self, leader: ShardLeader, session: int, seq: int, op: Any
     ) -> OpResult | Locked:
         try:
             return await self._transactions.attempt(leader, session, seq, op)
@@ -150,7 +150,7 @@ class Mutations:
         except FsError as error:
             return await _refuse(leader, session, seq, error)
 
-    async def _back_off(self, leader: LedShard, lock: Locked, seq: int, attempt: int) -> None:
+    async def _back_off(self, leader: ShardLeader, lock: Locked, seq: int, attempt: int) -> None:
         """Wait before a retry: for the conflicting lock, or for a staggered back-off."""
         txid, coordinator = lock.detail.get("txid", b""), lock.detail.get("coordinator", -1)
         if txid and coordinator >= 0 and txid in leader.open_parts:
@@ -161,7 +161,7 @@ class Mutations:
 
     async def _run_local(
         self,
-        leader: LedShard,
+        leader: ShardLeader,
         session: Session,
         request: meta.Mutate,
         first_seq: int,
@@ -186,7 +186,7 @@ class Mutations:
 
     async def _attempt(
         self,
-        leader: LedShard,
+        leader: ShardLeader,
         session: Session,
         request: meta.Mutate,
         first_seq: int,
@@ -197,7 +197,7 @@ class Mutations:
         own = session.session
         acquired = {i for op in ops if isinstance(op, meta.Acquire) for i in (op.ino, *op.more)}
         await leader.recalls.settled(own, acquired)
-        await leader.locks.make_way(own, ops)
+        await leader.locks.expire_dead_holders(own, ops)
         keys = {ino_key(i): i in acquired for i in inos if read.write_lease(state, i) != own}
         protected = [op.ino for op in ops if isinstance(op, meta.Protect)]
         keys |= {ino_key(i): True for i in protected}
@@ -208,7 +208,7 @@ class Mutations:
                 if await leader.recalls.clear(own, inos) and not request.chained:
                     self._check_unchanged(leader, ops, inos)
                 if protected:  # the sender's own buffered writes are committed first, too
-                    await leader.recalls.recall(protected, but=NOBODY, keep=Lease.READ)
+                    await leader.recalls.recall(protected, but=NO_SESSION, keep=Lease.READ)
                 if not leader.group.is_leader:
                     raise NotLeader(f"shard {leader.shard} moved", leader=leader.group.leader)
                 lock = (
@@ -241,7 +241,9 @@ class Mutations:
         self._after(leader, session, ops, answers, gone)
         return index, answers
 
-    def _check_unchanged(self, leader: LedShard, ops: Sequence[Any], inos: Sequence[int]) -> None:
+    def _check_unchanged(
+        self, leader: ShardLeader, ops: Sequence[Any], inos: Sequence[int]
+    ) -> None:
         """Raise `Locked` if a recalled delegation changed which inodes `ops` touch."""
         more = set(_touched(leader.group.state, ops)).difference(inos)
         if more or any(self._transactions.spans(leader, op) for op in ops):
@@ -249,7 +251,7 @@ class Mutations:
 
     def _after(
         self,
-        leader: LedShard,
+        leader: ShardLeader,
         session: Session,
         ops: Sequence[Any],
         answers: list[OpResult],
@@ -274,14 +276,14 @@ class Mutations:
                             leader.orphaned(attr.ino, lingers=leader.may_linger(attr))
 
 
-async def _refuse(leader: LedShard, session: int, seq: int, error: FsError) -> OpResult:
+async def _refuse(leader: ShardLeader, session: int, seq: int, error: FsError) -> OpResult:
     """Record a refusal as an operation's answer, so that the same number cannot succeed later."""
     refusal = OpResult(error=error.to_wire())
     _, (stored,) = await leader.propose(commands.Refuse(session=session, seq=seq, answer=refusal))
     return stored.answer if isinstance(stored, results.Refused) else refusal
 
 
-def _trimmed(leader: LedShard, session: int, op: Any) -> Any:
+def _trimmed(leader: ShardLeader, session: int, op: Any) -> Any:
     """Drop contended extra inodes from an `Acquire`, and shorten an oversized xattr value.
 
     The value is refused when applied, for which one byte over the limit is enough.
@@ -320,9 +322,9 @@ def _removed_directories(state: Reader, ops: Sequence[Any]) -> list[int]:
     return [e.ino for e in entries if e is not None and e.kind == stat.S_IFDIR]
 
 
-def _last_names(leader: LedShard, ops: Sequence[Any]) -> list[int]:
+def _last_names(leader: ShardLeader, ops: Sequence[Any]) -> list[int]:
     """List the files that would lose their last name and must give their quota back at once."""
-    if not leader.rooms.version:
+    if not leader.quota_shares.version:
         return []
     inos: list[int] = []
     for op in ops:

@@ -14,11 +14,11 @@ import structlog
 import trio
 
 from cfs.core.api.store import ChunkRef
-from cfs.core.data.pipeline import Sealed
+from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import CfsError
 from cfs.core.ids import ChunkId
 from cfs.core.meta import commands, read, results
-from cfs.fs.meta.shard.led import LedShard
+from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.net.ports import WallClock
 
 _LOG = structlog.get_logger()
@@ -37,7 +37,7 @@ Applying an entry blocks the node: with 256 files, an `fsync` took 50 to 120 ms 
 class Packs(Protocol):
     """The part of `cfs.fs.data.uploader.Uploader` that the packer uses."""
 
-    async def pack(self, sealed: Sequence[Sealed]) -> list[ChunkRef]:
+    async def pack(self, sealed: Sequence[EncryptedChunk]) -> list[ChunkRef]:
         """Store encrypted chunks durably and return their locations."""
         ...
 
@@ -54,7 +54,7 @@ class Packer:
         self._lock = trio.Lock()
         """One shard packs at a time: memory stays bounded, segments get full."""
 
-    async def run(self, leader: LedShard) -> None:
+    async def run(self, leader: ShardLeader) -> None:
         """Pack inline data for as long as this node leads the shard."""
         while True:
             await trio.sleep(PAUSE_S)
@@ -68,22 +68,25 @@ class Packer:
                 _LOG.info("pack_failed", shard=leader.shard, error=str(error))
                 await trio.sleep(PAUSE_S)
 
-    async def _round(self, leader: LedShard) -> bool:
+    async def _round(self, leader: ShardLeader) -> bool:
         """Pack one batch; return whether there may be more."""
         horizon = self._clock.time_ns() - self._after_ns
         candidates = read.inline_candidates(leader.group.state, horizon, BATCH_CHUNKS)
         batch: list[read.InlineCandidate] = []
         size = 0
         for candidate in candidates:
-            size += len(candidate.sealed)
+            size += len(candidate.ciphertext)
             if batch and size > BATCH_BYTES:
                 break
             batch.append(candidate)
         if not batch:
             return False
         sealed = [
-            Sealed(
-                chunk_id=ChunkId(c.chunk_id), key_version=c.key_version, raw=c.raw, blob=c.sealed
+            EncryptedChunk(
+                chunk_id=ChunkId(c.chunk_id),
+                key_version=c.key_version,
+                raw=c.raw,
+                blob=c.ciphertext,
             )
             for c in batch
         ]

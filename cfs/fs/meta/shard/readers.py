@@ -19,7 +19,7 @@ def check_reader(ops: Sequence[object]) -> None:
     _check(ops, "this client's certificate is read-only")
 
 
-def check_follower(ops: Sequence[object]) -> None:
+def check_secondary(ops: Sequence[object]) -> None:
     """Raise EROFS if any operation on a secondary site makes a change."""
     _check(ops, "this site is a read-only secondary; make changes on the primary")
 

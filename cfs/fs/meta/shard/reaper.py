@@ -1,6 +1,6 @@
 """The reaper: reclaims unlinked inodes once they are closed, and trims truncated files.
 
-An inode lingers for some seconds after its last link is removed (`LedShard.orphaned`).
+An inode lingers for some seconds after its last link is removed (`ShardLeader.orphaned`).
 
 Runs on each shard leader. After an election it waits until every session has had the chance to
 reassert its OPEN pins. Removal proceeds in bounded steps of one log entry each.
@@ -16,7 +16,7 @@ import trio
 
 from cfs.core.errors import Retryable
 from cfs.core.meta import commands, read, results
-from cfs.fs.meta.shard.led import ORPHANS_MAX, LedShard
+from cfs.fs.meta.shard.leader import ORPHANS_MAX, ShardLeader
 
 _LOG = structlog.get_logger()
 
@@ -37,7 +37,7 @@ def reclaims(inos: Sequence[int]) -> list[commands.Reclaim]:
     return [commands.Reclaim(ino=ino, budget=budget) for ino in inos]
 
 
-async def reap(leader: LedShard) -> None:
+async def reap(leader: ShardLeader) -> None:
     """Reclaim orphans for as long as this node leads the shard."""
     await trio.sleep_until(leader.recalls.term_over_at)
     untracked: set[int] = set()
@@ -58,12 +58,12 @@ async def reap(leader: LedShard) -> None:
             rescan_at += RESCAN_S
 
 
-def _due_at(leader: LedShard) -> float:
+def _due_at(leader: ShardLeader) -> float:
     """Return when lingering inodes are next to be reclaimed."""
     return next(iter(leader.lingering.values()), math.inf) + GATHER_S
 
 
-def _rescan(leader: LedShard, before: set[int]) -> set[int]:
+def _rescan(leader: ShardLeader, before: set[int]) -> set[int]:
     """Adopt untracked orphans, left by requests that were cancelled after being proposed.
 
     Only those also seen in the previous scan (`before`) are adopted, because a new one may not be
@@ -74,12 +74,12 @@ def _rescan(leader: LedShard, before: set[int]) -> set[int]:
     return untracked
 
 
-def _trimming(leader: LedShard) -> bool:
+def _trimming(leader: ShardLeader) -> bool:
     totals = read.totals(leader.group.state)
     return totals.doomed > 0 or totals.trims > 0
 
 
-async def _round(leader: LedShard) -> None:
+async def _round(leader: ShardLeader) -> None:
     """Reclaim every orphan that is not pinned. One pass chooses the candidates of many entries."""
     leader.end_lingering()
     free = [ino for ino in leader.orphans if not leader.table.opened(ino)]

@@ -8,21 +8,21 @@ import structlog
 import trio
 
 from cfs.core.api import meta
-from cfs.core.api.trash import ListTrash, ListTrashReply, PurgeTrash, Thrown
+from cfs.core.api.trash import ListTrash, ListTrashReply, PurgeTrash, TrashEntry
 from cfs.core.errors import Retryable
 from cfs.core.meta import commands, keys, read, results
 from cfs.core.meta.trash import EMPTIED_MAX, is_due, listing
 from cfs.fs.meta.leases.leases import MARGIN_MS, TERM_MS
-from cfs.fs.meta.shard.led import LedShard
+from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.net.ports import WallClock
 
 _LOG = structlog.get_logger()
 
 PAGE_MAX = 1024
-LOOK_S = 5.0
+POLL_S = 5.0
 
 
-def page(leader: LedShard, request: ListTrash) -> Any:
+def page(leader: ShardLeader, request: ListTrash) -> Any:
     """Return one page of the shard's trash."""
     limit = min(max(1, request.limit), PAGE_MAX)
     after = keys.trashed(request.stamp, request.ino) if request.stamp else b""
@@ -31,15 +31,15 @@ def page(leader: LedShard, request: ListTrash) -> Any:
         state = leader.group.state
         records = list(listing(state, after, limit + 1))
         entries = tuple(
-            Thrown(stamp=t.stamp, attr=read.attr(state, t.ino), parent=t.parent, name=t.name)
+            TrashEntry(stamp=t.stamp, attr=read.attr(state, t.ino), parent=t.parent, name=t.name)
             for t in records[:limit]
         )
-        return ListTrashReply(thrown=entries, end=len(records) <= limit)
+        return ListTrashReply(entries=entries, end=len(records) <= limit)
 
     return leader.serve_read(now)
 
 
-async def purge(leader: LedShard, request: PurgeTrash) -> meta.Empty:
+async def purge(leader: ShardLeader, request: PurgeTrash) -> meta.Empty:
     """Permanently delete the requested inodes from the trash."""
     inos = request.inos
     for start in range(0, len(inos), EMPTIED_MAX):
@@ -47,7 +47,7 @@ async def purge(leader: LedShard, request: PurgeTrash) -> meta.Empty:
     return meta.Empty()
 
 
-async def set_retention(leader: LedShard, command: commands.SetTrash) -> results.Result:
+async def set_retention(leader: ShardLeader, command: commands.SetTrash) -> results.Result:
     """Apply `SetTrash`, and return when no client can act on the setting from before.
 
     A client that knows of no trash drops the dirty data of a file that it removes. It learns the
@@ -59,7 +59,7 @@ async def set_retention(leader: LedShard, command: commands.SetTrash) -> results
     return result  # type: ignore[no-any-return]
 
 
-async def expire(leader: LedShard, clock: WallClock) -> None:
+async def expire(leader: ShardLeader, clock: WallClock) -> None:
     """Delete expired trash for as long as this node leads the shard."""
     while True:
         try:
@@ -67,10 +67,10 @@ async def expire(leader: LedShard, clock: WallClock) -> None:
                 await _empty(leader, commands.EmptyTrash(before_ns=before_ns))
         except Retryable as error:
             _LOG.info("trash_failed", shard=leader.shard, error=str(error))
-        await trio.sleep(LOOK_S)
+        await trio.sleep(POLL_S)
 
 
-async def _empty(leader: LedShard, command: commands.EmptyTrash) -> None:
+async def _empty(leader: ShardLeader, command: commands.EmptyTrash) -> None:
     _, (result,) = await leader.work(command)
     if isinstance(result, results.Emptied):
         for ino in result.inos:

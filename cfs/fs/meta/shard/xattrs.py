@@ -5,22 +5,22 @@ from __future__ import annotations
 from cfs.core.api import meta
 from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import keys, read
-from cfs.fs.meta.shard import past
-from cfs.fs.meta.shard.led import LedShard
+from cfs.fs.meta.shard import snapshot_view
+from cfs.fs.meta.shard.leader import ShardLeader
 
 INO_MAX = (1 << 64) - 1
 
 
-def value(leader: LedShard, request: meta.GetXattr) -> meta.XattrReply:
+def value(leader: ShardLeader, request: meta.GetXattr) -> meta.XattrReply:
     """Return the value of one extended attribute. Raises ENOENT, ENODATA."""
-    state = past.state_of(leader.group, request.snapshot)
+    state = snapshot_view.state_of(leader.group, request.snapshot)
     data = read.xattr(state, request.ino, request.name)
     return meta.XattrReply(at=leader.group.applied, value=data)
 
 
-def names(leader: LedShard, request: meta.ListXattr) -> meta.XattrReply:
+def names(leader: ShardLeader, request: meta.ListXattr) -> meta.XattrReply:
     """Return an inode's xattr names and the inode range around it with none. Raises ENOENT."""
-    state = past.state_of(leader.group, request.snapshot)
+    state = snapshot_view.state_of(leader.group, request.snapshot)
     xattr_names = read.xattr_names(state, request.ino)
     if request.snapshot:
         return meta.XattrReply(at=leader.group.applied, names=xattr_names)

@@ -25,7 +25,7 @@ import zstandard
 from cfs.core.api.insight import KEEP_OPEN, ExportState, ExportStateReply
 from cfs.core.errors import CfsError, NoSpace, NotFound, NotLeader, Refused, Unavailable
 from cfs.fs.meta.replicas.host import Group, Host
-from cfs.fs.meta.state import moment
+from cfs.fs.meta.state import recovery_point
 from cfs.fs.meta.state.snapshot import Outgoing
 from cfs.net.handlers import Context, Handler
 
@@ -34,8 +34,8 @@ _LOG = structlog.get_logger()
 STREAMS_MAX = 256
 IDLE_S = 120.0
 HELD_S = 30.0
-LOOK_S = 10.0
-ROOM_BYTES_MIN = 1 << 30
+POLL_S = 10.0
+FREE_BYTES_MIN = 1 << 30
 """Disk space that spooling leaves free, because the log needs it more than a backup."""
 
 
@@ -57,7 +57,7 @@ class Exporter:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._copy_held)
                 while True:
-                    await trio.sleep(LOOK_S)
+                    await trio.sleep(POLL_S)
                     self._close_idle()
         finally:
             for token in list(self._streams):
@@ -73,7 +73,7 @@ class Exporter:
 
     async def _copy_held(self) -> None:
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             for token, stream in list(self._streams.items()):
                 if stream.began_at > trio.current_time() - HELD_S:
                     continue
@@ -152,7 +152,7 @@ class Exporter:
 
     async def _open_recovery_point(
         self, group: Group, request: ExportState
-    ) -> tuple[moment.Outgoing, bool]:
+    ) -> tuple[recovery_point.Outgoing, bool]:
         """Open the stream of a recovery point; also return whether it is a full copy."""
         tracker = group.state.tracker
         before = None if tracker is None or tracker.latest != request.mark else tracker.before
@@ -161,7 +161,9 @@ class Exporter:
         await self._host.flush()
         changed = tracker.between(request.since, request.mark)
         store = self._host.state.store
-        out = await self._host.threads.run(moment.Outgoing, store, group.group, before, changed)
+        out = await self._host.threads.run(
+            recovery_point.Outgoing, store, group.group, before, changed
+        )
         if tracker.before is before:
             tracker.before = None  # the view hides later changes
         return out, changed is None
@@ -175,9 +177,9 @@ class Exporter:
 class _Stream:
     """One export stream. `next_piece` and `copy_piece` block; hold `turn` to call them."""
 
-    def __init__(self, group: int, out: Outgoing | moment.Outgoing) -> None:
+    def __init__(self, group: int, out: Outgoing | recovery_point.Outgoing) -> None:
         self.group = group
-        self.shared = isinstance(out, moment.Outgoing)
+        self.shared = isinstance(out, recovery_point.Outgoing)
         self.began_at = self.used_at = trio.current_time()
         self.sequence = 0
         """The sequence number of the next piece."""
@@ -185,7 +187,7 @@ class _Stream:
         """The previous piece, kept in case the caller retries."""
         self.turn = trio.Lock()
         self.ended = False
-        self._out: Outgoing | moment.Outgoing | None = out
+        self._out: Outgoing | recovery_point.Outgoing | None = out
         self._copy: _Spool | None = None
 
     @property
@@ -235,7 +237,7 @@ class _Spool:
 
     def add(self, piece: bytes) -> None:
         """Append a piece. Raises NoSpace if the disk is low on space."""
-        if shutil.disk_usage(self._file.fileno()).free < ROOM_BYTES_MIN:
+        if shutil.disk_usage(self._file.fileno()).free < FREE_BYTES_MIN:
             raise NoSpace("no free space on the node's disk to spool the state for a slow backup")
         packed = zstandard.ZstdCompressor(level=1).compress(piece)
         self._file.seek(self._written)

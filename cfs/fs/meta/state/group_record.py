@@ -62,5 +62,5 @@ def encode_group(record: GroupRecord) -> bytes:
 
 def decode_group(data: bytes) -> GroupRecord:
     """Decode a group's header record. Raises Newer for an unknown feature level."""
-    levels.follow(_decode_head(data)[0], _FORMAT.name)
+    levels.require_supported(_decode_head(data)[0], _FORMAT.name)
     return _decode_group(data)

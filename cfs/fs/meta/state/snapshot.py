@@ -24,7 +24,7 @@ import msgspec
 from cfs.core import levels
 from cfs.core.errors import Corrupt, Malformed
 from cfs.core.formats import UNREADABLE, Format
-from cfs.core.kv import InstantStore
+from cfs.core.kv import ViewableStore
 from cfs.core.raft.message import SnapshotMeta
 from cfs.fs.meta.state.group_record import (
     KEY_BYTES_USER_MAX,
@@ -88,7 +88,7 @@ def piece_of(records: Sequence[tuple[bytes, bytes]]) -> bytes:
 class Outgoing:
     """Reads a snapshot from an LMDB view. Raises Unavailable if the map grows meanwhile."""
 
-    def __init__(self, store: InstantStore, group: int) -> None:
+    def __init__(self, store: ViewableStore, group: int) -> None:
         self._view = store.view()
         data = self._view.get(meta_key(group))
         assert data is not None, "flush a group before its first snapshot"
@@ -116,14 +116,14 @@ class Outgoing:
 class Incoming:
     """A snapshot being staged in `slot`."""
 
-    def __init__(self, store: InstantStore, slot: int, header: bytes) -> None:
+    def __init__(self, store: ViewableStore, slot: int, header: bytes) -> None:
         try:
             decoded = _decode_header(header)
         except UNREADABLE as error:
             raise Malformed(f"snapshot header cannot be read: {error}") from error
         if len(decoded.digest) != 16:
             raise Malformed("a snapshot's header has no digest")
-        self._level = levels.follow(decoded.level, _FORMAT.name)
+        self._level = levels.require_supported(decoded.level, _FORMAT.name)
         self.meta = decoded.meta
         self.slot = slot
         self._digest = decoded.digest
@@ -149,7 +149,7 @@ class Incoming:
         return GroupRecord(self._level, self.slot, meta.index, meta.term, meta.config, self._digest)
 
 
-def check_digest(store: InstantStore, group: int) -> SnapshotMeta | None:
+def check_digest(store: ViewableStore, group: int) -> SnapshotMeta | None:
     """Read all of a group's records from LMDB and verify them against the stored digest.
 
     Returns the log position, or None if it was never flushed. Raises Corrupt when records are
@@ -177,7 +177,7 @@ def check_digest(store: InstantStore, group: int) -> SnapshotMeta | None:
     return SnapshotMeta(index=record.applied, term=record.term, config=record.config)
 
 
-def wipe(store: InstantStore, slot: int) -> None:
+def wipe(store: ViewableStore, slot: int) -> None:
     """Remove a slot's records, some thousand a transaction."""
     start, end = slot_range(slot)
     while True:
@@ -191,7 +191,7 @@ def wipe(store: InstantStore, slot: int) -> None:
         store.write(changes, sync=False)
 
 
-def wipe_orphans(store: InstantStore, used: set[int]) -> None:
+def wipe_orphans(store: ViewableStore, used: set[int]) -> None:
     """Remove the records of every slot that is not used."""
     slot = 0
     while slot <= SLOT_MAX:

@@ -37,7 +37,7 @@ import lmdb
 
 from cfs.core import levels
 from cfs.core.errors import Corrupt, Unavailable
-from cfs.core.kv import InstantStore
+from cfs.core.kv import ViewableStore
 from cfs.core.raft.message import Config, SnapshotMeta
 from cfs.fs.meta.state.group_record import (
     KEY_BYTES_USER_MAX,
@@ -77,7 +77,7 @@ class State:
     and power loss during a flush could leave it unreadable.
     """
 
-    def __init__(self, store: InstantStore) -> None:
+    def __init__(self, store: ViewableStore) -> None:
         self.store = store
         self.groups: dict[int, GroupState] = {}
         self._flushing: list[tuple[GroupState, Layer, GroupRecord]] = []
@@ -249,9 +249,9 @@ class GroupState:
         """Start a transaction for one command."""
         return Transaction(self)
 
-    def rise(self, level: int) -> None:
+    def raise_level(self, level: int) -> None:
         """Raise the group's feature level when its entry is applied. Raises Newer."""
-        self.level = max(self.level, levels.follow(level, f"Raft group {self.group}"))
+        self.level = max(self.level, levels.require_supported(level, f"Raft group {self.group}"))
 
     def mark(self, number: int) -> None:
         """Mark a numbered recovery point and track changes from here on."""

@@ -11,7 +11,7 @@ forgotten and a full copy is sent.
 from __future__ import annotations
 
 from cfs.core.meta.mirror import SHARED
-from cfs.fs.meta.state.keys_kept import KeysKept
+from cfs.fs.meta.state.key_set import CompactKeySet
 from cfs.fs.meta.state.overlay import Changes
 
 KEYS_MAX = 1 << 24
@@ -23,9 +23,9 @@ class Tracker:
     """Tracks one group's changed keys between recovery points."""
 
     def __init__(self) -> None:
-        self._changed: dict[int, KeysKept] = {}
+        self._changed: dict[int, CompactKeySet] = {}
         """By mark: the keys that changed from there to the next one."""
-        self._open: KeysKept | None = None
+        self._open: CompactKeySet | None = None
         self.before: Changes | None = None
         """Old values of the records changed since the latest mark; None if not needed."""
         self.latest = 0
@@ -41,7 +41,7 @@ class Tracker:
             self._changed[second].add_all(self._changed.pop(newest))
         if sum(map(len, self._changed.values())) > KEYS_MAX:  # the secondary is not fetching
             self._changed.clear()
-        self._open = self._changed[number] = KeysKept()
+        self._open = self._changed[number] = CompactKeySet()
         self.before = {}
         self.latest = number
 
@@ -61,7 +61,7 @@ class Tracker:
         self._open = self.before = None
         self.latest = 0
 
-    def between(self, first: int, last: int) -> KeysKept | None:
+    def between(self, first: int, last: int) -> CompactKeySet | None:
         """Return the keys that changed between two marks, or None if they are unknown.
 
         Older marks are dropped: the caller has everything before `first`, or gets a full copy.
@@ -75,4 +75,4 @@ class Tracker:
             return None
         for number in marks[marks.index(first) + 1 : marks.index(last)]:
             self._changed[first].add_all(self._changed.pop(number))  # a mark that was never fetched
-        return self._changed[first].copy() if first != last else KeysKept()
+        return self._changed[first].copy() if first != last else CompactKeySet()

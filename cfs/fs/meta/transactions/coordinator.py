@@ -39,7 +39,7 @@ from cfs.core.meta import commands, keys, read, results
 from cfs.core.meta.commands import Attach
 from cfs.core.meta.conflict import touched
 from cfs.core.meta.operations import OPERATIONS
-from cfs.fs.meta.shard.led import LedShard
+from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.fs.meta.transactions import participant
 from cfs.fs.meta.transactions.leaders import Leaders
 from cfs.fs.meta.transactions.plan import NOREPLACE, Plan, home_of_directory, plan
@@ -48,7 +48,7 @@ _LOG = structlog.get_logger()
 
 SPREAD_XATTR = b"user.cfs.spread"
 STEP_S = 30.0
-PATIENCE_S = 2.0
+RESOLVE_AFTER_S = 2.0
 """How long a request waits on a transaction's lock before resolving it."""
 
 
@@ -56,17 +56,17 @@ class Transactions:
     """Coordinates cross-shard transactions and resolves abandoned ones."""
 
     def __init__(
-        self, *, shard_count: Callable[[], int], leader_of: Callable[[int], LedShard]
+        self, *, shard_count: Callable[[], int], leader_of: Callable[[int], ShardLeader]
     ) -> None:
         self.leaders: Leaders
         self._shard_count = shard_count
-        self._leader = leader_of
+        self._leader_of = leader_of
 
-    async def ask(self, group: int, method: str, request: Any, *, timeout_s: float) -> Any:
+    async def call(self, group: int, method: str, request: Any, *, timeout_s: float) -> Any:
         """Call the leader of a group; see `Leaders.call`."""
         return await self.leaders.call(group, method, request, timeout_s=timeout_s)
 
-    def spans(self, leader: LedShard, op: Any) -> bool:
+    def spans(self, leader: ShardLeader, op: Any) -> bool:
         """Return whether an operation currently involves any other shard."""
         if isinstance(op, meta.Create):
             return stat.S_ISDIR(op.mode) and not op.ino and self._home(leader, op) != leader.shard
@@ -74,11 +74,11 @@ class Transactions:
             return False
         return bool(touched(leader.group.state, op).shards - {leader.shard})
 
-    def _home(self, leader: LedShard, op: meta.Create) -> int:
+    def _home(self, leader: ShardLeader, op: meta.Create) -> int:
         spread = leader.group.state.get(keys.xattr(op.parent, SPREAD_XATTR)) is not None
         return home_of_directory(op.parent, op.name, self._shard_count(), spread=spread)
 
-    async def attempt(self, leader: LedShard, session: int, seq: int, op: Any) -> OpResult:
+    async def attempt(self, leader: ShardLeader, session: int, seq: int, op: Any) -> OpResult:
         """Run `op` once. Raises FsError (its final result), Locked (plan again) or Retryable.
 
         Planning reads are not atomic. An error is final only if the records behind it are
@@ -101,7 +101,7 @@ class Transactions:
                 raise PlanAgain(message) from error
             raise
 
-    async def _begin(self, leader: LedShard, session: int, seq: int, txn_plan: Plan) -> OpResult:
+    async def _begin(self, leader: ShardLeader, session: int, seq: int, txn_plan: Plan) -> OpResult:
         number = session.to_bytes(8, "big") + seq.to_bytes(8, "big")
         # the term keeps a later leader's attempts apart from an earlier one's
         where = leader.shard.to_bytes(2, "big") + leader.term.to_bytes(8, "big")
@@ -115,7 +115,7 @@ class Transactions:
             done.set()
 
     async def _drive(
-        self, leader: LedShard, txid: bytes, session: int, seq: int, txn_plan: Plan
+        self, leader: ShardLeader, txid: bytes, session: int, seq: int, txn_plan: Plan
     ) -> OpResult:
         others = sorted(s for s in txn_plan.steps if s != leader.shard)
         prepared: dict[int, int] = {}
@@ -177,7 +177,7 @@ class Transactions:
         return attrs
 
     async def _abort(
-        self, leader: LedShard, txid: bytes, prepared: dict[int, int], cause: BaseException
+        self, leader: ShardLeader, txid: bytes, prepared: dict[int, int], cause: BaseException
     ) -> None:
         """Abort the prepared parts; unreachable shards resolve theirs later."""
         _LOG.debug("transaction_abort", txid=txid.hex(), cause=str(cause))
@@ -193,7 +193,7 @@ class Transactions:
                 await self._forget(leader, txid, list(prepared), None)
 
     async def _forget(
-        self, leader: LedShard, txid: bytes, others: list[int], answer: OpResult | None
+        self, leader: ShardLeader, txid: bytes, others: list[int], answer: OpResult | None
     ) -> None:
         with contextlib.suppress(CfsError):
             await leader.propose(commands.TxnForget(txid=txid, answer=answer))
@@ -211,15 +211,15 @@ class Transactions:
 
     async def resolve(self, txid: bytes, coordinator: int, shard: int) -> None:
         """Wait for a transaction's lock in `shard`; resolve it after a timeout."""
-        leader = self._leader(shard)
+        leader = self._leader_of(shard)
         if not txid:
             await trio.sleep(0.01)
             return
-        if await participant.wait_unlocked(leader, txid, PATIENCE_S):
+        if await participant.wait_unlocked(leader, txid, RESOLVE_AFTER_S):
             return
         await self._finish_here(leader, txid, coordinator)
 
-    async def _finish_here(self, leader: LedShard, txid: bytes, coordinator: int) -> None:
+    async def _finish_here(self, leader: ShardLeader, txid: bytes, coordinator: int) -> None:
         group = group_of(ShardId(coordinator))
         abort = commands.TxnDecide(txid=txid, commit=False)
         decided = await self.leaders.command(group, abort, timeout_s=STEP_S)
@@ -230,11 +230,11 @@ class Transactions:
         await participant.finish(leader, finish)
         _LOG.info("transaction_resolve", txid=txid.hex(), commit=decided.commit)
 
-    async def recover(self, leader: LedShard) -> None:
+    async def recover(self, leader: ShardLeader) -> None:
         """Periodically resolve transactions that their coordinator abandoned."""
         seen: set[bytes] = set()
         while True:
-            await trio.sleep(PATIENCE_S)
+            await trio.sleep(RESOLVE_AFTER_S)
             still: set[bytes] = set()
             for open_ in read.open_transactions(leader.group.state):
                 if open_.txid in leader.driving:
@@ -249,7 +249,7 @@ class Transactions:
                     still.add(open_.txid)
             seen = still
 
-    async def _recover_one(self, leader: LedShard, open_: read.OpenTransaction) -> None:
+    async def _recover_one(self, leader: ShardLeader, open_: read.OpenTransaction) -> None:
         if open_.coordinator != leader.shard:
             await self._finish_here(leader, open_.txid, open_.coordinator)
             return
@@ -270,7 +270,7 @@ class _NamespaceReader:
     nothing queued, and a recall would wait in its kernel for this very request.
     """
 
-    def __init__(self, leader: LedShard, leaders: Leaders, session: int) -> None:
+    def __init__(self, leader: ShardLeader, leaders: Leaders, session: int) -> None:
         self._leader = leader
         self._leaders = leaders
         self._session = session

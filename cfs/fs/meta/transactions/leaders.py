@@ -48,7 +48,7 @@ class Leaders:
         """Call the leader of `group` until it answers. Raises as `cfs.net.leaders` does."""
         self._leaders.known.setdefault(group, self._node)  # the cheapest node to try
         deadline = trio.current_time() + timeout_s
-        return await self._leaders.ask(group, method, request, deadline=deadline)
+        return await self._leaders.call(group, method, request, deadline=deadline)
 
     async def command(
         self, group: int, command: commands.Command, *, timeout_s: float

@@ -17,12 +17,12 @@ from cfs.core.errors import Locked, PlanAgain
 from cfs.core.meta import commands, results
 from cfs.core.meta.conflict import inos_of, names_of
 from cfs.fs.meta.leases.latch import ino_key, name_key
-from cfs.fs.meta.shard.led import LedShard
+from cfs.fs.meta.shard.leader import ShardLeader
 
-NOBODY = 0
+NO_SESSION = 0
 
 
-async def prepare(leader: LedShard, command: commands.TxnPrepare) -> results.Result:
+async def prepare(leader: ShardLeader, command: commands.TxnPrepare) -> results.Result:
     """Recall conflicting leases, then lock the steps' records in the log."""
     if command.txid in leader.open_parts:
         return await _propose(leader, command)
@@ -32,7 +32,7 @@ async def prepare(leader: LedShard, command: commands.TxnPrepare) -> results.Res
     inos = inos_of(command.steps)
     keys = {ino_key(i): False for i in inos}
     prepared = False
-    leader.table.mark_pending(NOBODY, inos)
+    leader.table.mark_pending(NO_SESSION, inos)
     try:
         await leader.latches.take(keys)
         try:
@@ -46,26 +46,26 @@ async def prepare(leader: LedShard, command: commands.TxnPrepare) -> results.Res
     finally:
         leader.latches.release(names)
         if not prepared:
-            leader.table.clear_pending(NOBODY, inos)
+            leader.table.clear_pending(NO_SESSION, inos)
     return result
 
 
-async def mark(leader: LedShard, command: commands.MarkTree) -> results.Result:
+async def mark(leader: ShardLeader, command: commands.MarkTree) -> results.Result:
     """Recall a directory's leases and delegation, then apply `MarkTree` to its contents."""
     keys = {ino_key(command.ino): False}
-    leader.table.mark_pending(NOBODY, (command.ino,))
+    leader.table.mark_pending(NO_SESSION, (command.ino,))
     try:
         await leader.latches.take(keys)
         try:
-            await leader.recalls.clear(NOBODY, (command.ino,))
+            await leader.recalls.clear(NO_SESSION, (command.ino,))
             return await _propose(leader, command)
         finally:
             leader.latches.release(keys)
     finally:
-        leader.table.clear_pending(NOBODY, (command.ino,))
+        leader.table.clear_pending(NO_SESSION, (command.ino,))
 
 
-async def decide(leader: LedShard, command: commands.TxnDecide) -> results.Result:
+async def decide(leader: ShardLeader, command: commands.TxnDecide) -> results.Result:
     """Decide a transaction; an abort request first waits for an active coordinator."""
     if not command.commit:
         driver = leader.driving.get(command.txid)
@@ -86,7 +86,7 @@ async def decide(leader: LedShard, command: commands.TxnDecide) -> results.Resul
         leader.table.clear_pending(command.session, inos)
 
 
-def in_doubt(leader: LedShard, inos: Iterable[int], but: bytes = b"") -> Locked | None:
+def in_doubt(leader: ShardLeader, inos: Iterable[int], but: bytes = b"") -> Locked | None:
     """Return the lock of an unfinished transaction, other than `but`, on any of `inos`.
 
     Needed before removing a directory: entries moved out of it stay in the state until that
@@ -101,14 +101,14 @@ def in_doubt(leader: LedShard, inos: Iterable[int], but: bytes = b"") -> Locked 
 
 
 def _waits(
-    leader: LedShard, command: commands.TxnPrepare | commands.TxnDecide
+    leader: ShardLeader, command: commands.TxnPrepare | commands.TxnDecide
 ) -> results.Failed | None:
     ended = (step.ino for step in command.steps if isinstance(step, commands.Empty))
     lock = in_doubt(leader, ended, command.txid)
     return None if lock is None else results.failed(lock)
 
 
-async def _decided(leader: LedShard, command: commands.TxnDecide) -> results.Result:
+async def _decided(leader: ShardLeader, command: commands.TxnDecide) -> results.Result:
     result = await _propose(leader, command)
     _closed(leader, command.txid)
     if isinstance(result, results.Decided):
@@ -116,7 +116,7 @@ async def _decided(leader: LedShard, command: commands.TxnDecide) -> results.Res
     return result
 
 
-async def finish(leader: LedShard, command: commands.TxnFinish) -> results.Result:
+async def finish(leader: ShardLeader, command: commands.TxnFinish) -> results.Result:
     """Commit or abort this shard's part of a transaction."""
     result = await _propose(leader, command)
     _closed(leader, command.txid)
@@ -125,30 +125,30 @@ async def finish(leader: LedShard, command: commands.TxnFinish) -> results.Resul
     return result
 
 
-def _closed(leader: LedShard, txid: bytes) -> None:
+def _closed(leader: ShardLeader, txid: bytes) -> None:
     inos = leader.open_parts.pop(txid, None)
     if inos is not None:
-        leader.table.clear_pending(NOBODY, inos)
+        leader.table.clear_pending(NO_SESSION, inos)
     event = leader.unlocked.pop(txid, None)
     if event is not None:
         event.set()
 
 
-def _note_orphans(leader: LedShard, attrs: Sequence[Attr | None]) -> None:
+def _note_orphans(leader: ShardLeader, attrs: Sequence[Attr | None]) -> None:
     for attr in attrs:
         if attr is not None and attr.nlink == 0:
             leader.orphaned(attr.ino, lingers=leader.may_linger(attr))
 
 
-async def _propose(leader: LedShard, command: commands.Command) -> results.Result:
+async def _propose(leader: ShardLeader, command: commands.Command) -> results.Result:
     _, (result,) = await leader.propose(command)
     return result  # type: ignore[no-any-return]
 
 
-async def wait_unlocked(leader: LedShard, txid: bytes, patience_s: float) -> bool:
+async def wait_unlocked(leader: ShardLeader, txid: bytes, timeout_s: float) -> bool:
     """Wait until this shard's part of `txid` is finished; return False on timeout."""
     event = leader.unlocked.setdefault(txid, trio.Event())
-    with trio.move_on_after(patience_s):
+    with trio.move_on_after(timeout_s):
         await event.wait()
         return True
     return False

@@ -177,7 +177,7 @@ async def _plan_link(space: Namespace, op: meta.Link) -> Plan:
     parent = await space.attr(op.parent)
     access.may_add(parent, op.caller)
     if attr.project != parent.project:
-        raise quota.crossing(op.ino)
+        raise quota.cross_tree_error(op.ino)
     kind, tree = stat.S_IFMT(attr.mode), attr.project
     result = Plan()
     result.add(op.ino, _adjust(op, ino=op.ino, nlink_delta=1, project=tree))

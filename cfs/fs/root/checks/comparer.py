@@ -55,7 +55,7 @@ class Comparer:
             pause_s = min(PASS_S, self._slice_s())
             self._worker.state = "comparing"
             try:
-                await self.look()
+                await self.poll()
                 self._worker.last_error = ""
             except CfsError as error:
                 self._worker.last_error = str(error)
@@ -63,7 +63,7 @@ class Comparer:
                     _LOG.warning("comparing_failed", error=str(error))
             self._worker.progress = ""
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Compare all groups once, including the on-disk state of those that are due."""
         groups = self._view.map.groups
         due = self._due(len(groups))

@@ -5,7 +5,7 @@
 
 A scan reads all directory entries and then all inodes of every shard, once each. The entry counts
 are kept sorted by inode (`tallies`). While clients are active, reads at different times may
-disagree. So suspect inodes are scanned again after `AGAIN_S`, and a fault counts only if it is
+disagree. So suspect inodes are scanned again after `RECHECK_S`, and a fault counts only if it is
 unchanged.
 
 Detected: entries whose inode is missing or of another type; inodes without an entry; wrong link
@@ -42,10 +42,10 @@ from cfs.fs.root.segments.sweep import Shards
 from cfs.net.ports import WallClock
 
 SUSPECTS_MAX = 1000
-AGAIN_S = 2.0
+RECHECK_S = 2.0
 CALL_TIMEOUT_S = 10.0
 RETRY_S = 0.5
-PATIENCE_S = 120.0
+RETRY_TIMEOUT_S = 120.0
 """How long a query is retried, so that a leaderless shard does not abort hours of scanning."""
 
 Miscounted = Callable[[int], Awaitable[str | None]]
@@ -61,7 +61,7 @@ class Fault(msgspec.Struct, frozen=True):
     fix: shard_commands.Mend | shard_commands.DropEntry | shard_commands.Recount | None = None
 
 
-class Look(msgspec.Struct):
+class Scan(msgspec.Struct):
     """The faults and totals of one scan."""
 
     faults: list[Fault] = []
@@ -121,9 +121,9 @@ class FsckJob:
 
     async def _scan(
         self, suspects: set[int] | None, context: JobContext | None, *, totals: bool = True
-    ) -> Look:
+    ) -> Scan:
         """Scan the `suspects`, or all inodes if that is None."""
-        scan = Look()
+        scan = Scan()
         tallies = Tallies()
         try:
             await self._scan_with(tallies, suspects, scan, context, totals=totals)
@@ -132,7 +132,7 @@ class FsckJob:
         return scan
 
     async def _scan_with(
-        self, tallies: Tallies, suspects: set[int] | None, scan: Look, context: JobContext | None,
+        self, tallies: Tallies, suspects: set[int] | None, scan: Scan, context: JobContext | None,
         *, totals: bool,
     ) -> None:  # fmt: skip
         for shard in self._shard_numbers():
@@ -159,7 +159,7 @@ class FsckJob:
                     scan.busy.append(shard)
 
     async def _inodes(
-        self, shard: int, suspects: set[int] | None, tallies: Tallies, scan: Look,
+        self, shard: int, suspects: set[int] | None, tallies: Tallies, scan: Scan,
         ancestry: Ancestry, context: JobContext | None, *, totals: bool,
     ) -> None:  # fmt: skip
         query = check.InodePage()
@@ -216,7 +216,7 @@ class FsckJob:
         if not faults:
             return []
         context.message = f"rechecking {len(faults)} suspected faults"
-        await trio.sleep(AGAIN_S)
+        await trio.sleep(RECHECK_S)
         suspects = {f.ino for f in faults}
         totals = any(f.ino < 0 for f in faults)
         again = await self._scan(suspects, None, totals=totals)
@@ -288,7 +288,7 @@ class FsckJob:
     async def _query(self, shard: int, query: queries.Query) -> bytes:
         group = group_of(ShardId(shard))
         request = Internal(group=group, command=queries.encode(query), read=True)
-        deadline = trio.current_time() + PATIENCE_S
+        deadline = trio.current_time() + RETRY_TIMEOUT_S
         while True:
             try:
                 reply = await self._shards.call(
@@ -304,7 +304,7 @@ class FsckJob:
 
 
 def _count(
-    rows: tuple[check.EntryRow, ...], suspects: set[int] | None, tallies: Tallies, scan: Look
+    rows: tuple[check.EntryRow, ...], suspects: set[int] | None, tallies: Tallies, scan: Scan
 ) -> None:
     for row in rows:
         named = suspects is None or row.ino in suspects
@@ -325,8 +325,8 @@ def _dangling_fault(row: check.EntryRow) -> Fault:
 
 def _check_inode(row: check.InodeRow, links: Links, allocated: int) -> Iterator[Fault]:
     """Yield the faults of one inode."""
-    if row.said:
-        yield Fault(row.ino, "extents", row.said)
+    if row.problem:
+        yield Fault(row.ino, "extents", row.problem)
     elif stat.S_ISREG(row.mode) and row.held != allocated:
         detail = f"the inode counts {row.held} allocated bytes but has {allocated}"
         yield Fault(row.ino, "allocated", detail)

@@ -30,7 +30,7 @@ POLLS_MAX = 25
 REBUILT_S = 120.0
 
 
-class Verdict(msgspec.Struct, kw_only=True):
+class Comparison(msgspec.Struct, kw_only=True):
     """The result of comparing one group's replicas."""
 
     findings: list[Finding] = []
@@ -47,15 +47,15 @@ class Replicas:
 
     async def compare(
         self, group: ShardPlacement, *, recount: bool, log: bool, repair: bool
-    ) -> Verdict:
+    ) -> Comparison:
         """Compare one group's replicas. With `log`, the nodes also verify their logs."""
-        verdict = Verdict()
-        replies = await self._digests(group, recount=recount, log=log, mend=repair)
+        verdict = Comparison()
+        replies = await self._digests(group, recount=recount, log=log, repair_log=repair)
         verdict.silent = [v for v in group.voters if v not in replies]
         for node, reply in replies.items():
             if reply.log_damage:
-                detail = reply.log_damage + ("; rewritten from memory" * reply.log_mended)
-                verdict.findings.append(self._finding("log", node, -1, detail, reply.log_mended))
+                detail = reply.log_damage + ("; rewritten from memory" * reply.log_repaired)
+                verdict.findings.append(self._finding("log", node, -1, detail, reply.log_repaired))
         wrong = {n: r.damage for n, r in replies.items() if r.damage}
         differing, agreed = await self._differing(group, replies)
         wrong = {**differing, **wrong}
@@ -76,10 +76,10 @@ class Replicas:
         return verdict
 
     async def _digests(
-        self, group: ShardPlacement, *, recount: bool, log: bool, mend: bool
+        self, group: ShardPlacement, *, recount: bool, log: bool, repair_log: bool
     ) -> dict[int, DigestReply]:
         replies: dict[int, DigestReply] = {}
-        request = DigestOf(group=group.group, recount=recount, log=log, mend=mend)
+        request = DigestOf(group=group.group, recount=recount, log=log, repair_log=repair_log)
 
         async def fetch(node: int) -> None:
             try:
@@ -103,7 +103,7 @@ class Replicas:
             if common:
                 break
             await trio.sleep(POLL_S)
-            fresh = await self._digests(group, recount=False, log=False, mend=False)
+            fresh = await self._digests(group, recount=False, log=False, repair_log=False)
             replies = {n: fresh[n] for n in nodes if n in fresh}
             nodes = sorted(replies)
         else:

@@ -1,7 +1,7 @@
 """The `scrub` job: verifies stored fragments and, if *deep*, cross-checks stripes and replicas.
 
     spec    nodes (ids, empty: all), deep, repair, ino (of PATH, 0: everything)
-    cursor  msgpack `Place`: the stage, each node's position, the last verified segment
+    cursor  msgpack `ScrubCursor`: the stage, each node's position, the last verified segment
 
 Stages: `rest` moves a cursor over each node's fragments (`store.verify`). `gaps` finds segments
 with missing fragments from listings alone, and verifies those. A deep scrub runs `stripes` instead,
@@ -33,7 +33,7 @@ from cfs.fs.root.checks.stripes import Stripes
 from cfs.fs.root.health.conditions import disks_lacking
 from cfs.fs.root.health.detector import Detector
 from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
-from cfs.fs.root.jobs.keeper import lacks_fragments
+from cfs.fs.root.jobs.repair_scheduler import lacks_fragments
 from cfs.fs.root.placement.gaps import WRITTEN_S, Gaps
 from cfs.fs.root.replica import RootReplica
 from cfs.net.ports import Calls, WallClock
@@ -53,7 +53,7 @@ _ON_A_NODE = ("fragment", "replica", "log")
 _SERVING = (NodeState.IN, NodeState.DRAINING)
 
 
-class Place(msgspec.Struct, array_like=True, kw_only=True):
+class ScrubCursor(msgspec.Struct, array_like=True, kw_only=True):
     """The saved progress of a scrub."""
 
     stage: str = "rest"
@@ -108,7 +108,9 @@ class ScrubJob:
     async def run(self, job: Job, context: JobContext) -> dict[str, Any]:
         """Run the scrub from its saved cursor; see `JobKind.run`."""
         spec = _spec(job.spec)
-        progress = msgspec.msgpack.decode(job.cursor, type=Place) if job.cursor else Place()
+        progress = (
+            msgspec.msgpack.decode(job.cursor, type=ScrubCursor) if job.cursor else ScrubCursor()
+        )
         storage = self._storage(spec)
         if not context.total:
             context.total = self._stored(storage) * (2 if spec.deep else 1)
@@ -139,7 +141,7 @@ class ScrubJob:
     # --- at rest
 
     async def _at_rest(
-        self, spec: ScrubSpec, storage: list[int], progress: Place, context: JobContext
+        self, spec: ScrubSpec, storage: list[int], progress: ScrubCursor, context: JobContext
     ) -> None:
         context.message = f"verifying fragments on {len(storage)} nodes"
 
@@ -148,7 +150,9 @@ class ScrubJob:
 
         await run_all(scrub, storage)
 
-    async def _node(self, spec: ScrubSpec, node: int, progress: Place, context: JobContext) -> None:
+    async def _node(
+        self, spec: ScrubSpec, node: int, progress: ScrubCursor, context: JobContext
+    ) -> None:
         after, index, finished = progress.nodes.get(node, (b"", 0, False))
         attempts = 0
         while not finished:
@@ -177,7 +181,9 @@ class ScrubJob:
 
     # --- missing fragments
 
-    async def _fill(self, job: Job, spec: ScrubSpec, progress: Place, context: JobContext) -> None:
+    async def _fill(
+        self, job: Job, spec: ScrubSpec, progress: ScrubCursor, context: JobContext
+    ) -> None:
         """Verify segments with missing fragments and, with `repair`, rebuild those."""
         if progress.disks:  # wait until data written before the scrub is old enough to check
             past_s = (self._now_ms() - job.started_ms) / 1000
@@ -201,7 +207,9 @@ class ScrubJob:
 
     # --- deep
 
-    async def _verify_all(self, spec: ScrubSpec, progress: Place, context: JobContext) -> None:
+    async def _verify_all(
+        self, spec: ScrubSpec, progress: ScrubCursor, context: JobContext
+    ) -> None:
         context.message = "verifying stripes, extents and dedupe entries"
         missing = [n.name for n in self._view.map.nodes
                    if n.role == Role.STORAGE and n.state not in _SERVING]  # fmt: skip
@@ -217,7 +225,7 @@ class ScrubJob:
             if step.end:
                 return
 
-    async def _compare(self, spec: ScrubSpec, progress: Place, context: JobContext) -> None:
+    async def _compare(self, spec: ScrubSpec, progress: ScrubCursor, context: JobContext) -> None:
         logs: set[int] = set()
         for group in self._view.map.groups:
             if group.group < progress.group:
@@ -237,7 +245,9 @@ class ScrubJob:
             progress.group = group.group + 1
             context.advance(0, cursor=_cursor(progress))
 
-    async def _verify_path(self, spec: ScrubSpec, progress: Place, context: JobContext) -> None:
+    async def _verify_path(
+        self, spec: ScrubSpec, progress: ScrubCursor, context: JobContext
+    ) -> None:
         context.message = f"verifying the segments of {spec.path or spec.ino}"
         context.total = 0
         async for step in self._stripes.of_tree(spec.ino, repair=spec.repair):
@@ -246,7 +256,7 @@ class ScrubJob:
             context.advance(step.bytes_read)
 
     async def _note(
-        self, new_findings: list[Finding], progress: Place, context: JobContext
+        self, new_findings: list[Finding], progress: ScrubCursor, context: JobContext
     ) -> None:
         """Count findings and record them in the root group."""
         _count(new_findings, progress, context)
@@ -285,7 +295,9 @@ class ScrubJob:
                 lacking[node_id] = (stats.lost_ms, stats.usable_disks)
         return lacking
 
-    async def _mark_intact(self, spec: ScrubSpec, progress: Place, context: JobContext) -> None:
+    async def _mark_intact(
+        self, spec: ScrubSpec, progress: ScrubCursor, context: JobContext
+    ) -> None:
         """Mark fully repaired nodes as intact, unless they lost more data during the scrub."""
         if not spec.repair or progress.repaired != context.findings:
             return
@@ -312,7 +324,7 @@ class ScrubJob:
         return self._clock.time_ns() // 1_000_000
 
 
-def _count(new_findings: Sequence[Finding], progress: Place, context: JobContext) -> None:
+def _count(new_findings: Sequence[Finding], progress: ScrubCursor, context: JobContext) -> None:
     context.findings += len(new_findings)
     progress.repaired += sum(finding.repaired for finding in new_findings)
     for finding in new_findings:
@@ -320,7 +332,7 @@ def _count(new_findings: Sequence[Finding], progress: Place, context: JobContext
         progress.where[where] = progress.where.get(where, 0) + 1
 
 
-def _result(progress: Place, context: JobContext) -> dict[str, Any]:
+def _result(progress: ScrubCursor, context: JobContext) -> dict[str, Any]:
     most = sorted(progress.where.items(), key=lambda row: (-row[1], row[0]))
     return {
         "findings": context.findings,
@@ -330,7 +342,7 @@ def _result(progress: Place, context: JobContext) -> dict[str, Any]:
     }
 
 
-def _cursor(progress: Place) -> bytes:
+def _cursor(progress: ScrubCursor) -> bytes:
     return msgspec.msgpack.encode(progress)
 
 

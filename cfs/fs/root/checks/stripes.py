@@ -250,7 +250,7 @@ class Stripes:
             announced = {s.segment: node for s in batch} if repair else {}
             self._repairers |= announced
             try:
-                request = scrub.ProveStripes(stripes=batch, repair=repair)
+                request = scrub.VerifyStripes(stripes=batch, repair=repair)
                 reply = await self._call(node, "store.prove", request, VERIFY_TIMEOUT_S)
             finally:
                 for segment in announced:

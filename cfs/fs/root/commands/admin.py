@@ -67,9 +67,9 @@ class AdminCommands:
             admin.NodeSet: self._node_set,
             admin.CertificateList: self._certificate_list,
             admin.Revoke: self._revoke,
-            admin.AuthorityRotate: self._ca_rotate,
-            admin.AuthoritySwitch: self._ca_switch,
-            admin.AuthorityRetire: self._ca_retire,
+            admin.CaRotate: self._ca_rotate,
+            admin.CaSwitch: self._ca_switch,
+            admin.CaRetire: self._ca_retire,
             admin.KeyRotate: self._key_rotate,
             admin.RoundList: self._round_list,
             admin.Collect: self._collect,
@@ -183,13 +183,13 @@ class AdminCommands:
             )
         )
 
-    async def _node_state(self, request: admin.NodeSetState, _by: str) -> admin.StateOfNode:
+    async def _node_state(self, request: admin.NodeSetState, _by: str) -> admin.NodeStateReply:
         node, state = self._find(request.node).node, request.state
         if state not in _SETTABLE:
             raise Malformed(f"a node can be set in, draining or out, not {state!r}")
         change = commands.StateChange(node.node_id, node.state, state)
         await self._replica.propose(commands.SetStates(changes=(change,)))
-        return admin.StateOfNode(node=node.node_id, state=state)
+        return admin.NodeStateReply(node=node.node_id, state=state)
 
     async def _node_set(self, request: admin.NodeSet, _by: str) -> admin.NodeId:
         node = self._find(request.node).node
@@ -252,7 +252,7 @@ class AdminCommands:
         return [c for c in certificates if c.expires_ms >= min(now_ms, last[c.role, c.name])]
 
     async def _revoke(self, request: admin.Revoke, _by: str) -> admin.Revoked:
-        async with self._replica.judging:
+        async with self._replica.certificate_lock:
             return await self._revoke_now(request)
 
     async def _revoke_now(self, request: admin.Revoke) -> admin.Revoked:
@@ -288,7 +288,7 @@ class AdminCommands:
             )
         )  # fmt: skip
 
-    async def _ca_rotate(self, _request: admin.AuthorityRotate, _by: str) -> admin.Version:
+    async def _ca_rotate(self, _request: admin.CaRotate, _by: str) -> admin.Version:
         """Create the next CA and add it to the trust bundle; the current CA still issues."""
         async with self._vault.changing:
             current = self._vault.authority(self._replica.state)
@@ -300,11 +300,11 @@ class AdminCommands:
             )
             return await self._set_authority(trusting, following)
 
-    async def _ca_switch(self, _request: admin.AuthoritySwitch, _by: str) -> admin.Version:
+    async def _ca_switch(self, _request: admin.CaSwitch, _by: str) -> admin.Version:
         async with self._vault.changing:
             return await self._set_authority(self._vault.next_authority(self._replica.state))
 
-    async def _ca_retire(self, _request: admin.AuthorityRetire, _by: str) -> admin.Version:
+    async def _ca_retire(self, _request: admin.CaRetire, _by: str) -> admin.Version:
         async with self._vault.changing:
             current = self._vault.authority(self._replica.state)
             return await self._set_authority(current.retired())

@@ -12,7 +12,7 @@ from cfs.core.root.findings import FindingRecord, FindingState
 from cfs.core.root.snapshots import read_snapshots
 from cfs.fs.root.commands.admin import Table
 from cfs.fs.root.commands.explain import Explainer
-from cfs.fs.root.commands.usage import UsageOfAll
+from cfs.fs.root.commands.usage import ClusterUsage
 from cfs.fs.root.paths import Paths, is_directory
 from cfs.fs.root.replica import RootReplica
 from cfs.net.tasks import run_all
@@ -28,7 +28,7 @@ class Insight:
     """Handles read-only administrative queries on the root leader."""
 
     def __init__(
-        self, *, replica: RootReplica, paths: Paths, explainer: Explainer, usage: UsageOfAll
+        self, *, replica: RootReplica, paths: Paths, explainer: Explainer, usage: ClusterUsage
     ) -> None:
         self._explainer = explainer
         self._usage = usage

@@ -38,17 +38,17 @@ class JobCommands:
     async def _list(self, _request: admin.JobList, _by: str) -> admin.Jobs:
         return admin.Jobs(jobs=tuple(self._jobs.describe()))
 
-    async def _get(self, request: admin.JobGet, _by: str) -> admin.JobNow:
+    async def _get(self, request: admin.JobGet, _by: str) -> admin.JobReply:
         return self._described(request.id)
 
-    async def _control(self, request: admin.JobControl, _by: str) -> admin.JobNow:
+    async def _control(self, request: admin.JobControl, _by: str) -> admin.JobReply:
         await control(self._jobs, request.id, request.action, request.rate)
         return self._described(request.id)
 
-    def _described(self, number: int) -> admin.JobNow:
+    def _described(self, number: int) -> admin.JobReply:
         for job in self._jobs.describe():
             if job.id == number:
-                return admin.JobNow(job=job)
+                return admin.JobReply(job=job)
         raise NotFound(f"there is no job {number}; see cfs admin jobs")
 
 

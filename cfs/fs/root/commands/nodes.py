@@ -15,7 +15,7 @@ from cfs.core.root.records import JobState, NodeRecord, SettingsRecord
 from cfs.fs.root.commands.admin import Table
 from cfs.fs.root.jobs.runner import Jobs
 from cfs.fs.root.placement.plans import Plans
-from cfs.fs.root.placement.redundancy import REPLACE, Redundancy
+from cfs.fs.root.placement.redundancy import REPLACE_ADVICE, Redundancy
 from cfs.fs.root.replica import RootReplica
 
 
@@ -64,7 +64,7 @@ class NodeCommands:
         except Refused as error:
             if node.state not in (NodeState.DOWN, NodeState.OUT):
                 raise
-            raise Refused(f"{node.name} is {node.state}{REPLACE}") from error
+            raise Refused(f"{node.name} is {node.state}{REPLACE_ADVICE}") from error
         return admin.NodeName(node=node.name)
 
     async def _plan(self, request: admin.RebalancePlan, _by: str) -> admin.Plan:
@@ -73,7 +73,7 @@ class NodeCommands:
         nodes = {r.node.node_id: r.node for r in self._replica.nodes()}
         if changed is not None:
             nodes[changed.node_id] = changed
-        weights = {n: self._plans.bytes_a_group(n) for n in {m[1] for m in plan.moves}}
+        weights = {n: self._plans.bytes_per_group(n) for n in {m[1] for m in plan.moves}}
         names = {n: node.name for n, node in nodes.items()}
         paths = {n: node.domain for n, node in nodes.items() if node.role == Role.STORAGE}
         return admin.Plan(
@@ -105,10 +105,10 @@ class NodeCommands:
             weight=request.weight or node.weight,
         )
 
-    async def _profile_get(self, _request: admin.ProfileGet, _by: str) -> admin.ProfileInForce:
+    async def _profile_get(self, _request: admin.ProfileGet, _by: str) -> admin.CurrentProfile:
         return self._profile()
 
-    async def _profile_set(self, request: admin.ProfileSet, _by: str) -> admin.ProfileInForce:
+    async def _profile_set(self, request: admin.ProfileSet, _by: str) -> admin.CurrentProfile:
         profile = Profile(request.data, request.parity)
         await self._replica.propose(commands.SetProfile(profile=profile))
         return self._profile()
@@ -125,9 +125,9 @@ class NodeCommands:
     def _settings(self) -> admin.Settings:
         return admin.Settings(settings=msgspec.structs.asdict(read_settings(self._replica.state)))
 
-    def _profile(self) -> admin.ProfileInForce:
+    def _profile(self) -> admin.CurrentProfile:
         profile = self._replica.cluster().profile
-        return admin.ProfileInForce(profile=f"{profile.data}+{profile.parity}")
+        return admin.CurrentProfile(profile=f"{profile.data}+{profile.parity}")
 
     def _find(self, wanted: int | str) -> NodeRecord:
         for record in self._replica.nodes():

@@ -18,8 +18,8 @@ from cfs.core.api.quota import (
     Domain,
     GetQuota,
     GetQuotaReply,
-    MakeRoom,
-    MakeRoomReply,
+    RequestQuota,
+    RequestQuotaReply,
 )
 from cfs.core.errors import CfsError, FsError, Malformed, Refused
 from cfs.core.ids import ROOT_INO
@@ -217,7 +217,7 @@ class QuotaCommands:
         rows: list[totals.UsageRow] = []
         query = totals.UsagePage()
         while True:
-            page: totals.UsageRows = await self._worker.ask(shard, query, totals.UsageRows)
+            page: totals.UsageRows = await self._worker.query(shard, query, totals.UsageRows)
             rows += page.rows
             if page.end:
                 return rows
@@ -241,11 +241,11 @@ class QuotaCommands:
         shard is reported as busy.
         """
         for _ in range(TRIES):
-            first = await self._worker.ask(shard, totals.UsageOf(domains=()), totals.UsageRows)
+            first = await self._worker.query(shard, totals.UsageOf(domains=()), totals.UsageRows)
             sums: dict[Domain, tuple[int, int]] = {}
             after, inodes, changes = 0, 0, first.changes
             while True:
-                page = await self._worker.ask(
+                page = await self._worker.query(
                     shard, totals.CountPage(after=after), totals.CountRows
                 )
                 for row in page.rows:
@@ -256,7 +256,7 @@ class QuotaCommands:
                 if not after:
                     break
             counted = {r.domain: (r.bytes, r.inodes) for r in await self._counted(shard)}
-            last = await self._worker.ask(shard, totals.UsageOf(domains=()), totals.UsageRows)
+            last = await self._worker.query(shard, totals.UsageOf(domains=()), totals.UsageRows)
             if not last.changes == changes == first.changes:
                 continue
             return [
@@ -279,10 +279,10 @@ class QuotaCommands:
     # --- RPC handlers
 
     async def _request_capacity(
-        self, _context: Context, request: MakeRoom, _payload: Any
-    ) -> MakeRoomReply:
+        self, _context: Context, request: RequestQuota, _payload: Any
+    ) -> RequestQuotaReply:
         self._replica.require()
-        return MakeRoomReply(made=await self._worker.make_room(request))
+        return RequestQuotaReply(made=await self._worker.grant_capacity(request))
 
     async def _quota_of(self, _context: Context, request: GetQuota, _payload: Any) -> GetQuotaReply:
         await self._replica.read()

@@ -197,7 +197,7 @@ def wrap_private(vault: Vault, *, private: bool) -> bytes:
 
 def _is_private(vault: Vault, state: Reader) -> bool:
     try:
-        return vault.open_named(state, SECRET_PRIVATE) != b"\0"
+        return vault.unwrap_named(state, SECRET_PRIVATE) != b"\0"
     except NotFound:
         return False
 
@@ -205,7 +205,7 @@ def _is_private(vault: Vault, state: Reader) -> bool:
 def read_access(vault: Vault, state: Reader) -> Access:
     """Read and decrypt the S3 access table. Raises Corrupt, Newer."""
     try:
-        packed = vault.open_named(state, SECRET)
+        packed = vault.unwrap_named(state, SECRET)
     except NotFound:
         return Access(private=_is_private(vault, state))
     version, *fields = msgspec.msgpack.decode(packed)

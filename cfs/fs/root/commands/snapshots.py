@@ -25,7 +25,7 @@ class SnapshotCommands:
             admin.TrashKeep: self._trash_keep,
         }
 
-    async def _create(self, request: admin.SnapshotCreate, _by: str) -> admin.Taken:
+    async def _create(self, request: admin.SnapshotCreate, _by: str) -> admin.SnapshotCreated:
         _check_scope(request.scope)
         local = request.local or bool(sites.follows(self._replica.state))
         if any(s.name == request.name for s in snapshots.visible(self._replica.state)):
@@ -33,7 +33,7 @@ class SnapshotCommands:
         taken = await self._worker.take(
             request.name, scope=request.scope, path=request.path, local=local
         )
-        return admin.Taken(epoch=taken.epoch, created_ms=taken.created_ms, local=local)
+        return admin.SnapshotCreated(epoch=taken.epoch, created_ms=taken.created_ms, local=local)
 
     async def _delete(self, request: admin.SnapshotDelete, _by: str) -> admin.Done:
         state = self._replica.state
@@ -44,7 +44,7 @@ class SnapshotCommands:
         await self._worker.delete(stored, local=is_local(epoch))
         return admin.Done()
 
-    async def _schedule(self, request: admin.SnapshotSchedule, _by: str) -> admin.Kept:
+    async def _schedule(self, request: admin.SnapshotSchedule, _by: str) -> admin.ScheduleReply:
         _check_scope(request.scope)
         state = self._replica.state
         local = request.local or bool(sites.follows(state))
@@ -57,7 +57,7 @@ class SnapshotCommands:
             command(scope=request.scope, path=request.path, keep=request.keep)
         )
         remains = not local and self._has_local_schedule(request.scope)
-        return admin.Kept(keep=request.keep, local=local, local_remains=remains)
+        return admin.ScheduleReply(keep=request.keep, local=local, local_remains=remains)
 
     def _has_local_schedule(self, scope: int) -> bool:
         schedules = snapshots.read_schedules(self._replica.state, local=True)
@@ -70,11 +70,11 @@ class SnapshotCommands:
                 f"{fact}: for a replicated one, run this at {primary}"
             )
 
-    async def _trash_keep(self, request: admin.TrashKeep, _by: str) -> admin.TrashKept:
+    async def _trash_keep(self, request: admin.TrashKeep, _by: str) -> admin.TrashRetention:
         if request.keep_s is not None:
             await self._replica.propose(commands.KeepTrash(keep_s=request.keep_s))
-            await self._worker.tell_trash()
-        return admin.TrashKept(keep_s=snapshots.trash(self._replica.state).keep_s)
+            await self._worker.propagate_trash()
+        return admin.TrashRetention(keep_s=snapshots.trash(self._replica.state).keep_s)
 
     async def _schedules(self, _request: admin.ScheduleList, _by: str) -> admin.Schedules:
         return admin.Schedules(

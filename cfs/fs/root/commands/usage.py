@@ -18,7 +18,7 @@ CALL_TIMEOUT_S = 2.0
 ROWS_MAX = 20
 
 
-class UsageOfAll:
+class ClusterUsage:
     """Collects and sums the request statistics of all nodes."""
 
     def __init__(self, *, view: ClusterView, calls: Calls, paths: Paths) -> None:

@@ -1,11 +1,11 @@
 """Failure detection and cluster health.
 
-detector     decides which nodes are down, back or out
-status       builds the cluster status from the modules below
-conditions   detects problems and describes each in one sentence
-kinds        the kinds of problems, from which alerts are generated
-survival     how many more node failures the cluster can survive
-lag          detects lagging metadata replicas
-skew         detects clock skew
-replication  the state of replication between sites
+detector         decides which nodes are down, back or out
+status           builds the cluster status from the modules below
+conditions       detects problems and describes each in one sentence
+kinds            the kinds of problems, from which alerts are generated
+survival         how many more node failures the cluster can survive
+lag              detects lagging metadata replicas
+skew             detects clock skew
+replication_lag  the state of replication between sites
 """

@@ -28,7 +28,7 @@ from cfs.fs.root.health import kinds
 from cfs.fs.root.health.detector import used_of
 from cfs.fs.root.health.kinds import Problem
 from cfs.fs.root.health.lag import Lag
-from cfs.fs.root.jobs.keeper import lacks_fragments
+from cfs.fs.root.jobs.repair_scheduler import lacks_fragments
 
 NAMES_MAX = 5
 REPAIR = "repair"
@@ -45,7 +45,7 @@ MIXED = "most nodes run"
 """Prefix of the mixed-versions line, which `cfs status` adds if an older leader omits it."""
 
 
-def listed(names: Iterable[str]) -> str:
+def join_names(names: Iterable[str]) -> str:
     """Join the first few names with commas, and add how many more there are."""
     all_names = list(names)
     more = len(all_names) - NAMES_MAX
@@ -78,7 +78,7 @@ def problems(
     if unheard:
         message = (
             f"{len(unheard)} nodes have sent no heartbeat to the new root leader "
-            f"({listed(unheard)}): wait a few seconds"
+            f"({join_names(unheard)}): wait a few seconds"
         )
         result.append(Problem(kinds.NODE_UNHEARD, message))
     result += [
@@ -119,7 +119,7 @@ def _offline_nodes(
         kind = kinds.NODE_DOWN if state == NodeState.DOWN else kinds.NODE_OUT
         remedy = "replace {}" if needed else "remove {} (cfs admin node remove)"
         if len(affected) > NAMES_MAX:
-            named = listed(n.name for n in affected)
+            named = join_names(n.name for n in affected)
             message = f"{len(affected)} {role} nodes are {state} ({named}): start them or "
             result.append(Problem(kind, message + remedy.format("them")))
         else:
@@ -137,7 +137,7 @@ def _refused(software: str, level: int) -> str:
     )
 
 
-def reports(nodes: Iterable[NodeStatus]) -> dict[int, dict[int, str]]:
+def probe_errors(nodes: Iterable[NodeStatus]) -> dict[int, dict[int, str]]:
     """Return the probe errors for running but unreachable nodes, by target and prober."""
     alive = {
         n.node_id: n.heartbeat
@@ -154,7 +154,7 @@ def reports(nodes: Iterable[NodeStatus]) -> dict[int, dict[int, str]]:
     return errors
 
 
-def shut(errors: Mapping[int, Mapping[int, str]]) -> set[int]:
+def unreachable_ids(errors: Mapping[int, Mapping[int, str]]) -> set[int]:
     """Return the nodes that at least `REPORTS` other nodes cannot reach."""
     return {node_id for node_id, by in errors.items() if len(by) >= REPORTS}
 
@@ -170,8 +170,8 @@ def unreachable(
     return tuple(
         Problem(
             kinds.NODE_UNREACHABLE,
-            f"{listed(by_id[c].name for c in callers)} cannot reach "
-            f"{listed(f'{by_id[n].name} at {by_id[n].address}' for n in others)}, which is up: "
+            f"{join_names(by_id[c].name for c in callers)} cannot reach "
+            f"{join_names(f'{by_id[n].name} at {by_id[n].address}' for n in others)}, which is up: "
             "check that it listens on an address that others can use (ss -ltn, /etc/hosts), "
             f"and check the firewall ({errors[others[0]][callers[0]]})",
         )
@@ -222,7 +222,7 @@ def open_findings(kv: Reader) -> tuple[Problem, ...]:
     return (Problem(kinds.DAMAGE_OPEN, message),)
 
 
-def refused_reads(nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
+def checksum_errors(nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
     """Report nodes whose disks returned corrupt data, whether repaired or not."""
     stores = [(n.name, n.heartbeat.store) for n in nodes if n.heartbeat is not None]
     return tuple(
@@ -295,7 +295,9 @@ def stopped_jobs(jobs: Iterable[JobRecord]) -> tuple[Problem, ...]:
     )
 
 
-def not_kept(kv: Reader, workers: Iterable[WorkerStatus], now_ms: int) -> tuple[Problem, ...]:
+def worker_failures(
+    kv: Reader, workers: Iterable[WorkerStatus], now_ms: int
+) -> tuple[Problem, ...]:
     """Report failures of snapshot schedules, trash retention and soft quota monitoring."""
     errors = {w.name: w.last_error for w in workers if w.last_error}
     result = []
@@ -303,7 +305,7 @@ def not_kept(kv: Reader, workers: Iterable[WorkerStatus], now_ms: int) -> tuple[
         due = snapshots.due(kv, now_ms, local=True)
         due += [] if sites.follows(kv) else snapshots.due(kv, now_ms)
         if late := sorted({schedule.path or "/" for schedule, _ in due}):
-            message = f"scheduled snapshots of {listed(late)} are failing: {error}"
+            message = f"scheduled snapshots of {join_names(late)} are failing: {error}"
             result.append(Problem(kinds.SNAPSHOTS_LATE, message))
         if not snapshots.trash(kv).told and not sites.follows(kv):
             message = f"the trash retention period has not reached every shard: {error}"
@@ -341,12 +343,14 @@ def versions(nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
     if len(running) < 2:
         return ()
     majority = max(sorted(running), key=lambda version: len(running[version]))
-    others = [f"{v} on {listed(names)}" for v, names in sorted(running.items()) if v != majority]
+    others = [
+        f"{v} on {join_names(names)}" for v, names in sorted(running.items()) if v != majority
+    ]
     message = f"most nodes run version {majority}, but {'; '.join(others)}: finish the upgrade"
     return (Problem(kinds.VERSIONS_DIFFER, message),)
 
 
-def other_forms(cluster_map: ClusterMap) -> Problem:
+def reencoding_pending(cluster_map: ClusterMap) -> Problem:
     """Report that some data may not be encoded with the current erasure profile."""
     return Problem(
         kinds.PROFILE_UNFINISHED,

@@ -63,7 +63,7 @@ class Detector:
         self.beats: dict[int, Beat] = {}
         self.progress = Progress()
 
-    def patience(self, *, grace_s: float, share_max: float) -> None:
+    def configure(self, *, grace_s: float, share_max: float) -> None:
         """Apply the administrator's settings for marking nodes out."""
         self._limits = msgspec.structs.replace(self._limits, grace_s=grace_s, share_max=share_max)
 
@@ -110,7 +110,7 @@ class Detector:
         beat = self.beats.get(node_id)
         return now - max(self._since, beat.at if beat is not None else 0.0)
 
-    def look(
+    def poll(
         self, now: float, nodes: list[NodeRecord], domains_needed: int
     ) -> tuple[StateChange, ...]:
         """Return the node state changes due at `now`. Call this about twice a second."""

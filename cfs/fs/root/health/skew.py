@@ -12,7 +12,7 @@ from cfs.core.api.root import NodeStatus
 from cfs.fs.root.health import kinds
 from cfs.fs.root.health.detector import Beat
 from cfs.fs.root.health.kinds import Problem
-from cfs.net.clocks import span
+from cfs.net.clocks import format_duration
 from cfs.net.ports import WallClock
 
 SKEW_MS_MAX = 5_000
@@ -35,7 +35,7 @@ def ahead_ms(beats: Mapping[int, Beat], now: float, node_id: int) -> int:
     return clocks[node_id] - median_low(clocks.values()) if node_id in clocks else 0
 
 
-class AgreedClock:
+class MedianCappedClock:
     """A node's clock, capped at the cluster median so that nothing expires early."""
 
     def __init__(self, clock: WallClock, ahead_ms: Callable[[], int]) -> None:
@@ -65,7 +65,7 @@ def skews(nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
         Problem(
             kinds.CLOCK_WRONG,
             (
-                f"the clock of {name} is {span(ms / 1000)} "
+                f"the clock of {name} is {format_duration(ms / 1000)} "
                 f"{'ahead of' if ms > 0 else 'behind'} those of most nodes: enable time "
                 "synchronisation (timedatectl set-ntp true)"
             ),

@@ -23,7 +23,7 @@ from cfs.core.root.jobs import read_jobs
 from cfs.core.root.nodes import read_settings
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root import upgrade
-from cfs.fs.root.health import conditions, exposure, survival
+from cfs.fs.root.health import conditions, replication_lag, survival
 from cfs.fs.root.health.detector import Detector
 from cfs.fs.root.health.kinds import Problem
 from cfs.fs.root.health.skew import skews
@@ -32,7 +32,7 @@ from cfs.fs.root.segments import relinker
 from cfs.net.tasks import open_tasks
 
 TOTALS_AGE_S = 1.0
-ASK_S = 1.5
+CALL_TIMEOUT_S = 1.5
 CONCURRENT_CALLS = 16
 
 
@@ -70,29 +70,31 @@ class StatusBuilder:
         self._fetched_at = -TOTALS_AGE_S
         self.problems: tuple[Problem, ...] = ()
         """The problems in the most recent status."""
-        self.observed = exposure.Observed()
+        self.observed = replication_lag.Observed()
         """The in-memory replication state, which the site's workers update."""
 
     async def build(self) -> root.Status:
-        """Build the cluster status, waiting at most `ASK_S` for a shard leader."""
+        """Build the cluster status, waiting at most `CALL_TIMEOUT_S` for a shard leader."""
         await self._fetch_totals()
         cluster_map, state, now_ms = self._view.map, self._replica.state, self._replica.now_ms()
         nodes = self.nodes()
         workers = tuple(self._workers())
         jobs, settings = read_jobs(state), read_settings(state)
         node_records = self._replica.nodes()
-        unreached = conditions.reports(nodes)
-        absent = survival.absences(node_records, nodes, conditions.shut(unreached))
+        unreached = conditions.probe_errors(nodes)
+        absent = survival.absences(node_records, nodes, conditions.unreachable_ids(unreached))
         troubles = conditions.problems(cluster_map, nodes, self._silent, self._outgrown)
-        troubles += survival.endangered(cluster_map, absent) + survival.outvoted(cluster_map, nodes)
+        troubles += survival.endangered(cluster_map, absent) + survival.quorum_at_risk(
+            cluster_map, nodes
+        )
         troubles += conditions.unreachable(nodes, unreached) + self._lagging(nodes)
         troubles += conditions.open_findings(state)
         troubles += conditions.missing_disks(node_records, nodes, settings)
         troubles += conditions.losses(node_records, nodes) + conditions.repairs(cluster_map)
         troubles += conditions.held_repairs(jobs)
-        troubles += conditions.not_kept(state, workers, now_ms)
+        troubles += conditions.worker_failures(state, workers, now_ms)
         troubles += conditions.expiring(state, nodes, now_ms)
-        relinking, missing = relinker.told(jobs, now_ms)
+        relinking, missing = relinker.status_problems(jobs, now_ms)
         troubles += relinking
         notes = (
             conditions.notices(cluster_map, self._outgrown)
@@ -100,14 +102,16 @@ class StatusBuilder:
             + skews(nodes)
         )
         age_ms = now_ms - self._replica.cluster().created_ms
-        notes += upgrade.open_ends(upgrade.standing(cluster_map.level, nodes), age_ms=age_ms)
+        notes += upgrade.unfinished_steps(
+            upgrade.upgrade_status(cluster_map.level, nodes), age_ms=age_ms
+        )
         replication = self.replication()
-        troubles += exposure.troubles(replication)
-        notes += exposure.notes(replication, settings.site_period_s)
-        notes += conditions.refused_reads(nodes) + conditions.watermarks(nodes, settings)
+        troubles += replication_lag.troubles(replication)
+        notes += replication_lag.notes(replication, settings.site_period_s)
+        notes += conditions.checksum_errors(nodes) + conditions.watermarks(nodes, settings)
         notes += conditions.stopped_jobs(jobs) + missing
         if self._replica.degraded():
-            notes += (conditions.other_forms(cluster_map),)
+            notes += (conditions.reencoding_pending(cluster_map),)
         self.problems = troubles + notes
         totals = self._totals.values()
         return root.Status(
@@ -123,13 +127,15 @@ class StatusBuilder:
             sessions=records.get_counters(state).next_session - 1,
             survives=survival.data_survives(cluster_map, absent),
             meta_survives=min(survival.voters_left(cluster_map, nodes).values(), default=None),
-            site=exposure.told(replication),
+            site=replication_lag.summarise(replication),
         )
 
-    def replication(self) -> exposure.Replication | None:
+    def replication(self) -> replication_lag.Replication | None:
         """Return the state of replication; None if there is no other site."""
         replica = self._replica
-        return exposure.assess(replica.state, self._view.map.name, replica.now_ms(), self.observed)
+        return replication_lag.assess(
+            replica.state, self._view.map.name, replica.now_ms(), self.observed
+        )
 
     def nodes(self) -> tuple[NodeStatus, ...]:
         """Return every node in the map with its last heartbeat."""
@@ -173,7 +179,7 @@ class StatusBuilder:
                         group_of(ShardId(shard)),
                         "meta.statfs",
                         meta.StatFs(shard=shard),
-                        timeout_s=ASK_S,
+                        timeout_s=CALL_TIMEOUT_S,
                     )
                 except CfsError:
                     silent.append(shard)

@@ -19,9 +19,9 @@ from cfs.core.api.root import NodeStatus
 from cfs.core.place.replicas import REPLICAS
 from cfs.core.root.records import NodeRecord
 from cfs.fs.root.health import kinds
-from cfs.fs.root.health.conditions import disks_lacking, listed
+from cfs.fs.root.health.conditions import disks_lacking, join_names
 from cfs.fs.root.health.kinds import Problem
-from cfs.fs.root.jobs.keeper import lacks_fragments
+from cfs.fs.root.jobs.repair_scheduler import lacks_fragments
 
 _OFFLINE = (NodeState.DOWN, NodeState.OUT)
 _VOTING = ("leader", "follower", "candidate")
@@ -133,7 +133,7 @@ def voters_left(cluster_map: ClusterMap, nodes: Sequence[NodeStatus]) -> dict[in
     return left
 
 
-def outvoted(cluster_map: ClusterMap, nodes: Sequence[NodeStatus]) -> tuple[Problem, ...]:
+def quorum_at_risk(cluster_map: ClusterMap, nodes: Sequence[NodeStatus]) -> tuple[Problem, ...]:
     """Report how many Raft groups cannot lose another metadata node, and the remedy."""
     left = voters_left(cluster_map, nodes)
     at_risk = [g for g in cluster_map.groups if len(g.voters) >= REPLICAS and not left[g.group]]
@@ -141,7 +141,7 @@ def outvoted(cluster_map: ClusterMap, nodes: Sequence[NodeStatus]) -> tuple[Prob
         return ()
     offline = {n.node_id: n.name for n in nodes if n.state in _OFFLINE}
     names = sorted({offline[v] for group in at_risk for v in group.voters if v in offline})
-    advice = f"start {listed(names)}" if names else "their replicas are catching up"
+    advice = f"start {join_names(names)}" if names else "their replicas are catching up"
     count = f"{len(at_risk)} of {len(cluster_map.groups)} metadata groups"
     message = f"{count} cannot survive another metadata node failure: {advice}"
     return (Problem(kinds.METADATA_BARE, message),)
@@ -151,7 +151,7 @@ def _join_advice(missing: Iterable[Absence]) -> str:
     names: dict[str, list[str]] = {}
     for absence in missing:
         names.setdefault(absence.advice, []).append(absence.name)
-    return "; ".join(advice.replace("{}", listed(nodes)) for advice, nodes in names.items())
+    return "; ".join(advice.replace("{}", join_names(nodes)) for advice, nodes in names.items())
 
 
 def _groups(count: int, margins: Sequence[int]) -> str:

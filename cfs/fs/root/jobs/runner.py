@@ -27,7 +27,7 @@ from cfs.net.ports import WallClock
 
 _LOG = structlog.get_logger()
 
-LOOK_S = 0.25
+POLL_S = 0.25
 SAVE_S = 1.0
 LAST_SAVE_S = 2.0
 """Timeout for saving the progress of an interrupted job."""
@@ -44,11 +44,11 @@ class _Running:
         self.rate = record.rate
         self.scope = trio.CancelScope()
         self.context = JobContext(record, Pace(lambda: self.rate, busy))
-        self.saved = self.figures()
+        self.saved = self.progress_fields()
         self.speed = 0.0
         self._measured = trio.current_time(), record.done
 
-    def figures(self) -> tuple[Any, ...]:
+    def progress_fields(self) -> tuple[Any, ...]:
         c = self.context
         return c.done, c.total, c.findings, c.message, c.last_error, c.cursor
 
@@ -99,7 +99,7 @@ class Jobs:
             kind.check(spec)
         except Refused:  # this may be a retry whose first attempt is still in the log
             await self._replica.settle()
-            jobs.refuse_twice(jobs.read_jobs(self._replica.state), kind.key(spec))
+            jobs.refuse_duplicate(jobs.read_jobs(self._replica.state), kind.key(spec))
             raise
         number = await self._replica.propose(
             commands.StartJob(
@@ -159,7 +159,7 @@ class Jobs:
                 while True:
                     self._wake = trio.Event()
                     self._reconcile(nursery)
-                    with trio.move_on_after(LOOK_S):
+                    with trio.move_on_after(POLL_S):
                         await self._wake.wait()
         finally:
             self._running.clear()
@@ -243,8 +243,8 @@ class Jobs:
         self, running: _Running, *, end: str = "", result: dict[str, Any] | None = None
     ) -> bool:
         """Replicate a job's progress if it changed. Return False if a retry is needed."""
-        figures = running.figures()
-        if figures == running.saved and not end:
+        progress_fields = running.progress_fields()
+        if progress_fields == running.saved and not end:
             return True
         context = running.context
         command = commands.ReportJob(
@@ -266,7 +266,7 @@ class Jobs:
         except CfsError as error:  # paused or cancelled meanwhile
             _LOG.info("job_not_saved", job=context.number, error=str(error))
             return True
-        running.saved = figures
+        running.saved = progress_fields
         return True
 
     def _described(self, record: JobRecord) -> Job:

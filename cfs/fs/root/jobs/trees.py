@@ -24,11 +24,11 @@ import trio
 
 from cfs.core.api import admin, root
 from cfs.core.api.meta import Caller
-from cfs.core.api.trees import ControlJob, GetJob, TakeTree
+from cfs.core.api.trees import CloneTree, ControlJob, GetJob
 from cfs.core.errors import CfsError, FsError, Malformed, NotFound, Refused, Unavailable
 from cfs.core.root.records import JobRecord
 from cfs.fs.client.files import Files
-from cfs.fs.client.numbers import PAST, slot_of, slot_of_epoch
+from cfs.fs.client.numbers import SNAPSHOT_BIT, slot_of, slot_of_epoch
 from cfs.fs.client.trash import TRASH
 from cfs.fs.client.tree_copy import TreeCopy, count
 from cfs.fs.root.commands.jobs import control
@@ -106,7 +106,7 @@ class TreeJobs:
             (
                 job.number
                 for job in active
-                if job.spec["source"] >= PAST
+                if job.spec["source"] >= SNAPSHOT_BIT
                 and slot_of(job.spec["source"]) == slot_of_epoch(epoch)
             ),
             0,
@@ -141,7 +141,7 @@ class TreeJobs:
                 files, restore=spec.restore, remove=spec.remove, caller=caller,
                 mark=b"%d-%d" % (job.number, files.client.session.id), pace=context.pace,
                 working=lambda number: number != job.number and self._is_active(number),
-                anew=files.beside_exclusive, restore_quota=restore_quota,
+                never_in_place=files.beside_exclusive, restore_quota=restore_quota,
             )  # fmt: skip
 
             async def count_entries() -> None:
@@ -217,7 +217,7 @@ class TreeJobs:
 
     # --- for clients
 
-    async def _take(self, context: Context, request: TakeTree, _payload: Any) -> root.AdminReply:
+    async def _take(self, context: Context, request: CloneTree, _payload: Any) -> root.AdminReply:
         self._replica.require()
         caller = request.caller
         spec = TreeSpec(
@@ -290,7 +290,7 @@ def _spec(spec: dict[str, Any]) -> TreeSpec:
 
 def _check(spec: dict[str, Any]) -> None:
     parsed = _spec(spec)
-    if parsed.parent >= PAST:
+    if parsed.parent >= SNAPSHOT_BIT:
         raise Refused("snapshots are read-only")
     if parsed.source == TRASH:  # which only clients may list
         raise Refused("the trash cannot be copied as a tree: restore files with cfs undelete")

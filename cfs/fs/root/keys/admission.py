@@ -18,10 +18,10 @@ from cfs.core.api.cluster import NodeState, Role
 from cfs.core.errors import Refused
 from cfs.core.kv import Reader
 from cfs.core.root import records
-from cfs.core.root.events import may_have_refused
+from cfs.core.root.events import may_have_revoked
 from cfs.core.root.records import CertificateRecord, NodeRecord, long_key
 from cfs.net.certificates import AUTHORITY_VALID_S, Subject
-from cfs.net.clocks import moment
+from cfs.net.clocks import format_time
 
 KEPT_MS = AUTHORITY_VALID_S * 1000
 """Retention of expired certificates: a CA's lifetime, at about 24 x 60 bytes per member-year."""
@@ -52,7 +52,7 @@ def check_renewal(state: Reader, peer: Any, now_ms: int) -> None:
         raise Refused(
             f"{peer.role} node {peer.name} was removed while it was offline{_REJOIN_ADVICE}"
         )
-    if record is None and may_have_refused(state, subject.not_before_s * 1000):
+    if record is None and may_have_revoked(state, subject.not_before_s * 1000):
         advice = (
             (
                 "on a metadata node's machine, create a new administrator: cfs node "
@@ -64,7 +64,7 @@ def check_renewal(state: Reader, peer: Any, now_ms: int) -> None:
         raise Refused(
             (
                 f"the certificate of {peer.role} {peer.name} expired "
-                f"{moment(subject.not_after_s * 1000)}, and an older version of cfs has "
+                f"{format_time(subject.not_after_s * 1000)}, and an older version of cfs has "
                 f"deleted the record of whether it was revoked; {advice}"
             ),
             reason="forgotten",
@@ -116,7 +116,7 @@ def claim_name(state: Reader, role: str, name: str, now_ms: int) -> tuple[int, .
         raise Refused(
             (
                 f"a {role} named {name} is a member already (its certificate expires "
-                f"{moment(last_ms)}): choose another name or, if this machine replaces that "
+                f"{format_time(last_ms)}): choose another name or, if this machine replaces that "
                 f"member, revoke it first: cfs node revoke --name {name} --role {role}"
             ),
             reason="name",

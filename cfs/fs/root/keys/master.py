@@ -38,7 +38,7 @@ from cfs.net.wrapping import MASTER_KEY_BYTES
 _LOG = structlog.get_logger()
 
 KIND = "master-key"
-LOOK_S = 1.0
+POLL_S = 1.0
 SETTLE_S = 5.0
 """Delay before the old master key is deleted.
 
@@ -56,7 +56,7 @@ def wrapped_secrets(kv: Reader) -> dict[str, bytes]:
     }
 
 
-def mark(key: bytes) -> str:
+def fingerprint(key: bytes) -> str:
     """Return a master key's fingerprint, as `cfs key split` shows it."""
     return hashlib.blake2b(key, digest_size=4).hexdigest()
 
@@ -79,7 +79,7 @@ class MasterKey:
         self._checked: Mapping[str, bytes] | None = None
         self._rewrapped_since: float | None = None
         next_key = home.next_master_key()
-        vault.following = next_key if next_key != vault.master_key else b""
+        vault.next_key = next_key if next_key != vault.master_key else b""
         vault.state = lambda: None if replica.group is None else replica.group.state
         self.kind = JobKind(name=KIND, run=self.replace, unit="secrets", key=lambda _spec: KIND)
         self.handlers: Mapping[str, Handler] = {"root.master": self._exchange_keys}
@@ -89,13 +89,13 @@ class MasterKey:
     async def run(self) -> None:
         """Keep this node's master key up to date until cancelled."""
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             try:
-                await self.look()
+                await self.poll()
             except (CfsError, OSError) as error:
                 _LOG.info("master_key_again", error=str(error))
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Fetch a missing master key from the peers, or delete the old key when it is due."""
         group = self._replica.group
         if group is None:
@@ -103,14 +103,16 @@ class MasterKey:
         secrets = wrapped_secrets(group.state)
         if self._rewrapped_since is None and secrets == self._checked:
             return
-        unreadable = [n for n, blob in secrets.items() if self._vault.opener(n, blob) is None]
+        unreadable = [
+            n for n, blob in secrets.items() if self._vault.unwrapping_key(n, blob) is None
+        ]
         if unreadable:
             await self._fetch_from_peers(unreadable[0], secrets[unreadable[0]])
             return
         self._checked = secrets
-        next_key = self._vault.following
+        next_key = self._vault.next_key
         if not next_key or not secrets or any(
-            self._vault.opener(n, blob) != next_key for n, blob in secrets.items()
+            self._vault.unwrapping_key(n, blob) != next_key for n, blob in secrets.items()
         ):  # fmt: skip
             self._rewrapped_since = None
             return
@@ -123,13 +125,13 @@ class MasterKey:
     async def _promote(self) -> None:
         """Make the next master key current and delete the old one."""
         async with self._writing:
-            next_key = self._vault.following
+            next_key = self._vault.next_key
             if not next_key:
                 return
             await self._threads.run(self._home.promote_master_key)
-            self._vault.master_key, self._vault.following = next_key, b""
+            self._vault.master_key, self._vault.next_key = next_key, b""
         self._rewrapped_since = None
-        _LOG.info("master_key_replaced", key=mark(next_key))
+        _LOG.info("master_key_replaced", key=fingerprint(next_key))
 
     async def _fetch_from_peers(self, name: str, blob: bytes) -> None:
         """Fetch the key that unwraps a secret from another metadata node. Raises Unavailable."""
@@ -141,7 +143,7 @@ class MasterKey:
             except CfsError:
                 continue
             for key in reply.keys:
-                if self._vault.opens(key, name, blob):
+                if self._vault.can_unwrap(key, name, blob):
                     await self._store_next(key)
                     return
         raise Unavailable(f"no reachable metadata node has the master key that unwraps {name}")
@@ -155,9 +157,9 @@ class MasterKey:
                 raise Malformed(f"a master key has {MASTER_KEY_BYTES} bytes, not {len(key)}")
             await self._store_next(key)
         vault = self._vault
-        if request.alone and request.keys == (vault.following,) and self._replica.group is None:
+        if request.alone and request.keys == (vault.next_key,) and self._replica.group is None:
             await self._promote()
-        return MasterKeys(keys=tuple(key for key in (vault.master_key, vault.following) if key))
+        return MasterKeys(keys=tuple(key for key in (vault.master_key, vault.next_key) if key))
 
     async def _store_next(self, key: bytes) -> None:
         """Store the next master key durably.
@@ -167,14 +169,14 @@ class MasterKey:
         """
         async with self._writing:
             vault = self._vault
-            if key in (vault.master_key, vault.following):
+            if key in (vault.master_key, vault.next_key):
                 return
-            if vault.following and (group := self._replica.group) is not None:
+            if vault.next_key and (group := self._replica.group) is not None:
                 secrets = wrapped_secrets(group.state)
-                if any(vault.opener(n, b) == vault.following for n, b in secrets.items()):
+                if any(vault.unwrapping_key(n, b) == vault.next_key for n, b in secrets.items()):
                     raise Unavailable("a master key rotation is already in progress")
             await self._threads.run(self._home.write_next_master_key, key)
-            vault.following = key
+            vault.next_key = key
             self._checked = None
 
     def _others(self) -> list[Node]:
@@ -187,23 +189,23 @@ class MasterKey:
         """Run or resume the master key rotation job."""
         await self._replica.read()
         vault = self._vault
-        if job.cursor.decode() != mark(vault.master_key):
-            if not vault.following:
+        if job.cursor.decode() != fingerprint(vault.master_key):
+            if not vault.next_key:
                 await self._store_next(self._entropy.random_bytes(MASTER_KEY_BYTES))
-            new = vault.following
-            context.advance(0, cursor=mark(new).encode())
+            new = vault.next_key
+            context.advance(0, cursor=fingerprint(new).encode())
             context.message = "distributing the new key to every metadata node"
             await self._distribute(new)
             context.message = "rewrapping secrets"
             await self._rewrap(new, context)
         context.message = "waiting for every metadata node to delete the old key"
-        while vault.following:  # noqa: ASYNC110 - until `run` promotes the key
-            await trio.sleep(LOOK_S)
+        while vault.next_key:  # noqa: ASYNC110 - until `run` promotes the key
+            await trio.sleep(POLL_S)
         for node in self._up():
             while not await self._has_only_new(node):  # noqa: ASYNC110 - another process
-                await trio.sleep(LOOK_S)
+                await trio.sleep(POLL_S)
         offline = [n.name for n in self._others() if n.state in _OFFLINE]
-        return {"key": mark(vault.master_key), "away": offline}
+        return {"key": fingerprint(vault.master_key), "away": offline}
 
     def _up(self) -> list[Node]:
         return [n for n in self._others() if n.state not in _OFFLINE]
@@ -235,8 +237,8 @@ class MasterKey:
             context.total = len(secrets)
             first = records.SECRET_CA  # after this one, all new secrets use the new key
             for name in sorted(secrets, key=lambda name: (name != first, name)):
-                if vault.opener(name, secrets[name]) != key:
-                    blob = vault.wrap_anew(name, secrets[name], key)
+                if vault.unwrapping_key(name, secrets[name]) != key:
+                    blob = vault.rewrap(name, secrets[name], key)
                     await self._replica.propose(commands.PutSecret(name=name, blob=blob))
                 context.advance(1)
 

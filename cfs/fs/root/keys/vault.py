@@ -35,7 +35,7 @@ class Vault:
     def __init__(self, master_key: bytes, entropy: Entropy) -> None:
         self.master_key = master_key
         """This node's current master key."""
-        self.following = b""
+        self.next_key = b""
         """The next master key during a rotation; otherwise empty."""
         self.state: Callable[[], Reader | None] = lambda: None
         """Returns the root group's applied state on this node."""
@@ -57,7 +57,7 @@ class Vault:
         return self._open(read_secret(state, records.SECRET_CA_NEXT), _NEXT_PURPOSE)
 
     def wrap_authority(self, authority: Authority, *, following: bool = False) -> bytes:
-        """Wrap a CA for the root group; with `following`, as the next CA of a rotation."""
+        """Wrap a CA for the root group; with `next_key`, as the next CA of a rotation."""
         packed = msgspec.msgpack.encode([authority.key, authority.certificate, authority.others])
         return self._wrap(packed, _NEXT_PURPOSE if following else _AUTHORITY_PURPOSE)
 
@@ -80,7 +80,7 @@ class Vault:
         """Wrap a named secret for storage in the root group."""
         return self._wrap(secret, _named_purpose(name))
 
-    def open_named(self, state: Reader, name: str) -> bytes:
+    def unwrap_named(self, state: Reader, name: str) -> bytes:
         """Read and unwrap a named secret. Raises NotFound, Corrupt."""
         return self._unwrap(read_secret(state, name), _named_purpose(name))
 
@@ -96,19 +96,19 @@ class Vault:
     def cuts(self, state: Reader) -> int:
         """Return the chunking seed; 0 for a cluster created by an earlier release."""
         try:
-            return int.from_bytes(self.open_named(state, SECRET_CUTS), "big")
+            return int.from_bytes(self.unwrap_named(state, SECRET_CUTS), "big")
         except NotFound:
             return 0
 
     # --- master keys
 
-    def opener(self, name: str, blob: bytes) -> bytes | None:
+    def unwrapping_key(self, name: str, blob: bytes) -> bytes | None:
         """Return the master key that unwraps a secret, or None if neither key does."""
-        keys = (self.master_key, self.following)
-        return next((key for key in keys if key and self.opens(key, name, blob)), None)
+        keys = (self.master_key, self.next_key)
+        return next((key for key in keys if key and self.can_unwrap(key, name, blob)), None)
 
     @staticmethod
-    def opens(master_key: bytes, name: str, blob: bytes) -> bool:
+    def can_unwrap(master_key: bytes, name: str, blob: bytes) -> bool:
         """Return whether a master key unwraps a secret."""
         try:
             unwrap(master_key, blob, purpose=_purpose_of(name))
@@ -116,7 +116,7 @@ class Vault:
             return False
         return True
 
-    def wrap_anew(self, name: str, blob: bytes, master_key: bytes) -> bytes:
+    def rewrap(self, name: str, blob: bytes, master_key: bytes) -> bytes:
         """Return a secret rewrapped with another master key. Raises Corrupt."""
         purpose = _purpose_of(name)
         secret = self._unwrap(blob, purpose)
@@ -124,18 +124,18 @@ class Vault:
 
     def _wrapping_key(self) -> bytes:
         """Return the master key with which new secrets are wrapped."""
-        state = self.state() if self.following else None
+        state = self.state() if self.next_key else None
         if state is None:
             return self.master_key
-        return self.opener(records.SECRET_CA, read_secret(state, records.SECRET_CA)) or b""
+        return self.unwrapping_key(records.SECRET_CA, read_secret(state, records.SECRET_CA)) or b""
 
     def _unwrap(self, blob: bytes, purpose: str) -> bytes:
         try:
             return unwrap(self.master_key, blob, purpose=purpose)
         except Corrupt:
-            if not self.following:
+            if not self.next_key:
                 raise
-        return unwrap(self.following, blob, purpose=purpose)
+        return unwrap(self.next_key, blob, purpose=purpose)
 
     def _open(self, blob: bytes, purpose: str) -> Authority:
         packed = self._unwrap(blob, purpose)

@@ -16,30 +16,30 @@ from cfs.core.api.cluster import NodeState, Role
 from cfs.core.errors import CfsError
 from cfs.core.root import records
 from cfs.core.root.nodes import read_settings
-from cfs.fs.root.jobs.keeper import Keeper
+from cfs.fs.root.jobs.repair_scheduler import RepairScheduler
 from cfs.fs.root.placement.plans import Plans
 from cfs.fs.root.replica import RootReplica
 
 _LOG = structlog.get_logger()
 
-LOOK_S = 5.0
+POLL_S = 5.0
 SETTLED_S = 60.0
 
 
 class Balancer:
     """Monitors the data distribution and starts a rebalance when it is uneven."""
 
-    def __init__(self, *, replica: RootReplica, plans: Plans, keeper: Keeper) -> None:
+    def __init__(self, *, replica: RootReplica, plans: Plans, scheduler: RepairScheduler) -> None:
         self._replica = replica
         self._plans = plans
-        self._scheduler = keeper
+        self._scheduler = scheduler
 
     async def run(self) -> None:
         """Check the data distribution periodically while this node leads."""
         seen: tuple[object, ...] = ()
         since, checked = trio.current_time(), False
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             counters = records.get_counters(self._replica.state)
             share = read_settings(self._replica.state).uneven_share
             now = counters.placement_epoch, share, self._is_quiet()

@@ -14,13 +14,13 @@ import trio
 from cfs.core.api.cluster import NodeState, Profile, Role
 from cfs.core.api.moving import (
     DropFragments,
+    FenceAt,
     Fetch,
     Fetched,
     FetchFragments,
     Held,
     ListHeld,
     Proof,
-    SealAt,
 )
 from cfs.core.api.store import ListFragments
 from cfs.core.code.erasure import fragment_length
@@ -66,7 +66,7 @@ class Fragments:
         self._calls = calls
         self._unreferred = unreferred
 
-    def answers(self, node_id: int) -> bool:
+    def is_up(self, node_id: int) -> bool:
         """Return whether a storage node is expected to respond."""
         node = self._view.node(node_id)
         return (
@@ -89,7 +89,7 @@ class Fragments:
         groups_of: dict[int, list[int]] = {}
         for group, nodes in parties.items():
             for node in set(nodes):
-                if self.answers(node):
+                if self.is_up(node):
                     groups_of.setdefault(node, []).append(group)
 
         async def call_node(node: int) -> None:
@@ -184,7 +184,7 @@ class Fragments:
         held: set[int] = set()
         data = 1
         for node in self._view.map.nodes:
-            if self.answers(node.node_id):
+            if self.is_up(node.node_id):
                 reply, _ = await self._calls.call(
                     node.node_id, "store.list", request, timeout_s=LIST_S
                 )
@@ -202,18 +202,18 @@ class Fragments:
             )
         return unreferenced
 
-    async def seal(self, nodes: Iterable[int], epoch: int) -> None:
+    async def fence(self, nodes: Iterable[int], epoch: int) -> None:
         """Fence nodes against writes that use a map older than `epoch`. Raises Unavailable."""
 
         async def call_node(node: int) -> None:
             try:
-                await self._calls.call(node, "store.seal", SealAt(epoch=epoch), timeout_s=SEAL_S)
+                await self._calls.call(node, "store.seal", FenceAt(epoch=epoch), timeout_s=SEAL_S)
             except CfsError as error:
-                if self.answers(node):
+                if self.is_up(node):
                     message = f"{self.name_of(node)} could not be fenced: {error}"
                     raise Unavailable(message) from error
 
-        await run_all(call_node, (node for node in sorted(set(nodes)) if self.answers(node)))
+        await run_all(call_node, (node for node in sorted(set(nodes)) if self.is_up(node)))
 
     async def evict(
         self, context: JobContext, node: int, lists: Mapping[int, Sequence[int]]
@@ -229,7 +229,7 @@ class Fragments:
             for copies in segments.values():
                 for row in [r for holder, r in copies.held if holder == node]:
                     owner, index = owner_of(copies, row.index, lists[group], node)
-                    if owner == 0 or not self.answers(owner):
+                    if owner == 0 or not self.is_up(owner):
                         remaining += 1
                         continue
                     wanted = (group, repair.fetch_of(copies, index))

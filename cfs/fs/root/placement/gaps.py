@@ -22,7 +22,7 @@ from cfs.net.ports import Calls
 from cfs.net.tasks import run_all
 
 PAGE = 1000
-ASK_S = 10.0
+CALL_TIMEOUT_S = 10.0
 WRITTEN_S = 10
 """The time within which a successful write stores all fragments of a segment."""
 _SERVING = (NodeState.IN, NodeState.DRAINING)
@@ -55,7 +55,7 @@ class Gaps:
 
         async def list_node(node: int) -> None:
             request = ListFragments(after=after, after_index=65535, limit=PAGE)
-            reply, _ = await self._calls.call(node, "store.list", request, timeout_s=ASK_S)
+            reply, _ = await self._calls.call(node, "store.list", request, timeout_s=CALL_TIMEOUT_S)
             for info in reply.fragments:
                 held.setdefault(info.segment, []).append((node, info))
             if not reply.end and reply.fragments:

@@ -136,7 +136,7 @@ class Mover:
         switched = {
             g: m
             for g, m in self.open_moves().items()
-            if m.switched and self._fragments.answers(m.target)
+            if m.switched and self._fragments.is_up(m.target)
         }
         if switched:
             await self._finish(context, switched)
@@ -149,11 +149,11 @@ class Mover:
         abandoned: list[int] = []
         reverted: list[int] = []
         for group, move in self.open_moves().items():
-            if not move.target or self._fragments.answers(move.target):
+            if not move.target or self._fragments.is_up(move.target):
                 continue
             if not move.switched:
                 abandoned.append(group)
-            elif self._is_out(move.target) and self._fragments.answers(move.source):
+            elif self._is_out(move.target) and self._fragments.is_up(move.source):
                 reverted.append(group)
             elif self._is_out(move.target):
                 abandoned.append(group)  # both nodes are unavailable: the repair starts over
@@ -170,7 +170,7 @@ class Mover:
         epoch = max(lists[g].epoch for g in switched)
         context.message = f"fencing {len(switched)} groups"
         parties = {n for g, m in switched.items() for n in (*lists[g].members, m.source)}
-        await self._fragments.seal(parties, epoch)
+        await self._fragments.fence(parties, epoch)
         context.message = f"verifying {len(switched)} groups"
         failed = await self._copy(context, switched)
         by_source: dict[int, list[int]] = {}
@@ -188,7 +188,7 @@ class Mover:
             await self._replica.propose(
                 commands.EndMoves(groups=tuple(done), unproven=tuple(unproven))
             )
-        require_whole(failed)
+        require_complete(failed)
 
     async def _finish_leaving(self, context: JobContext, leaving: _Moves) -> None:
         """Finish moves without a target: leaving members drop fragments verified elsewhere."""
@@ -199,13 +199,13 @@ class Mover:
             leaving = {g: m for g, m in leaving.items() if g not in out}
         if not leaving:
             return
-        silent = {m.source for m in leaving.values() if not self._fragments.answers(m.source)}
+        silent = {m.source for m in leaving.values() if not self._fragments.is_up(m.source)}
         if silent:
             names = ", ".join(self._fragments.name_of(n) for n in sorted(silent))
             raise Unavailable(f"{names} is leaving placement groups but does not respond: start it")
         context.message = f"verifying the fragments of members that leave {len(leaving)} groups"
         parties = {n for g, m in leaving.items() for n in (*lists[g].members, m.source)}
-        await self._fragments.seal(parties, max(lists[g].epoch for g in leaving))
+        await self._fragments.fence(parties, max(lists[g].epoch for g in leaving))
         needed: list[int] = []
         for source in sorted({m.source for m in leaving.values()}):
             members = {g: lists[g].members for g, m in leaving.items() if m.source == source}
@@ -223,21 +223,21 @@ class Mover:
         """Complete the remaining members without the lost node, which is tidied if it returns."""
         lists = self.lists()
         context.message = f"completing {len(leaving)} groups that a lost node leaves"
-        staying = {n for g in leaving for n in lists[g].members if self._fragments.answers(n)}
-        await self._fragments.seal(staying, max(lists[g].epoch for g in leaving))
+        staying = {n for g in leaving for n in lists[g].members if self._fragments.is_up(n)}
+        await self._fragments.fence(staying, max(lists[g].epoch for g in leaving))
         failed: dict[int, str] = {}
         for node in sorted(staying):
             failed |= await self._complete(context, node, leaving)
         done = tuple(g for g in leaving if g not in failed)
         if done:
             await self._replica.propose(commands.EndMoves(groups=done, unproven=done))
-        require_whole(failed)
+        require_complete(failed)
 
     async def _evict_source(
         self, context: JobContext, source: int, members: dict[int, tuple[int, ...]]
     ) -> bool:
         """Drop a source's fragments once verified elsewhere; return whether any may remain."""
-        if not self._fragments.answers(source):
+        if not self._fragments.is_up(source):
             return True
         return bool(await self._fragments.evict(context, source, members))
 
@@ -276,17 +276,17 @@ class Mover:
         """Return the fragments that a member lacks, or the reason why they are unavailable."""
         wanted: list[Wanted] = []
         unrecoverable: list[bytes] = []
-        answers = self._fragments.answers(source)
+        answers = self._fragments.is_up(source)
         for segment, copies in listing[group].items():
             for index in repair.lacking(copies, members, position, source, source_answers=answers):
-                if repair.is_hopeless(copies, index):
+                if repair.is_unrecoverable(copies, index):
                     unrecoverable.append(segment)
                 else:
                     wanted.append((group, repair.fetch_of(copies, index)))
         if unrecoverable:
             garbage = await self._fragments.garbage(unrecoverable)
             lost = [s for s in unrecoverable if s not in garbage]
-            silent = [n for n in members if not self._fragments.answers(n)]
+            silent = [n for n in members if not self._fragments.is_up(n)]
             if lost and silent:
                 names = ", ".join(self._fragments.name_of(n) for n in silent)
                 return f"{len(lost)} segments need {names}: start it"
@@ -298,7 +298,7 @@ class Mover:
         return node is None or node.state == NodeState.OUT
 
 
-def require_whole(failed: Mapping[int, str]) -> None:
+def require_complete(failed: Mapping[int, str]) -> None:
     """Raise Unavailable if any group is incomplete; `failed` holds the errors by group."""
     if failed:
         group, reason = next(iter(failed.items()))

@@ -36,7 +36,7 @@ class Placer:
         """Reset the placer for a new leadership term."""
         self._planned = 0
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Plan if nodes, states or placement changed since the last plan."""
         counters = records.get_counters(self._replica.state)
         if counters.placement_epoch == self._planned:

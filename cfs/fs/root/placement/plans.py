@@ -85,7 +85,7 @@ class Plans:
         before = {g.group: set(g.voters) for g in cluster_map.groups}
         return sum(len(set(g.voters) - before[g.group]) for g in planned)
 
-    def bytes_a_group(self, node_id: int) -> int:
+    def bytes_per_group(self, node_id: int) -> int:
         """Estimate a node's bytes per placement group; the average if it has not reported."""
         loads = _loads(self._lists())
         stored = {

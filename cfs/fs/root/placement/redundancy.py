@@ -30,7 +30,7 @@ from cfs.core.root.records import NodeRecord, PlacementRecord
 from cfs.fs.root.health.detector import Detector
 from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.placement.fragments import Fragments
-from cfs.fs.root.placement.mover import Mover, require_whole
+from cfs.fs.root.placement.mover import Mover, require_complete
 from cfs.fs.root.placement.plans import Plans
 from cfs.fs.root.replica import RootReplica
 from cfs.net.ports import Threads
@@ -42,7 +42,7 @@ WAIT_S = 0.5
 DOWN_WAIT_S = 60.0
 """How long a drain waits for a down node, which may only have been marked down under load."""
 
-REPLACE = (
+REPLACE_ADVICE = (
     ": start it, or add a replacement node if there is none yet; its data is rebuilt "
     "on other nodes once it has been down for grace_s (see cfs admin jobs), and then "
     "it can be removed"
@@ -188,7 +188,7 @@ class Redundancy:
         """Raise Refused if too few nodes are in without `node`; treat `counted` as in."""
         states = (NodeState.IN, NodeState.DRAINING)
         if node.state not in states and node.node_id not in counted:
-            raise Refused(f"{node.name} is {node.state}{REPLACE}")
+            raise Refused(f"{node.name} is {node.state}{REPLACE_ADVICE}")
         left = [
             r.node
             for r in self._replica.nodes()
@@ -270,7 +270,7 @@ class Redundancy:
                 context.total = context.done
                 return moved
             weights = {
-                source: self._plans.bytes_a_group(source) for source in {m[1] for m in moves}
+                source: self._plans.bytes_per_group(source) for source in {m[1] for m in moves}
             }
             context.total = context.done + sum(weights[source] for _, source, _ in moves)
             batch: Moves = []
@@ -302,7 +302,7 @@ class Redundancy:
         lost_ms = self._require_stats(node).lost_ms
         next_group, _, cursor_loss = job.cursor.partition(b" ")
         after = int(next_group) if cursor_loss == b"%d" % lost_ms else 0
-        context.total = context.done + self._plans.bytes_a_group(0) * sum(
+        context.total = context.done + self._plans.bytes_per_group(0) * sum(
             g >= after for g in groups
         )
         failed: dict[int, str] = {}
@@ -313,7 +313,7 @@ class Redundancy:
             failed |= await self._mover.complete(context, node.node_id, batch)
             if not failed:
                 context.advance(0, cursor=b"%d %d" % (batch[-1] + 1, lost_ms))
-        require_whole(failed)
+        require_complete(failed)
         disks = self._require_stats(node).usable_disks
         await self._replica.propose(
             commands.SetDisks(node_id=node.node_id, disks=disks, mended_ms=lost_ms)

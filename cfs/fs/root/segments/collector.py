@@ -42,7 +42,7 @@ from cfs.core.root import commands, rounds
 from cfs.core.root.records import Phase, RoundRecord
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.replica import RootReplica
-from cfs.fs.root.segments.sweep import ASKS_AT_ONCE, Shards, Sweep
+from cfs.fs.root.segments.sweep import CONCURRENT_QUERIES, Shards, Sweep
 from cfs.fs.root.workers import Worker
 from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks, run_all
@@ -57,7 +57,7 @@ HURRY_S = 1.0
 """Pause between passes while disks are nearly full."""
 MORE_S = 0.5
 """Pause after a pass that freed something: there may be more."""
-NAMED_MAX = 4096
+QUEUED_MAX = 4096
 SWEEP_EVERY = 6
 """After a complete sweep of the storage nodes, the next one starts every this many passes."""
 RETRY_S = 1.0
@@ -108,7 +108,7 @@ class Collector:
         The queue is bounded, and a failed pass drops its entries, so a caller that waits for the
         segments must queue them again.
         """
-        self._queued.update(dict.fromkeys(islice(segments, NAMED_MAX - len(self._queued))))
+        self._queued.update(dict.fromkeys(islice(segments, QUEUED_MAX - len(self._queued))))
 
     async def run(self) -> None:
         """Run collection passes until cancelled; a failed round resumes from its record."""
@@ -233,7 +233,7 @@ class Collector:
 
     async def _is_confirmed(self, record: RoundRecord) -> bool:
         answers = await self._on_all_shards(
-            shard_commands.Standing(round=record.number), results.Stands
+            shard_commands.Standing(round=record.number), results.CondemnedCount
         )
         return all(answer.count == len(record.segments) for answer in answers)
 
@@ -332,5 +332,5 @@ class Collector:
             assert isinstance(result, kind)
             answers.append(result)
 
-        await run_all(call_shard, range(self._view.map.shard_count), at_once=ASKS_AT_ONCE)
+        await run_all(call_shard, range(self._view.map.shard_count), at_once=CONCURRENT_QUERIES)
         return answers

@@ -26,7 +26,7 @@ import structlog
 import trio
 
 from cfs.core.api.cluster import Profile
-from cfs.core.data.pipeline import Sealed
+from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import CfsError, Corrupt, Malformed, NotFound
 from cfs.core.levels import Newer
 from cfs.core.root.nodes import read_settings
@@ -37,7 +37,7 @@ from cfs.fs.root.jobs.progress import amount
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.segments.rechunker import Rechunker
 from cfs.fs.root.segments.relocator import Relocator
-from cfs.fs.root.segments.survey import Found, Survey
+from cfs.fs.root.segments.survey import SegmentUsage, Survey
 from cfs.fs.root.segments.sweep import Shards
 from cfs.fs.root.workers import Worker
 
@@ -45,7 +45,7 @@ _LOG = structlog.get_logger()
 
 PERIOD_S = 15.0
 """Interval between full scans. A scan is skipped if no shard has changed."""
-ASKING_SHARE = 0.03
+QUERY_TIME_SHARE = 0.03
 """Fraction of time spent querying shards; 100 million files then take a few minutes."""
 STILL_S = 60.0
 BRIEF_S = 10.0
@@ -59,7 +59,7 @@ THIN_BYTES = 1 << 20
 THIN_FILES = 256
 SEGMENT_COST = 64 << 10
 """Bytes charged to the rate limit per old segment, for switching its references."""
-NOTED_MAX = 16_384
+CANDIDATES_MAX = 16_384
 """Maximum tracked candidates (about 4 MiB); the next scan finds any others."""
 TRIES_MAX = 5
 RETRY_S = 5.0
@@ -226,16 +226,16 @@ class Compactor:
         for usage in usages:
             self._track(usage)
         for file in thin:
-            if file.ino in self._thin_seen or len(self._thin_seen) < NOTED_MAX:
+            if file.ino in self._thin_seen or len(self._thin_seen) < CANDIDATES_MAX:
                 self._thin_seen[file.ino] = self._thin_seen.get(file.ino, 0) + file.wasted
         if self._survey.ended:
             self._track_thin()
             self._changes, self._survey = self._survey.changes, None
             self._candidates = {s: n for s, n in self._candidates.items() if n.scan == self._scans}
             self._next_scan_at = trio.current_time() + PERIOD_S
-        return min((trio.current_time() - began) / ASKING_SHARE, PERIOD_S)
+        return min((trio.current_time() - began) / QUERY_TIME_SHARE, PERIOD_S)
 
-    def _track(self, usage: Found) -> None:
+    def _track(self, usage: SegmentUsage) -> None:
         """Add or update a segment as a candidate if compacting it is worthwhile."""
         name, now = usage.segment.segment_id, trio.current_time()
         cost = _raw_bytes(usage.segment.length, usage.segment.profile)
@@ -246,7 +246,7 @@ class Compactor:
             return
         candidate = self._candidates.get(name)
         if candidate is None:
-            if len(self._candidates) >= NOTED_MAX:
+            if len(self._candidates) >= CANDIDATES_MAX:
                 return
             candidate = self._candidates[name] = _Candidate(live=usage.live, cost=cost, since=now)
         candidate.is_worth_it = self._frees(usage.live, cost)
@@ -333,8 +333,8 @@ class Compactor:
         """Rewrite the live chunks of some segments, skipping those that changed meanwhile."""
         self._worker.state = "compacting"
         await self._sweep.withhold(batch)
-        usages = await Survey(self._shards, self._replica.cluster().shard_count).look_at(batch)
-        chosen: dict[bytes, Found] = {}
+        usages = await Survey(self._shards, self._replica.cluster().shard_count).measure(batch)
+        chosen: dict[bytes, SegmentUsage] = {}
         for name in batch:
             since = self._candidates[name].since
             if name not in usages:
@@ -366,8 +366,8 @@ class Compactor:
         candidate.tries = min(TRIES_MAX, candidate.tries + 1)
         candidate.since = trio.current_time()
 
-    async def _read(self, chosen: dict[bytes, Found]) -> dict[bytes, list[Sealed]]:
-        chunks: dict[bytes, list[Sealed]] = {}
+    async def _read(self, chosen: dict[bytes, SegmentUsage]) -> dict[bytes, list[EncryptedChunk]]:
+        chunks: dict[bytes, list[EncryptedChunk]] = {}
         for name, usage in chosen.items():
             try:
                 chunks[name] = await self._relocator.read(usage.segment, usage.chunks)

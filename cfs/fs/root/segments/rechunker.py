@@ -23,7 +23,7 @@ from cfs.core.ids import Ino, group_of, shard_of
 from cfs.core.meta.live import is_thin
 from cfs.fs.client.files import Files
 from cfs.fs.root.jobs.pace import Pace
-from cfs.fs.root.segments.survey import Found
+from cfs.fs.root.segments.survey import SegmentUsage
 from cfs.fs.root.segments.sweep import Shards
 
 _LOG = structlog.get_logger()
@@ -34,7 +34,7 @@ FILE_BYTES = 256 << 20
 """Maximum bytes rewritten in one file before moving on to the next file."""
 JOINED_BYTES = 64 << 10
 """Two ranges are rewritten as one if the gap between them is at most this long."""
-ASK_S = 10.0
+CALL_TIMEOUT_S = 10.0
 TRIES = 3
 """Attempts to rewrite a range when the lease is recalled between read and write."""
 
@@ -47,12 +47,12 @@ class Rechunker:
         *,
         client: Callable[[], AbstractAsyncContextManager[Files]],
         shards: Shards,
-        look_at: Callable[[Iterable[bytes]], Awaitable[dict[bytes, Found]]],
+        measure: Callable[[Iterable[bytes]], Awaitable[dict[bytes, SegmentUsage]]],
     ) -> None:
-        """`client` opens an internal client; `look_at` returns the live chunks of segments."""
+        """`client` opens an internal client; `measure` returns the live chunks of segments."""
         self._client = client
         self._shards = shards
-        self._look_at = look_at
+        self._look_at = measure
 
     async def rewrite(self, inos: Iterable[int], pace: Pace) -> int:
         """Rechunk files and return the bytes written. An FsError skips only its own file."""
@@ -89,7 +89,9 @@ class Rechunker:
     async def _layout(self, ino: int, at: int) -> tuple[tuple[Extent, ...], int, int]:
         shard = shard_of(Ino(ino))
         request = meta.Layout(shard=shard, session=0, ino=ino, offset=at, length=WINDOW_BYTES)
-        reply = await self._shards.call(group_of(shard), "meta.layout", request, timeout_s=ASK_S)
+        reply = await self._shards.call(
+            group_of(shard), "meta.layout", request, timeout_s=CALL_TIMEOUT_S
+        )
         return reply.extents, reply.end, reply.attr.size
 
     async def _thin(self, extents: Iterable[Extent]) -> set[tuple[bytes, int]]:

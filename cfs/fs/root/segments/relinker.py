@@ -53,7 +53,7 @@ from cfs.fs.root.health.kinds import Problem
 from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.segments.relocator import HEAD_BYTES, DataPath, Relocator
-from cfs.fs.root.segments.sweep import ASKS_AT_ONCE, Shards
+from cfs.fs.root.segments.sweep import CONCURRENT_QUERIES, Shards
 from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks, run_all
 
@@ -66,17 +66,17 @@ CHUNKS_MAX = 131_072
 REFERRED_PAGE = 64
 """Number of referenced segments that a shard lists per query."""
 FRAGMENTS_PAGE = 500
-ONE = 4
+SINGLE_SEGMENT_PAGE = 4
 """Page size for listing one segment; a node rarely holds even two of its fragments."""
 ENTRIES_PAGE = 200
 """Segments whose dedupe entries a node lists at once: some 6,000 entries."""
 TABLES_AT_ONCE = 16
 SWITCHES_AT_ONCE = 4
-ASK_S = 10.0
+CALL_TIMEOUT_S = 10.0
 RETURN_S = 10.0
 """Time allowed for nodes that were out at backup time to send a heartbeat."""
 TRIES = 4
-TOLD_MS = 24 * 3_600_000
+REPORT_MS = 24 * 3_600_000
 """How long the status reports permanently lost data."""
 _LAST_INDEX = 65535
 
@@ -103,7 +103,7 @@ def begin(state: Writer, now_ms: int) -> None:
     state.put(records.long_key(records.JOB_PREFIX, number), records.encode(job))
 
 
-def told(
+def status_problems(
     job_records: Iterable[JobRecord], now_ms: int
 ) -> tuple[tuple[Problem, ...], tuple[Problem, ...]]:
     """Return the status's troubles (an unfinished relink) and notes (data found to be lost)."""
@@ -113,7 +113,7 @@ def told(
             continue
         if not jobs.is_over(job):
             troubles.append(Problem(kinds.RESTORE_UNFINISHED, _unfinished(job)))
-        elif job.result.get("missing") and now_ms - job.updated_ms < TOLD_MS:
+        elif job.result.get("missing") and now_ms - job.updated_ms < REPORT_MS:
             message = (
                 f"{job.result['missing']} segments that restored metadata refers to are "
                 "permanently lost: list the affected files with cfs admin scrub --deep"
@@ -147,7 +147,7 @@ class _Referred:
     """Indexes of the fragments that storage nodes have."""
 
     @property
-    def is_whole(self) -> bool:
+    def is_readable(self) -> bool:
         """Whether enough fragments exist to read the whole segment."""
         return len(self.held) >= self.data
 
@@ -240,7 +240,7 @@ class Relinker:
             bound, ended = min(bounds, default=max(named, default=after)), not bounds
             named = {name: state for name, state in named.items() if name <= bound}
             await self._mark_held(after, bound, named)
-            stale = tuple(name for name, state in named.items() if not state.is_whole)
+            stale = tuple(name for name, state in named.items() if not state.is_readable)
             if stale:
                 forget = scrub.ForgetEntries(segments=stale)
                 await run_all(lambda node, f=forget: self._call(node, "store.forget", f),  # type: ignore[misc]
@@ -261,7 +261,9 @@ class Relinker:
             group = group_of(ShardId(shard))
             query = queries.encode(queries.Referred(limit=REFERRED_PAGE, after=after))
             request = Internal(group=group, command=query, read=True)
-            reply = await self._shards.call(group, "meta.internal", request, timeout_s=ASK_S)
+            reply = await self._shards.call(
+                group, "meta.internal", request, timeout_s=CALL_TIMEOUT_S
+            )
             rows = queries.decode_references(reply.result)
             for row in rows:
                 state = referred.setdefault(row.segment, _Referred(row.data))
@@ -271,11 +273,13 @@ class Relinker:
             if len(rows) == REFERRED_PAGE:
                 bounds.append(rows[-1].segment)
 
-        await run_all(fetch, range(self._view.map.shard_count), at_once=ASKS_AT_ONCE)
+        await run_all(fetch, range(self._view.map.shard_count), at_once=CONCURRENT_QUERIES)
         bound = min(bounds, default=max(referred, default=after))
         referred = {name: state for name, state in referred.items() if name <= bound}
         await self._mark_held(after, bound, referred)
-        missing = {n: state for n, state in referred.items() if state.chunks and not state.is_whole}
+        missing = {
+            n: state for n, state in referred.items() if state.chunks and not state.is_readable
+        }
         return missing, bound, not bounds
 
     async def _mark_held(
@@ -393,8 +397,8 @@ class Relinker:
         state = {name: _Referred(segment.profile.data)}
         before = (int.from_bytes(name, "big") - 1).to_bytes(len(name), "big")
         for some in ([n for n in nodes if n in members], [n for n in nodes if n not in members]):
-            await self._mark_held(before, name, state, some, ONE)
-            if state[name].is_whole:
+            await self._mark_held(before, name, state, some, SINGLE_SEGMENT_PAGE)
+            if state[name].is_readable:
                 return True
         return False
 
@@ -468,7 +472,7 @@ class Relinker:
 
     async def _call(self, node: int, method: str, request: Any) -> Any:
         async def call() -> Any:
-            reply, _ = await self._calls.call(node, method, request, timeout_s=ASK_S)
+            reply, _ = await self._calls.call(node, method, request, timeout_s=CALL_TIMEOUT_S)
             return reply
 
         return await _with_retries(call)
@@ -484,6 +488,6 @@ async def _with_retries(call: Callable[[], Awaitable[_T]]) -> _T:
     return await call()
 
 
-def under_way(active: Callable[[str], list[JobRecord]]) -> bool:
+def in_progress(active: Callable[[str], list[JobRecord]]) -> bool:
     """Return whether a relink job is unfinished, in which case nothing may be freed."""
     return bool(active(KIND))

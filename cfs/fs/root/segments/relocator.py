@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from typing import Any, NamedTuple, Protocol
 
 from cfs.core.api.store import ChunkRef
-from cfs.core.data.pipeline import Sealed
+from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import Condemned, Unavailable
 from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import commands as shard_commands
@@ -44,7 +44,7 @@ class Packs(Protocol):
 
     async def pack(
         self,
-        sealed: Sequence[Sealed],
+        sealed: Sequence[EncryptedChunk],
         *,
         avoid: Collection[bytes] = (),
         accept: Callable[[ChunkRef], bool] = ...,
@@ -76,7 +76,9 @@ class Relocator:
         self._shards = shards
         self._reader, self._uploader, self.ready = data
 
-    async def read(self, segment: Segment, wanted: Collection[int] | None = None) -> list[Sealed]:
+    async def read(
+        self, segment: Segment, wanted: Collection[int] | None = None
+    ) -> list[EncryptedChunk]:
         """Read all chunks of a segment, or those that start at the offsets `wanted`.
 
         Raises Corrupt or NotFound when too few fragments are left, Unavailable.
@@ -85,13 +87,13 @@ class Relocator:
             whole = await self._reader.read(segment, 0, segment.length)
             rows = container.parse_table(memoryview(whole)[: container.table_length(whole)])
             return [container.extract(whole, row) for row in rows]
-        chunks: list[Sealed] = []
+        chunks: list[EncryptedChunk] = []
         for run in _runs([row for row in await self.table(segment) if row.at in wanted]):
             start = run[0].at
             data = await self._reader.read(segment, start, run[-1].at + run[-1].stored - start)
             blobs = memoryview(data)
             chunks += [
-                container.sealed_of(row, blobs[row.at - start : row.at - start + row.stored])
+                container.chunk_from_row(row, blobs[row.at - start : row.at - start + row.stored])
                 for row in run
             ]
         return chunks
@@ -105,7 +107,7 @@ class Relocator:
         return container.parse_table(memoryview(head)[:length])
 
     async def store(
-        self, chunks: Mapping[bytes, Sequence[Sealed]], accept: Callable[[ChunkRef], bool]
+        self, chunks: Mapping[bytes, Sequence[EncryptedChunk]], accept: Callable[[ChunkRef], bool]
     ) -> list[ChunkRef]:
         """Store the chunks of some segments durably elsewhere; return their new locations.
 
@@ -115,7 +117,7 @@ class Relocator:
         return await self._uploader.pack(sealed, avoid=frozenset(chunks), accept=accept)
 
     async def switch(
-        self, chunks: Mapping[bytes, Sequence[Sealed]], refs: Iterable[ChunkRef],
+        self, chunks: Mapping[bytes, Sequence[EncryptedChunk]], refs: Iterable[ChunkRef],
         shards: Callable[[bytes], Iterable[int]],
     ) -> None:  # fmt: skip
         """Switch the shards' references from the old segments to the chunks' new locations.

@@ -18,7 +18,7 @@ import trio
 
 from cfs.core.api.cluster import Profile
 from cfs.core.api.store import ChunkRef
-from cfs.core.data.pipeline import Sealed
+from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import Corrupt, NotFound, Unavailable
 from cfs.core.levels import Newer
 from cfs.core.root import commands
@@ -33,7 +33,7 @@ from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.segments.relocator import DataPath, Relocator
 from cfs.fs.root.segments.sweep import Shards
 
-__all__ = ["DataPath", "Rewriter", "batches", "form_of"]
+__all__ = ["DataPath", "Rewriter", "batches", "profile_for"]
 
 _LOG = structlog.get_logger()
 
@@ -86,7 +86,7 @@ class Rewriter:
         degraded = self._replica.degraded()
         epoch = get_counters(self._replica.state).epoch
         nodes = {r.node.node_id for r in self._replica.nodes()}
-        await self._fragments.seal(nodes, epoch)  # no write with an older profile can follow
+        await self._fragments.fence(nodes, epoch)  # no write with an older profile can follow
         count = len(self._mover.lists())
         first = int(job.cursor or b"0")
         work = _Work(context)
@@ -140,13 +140,13 @@ class Rewriter:
             for name, copies in segments.items():
                 first = copies.held[0][1]
                 actual = Profile(first.data, first.parity)
-                if actual != form_of(first.segment_length, profile):
+                if actual != profile_for(first.segment_length, profile):
                     old[name] = group, Segment(name, actual, first.segment_length)
         return old
 
     async def _rewrite(self, work: _Work, batch: list[Segment]) -> None:
         """Write the chunks of segments again and switch every reference."""
-        chunks: dict[bytes, list[Sealed]] = {}
+        chunks: dict[bytes, list[EncryptedChunk]] = {}
         for segment in batch:
             try:
                 chunks[segment.segment_id] = await self._relocator.read(segment)
@@ -171,11 +171,11 @@ class Rewriter:
         work.rewritten += len(chunks)
 
     def _has_current_profile(self, ref: ChunkRef) -> bool:
-        expected = form_of(ref.segment_length, self._replica.cluster().profile)
+        expected = profile_for(ref.segment_length, self._replica.cluster().profile)
         return (ref.data, ref.parity) == _pair(expected)
 
 
-def form_of(length: int, profile: Profile) -> Profile:
+def profile_for(length: int, profile: Profile) -> Profile:
     """Return the erasure profile that a segment of this length should use."""
     return Profile(1, profile.parity) if length <= REPLICATE_BYTES_MAX else profile
 

@@ -19,14 +19,14 @@ from cfs.core.meta import queries
 from cfs.core.meta.live import SEGMENTS_MAX, Live, LiveReply, Part, Thin
 from cfs.core.segment.container import ROW_BYTES
 from cfs.fs.data.fragments import Segment
-from cfs.fs.root.segments.sweep import ASKS_AT_ONCE, Shards
+from cfs.fs.root.segments.sweep import CONCURRENT_QUERIES, Shards
 from cfs.net.tasks import run_all
 
-ASK_S = 10.0
+CALL_TIMEOUT_S = 10.0
 
 
 @dataclass(slots=True)
-class Found:
+class SegmentUsage:
     """The referenced chunks of one segment."""
 
     segment: Segment
@@ -94,7 +94,7 @@ class Survey:
                 return False
         return True
 
-    async def step(self) -> tuple[list[Found], list[Thin]]:
+    async def step(self) -> tuple[list[SegmentUsage], list[Thin]]:
         """Return the next underused segments, and files that use little of their chunks.
 
         Raises a shard leader's error, after which the step can be retried.
@@ -112,13 +112,13 @@ class Survey:
             thin.extend(reply.thin)
 
         behind = [n for n, s in enumerate(self._streams) if not s.ended and s.bound == bound]
-        await run_all(fetch_page, behind, at_once=ASKS_AT_ONCE)
+        await run_all(fetch_page, behind, at_once=CONCURRENT_QUERIES)
         return self._complete(), thin
 
-    def _complete(self) -> list[Found]:
+    def _complete(self) -> list[SegmentUsage]:
         """Remove and return the underused segments that every shard has finished listing."""
         open_bounds = [s.bound for s in self._streams if not s.ended]
-        usages: dict[bytes, Found] = {}
+        usages: dict[bytes, SegmentUsage] = {}
         for shard, stream in enumerate(self._streams):
             complete = len(stream.parts)
             if open_bounds:
@@ -134,9 +134,9 @@ class Survey:
             if not any(_contains(stream.full, name) for stream in self._streams)
         ]
 
-    async def look_at(self, segments: Iterable[bytes]) -> dict[bytes, Found]:
+    async def measure(self, segments: Iterable[bytes]) -> dict[bytes, SegmentUsage]:
         """Return the current usage of some segments, omitting unreferenced ones."""
-        usages: dict[bytes, Found] = {}
+        usages: dict[bytes, SegmentUsage] = {}
         names = sorted(segments)
 
         async def fetch(page: tuple[bytes, ...], shard: int) -> None:
@@ -146,7 +146,9 @@ class Survey:
                 _add(usages, shard, reply.parts)
                 for name in page:
                     if _contains(reply.full, name):
-                        usages.setdefault(name, Found(Segment(name, Profile(1, 0), 0))).full = True
+                        usages.setdefault(
+                            name, SegmentUsage(Segment(name, Profile(1, 0), 0))
+                        ).full = True
                 after = reply.after
                 if not after:
                     return
@@ -154,22 +156,22 @@ class Survey:
         for start in range(0, len(names), SEGMENTS_MAX):
             page = tuple(names[start : start + SEGMENTS_MAX])
             all_shards = range(len(self._streams))
-            await run_all(functools.partial(fetch, page), all_shards, at_once=ASKS_AT_ONCE)
+            await run_all(functools.partial(fetch, page), all_shards, at_once=CONCURRENT_QUERIES)
         return usages
 
     async def _query(self, shard: int, query: Live) -> LiveReply:
         group = group_of(ShardId(shard))
         request = Internal(group=group, command=queries.encode(query), read=True)
-        reply = await self._shards.call(group, "meta.internal", request, timeout_s=ASK_S)
+        reply = await self._shards.call(group, "meta.internal", request, timeout_s=CALL_TIMEOUT_S)
         return queries.decode_live(reply.result)
 
 
-def _add(usages: dict[bytes, Found], shard: int, parts: Iterable[Part]) -> None:
+def _add(usages: dict[bytes, SegmentUsage], shard: int, parts: Iterable[Part]) -> None:
     for part in parts:
         usage = usages.get(part.segment)
         if usage is None:
             profile = Profile(part.data, part.parity)
-            usage = usages[part.segment] = Found(
+            usage = usages[part.segment] = SegmentUsage(
                 Segment(part.segment, profile, part.segment_length)
             )
         usage.add(shard, part)

@@ -35,9 +35,9 @@ AGE_MIN_S = 300
 PAGE = 1000
 LISTED_MAX = 16_384
 """Segments checked in one pass: about 20 ms in each shard, and 2 MiB of memory here."""
-ASK_S = 5.0
+CALL_TIMEOUT_S = 5.0
 FORGET_S = 5.0
-ASKS_AT_ONCE = 2
+CONCURRENT_QUERIES = 2
 """Number of shards queried concurrently; low because their nodes also serve clients."""
 
 
@@ -150,7 +150,7 @@ class Sweep:
             after=after, after_index=after_index, limit=PAGE, age_min_s=AGE_MIN_S
         )
         try:
-            reply, _ = await self._calls.call(node, "store.list", request, timeout_s=ASK_S)
+            reply, _ = await self._calls.call(node, "store.list", request, timeout_s=CALL_TIMEOUT_S)
         except CfsError:
             return False  # the next round resumes at this cursor
         self._listed.update(dict.fromkeys(f.segment for f in reply.fragments))
@@ -169,8 +169,10 @@ class Sweep:
         async def call_shard(shard: int) -> None:
             group = group_of(ShardId(shard))
             request = Internal(group=group, command=queries.encode(query_of(shard)), read=True)
-            reply = await self._shards.call(group, "meta.internal", request, timeout_s=ASK_S)
+            reply = await self._shards.call(
+                group, "meta.internal", request, timeout_s=CALL_TIMEOUT_S
+            )
             answers[shard] = queries.decode_segments(reply.result)
 
-        await run_all(call_shard, range(self._view.map.shard_count), at_once=ASKS_AT_ONCE)
+        await run_all(call_shard, range(self._view.map.shard_count), at_once=CONCURRENT_QUERIES)
         return answers

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from cfs.core.api.cluster import Profile
 from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.api.store import ChunkRef
-from cfs.core.data.pipeline import Sealed
+from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import Corrupt, NotFound
 from cfs.core.meta import keys, pages
 from cfs.core.meta.records import since_of
@@ -125,7 +125,7 @@ class Chunks:
         for chunk_id, extent in wanted.items():
             if chunk_id not in self._refs:
                 by_segment.setdefault(extent.segment, []).append(extent)
-        batch: list[Sealed] = []
+        batch: list[EncryptedChunk] = []
         size = 0
         for of_segment in by_segment.values():
             try:
@@ -140,7 +140,7 @@ class Chunks:
         if batch:
             await self._store(batch)
 
-    async def _fetch(self, extents: Sequence[Extent]) -> list[Sealed]:
+    async def _fetch(self, extents: Sequence[Extent]) -> list[EncryptedChunk]:
         """Read chunks of one segment at the other site."""
         first = extents[0]
         segment = Segment(first.segment, Profile(first.data, first.parity), first.segment_length)
@@ -151,7 +151,7 @@ class Chunks:
             )
         return chunks
 
-    async def _store(self, batch: Sequence[Sealed]) -> None:
+    async def _store(self, batch: Sequence[EncryptedChunk]) -> None:
         refs = await self._uploader.pack(batch)
         self._refs |= {bytes(ref.chunk_id): ref for ref in refs}
         self.carried += sum(len(chunk.blob) for chunk in batch)

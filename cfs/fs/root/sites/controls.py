@@ -24,7 +24,7 @@ class Controls:
     def __init__(
         self, *, replica: RootReplica, follower: Follower,
         announce: Callable[[str], Awaitable[object]],
-        status: Callable[[], Awaitable[admin.SiteStanding]],
+        status: Callable[[], Awaitable[admin.SiteStatusReply]],
     ) -> None:  # fmt: skip
         self._replica = replica
         self._follower = follower
@@ -32,7 +32,7 @@ class Controls:
         self._status = status
         self.table: Table = {admin.SiteReplication: self._set}
 
-    async def _set(self, request: admin.SiteReplication, by: str) -> admin.SiteStanding:
+    async def _set(self, request: admin.SiteReplication, by: str) -> admin.SiteStatusReply:
         replica = self._replica
         levels.require(levels.SITE_CONTROLS, replica.require().level, "controlling replication")
         site = read_site(replica.state)

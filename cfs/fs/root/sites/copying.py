@@ -11,9 +11,9 @@ from collections.abc import Awaitable, Callable
 from cfs.core.api.meta import Attr
 from cfs.core.api.protection import Protection
 from cfs.core.errors import FsError
-from cfs.fs.client.annexes import NOTES, rebound
+from cfs.fs.client.annexes import S3_METADATA_XATTR, rebind_etag
+from cfs.fs.client.entry_copier import EntryCopier
 from cfs.fs.client.files import Files
-from cfs.fs.client.whole_entries import WholeEntries
 from cfs.fs.root.sites.differences import (
     ANNEX_PART,
     Pace,
@@ -70,10 +70,10 @@ async def finish(source: Tree, wanted: Attr, target: Files, ino: int) -> None:
 async def permissions_for(source: Tree, wanted: Attr, target: Files, ino: int) -> Permissions:
     """Return the permissions of `wanted` for an inode with the same bytes, keeping its S3 ETag."""
     permissions = await source.permissions(wanted)
-    if NOTES in permissions.xattrs:
+    if S3_METADATA_XATTR in permissions.xattrs:
         await target.client.commit(ino)
-        permissions.xattrs[NOTES] = rebound(
-            permissions.xattrs[NOTES], wanted, await target.getattr(ino)
+        permissions.xattrs[S3_METADATA_XATTR] = rebind_etag(
+            permissions.xattrs[S3_METADATA_XATTR], wanted, await target.getattr(ino)
         )
     return permissions
 
@@ -145,7 +145,7 @@ class Cloner:
                 return
         ino = await create_like(files, attr, parent, name)
         if stat.S_ISREG(attr.mode) and attr.size:
-            await WholeEntries(files, None).contents(attr, await files.getattr(ino))
+            await EntryCopier(files, None).contents(attr, await files.getattr(ino))
         await finish(self._source, attr, files, ino)
         if attr.nlink > 1:
             self._copies[attr.ino] = ino
@@ -153,13 +153,13 @@ class Cloner:
 
 async def remove(files: Files, parent: int, name: bytes) -> None:
     """Remove an entry and everything below it, if it exists."""
-    entries, name = WholeEntries(files, None), real_name(name)
+    entries, name = EntryCopier(files, None), real_name(name)
     await entries.remove(parent, name, await entries.find(parent, name))
 
 
 async def directory(files: Files, parent: int, name: bytes, mode: int = 0o700) -> int:
     """Return a root-owned directory, creating it without an inherited ACL if missing."""
-    existing = await WholeEntries(files, None).find(parent, name)
+    existing = await EntryCopier(files, None).find(parent, name)
     if existing is not None:
         return existing.ino
     partial = temporary_name(name)

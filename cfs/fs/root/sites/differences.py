@@ -22,9 +22,9 @@ from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
+from cfs.fs.client.entry_copier import EntryCopier
 from cfs.fs.client.files import Files
-from cfs.fs.client.numbers import identity, seen_in
-from cfs.fs.client.whole_entries import WholeEntries
+from cfs.fs.client.numbers import identity, snapshot_ino
 
 PIECE_BYTES = 4 << 20
 ANNEX_PART = b"\0annex"
@@ -67,12 +67,12 @@ class Tree:
         files.annexes.privileged = True  # the state of S3 gateways belongs to the tree
         self.files = files
         self.root = root
-        self._entries = WholeEntries(files, None)
+        self._entries = EntryCopier(files, None)
 
     @classmethod
     def of_snapshot(cls, files: Files, slot: int) -> Tree:
         """Return the tree of a snapshot of the whole file system."""
-        return cls(files, seen_in(slot, ROOT_INO))
+        return cls(files, snapshot_ino(slot, ROOT_INO))
 
     async def entries(self, directory: Attr | None, path: bytes) -> dict[bytes, Attr]:
         """List the directory at `path`. Anything that is not a directory has no entries."""
@@ -81,7 +81,7 @@ class Tree:
             return entries
         listing = [entry async for page in self.files.pages(directory.ino) for entry in page]
         for listed in listing:
-            attr = await self._entries.known(listed)
+            attr = await self._entries.entry_attr(listed)
             if attr is not None:
                 name = ANNEX_PART if listed.name == ANNEX else listed.name
                 entries[name] = await self.resolve(attr, path + b"/" + name)

@@ -19,7 +19,14 @@ import msgspec
 import trio
 
 from cfs.core.api import admin
-from cfs.core.api.site import FollowAgain, GetSite, GiveBack, GivenBack, Site, TakeBack
+from cfs.core.api.site import (
+    BecomeSecondary,
+    FailbackProgress,
+    GetSite,
+    RequestFailback,
+    ResumePrimary,
+    Site,
+)
 from cfs.core.api.snapshots import Snapshot
 from cfs.core.errors import CfsError, NotFound, Refused, Unavailable
 from cfs.core.root import snapshots
@@ -35,10 +42,10 @@ from cfs.fs.root.sites.conflicts import KEPT_BYTES_MAX, Client, Conflicts, bound
 from cfs.fs.root.sites.differences import spelled
 from cfs.fs.root.sites.link import Connect, Link
 from cfs.fs.root.sites.merge_plan import Options, Plan
-from cfs.fs.root.sites.merging import Keeper, Merging, worth_listing
+from cfs.fs.root.sites.merging import Merging, SnapshotAccess, worth_listing
 from cfs.fs.root.sites.set_aside import SETTING, SetAside, mark_of, snapshot_names
 from cfs.fs.root.sites.settings import Outcome, Settings
-from cfs.fs.root.sites.standing import Standing
+from cfs.fs.root.sites.state import SiteState
 from cfs.fs.root.snapshots import Snapshots
 from cfs.net.handlers import Context, Handler
 from cfs.net.tasks import open_tasks
@@ -46,9 +53,9 @@ from cfs.net.tasks import open_tasks
 KIND = "merge"
 PLAN_KIND = "merge-plan"
 """The job kind of a dry run; separate so that an older leader cannot run it as a failback."""
-LOOK_S = 1.0
+POLL_S = 1.0
 TAKE_S = 120.0
-REACH_S = 6.0
+PEER_TIMEOUT_S = 6.0
 """Timeout for reaching the other site; longer than a leader election there."""
 
 
@@ -72,7 +79,7 @@ class Failback:
 
     def __init__(
         self, *, replica: RootReplica, connect: Connect, snapshots: Snapshots, jobs: Jobs,
-        client: Client, standing: Standing, conflicts: Conflicts, settings: Settings,
+        client: Client, site_state: SiteState, conflicts: Conflicts, settings: Settings,
         take_keys: Callable[[Link], Awaitable[object]],
     ) -> None:  # fmt: skip
         """For `take_keys`, see `Follower.take_volume_keys`."""
@@ -80,7 +87,7 @@ class Failback:
         self._connect = connect
         self._snapshots = snapshots
         self._jobs = jobs
-        self._site_state = standing
+        self._site_state = site_state
         self._client = client
         self._conflicts = conflicts
         self._settings = settings
@@ -99,7 +106,7 @@ class Failback:
 
     def _check(self, _spec: dict[str, Any]) -> None:
         """Raise Refused if there is nothing to fail back."""
-        name, site = self._replica.cluster().name, self._site_state.known
+        name, site = self._replica.cluster().name, self._site_state.record
         if site is None:
             raise Refused(f"{name} has no other site, so there is nothing to fail back")
         try:
@@ -120,7 +127,7 @@ class Failback:
 
     async def _start(self, by: str, spec: Spec, rate: int | None, *, dry_run: bool) -> int:
         """Start the job, or resume the unfinished one with its own options; return its number."""
-        site, kind = self._site_state.known, PLAN_KIND if dry_run else KIND
+        site, kind = self._site_state.record, PLAN_KIND if dry_run else KIND
         is_primary = site is not None and site.role == SiteRole.WRITES
         for path in spec.independent:
             if not path.startswith("/") or path == "/" or {".", ".."} & set(path.split("/")):
@@ -158,7 +165,7 @@ class Failback:
         """Return the other site's state. Raises Refused if it is unreachable."""
         try:
             async with self._connect() as link:
-                remote: Site = await link.ask("site.state", GetSite(), timeout_s=REACH_S)
+                remote: Site = await link.call("site.state", GetSite(), timeout_s=PEER_TIMEOUT_S)
         except CfsError as error:
             peer = site.peer if site is not None else "the other site"
             raise Refused(
@@ -168,8 +175,8 @@ class Failback:
         return remote
 
     async def _handle_remote_request(
-        self, context: Context, request: GiveBack, _payload: Any
-    ) -> GivenBack:
+        self, context: Context, request: RequestFailback, _payload: Any
+    ) -> FailbackProgress:
         """Start or report on a failback that an administrator requested at the other site."""
         await self._replica.read()
         spec = Spec(no_merge=request.no_merge, independent=request.independent)
@@ -177,7 +184,7 @@ class Failback:
             context.peer.name, spec, request.rate or None, dry_run=request.dry_run
         )
         job = self._jobs.find(number)
-        return GivenBack(
+        return FailbackProgress(
             job=job.number, state=job.state, message=job.message, error=job.last_error,
             plan=job.result if request.dry_run else {},
         )  # fmt: skip
@@ -189,21 +196,21 @@ class Failback:
         spec, name = msgspec.convert(job.spec, Spec), self._replica.cluster().name
         async with self._connect() as link:
             if spec.ask:
-                reply = GivenBack(job=0, state=JobState.RUNNING)
-                while (site := self._site_state.known) and site.role != SiteRole.WRITES:
+                reply = FailbackProgress(job=0, state=JobState.RUNNING)
+                while (site := self._site_state.record) and site.role != SiteRole.WRITES:
                     if site.role == SiteRole.ASIDE:
                         context.cursor = mark_of(name, site.term).encode()
                     reply = await self._poll_remote(link, job, reply.job, context)
-                    await trio.sleep(LOOK_S)
+                    await trio.sleep(POLL_S)
                 return await self._result(name, link.map.name, context)
-            remote: Site = await link.ask("site.state", GetSite())
-            site = self._site_state.known
+            remote: Site = await link.call("site.state", GetSite())
+            site = self._site_state.record
             if site is not None and site.role == SiteRole.WRITES:
                 remote = await self._prepare(link, remote, site, spec, context)
             if remote.role != SiteRole.WRITES:  # otherwise this is a retry after a lost reply
                 context.message = f"promoting {remote.name} to primary"
                 conflicts = tuple(self._conflicts.known())
-                await link.ask("site.take", TakeBack(conflicts=conflicts), timeout_s=TAKE_S)
+                await link.call("site.take", ResumePrimary(conflicts=conflicts), timeout_s=TAKE_S)
         return await self._result(remote.name, name, context)
 
     async def plan(self, job: Job, context: JobContext) -> dict[str, Any]:
@@ -213,11 +220,11 @@ class Failback:
             if spec.ask:
                 reply = await self._poll_remote(link, job, 0, context)
                 while reply.state != JobState.DONE:
-                    await trio.sleep(LOOK_S)
+                    await trio.sleep(POLL_S)
                     reply = await self._poll_remote(link, job, reply.job, context)
                 return reply.plan
-            remote: Site = await link.ask("site.state", GetSite())
-            site = self._site_state.known
+            remote: Site = await link.call("site.state", GetSite())
+            site = self._site_state.record
             _require_stopped(remote)
             if site is None or remote.role != SiteRole.ASIDE:
                 return _report(remote.name, Plan(spec.options), None)
@@ -228,14 +235,14 @@ class Failback:
 
     async def _poll_remote(
         self, link: Link, job: Job, number: int, context: JobContext
-    ) -> GivenBack:
+    ) -> FailbackProgress:
         """Poll the other site's job `number`, or start one there if it is 0. Raises Refused."""
         spec = msgspec.convert(job.spec, Spec)
-        request = GiveBack(
+        request = RequestFailback(
             job=number, dry_run=job.kind == PLAN_KIND, no_merge=spec.no_merge,
             independent=spec.independent, rate=job.rate,
         )  # fmt: skip
-        reply: GivenBack = await link.ask("site.give", request)
+        reply: FailbackProgress = await link.call("site.give", request)
         if reply.state in (JobState.FAILED, JobState.CANCELLED):
             raise Refused(
                 f"the job at {link.map.name} did not finish: {reply.error or reply.state}"
@@ -253,24 +260,24 @@ class Failback:
         if remote.role == SiteRole.ASIDE:
             await self._merge(link, remote, site, spec, context)
             await self._take_keys(link)  # keys created there after the sites diverged
-            await link.ask("site.follow", FollowAgain(term=site.term))
-        site = self._site_state.known or site
+            await link.call("site.follow", BecomeSecondary(term=site.term))
+        site = self._site_state.record or site
         if site.common:  # its snapshot stays until an administrator deletes it
             async with self._client() as files:
                 await SetAside(files, mark_of(remote.name, site.term)).remove_if_empty()
             await self._site_state.change(site, msgspec.structs.replace(site, common=0))
         context.message = f"waiting for {remote.name} to catch up"
-        remote = await link.ask("site.state", GetSite())
+        remote = await link.call("site.state", GetSite())
         while not remote.moment:
-            await trio.sleep(LOOK_S)
-            remote = await link.ask("site.state", GetSite())
+            await trio.sleep(POLL_S)
+            remote = await link.call("site.state", GetSite())
         return remote
 
     async def _merge(
         self, link: Link, remote: Site, site: SiteRecord, spec: Spec, context: JobContext
     ) -> None:
         mark = mark_of(remote.name, site.term)
-        snapshot_access = Keeper(
+        snapshot_access = SnapshotAccess(
             snapshot_names(mark, self._replica.cluster().name), self._slot, self._take
         )
         reconcile = partial(self._reconcile, link, remote, site)

@@ -29,7 +29,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api import root
-from cfs.core.api.site import GetSite, Introduce, Moment, Site, TakeMoment
+from cfs.core.api.site import CreateRecoveryPoint, GetSite, Introduce, RecoveryPoint, Site
 from cfs.core.api.snapshots import Stage
 from cfs.core.errors import (
     CfsError,
@@ -50,11 +50,11 @@ from cfs.core.root.nodes import read_settings
 from cfs.core.root.records import Phase, get_counters
 from cfs.core.root.replication import read_replication
 from cfs.core.root.sites import SECRET_FOLLOWS, SiteRecord, SiteRole, is_new, read_site
-from cfs.fs.meta.state.moment import GONE
+from cfs.fs.meta.state.recovery_point import DELETED
 from cfs.fs.meta.state.snapshot import records_of
 from cfs.fs.root.all_shards import AllShards, repeat
 from cfs.fs.root.commands import s3
-from cfs.fs.root.health.exposure import rate_limit
+from cfs.fs.root.health.replication_lag import rate_limit
 from cfs.fs.root.jobs.pace import Pace
 from cfs.fs.root.jobs.progress import amount
 from cfs.fs.root.keys.vault import Vault
@@ -65,14 +65,14 @@ from cfs.fs.root.segments.sweep import Shards
 from cfs.fs.root.sites import space
 from cfs.fs.root.sites.chunks import Chunks, Metered, Records, batches
 from cfs.fs.root.sites.link import Connect, Incoming, Link
-from cfs.fs.root.sites.standing import Standing
+from cfs.fs.root.sites.state import SiteState
 from cfs.fs.root.workers import Worker
 from cfs.net.tasks import open_tasks
 
 _LOG = structlog.get_logger()
 
 RETRY_S = 2.0
-LOOK_S = 0.5
+POLL_S = 0.5
 WATCH_S = 2.0
 """How often a pass asks the primary whether it has paused or throttled replication."""
 KEEP_OPEN_S = 30.0
@@ -82,7 +82,7 @@ FULL_RETRY_S_MAX = 300.0
 """A full site waits twice as long after each attempt; garbage is collected meanwhile."""
 COMMAND_S = 30.0
 TRIES = 5
-PATIENCE_S = 100.0
+RETRY_TIMEOUT_S = 100.0
 """How long a step is retried; shorter than the primary's timeout for an idle stream."""
 T = TypeVar("T")
 
@@ -97,17 +97,17 @@ class Follower:
     def __init__(
         self, *, replica: RootReplica, shards: Shards, all_shards: AllShards, vault: Vault,
         connect: Connect, data: DataPath, worker: Worker, invite: Callable[[], Awaitable[str]],
-        standing: Standing, room: Callable[[], int | None],
+        site_state: SiteState, capacity: Callable[[], int | None],
         raise_level: Callable[[], Awaitable[object]] | None = None,
     ) -> None:  # fmt: skip
         """Create the follower.
 
-        `invite` creates an invitation to this site, `room` returns its data capacity (see `_fits`),
+        `invite` creates an invitation to this site, `capacity` returns its size (see `_fits`),
         and `raise_level` runs `cfs admin upgrade finish`.
         """
         self._raise_level = raise_level
-        self._site_state = standing
-        self._capacity = room
+        self._site_state = site_state
+        self._capacity = capacity
         self._all = all_shards
         self._replica = replica
         self._shards = shards
@@ -150,11 +150,11 @@ class Follower:
         """Wait until a new pause has taken effect, so that nothing is published afterwards."""
         async with self._deciding:
             pass
-        site = self._site_state.known
+        site = self._site_state.record
         with trio.move_on_after(COMMAND_S):
             while site is not None and site.showing:
-                await trio.sleep(LOOK_S)
-                site = self._site_state.known
+                await trio.sleep(POLL_S)
+                site = self._site_state.record
 
     async def begin(self) -> None:
         """Initialise the site record of a cluster that was created as a secondary."""
@@ -165,7 +165,7 @@ class Follower:
             except NotFound:
                 return
             try:
-                await self._replica.require().rise(levels.SITES)
+                await self._replica.require().raise_level(levels.SITES)
                 await self._replica.propose(commands.SetLevel(level=levels.SITES))
                 record = SiteRecord(role=SiteRole.FOLLOWS, peer=peer)
                 await self._site_state.change(None, record)
@@ -173,7 +173,7 @@ class Follower:
                 await trio.sleep(RETRY_S)
 
     @asynccontextmanager
-    async def undisturbed(self) -> AsyncIterator[None]:
+    async def suspended(self) -> AsyncIterator[None]:
         """Cancel the current replication pass and block new ones for the duration of a block."""
         self._pass.cancel()
         async with self._pass_lock:
@@ -194,7 +194,7 @@ class Follower:
         while True:
             if not self._is_secondary():  # a diverged site waits for the failback
                 self.busy = False
-                await trio.sleep(LOOK_S)
+                await trio.sleep(POLL_S)
                 continue
             failed = self._woken = False
             try:
@@ -225,12 +225,12 @@ class Follower:
         self._worker.last_error = self._site_state.observed.trouble = trouble
 
     def _has_copy(self) -> bool:
-        site = self._site_state.known
+        site = self._site_state.record
         return site is not None and bool(site.moment)
 
     def _has_progress(self) -> bool:
         """Return whether an interrupted pass has stored data that the next one can reuse."""
-        site = self._site_state.known
+        site = self._site_state.record
         return site is not None and self._base == (site.term, site.moment)
 
     def _check_pause(self) -> None:
@@ -249,15 +249,15 @@ class Follower:
             self._check_pause()
             if not remote.can_call:  # the primary needs a link to this site after a failover
                 invitation = await self._invite()
-                await link.ask("site.introduce", Introduce(invitation=invitation))
+                await link.call("site.introduce", Introduce(invitation=invitation))
             await self._match_level(link)
             async with open_tasks() as nursery:
                 nursery.start_soon(self._watch_peer, link)
-                await self.pass_over(link, remote)
+                await self.replicate_once(link, remote)
                 nursery.cancel_scope.cancel()
 
     async def _fetch_peer_state(self, link: Link) -> Site:
-        remote: Site = await link.ask("site.state", GetSite())
+        remote: Site = await link.call("site.state", GetSite())
         self._site_state.observed.peer = remote
         return remote
 
@@ -353,9 +353,9 @@ class Follower:
             left_s = began + period_s - trio.current_time()
             if left_s <= 0 or self._woken:
                 return
-            await trio.sleep(min(left_s, LOOK_S))
+            await trio.sleep(min(left_s, POLL_S))
 
-    async def pass_over(self, link: Link, remote: Site) -> None:
+    async def replicate_once(self, link: Link, remote: Site) -> None:
         """Check both sites' roles, then fetch and publish the next recovery point."""
         async with self._pass_lock:
             if not self._is_secondary():  # this site was promoted meanwhile
@@ -379,9 +379,9 @@ class Follower:
             if remote.term > site.term:  # A failover was undone; the next one needs a higher term.
                 newer = msgspec.structs.replace(site, term=remote.term)
                 site = await self._site_state.change(site, newer)
-            await self.bring(link, None)
+            await self.fetch_point(link, None)
 
-    async def bring(self, link: Link, given: Moment | None) -> SiteRecord:
+    async def fetch_point(self, link: Link, given: RecoveryPoint | None) -> SiteRecord:
         """Fetch and publish the next recovery point, or the `given` one. Needs the pass lock.
 
         A given recovery point is the last one of a primary that has stopped for a failover. Writers
@@ -434,7 +434,7 @@ class Follower:
         return site is not None and site.role == SiteRole.FOLLOWS
 
     def _require_secondary(self) -> SiteRecord:
-        site = self._site_state.known
+        site = self._site_state.record
         if site is None or site.role != SiteRole.FOLLOWS:
             raise Refused("this site is not a secondary")
         return site
@@ -465,10 +465,10 @@ class Follower:
                 f"for {amount(capacity)}: add storage nodes or disks to {local.name}"
             )
 
-    async def _request_point(self, link: Link, site: SiteRecord) -> Moment:
+    async def _request_point(self, link: Link, site: SiteRecord) -> RecoveryPoint:
         self._worker.state = "asking"
-        request = TakeMoment(shown=site.moment)
-        point: Moment = await link.ask("site.moment", request, timeout_s=30)
+        request = CreateRecoveryPoint(shown=site.moment)
+        point: RecoveryPoint = await link.call("site.moment", request, timeout_s=30)
         return point
 
     async def _keys(self, link: Link) -> None:
@@ -483,7 +483,7 @@ class Follower:
 
         A version means the same key at both sites, because only one site creates keys at a time.
         """
-        reply: root.GetVolumeKeysReply = await link.ask(
+        reply: root.GetVolumeKeysReply = await link.call(
             "root.keys", root.GetVolumeKeys(access=True)
         )
         have = get_counters(self._replica.state).key_version
@@ -505,7 +505,7 @@ class Follower:
 
     # --- staging
 
-    async def _stage_all(self, link: Link, point: Moment, site: SiteRecord) -> Chunks:
+    async def _stage_all(self, link: Link, point: RecoveryPoint, site: SiteRecord) -> Chunks:
         self._worker.state = "bringing"
         count = self._replica.cluster().shard_count
         _, uploader, ready = self._data
@@ -542,8 +542,8 @@ class Follower:
         group = group_of(ShardId(shard))
         begun, lacking = self._staged.get(shard), set(self._lacking.get(shard, ()))
         stream = await link.export(group, number, begun or since)
-        anew = stream.whole or begun is None
-        if anew:
+        reset = stream.whole or begun is None
+        if reset:
             self._staged.pop(shard, None)
             lacking = set()
             command = shard_commands.Unstage(number=self._number)
@@ -553,11 +553,12 @@ class Follower:
             while (piece := await self._with_retries(stream.next)) is not None:
                 await self._spend(len(piece))
                 records = [
-                    (key, b"" if value == GONE else value[1:]) for key, value in records_of(piece)
+                    (key, b"" if value == DELETED else value[1:])
+                    for key, value in records_of(piece)
                 ]
                 lacking.difference_update(key for key, _ in records)
-                await self._stage(group, records, chunks, anew=anew, whole=anew and stream.whole)
-                anew = False
+                await self._stage(group, records, chunks, reset=reset, whole=reset and stream.whole)
+                reset = False
         if lacking:
             self._staged.pop(shard, None)
             self._unreadable[shard] |= lacking  # the next pass skips their data
@@ -566,7 +567,7 @@ class Follower:
         self._staged[shard], self._lacking[shard] = number, chunks.lacking
 
     async def _stage(
-        self, group: int, records: Records, chunks: Chunks, *, anew: bool, whole: bool
+        self, group: int, records: Records, chunks: Chunks, *, reset: bool, whole: bool
     ) -> None:
         """Store the data of some records, and stage them."""
         for _ in range(TRIES):
@@ -574,10 +575,10 @@ class Follower:
             try:
                 for batch in batches(settled):
                     command = shard_commands.Stage(
-                        records=tuple(batch), anew=anew, whole=whole, number=self._number
+                        records=tuple(batch), reset=reset, whole=whole, number=self._number
                     )
                     await self._shards.command(group, command, timeout_s=COMMAND_S)
-                    anew = whole = False
+                    reset = whole = False
             except Condemned as error:
                 chunks.forget(error.detail.get("segments", ()))
             else:
@@ -586,7 +587,7 @@ class Follower:
 
     async def _with_retries(self, act: Callable[[], Awaitable[T]]) -> T:
         """Run one step of a pass, retrying for a while if the primary is unreachable."""
-        limit = trio.current_time() + PATIENCE_S
+        limit = trio.current_time() + RETRY_TIMEOUT_S
         while True:
             try:
                 done = await act()
@@ -599,7 +600,7 @@ class Follower:
                 self._report("")
                 return done
 
-    async def _mirror(self, point: Moment) -> None:
+    async def _mirror(self, point: RecoveryPoint) -> None:
         await self._replica.propose(
             commands.Mirror(
                 records=point.records, next_snapshot=point.next_snapshot,

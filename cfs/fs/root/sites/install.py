@@ -28,9 +28,9 @@ import structlog
 from cfs.core.api.locking import OFFSET_MAX, LockKind
 from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError
+from cfs.fs.client.entry_copier import EntryCopier
 from cfs.fs.client.names import RENAME_EXCHANGE, RENAME_NOREPLACE
 from cfs.fs.client.numbers import identity
-from cfs.fs.client.whole_entries import WholeEntries
 from cfs.fs.root.sites import copying
 from cfs.fs.root.sites.applications import database_files
 from cfs.fs.root.sites.differences import (
@@ -104,7 +104,7 @@ class Installer:
     def __init__(self, live: Tree, journals: int) -> None:
         self._live = live
         self._files = live.files
-        self._entries = WholeEntries(live.files, None)
+        self._entries = EntryCopier(live.files, None)
         self._journals = journals
         self._replaced: set[bytes] = set()
         self._adjusted: set[bytes] = set()

@@ -16,7 +16,7 @@ from cfs.fs.root.segments import relocator
 
 
 class Incoming(Protocol):
-    """A stream of exported records from the other site; see `cfs.fs.meta.state.moment`."""
+    """A stream of exported records from the other site; see `cfs.fs.meta.state.recovery_point`."""
 
     @property
     def whole(self) -> bool:
@@ -48,7 +48,7 @@ class Link(Protocol):
         """The reader of the other site's segments."""
         ...
 
-    async def ask(self, method: str, request: Any, *, timeout_s: float = 15.0) -> Any:
+    async def call(self, method: str, request: Any, *, timeout_s: float = 15.0) -> Any:
         """Call the other site's root leader. Raises CfsError."""
         ...
 

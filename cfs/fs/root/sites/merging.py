@@ -21,9 +21,9 @@ from typing import NamedTuple
 
 from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError, Refused
+from cfs.fs.client.entry_copier import EntryCopier
 from cfs.fs.client.files import Files
-from cfs.fs.client.numbers import identity, of_present, seen_in
-from cfs.fs.client.whole_entries import WholeEntries
+from cfs.fs.client.numbers import identity, live_ino, snapshot_ino
 from cfs.fs.root.sites import copying
 from cfs.fs.root.sites.applications import database_files
 from cfs.fs.root.sites.differences import (
@@ -61,7 +61,7 @@ parts are links into the last common snapshot.
 AT_ONCE = 8
 
 
-class Keeper(NamedTuple):
+class SnapshotAccess(NamedTuple):
     """Access to the promoted site's snapshots."""
 
     names: SnapshotNames
@@ -85,7 +85,7 @@ class Merging:
         self._there, self._here = there, here
         self._old_primary, self._live = Tree(there), Tree(here)
         self._common = Tree.of_snapshot(here, slot)
-        self._entries = WholeEntries(here, None)
+        self._entries = EntryCopier(here, None)
         self._slot = slot
         self._aside = SetAside(here, mark)
         self._note = note
@@ -103,7 +103,7 @@ class Merging:
         )  # fmt: skip
 
     async def run(
-        self, options: Options, snapshots: Keeper, settings: Sequence[Entry] = ()
+        self, options: Options, snapshots: SnapshotAccess, settings: Sequence[Entry] = ()
     ) -> None:
         """Merge, and list the rest together with `settings`. Everything is durable on return."""
         aside, names = self._aside, snapshots.names
@@ -121,7 +121,7 @@ class Merging:
 
     # --- keeping the old primary's tree
 
-    async def _keep(self, plan: Plan, snapshots: Keeper) -> KeptTree:
+    async def _keep(self, plan: Plan, snapshots: SnapshotAccess) -> KeptTree:
         names, top = snapshots.names, await self._aside.directory(b"tree")
         slot = snapshots.find(names.old_primary)
         if not slot:
@@ -129,7 +129,7 @@ class Merging:
             await self._copy_tree(plan, top, names.common)
             await self._here.sync()
             slot = await snapshots.take(names.old_primary, top)
-        return KeptTree(self._here, seen_in(slot, top), self._common, names.common)
+        return KeptTree(self._here, snapshot_ino(slot, top), self._common, names.common)
 
     async def _copy_tree(self, plan: Plan, top: int, common_name: str) -> None:
         changed = {path for change in plan.old_primary for path in lineage(change.path)}
@@ -204,7 +204,7 @@ class Merging:
 
     async def _moved(self, wanted: Attr) -> int:
         """Find a file in the common snapshot if the old primary left its data alone; else 0."""
-        common = await self._entries.attr(seen_in(self._slot, wanted.ino))
+        common = await self._entries.attr(snapshot_ino(self._slot, wanted.ino))
         return common.ino if common is not None and same_data(common, wanted) else 0
 
     # --- merging
@@ -275,7 +275,7 @@ class Merging:
 
     async def _still_live(self, snapshot: Tree, attr: Attr) -> int:
         """Return the live inode of a file in a snapshot if it is unchanged; else 0."""
-        live = await self._entries.attr(of_present(attr.ino, self._here.client.router.site()))
+        live = await self._entries.attr(live_ino(attr.ino, self._here.client.router.site()))
         if live is None or not live.nlink or await differs(snapshot, attr, self._live, live):
             return 0
         return live.ino

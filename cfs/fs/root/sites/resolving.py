@@ -19,7 +19,7 @@ from cfs.core.ids import ROOT_INO
 from cfs.core.root import sites, snapshots
 from cfs.core.root.records import JobState
 from cfs.fs.client.files import Files
-from cfs.fs.client.numbers import SLOTS, seen_in
+from cfs.fs.client.numbers import SLOTS, snapshot_ino
 from cfs.fs.root.commands.admin import Table
 from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.jobs.runner import Jobs
@@ -115,7 +115,7 @@ class Resolving:
                 f"from {spelled(aside.path)}/tree, then run cfs site discard"
             )
         return KeptTree(
-            files, seen_in(kept.epoch % SLOTS, kept.scope),
+            files, snapshot_ino(kept.epoch % SLOTS, kept.scope),
             None if common is None else Tree.of_snapshot(files, common.epoch % SLOTS), names.common,
         )  # fmt: skip
 

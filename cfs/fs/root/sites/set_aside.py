@@ -27,7 +27,7 @@ from typing import NamedTuple
 import msgspec
 
 from cfs.core.api.meta import Attr
-from cfs.core.api.snapshots import OF_FAILBACK
+from cfs.core.api.snapshots import FAILBACK_PREFIX
 from cfs.core.errors import FsError, Refused
 from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
@@ -88,7 +88,7 @@ def mark_of(old_primary: str, term: int) -> str:
 def snapshot_names(mark: str, promoted: str) -> SnapshotNames:
     """Return the names of the snapshots that belong to a failback."""
     old_primary, _, term = mark.rpartition("-")
-    prefix = f"{OF_FAILBACK}{term}-"
+    prefix = f"{FAILBACK_PREFIX}{term}-"
     return SnapshotNames(f"last-common-{term}", prefix + old_primary, prefix + promoted)
 
 

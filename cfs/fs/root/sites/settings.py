@@ -73,12 +73,12 @@ class Settings:
 
         Without `merge`, only revocations are carried over.
         """
-        reply: root.GetVolumeKeysReply = await link.ask(
+        reply: root.GetVolumeKeysReply = await link.call(
             "root.keys", root.GetVolumeKeys(access=True)
         )
         theirs, records = reply.access or Access(), None
         if remote.safe_failback:
-            records = (await link.ask("site.settings", GetSettings())).records
+            records = (await link.call("site.settings", GetSettings())).records
         async with self._vault.changing:
             state = await self._replica.read()
             ours, shared = s3.read_access(self._vault, state), sites.shared(state)
@@ -98,7 +98,7 @@ class Settings:
 
     def _load(self, term: int) -> Baseline | None:
         try:
-            packed = self._vault.open_named(self._replica.state, SECRET)
+            packed = self._vault.unwrap_named(self._replica.state, SECRET)
         except NotFound:
             return None
         baseline = msgspec.msgpack.decode(packed, type=Baseline)

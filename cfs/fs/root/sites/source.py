@@ -21,7 +21,7 @@ from cfs.core.root.sites import SiteRecord, SiteRole, read_site
 from cfs.fs.root.all_shards import AllShards
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.sites.link import Connect, Link
-from cfs.fs.root.sites.standing import Standing
+from cfs.fs.root.sites.state import SiteState
 from cfs.fs.root.snapshots import Snapshots
 from cfs.net.handlers import Context, Handler
 
@@ -38,7 +38,7 @@ class Source:
     def __init__(
         self, *, replica: RootReplica, shards: AllShards, snapshots: Snapshots,
         enrol: Callable[[str], Awaitable[None]], can_call: Callable[[Reader], bool],
-        connect: Connect, standing: Standing,
+        connect: Connect, site_state: SiteState,
     ) -> None:  # fmt: skip
         """Build the handler table.
 
@@ -51,7 +51,7 @@ class Source:
         self._enrol = enrol
         self._can_call = can_call
         self._connect = connect
-        self._site_state = standing
+        self._site_state = site_state
         self._last = 0
         self._shards_open = False
         """Whether every shard is known to accept writes, provided this site is the primary."""
@@ -66,10 +66,10 @@ class Source:
         }
 
     async def _mark_recovery_point(
-        self, context: Context, request: site.TakeMoment, _payload: Any
-    ) -> site.Moment:
+        self, context: Context, request: site.CreateRecoveryPoint, _payload: Any
+    ) -> site.RecoveryPoint:
         await self._replica.read()
-        current = self._site_state.known
+        current = self._site_state.record
         peer = context.peer.name
         if current is not None and current.peer != peer:
             raise Refused(f"{current.peer} is the other site already: run cfs site forget first")
@@ -86,7 +86,7 @@ class Source:
             raise Refused(f"this site is not the primary: {current.peer} is")
         self.asked_at = trio.current_time()
         number, now_ms = self._next(), self._replica.now_ms()
-        await self._snapshots.remember(number)
+        await self._snapshots.mark_recovery_point(number)
         if current is not None and current.handed:  # renumber the handed-over recovery point
             await self._site_state.change(
                 current, msgspec.structs.replace(current, moment=number, handed=number)
@@ -105,10 +105,10 @@ class Source:
             arrived_ms=self._replica.now_ms(),
         )
 
-    def _described(self, number: int, at_ms: int) -> site.Moment:
+    def _described(self, number: int, at_ms: int) -> site.RecoveryPoint:
         state = self._replica.state
         counters = get_counters(state)
-        return site.Moment(
+        return site.RecoveryPoint(
             number=number,
             at_ms=at_ms,
             shard_count=self._replica.cluster().shard_count,
@@ -131,12 +131,14 @@ class Source:
             paused=is_paused(state), rate=rate, full=observed.full, trouble=observed.trouble,
         )  # fmt: skip
 
-    async def _yield(self, context: Context, request: site.Yield, _payload: Any) -> site.Moment:
+    async def _yield(
+        self, context: Context, request: site.Demote, _payload: Any
+    ) -> site.RecoveryPoint:
         await self._replica.read()
         peer = context.peer.name
         number, now_ms = self._next(), self._replica.now_ms()
-        async with self._site_state.turn:
-            current = self._site_state.known
+        async with self._site_state.role_lock:
+            current = self._site_state.record
             term = current.term if current is not None else 1
             if request.term <= term:
                 raise Refused(
@@ -151,11 +153,13 @@ class Source:
 
             async def act() -> None:
                 await self._shards.command(shard_commands.Follow(), timeout_s=COMMAND_S)
-                await self._snapshots.remember_held(number)  # background changes have stopped too
+                await self._snapshots.mark_while_frozen(
+                    number
+                )  # background changes have stopped too
                 await self._site_state.change(current, record)
 
             self._shards_open = False
-            await self._snapshots.hold_still(number, act)
+            await self._snapshots.while_frozen(number, act)
         return self._described(number, now_ms)
 
     async def watch(self) -> None:
@@ -165,7 +169,7 @@ class Source:
         """
         self._shards_open = False
         while True:
-            current = self._site_state.known
+            current = self._site_state.record
             if current is not None and current.role == SiteRole.WRITES:
                 with suppress(CfsError):  # the other site is unreachable: remain primary
                     # An earlier leader or a failed demotion may have left some shards read-only.
@@ -179,7 +183,7 @@ class Source:
 
     async def _compare(self, link: Link, current: SiteRecord) -> None:
         while self._shards_open and self._is_primary(current.term):
-            remote: site.Site = await link.ask("site.state", site.GetSite(), timeout_s=WATCH_S)
+            remote: site.Site = await link.call("site.state", site.GetSite(), timeout_s=WATCH_S)
             self._site_state.observed.peer = remote
             if remote.role == SiteRole.WRITES and remote.term > current.term:
                 await self._stop(current.term, remote)
@@ -188,7 +192,7 @@ class Source:
 
     def _is_primary(self, term: int) -> bool:
         """Return whether this site is still the primary of the given term."""
-        current = self._site_state.known
+        current = self._site_state.record
         return current is not None and (current.role, current.term) == (SiteRole.WRITES, term)
 
     async def _stop(self, term: int, remote: site.Site) -> None:
@@ -196,20 +200,20 @@ class Source:
 
         async def act() -> None:
             await self._shards.command(shard_commands.Follow(), timeout_s=COMMAND_S)
-            current = self._site_state.known
+            current = self._site_state.record
             assert current is not None
             record = msgspec.structs.replace(
                 current, role=SiteRole.ASIDE, term=remote.term, opening=0
             )
             await self._site_state.change(current, record)
 
-        async with self._site_state.turn:
+        async with self._site_state.role_lock:
             if not self._is_primary(term):  # a planned failover finished meanwhile
                 return
             _LOG.error("site_taken_over", by=remote.name, term=remote.term)
             self._shards_open = False
             try:
-                await self._snapshots.hold_still(self._next(), act)
+                await self._snapshots.while_frozen(self._next(), act)
             except (Refused, Retryable, DeadlineExceeded):
                 await act()  # a client that cannot flush must not keep the site writable
 
@@ -221,11 +225,11 @@ class Source:
         return meta.Empty()
 
     async def _follow_again(
-        self, context: Context, request: site.FollowAgain, _payload: Any
+        self, context: Context, request: site.BecomeSecondary, _payload: Any
     ) -> meta.Empty:
         """Become a secondary of the site that has merged this site's diverged changes."""
         await self._replica.read()
-        current = self._site_state.known
+        current = self._site_state.record
         if current is None or current.peer != context.peer.name or current.role == SiteRole.WRITES:
             raise Refused(f"this site is not a secondary of {context.peer.name}")
         if current.role == SiteRole.ASIDE:

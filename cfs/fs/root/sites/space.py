@@ -20,7 +20,7 @@ from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import pages
 from cfs.core.root import snapshots
-from cfs.fs.meta.state.moment import GONE
+from cfs.fs.meta.state.recovery_point import DELETED
 from cfs.fs.meta.state.snapshot import records_of
 from cfs.fs.root.all_shards import AllShards
 from cfs.fs.root.replica import RootReplica
@@ -34,7 +34,7 @@ _PAGES = (b"e", b"he")
 
 async def stored_bytes(link: Link) -> int:
     """Return the amount of data at the other site, before erasure coding."""
-    status: root.Status = await link.ask("root.status", root.GetStatus())
+    status: root.Status = await link.call("root.status", root.GetStatus())
     stores = [node.heartbeat.store for node in status.nodes if node.heartbeat is not None]
     return sum(store.sealed_bytes for store in stores if store is not None)
 
@@ -60,7 +60,7 @@ async def evict(
         while (piece := await stream.next()) is not None:
             for batch in batches(_outline(piece)):
                 command = shard_commands.Stage(
-                    records=tuple(batch), anew=first, whole=first and stream.whole, number=number
+                    records=tuple(batch), reset=first, whole=first and stream.whole, number=number
                 )
                 await shards.command(group, command, timeout_s=COMMAND_S)
                 first = False
@@ -73,7 +73,7 @@ def _outline(piece: bytes) -> Records:
     """Reduce exported records to the inodes, and to the fact that a page exists or does not."""
     empty = pages.encode([], 0)
     return [
-        (key, b"" if value == GONE else empty if key.startswith(_PAGES) else value[1:])
+        (key, b"" if value == DELETED else empty if key.startswith(_PAGES) else value[1:])
         for key, value in records_of(piece)
         if key.startswith((b"i", *_PAGES))
     ]

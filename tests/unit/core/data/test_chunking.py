@@ -26,10 +26,10 @@ def test_golden_cut_points() -> None:
 
 def test_cut_points_depend_on_the_cluster_seed() -> None:
     noise = _noise(1 << 20)
-    assert list(chunking.Cutter(0).cut(noise)) == GOLDEN_NOISE
-    assert list(chunking.Cutter(27).cut(noise)) == GOLDEN_SEEDED
+    assert list(chunking.Chunker(0).cut(noise)) == GOLDEN_NOISE
+    assert list(chunking.Chunker(27).cut(noise)) == GOLDEN_SEEDED
     seeds = [random.Random(n).getrandbits(8 * chunking.SEED_BYTES) for n in range(20)]
-    edges = [set(itertools.accumulate(chunking.Cutter(seed).cut(noise))) for seed in seeds]
+    edges = [set(itertools.accumulate(chunking.Chunker(seed).cut(noise))) for seed in seeds]
     shared = sum(len(a & b) - 1 for a, b in itertools.combinations(edges, 2))  # all end alike
     assert shared < 20
 

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cfs.core.data import compression, digest, sealing
-from cfs.core.data.pipeline import Sealer
+from cfs.core.data import compression, digest, encryption
+from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import Corrupt
 
 KEY = bytes(range(32))
@@ -23,7 +23,7 @@ GOLDEN_ZSTD_BLOB = (
 
 
 def test_golden_raw_blob() -> None:
-    encrypted = Sealer({1: KEY}, 1).seal(b"golden")
+    encrypted = ChunkCipher({1: KEY}, 1).encrypt(b"golden")
     assert encrypted.chunk_id.hex() == GOLDEN_ID
     assert encrypted.blob.hex() == GOLDEN_BLOB
     assert (encrypted.key_version, encrypted.raw) == (1, 6)
@@ -39,7 +39,7 @@ def test_golden_subkeys() -> None:
 
 def test_golden_zstd_blob_decrypts() -> None:
     assert (
-        Sealer({1: KEY}, 1).open(
+        ChunkCipher({1: KEY}, 1).decrypt(
             bytes.fromhex(GOLDEN_ZSTD_ID), 1, 4096, bytes.fromhex(GOLDEN_ZSTD_BLOB)
         )
         == b"cfs " * 1024
@@ -50,31 +50,31 @@ def test_golden_zstd_blob_decrypts() -> None:
 @given(st.binary(min_size=1, max_size=3000), st.integers(1, 80))
 def test_round_trip_and_convergence(piece: bytes, times: int) -> None:
     plain = (piece * times)[:262144]
-    cipher = Sealer({1: KEY, 4: bytes(32)}, 4)
-    encrypted = cipher.seal(memoryview(plain))
-    assert encrypted == Sealer({4: bytes(32)}, 4).seal(plain)
-    assert cipher.open(encrypted.chunk_id, 4, encrypted.raw, memoryview(encrypted.blob)) == plain
-    assert len(encrypted.blob) <= len(plain) + sealing.OVERHEAD_BYTES
+    cipher = ChunkCipher({1: KEY, 4: bytes(32)}, 4)
+    encrypted = cipher.encrypt(memoryview(plain))
+    assert encrypted == ChunkCipher({4: bytes(32)}, 4).encrypt(plain)
+    assert cipher.decrypt(encrypted.chunk_id, 4, encrypted.raw, memoryview(encrypted.blob)) == plain
+    assert len(encrypted.blob) <= len(plain) + encryption.OVERHEAD_BYTES
 
 
 @pytest.mark.parametrize("plain", [b"x" * 500, random.Random(3).randbytes(70)])
 def test_every_flipped_bit_is_noticed(plain: bytes) -> None:
-    cipher = Sealer({1: KEY}, 1)
-    encrypted = cipher.seal(plain)
+    cipher = ChunkCipher({1: KEY}, 1)
+    encrypted = cipher.encrypt(plain)
     for at in range(len(encrypted.blob) * 8):
         bad = bytearray(encrypted.blob)
         bad[at // 8] ^= 1 << at % 8
         with pytest.raises(Corrupt):
-            cipher.open(encrypted.chunk_id, 1, encrypted.raw, bad)
+            cipher.decrypt(encrypted.chunk_id, 1, encrypted.raw, bad)
     for cut in range(len(encrypted.blob)):
         with pytest.raises(Corrupt):
-            cipher.open(encrypted.chunk_id, 1, encrypted.raw, encrypted.blob[:cut])
+            cipher.decrypt(encrypted.chunk_id, 1, encrypted.raw, encrypted.blob[:cut])
 
 
 def test_wrong_chunk_id_length_or_key_is_corrupt() -> None:
-    cipher = Sealer({1: KEY, 2: bytes(32)}, 1)
-    encrypted = cipher.seal(b"some plain bytes")
-    other = cipher.seal(b"some other bytes")
+    cipher = ChunkCipher({1: KEY, 2: bytes(32)}, 1)
+    encrypted = cipher.encrypt(b"some plain bytes")
+    other = cipher.encrypt(b"some other bytes")
     for arguments in (
         (other.chunk_id, 1, encrypted.raw, encrypted.blob),
         (encrypted.chunk_id, 2, encrypted.raw, encrypted.blob),
@@ -84,12 +84,12 @@ def test_wrong_chunk_id_length_or_key_is_corrupt() -> None:
         (encrypted.chunk_id, 1, 1 << 31, encrypted.blob),
     ):
         with pytest.raises(Corrupt):
-            cipher.open(*arguments)
+            cipher.decrypt(*arguments)
 
 
 def test_chunk_ids_and_ciphertext_differ_between_volumes() -> None:
-    first = Sealer({1: KEY}, 1).seal(b"same")
-    second = Sealer({1: bytes(32)}, 1).seal(b"same")
+    first = ChunkCipher({1: KEY}, 1).encrypt(b"same")
+    second = ChunkCipher({1: bytes(32)}, 1).encrypt(b"same")
     assert first.chunk_id != second.chunk_id
     assert first.blob != second.blob
 

@@ -57,20 +57,20 @@ def naive(sample: acl.Acl, uid: int, gid: int, caller: Caller, want: int) -> boo
 def test_permission_checks_match_the_acl_man_page(
     sample: acl.Acl, uid: int, gid: int, caller: Caller, want: int
 ) -> None:
-    attr = inode(0o100000 | sample.bits, uid, gid, acl.beside_mode(sample))
+    attr = inode(0o100000 | sample.bits, uid, gid, acl.encode_access(sample))
     assert access.permits(attr, caller, want) is naive(sample, uid, gid, caller, want)
 
 
 @given(lists())
 def test_acls_round_trip_through_both_formats(sample: acl.Acl) -> None:
     assert acl.from_xattr(acl.to_xattr(sample)) == sample
-    assert acl.decode(acl.whole(sample)) == sample
-    assert acl.of_mode(sample.bits, acl.beside_mode(sample)) == sample
+    assert acl.decode(acl.encode_default(sample)) == sample
+    assert acl.of_mode(sample.bits, acl.encode_access(sample)) == sample
 
 
 @given(lists(), st.integers(0, 0o777))
 def test_a_mode_set_later_changes_owner_mask_and_other(sample: acl.Acl, mode: int) -> None:
-    shown = acl.of_mode(mode, acl.beside_mode(sample))
+    shown = acl.of_mode(mode, acl.encode_access(sample))
     assert shown.bits == mode
     assert (shown.users, shown.groups) == (sample.users, sample.groups)
     assert shown.group == (sample.group if sample.extended else mode >> 3 & 7)
@@ -80,7 +80,7 @@ def test_a_mode_set_later_changes_owner_mask_and_other(sample: acl.Acl, mode: in
 def test_a_new_inode_inherits_the_default_acl_restricted_by_its_mode(
     sample: acl.Acl, mode: int, kind: int
 ) -> None:
-    after, stored = acl.inherit(acl.whole(sample), kind | mode)
+    after, stored = acl.inherit(acl.encode_default(sample), kind | mode)
     got = acl.of_mode(after, stored)
     assert after & ~0o777 == (kind | mode) & ~0o777
     assert (got.owner, got.other) == (sample.owner & mode >> 6, sample.other & mode)
@@ -130,7 +130,7 @@ def test_empty_and_damaged_acls() -> None:
 
 def test_golden_acl_bytes() -> None:
     sample = acl.Acl(owner=7, group=5, other=1, mask=6, users=((258, 6),), groups=((3, 4),))
-    assert acl.beside_mode(sample).hex() == "00050000" + "0600000102" + "0c00000003"
-    assert acl.whole(sample).hex() == "07050106" + "0600000102" + "0c00000003"
-    assert acl.whole(acl.Acl(owner=7, group=5, other=1)).hex() == "07050108"
-    assert acl.beside_mode(acl.Acl(owner=7, group=5, other=1)) == b""
+    assert acl.encode_access(sample).hex() == "00050000" + "0600000102" + "0c00000003"
+    assert acl.encode_default(sample).hex() == "07050106" + "0600000102" + "0c00000003"
+    assert acl.encode_default(acl.Acl(owner=7, group=5, other=1)).hex() == "07050108"
+    assert acl.encode_access(acl.Acl(owner=7, group=5, other=1)) == b""

@@ -193,13 +193,13 @@ def test_condemned_and_deleted_segments_are_refused() -> None:
     live = world.one(0, Condemn(round=3, segments=(segment(4), segment(5)))).live
     assert live == (1, 0)
     assert world.one(0, Condemn(round=4, segments=(segment(5),))).live == (-1,)
-    assert world.one(0, Standing(round=3)) == r.Stands(count=2)
+    assert world.one(0, Standing(round=3)) == r.CondemnedCount(count=2)
     with pytest.raises(Condemned) as refused:
         commit(world, ino, chunk(5, 5, 1, segment=4), chunk(10, 5, 2, segment=5))
     assert refused.value.detail["segments"] == [segment(4), segment(5)]
     check(world)
     world.one(0, Withdraw(round=3))
-    assert world.one(0, Standing(round=3)) == r.Stands(count=0)
+    assert world.one(0, Standing(round=3)) == r.CondemnedCount(count=0)
     assert world.one(0, Condemn(round=3, segments=(segment(5),))).live == (-1,), "late, void"
     commit(world, ino, chunk(5, 5, 1, segment=5))
     with pytest.raises(Malformed):

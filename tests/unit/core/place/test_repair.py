@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cfs.core.api.moving import Held
-from cfs.core.place.repair import Copies, fetch_of, is_hopeless, lacking, owner_of
+from cfs.core.place.repair import Copies, fetch_of, is_unrecoverable, lacking, owner_of
 
 
 def row(index: int, *, data: int = 2, parity: int = 1, sound: bool = True) -> Held:
@@ -44,9 +44,9 @@ def test_a_misplaced_replica_is_verified_on_an_existing_or_new_holder() -> None:
 
 
 def test_unrecoverable_fragments_are_detected_from_the_listing() -> None:
-    assert is_hopeless(Copies(held=[(2, row(1))]), 0)
-    assert not is_hopeless(Copies(held=[(2, row(1))]), 1)
-    assert not is_hopeless(Copies(held=[(2, row(1)), (3, row(2))]), 0)
+    assert is_unrecoverable(Copies(held=[(2, row(1))]), 0)
+    assert not is_unrecoverable(Copies(held=[(2, row(1))]), 1)
+    assert not is_unrecoverable(Copies(held=[(2, row(1)), (3, row(2))]), 0)
 
 
 def test_a_fetch_prefers_exact_copies_and_healthy_disks() -> None:

@@ -9,7 +9,7 @@ from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.root import commands as c
 from cfs.core.root import sites, snapshots
 from cfs.core.root.snapshots import SLOTS
-from cfs.fs.client.numbers import of_present, seen_in, slot_of, slot_of_epoch
+from cfs.fs.client.numbers import live_ino, slot_of, slot_of_epoch, snapshot_ino
 from tests.unit.core.root.test_root_machine import CREATE, Root
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
@@ -118,8 +118,8 @@ def test_replication_neither_sends_nor_replaces_local_snapshots_and_schedules() 
     shown = {snapshot.name: snapshot.epoch for snapshot in snapshots.visible(secondary.kv)}
     assert shown == {"monday@1": 1, "monday": mine}
     assert slot_of_epoch(mine) != slot_of_epoch(1)
-    assert slot_of(seen_in(slot_of_epoch(mine), 77)) == slot_of_epoch(mine)
-    assert of_present(seen_in(slot_of_epoch(mine), 77), 0) == 77
+    assert slot_of(snapshot_ino(slot_of_epoch(mine), 77)) == slot_of_epoch(mine)
+    assert live_ino(snapshot_ino(slot_of_epoch(mine), 77), 0) == 77
 
     secondary.do(c.Mirror(records=(), next_snapshot=2, quota_version=0, quota_base=0))
     assert [snapshot.epoch for snapshot in snapshots.visible(secondary.kv)] == [mine]

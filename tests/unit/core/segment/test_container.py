@@ -5,7 +5,7 @@ import random
 import crc32c
 import pytest
 
-from cfs.core.data.pipeline import Sealed
+from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import Corrupt
 from cfs.core.ids import ChunkId
 from cfs.core.segment import container
@@ -16,10 +16,12 @@ GOLDEN_SEGMENT = (
 )
 
 
-def _chunks(count: int) -> list[Sealed]:
+def _chunks(count: int) -> list[EncryptedChunk]:
     rng = random.Random(count)
     return [
-        Sealed(ChunkId(rng.randbytes(32)), 3, 5000 + i, rng.randbytes(rng.randrange(1, 300)))
+        EncryptedChunk(
+            ChunkId(rng.randbytes(32)), 3, 5000 + i, rng.randbytes(rng.randrange(1, 300))
+        )
         for i in range(count)
     ]
 
@@ -36,7 +38,7 @@ def test_round_trip(count: int) -> None:
 
 
 def test_golden_bytes() -> None:
-    segment, _ = container.build([Sealed(ChunkId(bytes(range(32))), 2, 9, b"blob")])
+    segment, _ = container.build([EncryptedChunk(ChunkId(bytes(range(32))), 2, 9, b"blob")])
     assert segment.hex() == GOLDEN_SEGMENT
 
 

@@ -25,7 +25,7 @@ from cfs.fs.backup.writer import Backup
 from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.membership.leader import RootLeader
 from cfs.fs.meta.state import exporter
-from cfs.fs.meta.state.exporter import HELD_S, IDLE_S, LOOK_S, Exporter
+from cfs.fs.meta.state.exporter import HELD_S, IDLE_S, POLL_S, Exporter
 from cfs.fs.meta.state.snapshot import Outgoing, read_header, records_of
 from cfs.fs.meta.state.state import State
 from cfs.fs.root.jobs.pace import Pace
@@ -144,7 +144,7 @@ def test_a_slow_backup_is_consistent_and_releases_its_read_snapshots(
         for group in GROUPS:
             cluster.change(group, b"new")
         held.append(cluster.held())
-        await trio.sleep(HELD_S + 2 * LOOK_S)
+        await trio.sleep(HELD_S + 2 * POLL_S)
         held.append(cluster.held())
 
     summary, took = back_up(cluster, tmp_path / "bk", 4000, keep_writing)
@@ -170,7 +170,7 @@ def test_a_node_restart_makes_the_backup_retry_its_groups(cluster: Cluster, tmp_
     assert values(tmp_path / "bk") == {str(group): {b"old"} for group in GROUPS}
 
 
-@pytest.mark.parametrize("wait_s", [0.0, HELD_S + 3 * LOOK_S])
+@pytest.mark.parametrize("wait_s", [0.0, HELD_S + 3 * POLL_S])
 def test_the_export_of_an_idle_client_is_released(
     cluster: Cluster, wait_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -195,7 +195,7 @@ def test_the_export_of_an_idle_client_is_released(
             _, again = await cluster.call(NODE, "meta.export", first, timeout_s=1)
             assert piece
             assert piece == again, "an answer may have been lost"
-            await trio.sleep(IDLE_S + 2 * LOOK_S)
+            await trio.sleep(IDLE_S + 2 * POLL_S)
             assert cluster.held() == 0
             assert all(file.closed for file in files)
             with pytest.raises(NotFound):
@@ -208,14 +208,14 @@ def test_the_export_of_an_idle_client_is_released(
 def test_an_export_is_closed_when_the_log_needs_the_free_space(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(exporter, "ROOM_BYTES_MIN", 1 << 62)
+    monkeypatch.setattr(exporter, "FREE_BYTES_MIN", 1 << 62)
 
     async def main() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cluster.exporter.run)
             request = exporter.ExportState(group=1)
             reply, _ = await cluster.call(NODE, "meta.export", request, timeout_s=1)
-            await trio.sleep(HELD_S + 2 * LOOK_S)
+            await trio.sleep(HELD_S + 2 * POLL_S)
             assert cluster.held() == 0
             with contextlib.suppress(CfsError):
                 request = exporter.ExportState(group=1, token=reply.token, sequence=0)

@@ -8,7 +8,7 @@ import trio
 
 from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
-from cfs.fs.client.inodes.access_times import TELL_S
+from cfs.fs.client.inodes.access_times import SEND_INTERVAL_S
 from tests.unit.fs.client.world import World, run
 
 
@@ -35,13 +35,13 @@ def test_atime_reaches_other_clients_after_a_delay() -> None:
         await trio.sleep(1)
         await b.read_file("/f")
         assert await atime(b, ino) == read, "the atime is updated only once after a change"
-        await trio.sleep(TELL_S + 1)
+        await trio.sleep(SEND_INTERVAL_S + 1)
         other = await world.client("c")
         seen = await other.getattr(ino)
         assert seen.atime_ns == read
         assert seen.ctime_ns < read
         calls = world.calls("meta.accessed", "b")
-        await trio.sleep(2 * TELL_S)
+        await trio.sleep(2 * SEND_INTERVAL_S)
         assert world.calls("meta.accessed", "b") == calls, "each atime is sent once"
 
     run(scenario)
@@ -70,7 +70,7 @@ def test_explicit_atime_overrides_a_pending_update() -> None:
             await trio.sleep(1)
             await a.read_file("/f")
             await setter.setattr(ino, atime_ns=5, mtime_ns=1 << 62)
-            await trio.sleep(TELL_S + 1)
+            await trio.sleep(SEND_INTERVAL_S + 1)
             for files in (a, b):
                 assert await atime(files, ino) == 5
 
@@ -82,10 +82,10 @@ def test_noatime_sends_no_updates() -> None:
         a, b = await world.client("a"), await world.client("b")
         ino = await create_file(a)
         before = await atime(a, ino)
-        b.client.access_times.kept = False
+        b.client.access_times.enabled = False
         await trio.sleep(1)
         await b.read_file("/f")
-        await trio.sleep(TELL_S + 1)
+        await trio.sleep(SEND_INTERVAL_S + 1)
         assert await atime(b, ino) == before
         assert not world.calls("meta.accessed", "b")
 

@@ -68,7 +68,7 @@ def test_delegated_root_does_not_block_claims() -> None:
         await first.getattr(1)
         for number in range(4):
             await first.create_file(1, b"f%d" % number, 0o644, os.O_RDWR)
-        assert first.client.delegations.here(1) is not None
+        assert first.client.delegations.local_directory(1) is not None
         second = await world.client("second")
         await Claim(second.client, exclusive=False).take()
 

@@ -36,7 +36,7 @@ def test_close_without_a_timeout_outlasts_a_long_outage() -> None:
         world.lead(None)
 
         async def back() -> None:
-            await trio.sleep(3 * a.client.limits.patience_s)
+            await trio.sleep(3 * a.client.limits.timeout_s)
             world.lead(2)
 
         async with trio.open_nursery() as nursery:
@@ -58,7 +58,7 @@ def test_close_raises_after_its_timeout() -> None:
         with pytest.raises(Exception) as raised:
             await a.close()
         assert isinstance(raised.value, Unavailable) or raised.value.errno == errno.ETIMEDOUT
-        assert trio.current_time() - began < 3 * a.client.limits.patience_s
+        assert trio.current_time() - began < 3 * a.client.limits.timeout_s
 
     run(scenario)
 
@@ -107,7 +107,7 @@ def test_caller_can_clean_up_after_the_client_was_cancelled() -> None:
         a.client.abandoned(commit)
         await a.release(fh)
         with pytest.raises(DeadlineExceeded):
-            await lane.answer(waiting, deadline=trio.current_time() + 1)
+            await lane.result(waiting, deadline=trio.current_time() + 1)
         assert waiting.withdrawn
 
     run(scenario)

@@ -19,7 +19,7 @@ from cfs.core.meta.commands import Batch, SetTrash, encode_batch
 from cfs.core.meta.name_filter import NameFilter
 from cfs.fs.client.files import Files
 from cfs.fs.client.inodes.cache import Cache
-from cfs.fs.client.leases import following
+from cfs.fs.client.leases import predictor
 from tests.unit.fs.client.history import (
     ATTRIBUTES,
     ENTRIES,
@@ -126,7 +126,7 @@ def test_negative_entries_are_not_scanned_on_every_unlink(
         return present(cache, ino)
 
     monkeypatch.setattr(Cache, "present", counted)
-    monkeypatch.setattr(following, "NAMES_A_MISS", 4)
+    monkeypatch.setattr(predictor, "NAMES_PER_MISS", 4)
 
     async def scenario(world: World) -> None:
         creator = await world.client("maker")
@@ -277,7 +277,7 @@ async def live(world: World, ops: list[Op], crash: Crash) -> tuple[int, list[int
 
     async with trio.open_nursery() as nursery:
         home, world.nursery = world.nursery, nursery
-        a = await world.client("a", patience_s=1e6, batch_ops=6)
+        a = await world.client("a", timeout_s=1e6, batch_ops=6)
 
         async def play() -> None:
             nonlocal begun
@@ -521,7 +521,7 @@ def test_data_is_readable_between_commit_and_rename_replies() -> None:
         ino = (await a.walk("/d/f")).ino
         file = a.client.ownership.file(ino)
         await trio.sleep(0.8)  # the timer has queued the commit
-        assert file.in_line
+        assert file.commit_queued
         await a.rename(d, b"f", d, b"g")
         seen = 0
         while a.client.inodes[ino].pending:

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from cfs.fs.client.buffers.dirty import RUN_BYTES_MAX, RUN_COST, Dirty
-from cfs.fs.client.landing import KEPT_BYTES_MIN, SLAB_BYTES, Kept, Landing
+from cfs.fs.client.receive_buffer import SLAB_BYTES, ZERO_COPY_BYTES_MIN, ReceiveBuffer, SlabSlice
 from tests.unit.seeds import seeds
 
 SPAN = 3 << 20
@@ -53,11 +53,11 @@ def content(dirty: Dirty) -> Plain:
 @pytest.mark.parametrize("seed", seeds(8))
 def test_dirty_map_matches_a_plain_array(seed: int) -> None:
     rng = random.Random(seed)
-    buffer = Landing(room_bytes=1 << 20, bytes_max=64 << 20)
+    buffer = ReceiveBuffer(request_bytes=1 << 20, bytes_max=64 << 20)
     dirty, model = Dirty(), Plain()
     offset = 0
     for _ in range(60):
-        size = rng.choice((1, 100, 5000, KEPT_BYTES_MIN, 200_000))
+        size = rng.choice((1, 100, 5000, ZERO_COPY_BYTES_MIN, 200_000))
         offset = offset if offset < SPAN and rng.random() < 0.6 else rng.randrange(SPAN)
         data = rng.randbytes(size)
         match rng.randrange(9):
@@ -86,15 +86,15 @@ def test_dirty_map_matches_a_plain_array(seed: int) -> None:
                 dirty.take_over(newer)
                 model.put(offset + 1, data)
             case _:
-                buffer.room[:size] = data
+                buffer.free_area[:size] = data
                 slab_slice = buffer.keep(size)
                 if slab_slice is None:
-                    dirty.write(offset, buffer.room[:size])
+                    dirty.write(offset, buffer.free_area[:size])
                 else:
                     dirty.keep(offset, slab_slice)
                 model.put(offset, data)
                 offset += size
-        buffer.room[:] = bytes(len(buffer.room))  # simulate the next request
+        buffer.free_area[:] = bytes(len(buffer.free_area))  # simulate the next request
     assert content(dirty) == model
     joined = Plain()
     for start, run in dirty.joined():
@@ -107,10 +107,10 @@ def test_dirty_map_matches_a_plain_array(seed: int) -> None:
 
 
 def test_adjacent_slab_slices_merge_into_one_run() -> None:
-    buffer = Landing(room_bytes=1 << 20, bytes_max=32 << 20)
+    buffer = ReceiveBuffer(request_bytes=1 << 20, bytes_max=32 << 20)
     dirty = Dirty()
     for number in range(8):
-        buffer.room[:1] = bytes([number])
+        buffer.free_area[:1] = bytes([number])
         slab_slice = buffer.keep(1 << 20)
         assert slab_slice is not None
         dirty.keep(number << 20, slab_slice)
@@ -136,21 +136,21 @@ def test_a_run_that_was_taken_never_grows() -> None:
 
 
 def test_slabs_are_limited_reused_and_freed() -> None:
-    buffer = Landing(room_bytes=1 << 20, bytes_max=2 * SLAB_BYTES)
-    held: list[Kept] = []
+    buffer = ReceiveBuffer(request_bytes=1 << 20, bytes_max=2 * SLAB_BYTES)
+    held: list[SlabSlice] = []
     while (slab_slice := buffer.keep(1 << 20)) is not None:
         held.append(slab_slice)
     assert len(held) == 15  # the rest is reserved for the next request
-    assert buffer.keep(KEPT_BYTES_MIN - 1) is None
+    assert buffer.keep(ZERO_COPY_BYTES_MIN - 1) is None
     first = id(held[0].slab.obj)
     del held[:8], slab_slice
     again = buffer.keep(1 << 20)
     assert again is not None
-    assert id(buffer.room.obj) == first
+    assert id(buffer.free_area.obj) == first
     del held, again
     buffer.trim()
-    assert id(buffer.room.obj) == first
-    buffer.room[:2] = b"ok"
-    slab_slice = buffer.keep(KEPT_BYTES_MIN)
+    assert id(buffer.free_area.obj) == first
+    buffer.free_area[:2] = b"ok"
+    slab_slice = buffer.keep(ZERO_COPY_BYTES_MIN)
     assert slab_slice is not None
     assert bytes(slab_slice.view[:2]) == b"ok"

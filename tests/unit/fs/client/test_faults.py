@@ -83,7 +83,7 @@ def test_client_fails_over_from_an_unresponsive_leader() -> None:
 
 def test_operations_time_out_at_the_deadline() -> None:
     async def scenario(world: World) -> None:
-        a = await world.client("a", patience_s=20.0)
+        a = await world.client("a", timeout_s=20.0)
         await a.getattr(1)
         world.silent |= {1, 2}
         start = trio.current_time()

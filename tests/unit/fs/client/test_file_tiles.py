@@ -27,7 +27,7 @@ def written(size, cached_end, tiles):
     file = File(Inode(5))
     file.inode.modes = Lease.READ | Lease.WRITE
     file.take_write(attributes(size, 1))
-    file.learn_tiles(tiles, 0, cached_end)
+    file.store_tiles(tiles, 0, cached_end)
     return file
 
 
@@ -46,9 +46,9 @@ def test_cached_extents_have_no_gaps_after_a_commit(cached_end, new):
     size = max(cached_end, extents.end_of(new))
     file.committed(new, attributes(size, 2))
     expected = extents.overlay([chunk(0, 60), chunk(60, cached_end - 60)], new)
-    assert file.known_tiles(0, size) in (None, expected)
+    assert file.cached_tiles(0, size) in (None, expected)
     file.committed([chunk(0, 1)], attributes(size, 3))
-    tiles = file.known_tiles(0, size)
+    tiles = file.cached_tiles(0, size)
     if tiles is not None:
         assert all(b.offset == a.offset + a.length for a, b in itertools.pairwise(tiles))
 
@@ -57,11 +57,11 @@ def test_cached_extents_have_no_gaps_after_a_commit(cached_end, new):
 def test_uncached_range_is_not_treated_as_a_hole(new):
     file = written(1000, 64, [chunk(0, 64)])
     file.committed(new, attributes(1000, 2))
-    assert file.known_tiles(500, 600) is None
+    assert file.cached_tiles(500, 600) is None
 
 
 def test_appends_extend_the_cached_layout():
     file = written(0, 0, [])
     for index in range(5):
         file.committed([chunk(index * 10, 10)], attributes(index * 10 + 10, index + 2))
-    assert file.known_tiles(0, 50) == [chunk(i * 10, 10) for i in range(5)]
+    assert file.cached_tiles(0, 50) == [chunk(i * 10, 10) for i in range(5)]

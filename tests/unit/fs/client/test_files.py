@@ -13,7 +13,7 @@ import trio
 from cfs.core.api.meta import Caller
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
-from cfs.fs.client.buffers.buffer import LITTLE_BYTES
+from cfs.fs.client.buffers.buffer import SMALL_WRITER_BYTES
 from tests.unit.fs.client.world import World, run
 
 
@@ -327,12 +327,12 @@ def test_large_writer_leaves_buffer_space_for_small_files() -> None:
         a = await world.client("a", dirty=16 << 20, flush_at=1 << 30, flush_age_s=60)
         large, _ = await a.create_file(1, b"large", 0o644, os.O_RDWR)
         small, _ = await a.create_file(1, b"small", 0o644, os.O_RDWR)
-        await a.write(large, 0, bytes(LITTLE_BYTES))
+        await a.write(large, 0, bytes(SMALL_WRITER_BYTES))
         a.client.buffer.add((16 << 20) - a.client.buffer.used)
-        assert a.try_write(large, LITTLE_BYTES, b"x") is None
+        assert a.try_write(large, SMALL_WRITER_BYTES, b"x") is None
         assert a.try_write(small, 0, b"x" * 4096) == 4096
-        for at in range(LITTLE_BYTES, 4 * LITTLE_BYTES, LITTLE_BYTES):
-            assert a.try_write(small, at, bytes(LITTLE_BYTES)) is None
+        for at in range(SMALL_WRITER_BYTES, 4 * SMALL_WRITER_BYTES, SMALL_WRITER_BYTES):
+            assert a.try_write(small, at, bytes(SMALL_WRITER_BYTES)) is None
         a.client.buffer.add(-a.client.buffer.used)
 
     run(scenario)

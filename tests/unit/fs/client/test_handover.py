@@ -9,12 +9,12 @@ import pytest
 
 from cfs.core.errors import FsError
 from cfs.fs.client.files import Files
-from cfs.fs.client.handover import Handed
+from cfs.fs.client.handover import ClientState
 from cfs.fs.client.limits import Limits
 from tests.unit.fs.client.world import Peer, Pool, SlowKernel, View, World, run
 
 
-async def take(world: World, handed: Handed) -> Files:
+async def take(world: World, handed: ClientState) -> Files:
     peer = Peer(world, "a")
     files = Files(
         pool=Pool(world, peer), view=View(world.map), uploader=world.data, fetcher=world.data,

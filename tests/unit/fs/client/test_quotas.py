@@ -7,7 +7,7 @@ import pytest
 import trio
 from world import run
 
-from cfs.core.api.quota import USER, Domain, MakeRoomReply
+from cfs.core.api.quota import USER, Domain, RequestQuotaReply
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import commands, quota
@@ -25,7 +25,7 @@ class ExhaustedRoot:
     async def call(self, group, method, request, *, timeout_s):
         await trio.lowlevel.checkpoint()
         self.calls += 1
-        return MakeRoomReply(made=False)
+        return RequestQuotaReply(made=False)
 
 
 async def limit(world, size, inodes=-1, version=1):

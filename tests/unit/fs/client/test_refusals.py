@@ -40,7 +40,7 @@ async def delegated(world: World, **limits) -> tuple[Files, int]:
     await files.list_directory("/d")
     await write(files, directory, b"old")
     await files.sync()
-    assert files.client.delegations.here(directory)
+    assert files.client.delegations.local_directory(directory)
     return files, directory
 
 

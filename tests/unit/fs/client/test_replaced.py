@@ -16,7 +16,7 @@ from cfs.core.ids import ROOT_INO
 from cfs.core.meta import read
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.fuse.kernel import whiteout
-from cfs.fs.meta.shard.led import LINGER_S
+from cfs.fs.meta.shard.leader import LINGER_S
 from tests.unit.fs.client.world import World, run
 
 
@@ -91,14 +91,14 @@ def test_rename_can_leave_a_whiteout(taken: bool) -> None:  # noqa: FBT001
         if taken:
             await files.write_file("/new", b"replaced")
         move = ROOT_INO, b"old", ROOT_INO, b"new"
-        maker = {"uid": 0, "gid": 0, "caller": None}
-        await whiteout.move(files, move, 4, aside=b"aside", caller=None, maker=maker)  # type: ignore[arg-type]
+        creator = {"uid": 0, "gid": 0, "caller": None}
+        await whiteout.move(files, move, 4, temporary=b"aside", caller=None, creator=creator)  # type: ignore[arg-type]
         left = await files.lookup(ROOT_INO, b"old")
         assert (stat.S_IFMT(left.mode), left.rdev) == (stat.S_IFCHR, 0)
         assert await files.read_file("/new") == b"moved"
         assert sorted(e.name for e in await files.list_directory("/")) == [b"new", b"old"]
         with pytest.raises(FsError) as refused:
-            await whiteout.move(files, move, 5, aside=b"aside", caller=None, maker=maker)  # type: ignore[arg-type]
+            await whiteout.move(files, move, 5, temporary=b"aside", caller=None, creator=creator)  # type: ignore[arg-type]
         assert refused.value.errno == errno.EEXIST
 
     run(scenario)

@@ -153,7 +153,7 @@ def test_object_lock_as_a_gateway_uses_it() -> None:
 def test_cluster_below_feature_level_4_refuses_chattr() -> None:
     async def scenario(world: World) -> None:
         files = await world.client("a")
-        with pytest.raises(Refused, match="chattr comes with level 4"):
+        with pytest.raises(Refused, match="chattr requires feature level 4"):
             await files.retention.set_flags(ROOT_INO, immutable=True)
 
     run(scenario, seeds=1)

@@ -12,7 +12,7 @@ from cfs.fs.client.buffers.space import SETTLED_S, Space
 from cfs.fs.client.limits import Limits
 
 MIB = 1 << 20
-LIMITS = Limits(space_margin=0, patience_s=2)
+LIMITS = Limits(space_margin=0, timeout_s=2)
 
 
 class Root:
@@ -23,7 +23,7 @@ class Root:
         self.states = states or {}
         self.devices = devices
 
-    async def ask(self, _group, _method, _request, *, deadline):
+    async def call(self, _group, _method, _request, *, deadline):
         ids = range(1, len(self.free) + 1)
         nodes = tuple(
             Node(

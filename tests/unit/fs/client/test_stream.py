@@ -11,7 +11,7 @@ import trio
 
 from cfs.core.errors import CfsError, Condemned, FsError, NoSpace, Unavailable
 from cfs.fs.client.buffers.stream import STREAM_BYTES_MIN
-from cfs.fs.client.landing import Kept
+from cfs.fs.client.receive_buffer import SlabSlice
 from tests.unit.fs.client.world import World, run
 
 PIECE = 256 << 10
@@ -19,11 +19,11 @@ PIECE = 256 << 10
 
 async def _write(files: Any, fh: int, data: bytes, *, zero_copy: bool) -> None:
     """Write data like a gateway, either copied or retained in the receive buffer."""
-    buffer = files.client.landing
+    buffer = files.client.receive_buffer
     for at in range(0, len(data), PIECE):
         piece = data[at : at + PIECE]
-        buffer.room[: len(piece)] = piece
-        held: Kept | None = buffer.keep(len(piece)) if zero_copy else None
+        buffer.free_area[: len(piece)] = piece
+        held: SlabSlice | None = buffer.keep(len(piece)) if zero_copy else None
         await files.write(fh, at, piece if held is None else held)
         await trio.sleep(0.001)
 

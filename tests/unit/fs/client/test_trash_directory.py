@@ -71,7 +71,7 @@ async def listed(files: Files, limit: int) -> list[bytes]:
 def small_pages(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(trash, "PAGE", 40)
     monkeypatch.setattr(trash, "MERGED", 16)
-    monkeypatch.setattr(trash, "ANSWER_BYTES", 6000)
+    monkeypatch.setattr(trash, "REPLY_BYTES_MAX", 6000)
     return
 
 

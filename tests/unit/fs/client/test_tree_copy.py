@@ -14,7 +14,7 @@ from cfs.core.api.snapshots import Snapshot
 from cfs.core.errors import Refused
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import commands
-from cfs.fs.client import tree_copy, whole_entries
+from cfs.fs.client import entry_copier, tree_copy
 from cfs.fs.client.files import Files
 from cfs.fs.client.tree_copy import PARTIAL, TreeCopy, count
 from tests.unit.fs.client.world import World, run
@@ -64,12 +64,12 @@ async def describe_tree(files: Files, path: str) -> dict[str, Any]:
 
 
 async def run_copy(
-    files: Files, source: int, steps: int, cursor: bytes = b"", *, anew: bool = False
+    files: Files, source: int, steps: int, cursor: bytes = b"", *, never_in_place: bool = False
 ) -> TreeCopy | None:
     """Run a copy for some steps; return it, or None if it finished."""
     mark = b"%d" % files.client.session.id
     copy = TreeCopy(files, restore=False, remove=False, caller=None, mark=mark, pace=no_pace,
-                 anew=anew)  # fmt: skip
+                 never_in_place=never_in_place)  # fmt: skip
     if cursor:
         await copy.resume(cursor)
     else:
@@ -84,7 +84,7 @@ async def run_copy(
 def test_interrupted_copy_resumes_and_completes(
     steps: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(whole_entries, "PAGE", 3)
+    monkeypatch.setattr(entry_copier, "PAGE", 3)
 
     async def scenario(world: World) -> None:
         creator, first, second = [await world.client(name) for name in "abc"]
@@ -95,7 +95,7 @@ def test_interrupted_copy_resumes_and_completes(
         await first.sync()
         for _ in range(3):  # progress beyond the saved cursor
             await begun.step()
-        (await begun._files.create(begun.cursor.way[-1].target, PARTIAL + b"left", 0o100600))[0]
+        (await begun._files.create(begun.cursor.stack[-1].target, PARTIAL + b"left", 0o100600))[0]
         await first.close()
         assert await run_copy(second, source, 1000, cursor) is None
         await second.sync()
@@ -126,7 +126,7 @@ def test_exclusive_mount_never_sees_a_partial_file(
 
         monkeypatch.setattr(files, "create", creating)
         monkeypatch.setattr(files, "link", linking)
-        assert await run_copy(files, source, 1000, anew=True) is None
+        assert await run_copy(files, source, 1000, never_in_place=True) is None
         assert {size for size in named if size} == wanted - {len("deep/er")}
         assert await describe_tree(files, "/to") == await describe_tree(files, "/from")
 
@@ -192,7 +192,7 @@ def restorer(files: Files, caller: Caller | None = None) -> TreeCopy:
 def test_a_restore_that_is_killed_is_finished_from_its_last_cursor(
     steps: int, unsaved: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(whole_entries, "PAGE", 3)
+    monkeypatch.setattr(entry_copier, "PAGE", 3)
 
     async def scenario(world: World) -> None:
         user, first, second = [await world.client(name) for name in "abc"]
@@ -274,11 +274,11 @@ def test_restore_sets_flags_and_reports_a_conflicting_protected_file() -> None:
         await set_immutable(files, on=True)
         before, source = await describe_tree(files, "/from"), await snapshot(world, files, "/from")
         await set_immutable(files, on=False)
-        await whole_entries.WholeEntries(files, None).remove(1, b"from", await files.getattr(top))
+        await entry_copier.EntryCopier(files, None).remove(1, b"from", await files.getattr(top))
         for _ in range(2):  # the second run finds the files protected but already correct
             await restore(files, source)
             assert await describe_tree(files, "/from") == before
-            assert all(whole_entries.flagged(attr) for attr in [await files.walk(p) for p in paths])
+            assert all(entry_copier.flagged(attr) for attr in [await files.walk(p) for p in paths])
         await set_immutable(files, on=False)
         await files.write_file("/from/f3", b"changed")
         await set_immutable(files, on=True)

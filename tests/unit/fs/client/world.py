@@ -97,7 +97,7 @@ class Group:
         state.applied += 1
         return state.applied, self.shared.machine.apply(state, state.applied, command)
 
-    async def rise(self, level: int) -> None:
+    async def raise_level(self, level: int) -> None:
         self.shared.level = max(self.shared.level, level)
 
     def watch(self, callback: Callable[[Any], None]) -> None:
@@ -213,10 +213,10 @@ class Data:
                 raise self.fail.pop(0)
             stop = len(rest) - len(rest) % CHUNK
             for at in range(0, stop, CHUNK):
-                feed.landed([self._store(offset + at, rest[at : at + CHUNK])])
+                feed.on_durable([self._store(offset + at, rest[at : at + CHUNK])])
             rest, offset = rest[stop:], offset + stop
         if rest and feed.whole:
-            feed.landed([self._store(offset, rest)])
+            feed.on_durable([self._store(offset, rest)])
 
     def spare(self, nodes: Any) -> None:
         pass

@@ -21,7 +21,7 @@ from cfs.core.api.store import (
     PublishChunks,
     PutFragment,
 )
-from cfs.core.data.pipeline import Sealer
+from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import (
     CfsError,
     Corrupt,
@@ -152,7 +152,7 @@ class Cluster:
         arguments: dict[str, Any] = {
             "pool": self,
             "cluster_map": lambda: self.map,
-            "sealer": Sealer({1: KEY}, 1),
+            "cipher": ChunkCipher({1: KEY}, 1),
             "threads": self.threads,
             "session": lambda: session,
             "refresh": self.refresh,
@@ -163,7 +163,7 @@ class Cluster:
         return Fetcher(
             pool=self,
             cluster_map=lambda: self.map,
-            sealer=Sealer({1: KEY}, 1),
+            cipher=ChunkCipher({1: KEY}, 1),
             threads=self.threads,
             cache_bytes=cache_bytes,
             refresh=self.refresh,

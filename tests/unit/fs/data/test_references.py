@@ -12,12 +12,12 @@ from cfs.core.api.cluster import Profile
 from cfs.core.api.meta import Extent
 from cfs.core.api.store import ChunkRef, PutFragment
 from cfs.core.data import chunking
-from cfs.core.data.pipeline import Sealed, Sealer
+from cfs.core.data.pipeline import ChunkCipher, EncryptedChunk
 from cfs.core.segment import container
 from cfs.fs.data.uploader import Run
 
 DATA = noise(900_000, 9)
-SEALER = Sealer({1: KEY}, 1)
+CIPHER = ChunkCipher({1: KEY}, 1)
 
 
 async def _stored(cluster: Cluster, session: int) -> tuple[list[Extent], int]:
@@ -37,7 +37,7 @@ def test_reference_with_a_proof_is_used_without_reading_the_chunk() -> None:
 
     async def main() -> None:
         first, _ = await _stored(cluster, 1)
-        assert all(SEALER.is_proved(ref) for ref in _entries(cluster).values())
+        assert all(CIPHER.is_proved(ref) for ref in _entries(cluster).values())
         assert await _stored(cluster, 2) == (first, 0)
 
     run(main)
@@ -83,7 +83,7 @@ def test_forged_segment_is_rejected() -> None:
     cluster = Cluster(3, Profile(2, 1))
     ends = itertools.accumulate(chunking.cut(DATA), initial=0)
     pieces = [DATA[a:b] for a, b in itertools.pairwise(ends)]
-    chunks = [Sealed(SEALER.chunk_id(p), 1, len(p), noise(len(p) + 34)) for p in pieces]
+    chunks = [EncryptedChunk(CIPHER.chunk_id(p), 1, len(p), noise(len(p) + 34)) for p in pieces]
     segment, rows = container.build(chunks)
     name = b"\1" * 16
     length = len(segment)
@@ -111,8 +111,8 @@ def test_proof_is_invalid_if_any_field_changes() -> None:
         chunk_id=bytes(32), segment=bytes(16), data=2, parity=1, segment_length=100, at=20,
         stored=40, raw=10, key_version=1,
     )  # fmt: skip
-    proved = SEALER.prove(ref)
-    assert SEALER.is_proved(proved)
+    proved = CIPHER.prove(ref)
+    assert CIPHER.is_proved(proved)
     for name in ("data", "parity", "segment_length", "at", "stored", "raw"):
         for value in (-1, 7, 1 << 40):
-            assert not SEALER.is_proved(msgspec.structs.replace(proved, **{name: value}))
+            assert not CIPHER.is_proved(msgspec.structs.replace(proved, **{name: value}))

@@ -14,7 +14,7 @@ from storage_twin import Cluster, StorageNode, length_of, noise, run
 from cfs.core.api.cluster import NodeState, Profile
 from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.data import chunking
-from cfs.core.data.pipeline import Sealer
+from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import NoSpace
 from cfs.core.segment import container
 from cfs.fs.data.dedupe import RECENT_S
@@ -103,7 +103,7 @@ class ListFeed:
         await trio.lowlevel.checkpoint()
         return self._parts.pop(0) if self._parts else None
 
-    def landed(self, extents: Sequence[Extent]) -> None:
+    def on_durable(self, extents: Sequence[Extent]) -> None:
         self.extents += extents
 
 
@@ -501,11 +501,11 @@ def test_dead_dedupe_node_is_a_miss_and_is_not_queried_again() -> None:
 
 def test_pack_needs_no_key_and_dedupes() -> None:
     cluster = Cluster(3, Profile(2, 1))
-    sealer = Sealer({1: bytes(range(32))}, 1)
-    sealed = [sealer.seal(noise(900 + n % 50, n % 50)) for n in range(120)]
+    cipher = ChunkCipher({1: bytes(range(32))}, 1)
+    sealed = [cipher.encrypt(noise(900 + n % 50, n % 50)) for n in range(120)]
 
     async def main() -> None:
-        packer = cluster.uploader(session=7, sealer=None)
+        packer = cluster.uploader(session=7, cipher=None)
         refs = await packer.pack(sealed)
         assert [r.chunk_id for r in refs] == [s.chunk_id for s in sealed]
         [segment] = cluster.segments()
@@ -518,7 +518,7 @@ def test_pack_needs_no_key_and_dedupes() -> None:
         assert all(
             header.repair for at in cluster.nodes.values() for header, _ in at.fragments.values()
         )
-        assert await cluster.uploader(session=8, sealer=None).pack(sealed) == refs
+        assert await cluster.uploader(session=8, cipher=None).pack(sealed) == refs
         moved = await packer.pack(sealed, avoid={segment})
         assert segment not in {r.segment for r in moved}
         rewritten = await packer.pack(sealed, accept=lambda _ref: False)

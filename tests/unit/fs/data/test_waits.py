@@ -11,7 +11,7 @@ from cfs.core.api.cluster import Profile
 from cfs.fs.client.reader import Reader
 from cfs.fs.data.uploader import Run
 from cfs.fs.data.waits import Waits
-from cfs.fs.metrics.clients import STORAGE_S, ailment
+from cfs.fs.metrics.clients import STORAGE_S, health_error
 
 
 def test_health_fails_while_a_write_or_a_read_waits_and_recovers_with_it() -> None:
@@ -34,11 +34,11 @@ def test_health_fails_while_a_write_or_a_read_waits_and_recovers_with_it() -> No
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(operation)
                 await trio.sleep(STORAGE_S / 2)
-                assert ailment(files) == ""
+                assert health_error(files) == ""
                 await trio.sleep(STORAGE_S)
-                assert ailment(files).startswith("storage nodes have not answered for 2")
+                assert health_error(files).startswith("storage nodes have not responded for 2")
                 for node in cluster.nodes.values():
                     node.down = False
-            assert ailment(files) == ""
+            assert health_error(files) == ""
 
     run(main)

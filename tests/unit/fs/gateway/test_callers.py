@@ -9,12 +9,12 @@ import pytest
 
 from cfs.core.api.meta import Caller
 from cfs.core.errors import FsError
-from cfs.fs.gateway.fuse.callers import GROUPS_MAX, NOBODY, REMEMBERED_MAX, Callers, groups_of
+from cfs.fs.gateway.fuse.callers import GROUP_CACHE_MAX, GROUPS_MAX, NOBODY, Callers, groups_of
 from cfs.fs.gateway.fuse.kernel.controls import ORDER, SYNC
 from cfs.fs.gateway.fuse.kernel.message import Request
-from cfs.fs.gateway.fuse.kernel.narrowed import confined, read_only
 from cfs.fs.gateway.fuse.kernel.opcodes import LAYOUTS, Opcode
-from cfs.fs.gateway.fuse.kernel.replies import DONE, Answer
+from cfs.fs.gateway.fuse.kernel.replies import DONE, HandlerResult
+from cfs.fs.gateway.fuse.kernel.restrictions import confined, read_only
 from cfs.fs.gateway.fuse.known_inodes import Inodes
 
 
@@ -40,9 +40,9 @@ def test_groups_are_cached_for_a_second() -> None:
     callers.of(1, 2, 7)
     assert lookups == [7, 7, 7]
     assert callers.of(1, 2, 0) == Caller(1, 2)  # a process that is not visible
-    for pid in range(2 * REMEMBERED_MAX):
+    for pid in range(2 * GROUP_CACHE_MAX):
         callers.of(1, 2, pid + 8)
-    assert len(callers._cache) <= REMEMBERED_MAX
+    assert len(callers._cache) <= GROUP_CACHE_MAX
 
 
 def test_root_squash_maps_uid_0_and_gid_0() -> None:
@@ -57,7 +57,7 @@ def request_of(opcode: Opcode, node: int, *fields: int, names: tuple[bytes, ...]
     return request
 
 
-def echo(request: Request) -> Answer:
+def echo(request: Request) -> HandlerResult:
     return struct.pack("=Q", request.node) + bytes(request.fields[:1])
 
 

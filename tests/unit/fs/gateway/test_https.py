@@ -47,7 +47,7 @@ def test_a_file_is_read_again_when_it_changes(tmp_path: Path) -> None:
 
 def test_an_https_certificate_grants_no_cluster_membership() -> None:
     issued = AUTHORITY.issue_web(make_request(new_key()), names=["a.example", "::1"], now_s=NOW_S)
-    with pytest.raises(Refused, match="names no member"):
+    with pytest.raises(Refused, match="does not identify a cluster member"):
         subject_of(issued)
     for names in ([], ["a b"], ["cfs://x/meta/m1"], ["a"] * 65):
         with pytest.raises(Malformed):

@@ -193,11 +193,11 @@ def test_an_in_flight_padded_page_is_dropped_before_a_larger_size_is_reported():
             invalidator.start(nursery)
             nursery.start_soon(invalidator.store, 7, 0, b"x" * 100)
             await trio.testing.wait_all_tasks_blocked(0.01)
-            assert invalidator.hides(7, 200)
-            nursery.start_soon(invalidator.grown, 7, 200)
+            assert invalidator.padding_hides(7, 200)
+            nursery.start_soon(invalidator.before_size, 7, 200)
             await trio.testing.wait_all_tasks_blocked(0.01)
             proceed.set()
-        assert not invalidator.hides(7, 200)
+        assert not invalidator.padding_hides(7, 200)
 
     trio.run(main)
     assert done == ["stored", "dropped"]

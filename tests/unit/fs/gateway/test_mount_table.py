@@ -61,10 +61,10 @@ def test_a_mount_is_found_by_any_spelling_of_its_path(place, name):
     assert mount_at(point / "in") is None
     assert mount_at("far") is None
     for inside, shown in (("link/in", "/in"), ("link/new/file", "/new/file"), ("link/", "/")):
-        location = mounted.place_of(inside)
+        location = mounted.locate(inside)
         assert (location.root, location.inside) == (point, shown)
     with pytest.raises(Refused, match="not on a mounted CFS"):
-        mounted.place_of("far/up")  # the link itself, not where it leads
+        mounted.locate("far/up")  # the link itself, not where it leads
 
 
 def test_stacked_mounts_and_submounts(place):

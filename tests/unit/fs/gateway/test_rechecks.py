@@ -53,7 +53,7 @@ def test_a_chmod_that_a_chown_overtakes_is_refused() -> None:
         permissions = Permissions(files, inodes, Callers())
         attr = await other.mknod(ROOT_INO, b"f", 0o644, uid=7, gid=7)
         inodes.looked_up(attr.ino)
-        inodes.shown(attr)
+        inodes.reported(attr)
 
         async def overtaken(caller: Caller | None) -> Attr:
             await other.setattr(attr.ino, uid=0)
@@ -61,7 +61,7 @@ def test_a_chmod_that_a_chown_overtakes_is_refused() -> None:
 
         with pytest.raises(FsError, match="may not"):
             await permissions.as_owner(Origin(7, 7), attr.ino, overtaken, mode=0o4755)
-        inodes.shown(await files.getattr(attr.ino))  # an answer that the kernel may have dropped
+        inodes.reported(await files.getattr(attr.ino))  # an answer that the kernel may have dropped
         with pytest.raises(FsError, match="may not"):
             await permissions.as_owner(Origin(7, 7), attr.ino, overtaken, mode=0o4755)
 

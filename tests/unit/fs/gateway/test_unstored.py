@@ -8,19 +8,19 @@ import msgspec
 import trio
 import trio.testing
 
-from cfs.cli.commands.umount import described
+from cfs.cli.commands.umount import describe_unstored
 from cfs.core.errors import DeadlineExceeded
-from cfs.fs.gateway.unstored import GIVE_UP, TELL, Desk, Unstored, ask
+from cfs.fs.gateway.unstored import GIVE_UP, REPORT, Unstored, UnstoredServer, query_unstored
 from tests.unit.fs.client.world import World, run
 
 
-async def query_in_thread(directory: Path, order: bytes = TELL) -> Unstored | None:
+async def query_in_thread(directory: Path, order: bytes = REPORT) -> Unstored | None:
     """Query the daemon from a thread, as a command does, with the mock clock stopped."""
     clock = trio.lowlevel.current_clock()
     assert isinstance(clock, trio.testing.MockClock)
     clock.autojump_threshold = math.inf
     try:
-        return await trio.to_thread.run_sync(ask, directory, order)
+        return await trio.to_thread.run_sync(query_unstored, directory, order)
     finally:
         clock.autojump_threshold = 0
 
@@ -47,16 +47,16 @@ def test_the_report_lists_dirty_files_and_bytes(tmp_path):
             if world.shared.leader is None:
                 raise DeadlineExceeded("no leader", refused=True)
 
-        server = Desk(tmp_path, files.client, 1, probe=probe, give_up=given_up.set)
+        server = UnstoredServer(tmp_path, files.client, 1, probe=probe, give_up=given_up.set)
         await world.nursery.start(server.run)
-        for order in (TELL, GIVE_UP):
+        for order in (REPORT, GIVE_UP):
             report = await query_in_thread(tmp_path, order)
             assert report == Unstored(
                 size=3005, files=("Größe/lat".encode() + b"\xe9n", "Größe/b".encode()), count=2,
                 changes=report.changes, cause="no leader", refused=True,
             )  # fmt: skip
             assert given_up.is_set() is (order == GIVE_UP)
-        text = described(report, Path("/mnt"))
+        text = describe_unstored(report, Path("/mnt"))
         assert text.startswith("2.935 KiB of 2 files (/mnt/Größe/lat\udce9n, /mnt/Größe/b)")
         world.lead(2)
         await files.sync()
@@ -66,6 +66,6 @@ def test_the_report_lists_dirty_files_and_bytes(tmp_path):
 
 
 def test_an_unreachable_daemon_is_not_an_error(tmp_path):
-    assert ask(tmp_path) is None
-    assert ask(tmp_path / "missing") is None
+    assert query_unstored(tmp_path) is None
+    assert query_unstored(tmp_path / "missing") is None
     assert not msgspec.msgpack.decode(msgspec.msgpack.encode({}), type=Unstored)

@@ -13,7 +13,7 @@ import pytest
 from cfs.core.errors import Corrupt
 from cfs.fs.kv import examine, lmdb_store
 from cfs.fs.kv.lmdb_store import LmdbStore
-from cfs.fs.kv.pages import cut_of, miscount_of
+from cfs.fs.kv.pages import miscount_of, truncation_of
 
 
 @pytest.mark.parametrize("scanned", [False, True])
@@ -50,7 +50,7 @@ def change_at_random(path: Path, chance: random.Random) -> int:
                         txn.put(key, chance.randbytes(chance.randrange(size)))
                     else:
                         txn.delete(key)
-            assert (cut_of(file), miscount_of(file)) == ("", "")
+            assert (truncation_of(file), miscount_of(file)) == ("", "")
             short += file.stat().st_size < (env.info()["last_pgno"] + 1) * env.stat()["psize"]
     return short
 
@@ -81,7 +81,7 @@ def test_a_large_store_is_usable_during_its_integrity_check(
         file = tmp_path / "data.mdb"
         file.write_bytes(file.read_bytes().replace(b"value 19990", b"other 19990"))
     (tmp_path / "in-use").touch()  # as after a crash
-    monkeypatch.setattr(lmdb_store, "FIRST_S", 0.001)
+    monkeypatch.setattr(lmdb_store, "STARTUP_WAIT_S", 0.001)
     store = LmdbStore(tmp_path)
     deadline = time.monotonic() + 60
     with pytest.raises(Corrupt, match="is damaged") if damaged else pytest.MonkeyPatch.context():
@@ -126,7 +126,7 @@ def test_a_killed_integrity_check_has_no_result(tmp_path: Path) -> None:
     store = LmdbStore(tmp_path)
     store.write([(b"key", b"value")], sync=True)
     store.close()
-    examination = examine.Examination(tmp_path)
+    examination = examine.IntegrityCheck(tmp_path)
     examination.stop()
     assert examination.wait() is None
     assert examine.examine(tmp_path) == ""

@@ -124,7 +124,7 @@ class Node:
                 sender=self.node,
                 messages=tuple(messages),
                 outcomes=tuple(outcomes),
-                disk_full=bool(self.host and self.host.room.lacks),
+                disk_full=bool(self.host and self.host.disk_space.full_reason),
             )
             target.on_raft_messages(None, request, b"")
 

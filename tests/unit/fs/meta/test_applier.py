@@ -95,13 +95,13 @@ def test_outcomes_go_with_the_next_batch() -> None:
 
     outbox = Outbox()
     for number in range(OUTCOMES_MAX + 3):
-        outbox.tell((2, 3), b"%d" % number)
-    outbox.let_go(Sender())  # type: ignore[arg-type]
+        outbox.add_outcome((2, 3), b"%d" % number)
+    outbox.flush(Sender())  # type: ignore[arg-type]
     assert not sent
     outbox._messages = {2: [b"m"]}
-    outbox.let_go(Sender())  # type: ignore[arg-type]
+    outbox.flush(Sender())  # type: ignore[arg-type]
     outbox._messages = {2: [b"n"]}
-    outbox.let_go(Sender())  # type: ignore[arg-type]
+    outbox.flush(Sender())  # type: ignore[arg-type]
     latest = [b"%d" % number for number in range(3, OUTCOMES_MAX + 3)]
     assert sent == [(2, [b"m"], latest), (2, [b"n"], [])]
 

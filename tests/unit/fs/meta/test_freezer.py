@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from cfs.core.api import meta
-from cfs.core.api.snapshots import Stage, TakePart
+from cfs.core.api.snapshots import RunStage, Stage
 from cfs.core.errors import Refused
 from cfs.core.meta import history, read
 from cfs.fs.meta.shard.freezer import FREEZE_S_MAX
@@ -16,8 +16,8 @@ from tests.unit.fs.meta.test_service import SHARDS, create, run
 async def stage(world, peer, epoch, phase):
     async with trio.open_nursery() as nursery:
         for shard in range(SHARDS):
-            part = TakePart(shard=shard, epoch=epoch, stage=phase)
-            nursery.start_soon(world.ask, peer, "meta.snapshot", part)
+            part = RunStage(shard=shard, epoch=epoch, stage=phase)
+            nursery.start_soon(world.call, peer, "meta.snapshot", part)
 
 
 def test_mutations_wait_while_shards_are_frozen():
@@ -40,7 +40,7 @@ def test_mutations_wait_while_shards_are_frozen():
             assert not done
             await stage(world, b, 1, Stage.THAW)
         assert done
-        past = history.past(world.groups[1].state, 1)
+        past = history.snapshot_view(world.groups[1].state, 1)
         assert read.lookup(past, 1, b"before")
         assert read.lookup(past, 1, b"late") is None
 
@@ -63,7 +63,7 @@ def test_buffered_writes_are_committed_before_a_shard_stops():
             await stage(world, b, 1, Stage.FREEZE)
         await stage(world, b, 1, Stage.MARK)
         await stage(world, b, 1, Stage.THAW)
-        assert read.attr(history.past(world.groups[1].state, 1), created.ino).size == 7
+        assert read.attr(history.snapshot_view(world.groups[1].state, 1), created.ino).size == 7
 
     run(test)
 
@@ -75,7 +75,7 @@ def test_a_freeze_times_out_and_a_later_mark_is_refused():
         await world.mutate(a, 1, 0, create(1, b"f"))
         assert FREEZE_S_MAX - 1 < trio.current_time() - started < FREEZE_S_MAX + 1
         with pytest.raises(Refused):
-            await world.ask(b, "meta.snapshot", TakePart(shard=0, epoch=1, stage=Stage.MARK))
+            await world.call(b, "meta.snapshot", RunStage(shard=0, epoch=1, stage=Stage.MARK))
 
     run(test)
 
@@ -90,13 +90,13 @@ def test_a_writer_that_does_not_commit_makes_the_freeze_fail_and_keeps_its_lease
         async def renew():
             while True:
                 await trio.sleep(1)
-                await world.ask(a, "meta.renew", meta.Renew(session=1, shards=(0,)))
+                await world.call(a, "meta.renew", meta.Renew(session=1, shards=(0,)))
 
         a.on_recall = never
         async with trio.open_nursery() as nursery:
             nursery.start_soon(renew)
             with pytest.raises(Refused):
-                await world.ask(b, "meta.snapshot", TakePart(shard=0, epoch=1, stage=Stage.FREEZE))
+                await world.call(b, "meta.snapshot", RunStage(shard=0, epoch=1, stage=Stage.FREEZE))
             nursery.cancel_scope.cancel()
         assert read.write_lease(world.groups[1].state, created.ino) == 1
         assert read.session(world.groups[1].state, 1).open
@@ -109,7 +109,7 @@ def test_a_newer_snapshot_replaces_an_abandoned_one():
         await stage(world, b, 1, Stage.FREEZE)
         await stage(world, b, 2, Stage.FREEZE)
         with pytest.raises(Refused):
-            await world.ask(b, "meta.snapshot", TakePart(shard=0, epoch=1, stage=Stage.MARK))
+            await world.call(b, "meta.snapshot", RunStage(shard=0, epoch=1, stage=Stage.MARK))
         await stage(world, b, 1, Stage.THAW)
         await stage(world, b, 2, Stage.MARK)
         await stage(world, b, 2, Stage.THAW)

@@ -181,13 +181,13 @@ async def test_a_leader_with_a_full_disk_hands_over_and_resumes_when_space_is_fr
             with contextlib.suppress(Unavailable):  # it may be in flight while the lead changes
                 await cluster.propose(b"k%d=%s" % (number, bytes(1000).hex().encode()))
         await cluster.propose(b"k19=1")
-        assert old._host.room.lacks
+        assert old._host.disk_space.full_reason
         assert not old.is_leader
         assert old.state.get(b"k19") is None
         node.directory.capacity = 1 << 30
         await until(lambda: old.state.get(b"k19") is not None)
         await same_digests(cluster)
-        assert not old._host.room.lacks
+        assert not old._host.disk_space.full_reason
 
 
 @story

@@ -12,7 +12,7 @@ from cfs.core.api import meta
 from cfs.core.api.locking import LockEdge, LockGraph
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
-from cfs.fs.meta.leases.lock_graph import Circles
+from cfs.fs.meta.leases.lock_graph import DeadlockDetector
 from tests.unit.fs.meta.test_service import Peer, World, create, run
 
 
@@ -24,13 +24,13 @@ def edge(owner: int, *holders: int) -> LockEdge:
 async def renew(world: World, a: Peer, b: Peer) -> None:
     while True:
         for peer, session in ((a, 1), (b, 2)):
-            await world.ask(peer, "meta.renew", meta.Renew(session=session, shards=(0, 1, 2, 3)))
+            await world.call(peer, "meta.renew", meta.Renew(session=session, shards=(0, 1, 2, 3)))
         await trio.sleep(1)
 
 
 def test_a_cycle_counts_when_all_its_edges_existed_at_the_same_time() -> None:
     async def main() -> None:
-        detector = Circles()
+        detector = DeadlockDetector()
 
         def report(shard: int, *edges: LockEdge) -> tuple[tuple[int, int], ...]:
             return detector.report(LockGraph(shard=shard, edges=edges)).victims
@@ -55,7 +55,7 @@ def test_a_cycle_counts_when_all_its_edges_existed_at_the_same_time() -> None:
 
 def test_edges_from_different_times_form_no_cycle() -> None:
     async def main() -> None:
-        detector = Circles()
+        detector = DeadlockDetector()
         for _ in range(2):
             assert not detector.report(LockGraph(shard=1, edges=(edge(1, 2),))).victims
             await trio.sleep(0.1)
@@ -87,7 +87,7 @@ def test_a_deadlock_across_two_shards_is_broken_in_seconds() -> None:
             )
             while True:
                 try:
-                    reply = await world.ask(peer, "meta.lockwait", request)
+                    reply = await world.call(peer, "meta.lockwait", request)
                 except FsError as error:
                     ended[session] = (trio.current_time(), error.errno)
                     return
@@ -118,7 +118,7 @@ def test_waiting_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
             request = meta.LockWait(
                 shard=0, session=2, ticket=ticket, ino=ino, owner=9, kind=0, start=ticket
             )
-            return await world.ask(b, "meta.lockwait", request)
+            return await world.call(b, "meta.lockwait", request)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(renew, world, a, b)

@@ -100,7 +100,7 @@ def test_an_inode_is_reclaimed_after_its_unlink_request_is_cancelled():
 
 def test_a_background_task_is_refused_while_the_term_ends():
     async def test(world, _a, _b):
-        leader = world.service.shards_led()[0]
+        leader = world.service.shard_leaders()[0]
         async with trio.open_nursery() as closed:
             pass
         leader._nursery, of_the_term = closed, leader._nursery

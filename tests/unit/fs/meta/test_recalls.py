@@ -6,7 +6,7 @@ import trio
 
 from cfs.core.api import meta
 from cfs.fs.client.limits import Limits
-from cfs.fs.meta.leases.recalls import GUESS_S_MAX, RECALL_S_MAX
+from cfs.fs.meta.leases.recalls import RECALL_S_MAX, SPECULATIVE_S_MAX
 from tests.unit.fs.meta.test_service import create, run
 
 ATTEMPT_S = Limits().attempt_s
@@ -19,7 +19,7 @@ async def hang(world, peer, session, nursery):
 
     async def renew():
         while True:
-            await world.ask(peer, "meta.renew", meta.Renew(session=session, shards=(0,)))
+            await world.call(peer, "meta.renew", meta.Renew(session=session, shards=(0,)))
             await trio.sleep(1)
 
     async def never(_request):
@@ -72,11 +72,11 @@ def test_the_recall_timeout_counts_from_the_first_waiter():
 def test_a_speculative_recall_does_not_expire_a_slow_client():
     async def test(world, a, b):
         (created, _) = await world.mutate(b, 2, 0, create(1, b"f", lease=7))
-        leader = world.service.led(0)
+        leader = world.service.shard_leader(0)
         async with trio.open_nursery() as nursery:
             await hang(world, b, 2, nursery)
-            await leader.recalls.ask_back((created.ino,), but=1, readers=True)
-            await trio.sleep(GUESS_S_MAX + RECALL_S_MAX)
+            await leader.recalls.recall_speculatively((created.ino,), but=1, readers=True)
+            await trio.sleep(SPECULATIVE_S_MAX + RECALL_S_MAX)
             assert leader.owns(2, created.ino)
             nursery.cancel_scope.cancel()
 

@@ -42,7 +42,7 @@ async def fill(cluster, *nodes):
 
 
 def is_full(group):
-    return group._host.room.is_full(group)
+    return group._host.disk_space.is_full(group)
 
 
 def test_a_shard_is_full_once_no_majority_has_space(play):
@@ -86,7 +86,7 @@ def test_the_log_reuses_its_reserve_and_replays_afterwards(play, segment_bytes):
         for number in range(600):  # five times the reserve
             await cluster.propose(b"k=%2000d" % number)
             await trio.sleep(0.03)
-            assert not any(node.host.room.blocked for node in cluster.nodes.values())
+            assert not any(node.host.disk_space.blocked for node in cluster.nodes.values())
         for node in cluster.nodes.values():
             await node.stop()
             node.directory.crash()

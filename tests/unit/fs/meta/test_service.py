@@ -49,7 +49,7 @@ class Group:
         self.applied += 1
         return self.applied, self.machine.apply(self.state, self.applied, entry)
 
-    async def rise(self, level):
+    async def raise_level(self, level):
         self.level = max(self.level, level)
 
     def watch(self, callback):
@@ -103,19 +103,19 @@ class World:
             g.machine.apply(g.state, 0, commands.encode_batch(entry))
         self.seqs = {}
 
-    async def ask(self, peer, method, request):
+    async def call(self, peer, method, request):
         context = Context(peer=peer, method=method, deadline=None, epoch=0)
         answer = self.service.handlers[method](context, request, b"")
         return await answer if inspect.isawaitable(answer) else answer
 
     async def open(self, peer, session):
         for shard in range(SHARDS):
-            await self.ask(peer, "meta.session", meta.OpenSession(shard=shard, session=session))
+            await self.call(peer, "meta.session", meta.OpenSession(shard=shard, session=session))
 
     async def mutate(self, peer, session, shard, *ops, seq=None):
         first = seq or self.seqs.get((session, shard), 1)
         self.seqs[session, shard] = max(first + len(ops), self.seqs.get((session, shard), 1))
-        reply = await self.ask(
+        reply = await self.call(
             peer,
             "meta.mutate",
             meta.Mutate(shard=shard, session=session, first_seq=first, acked=1, ops=ops),
@@ -129,7 +129,7 @@ class World:
         request = meta.Lookup(
             shard=shard_of(Ino(parent)), session=session, parent=parent, name=name, lease=lease
         )
-        return await self.ask(peer, "meta.lookup", request)
+        return await self.call(peer, "meta.lookup", request)
 
 
 def run(test, limit_s=60):
@@ -154,7 +154,7 @@ def create(parent, name, mode=stat.S_IFREG | 0o644, lease=0):
 
 def test_a_shard_raises_its_feature_level_before_a_command_that_needs_it():
     async def test(world, _a, _b):
-        leader = world.service.led(0)
+        leader = world.service.shard_leader(0)
         with pytest.raises(Unavailable, match=r"level 2, but this node still sees .* at level 1"):
             await leader.propose(commands.Lead())
         assert leader.group.level == 1
@@ -226,7 +226,7 @@ def test_a_listing_recalls_a_written_file_of_two_names_once():
         for _ in range(2):
             await world.mutate(a, 1, 0, meta.Acquire(ino=created.ino))
             request = meta.ReadDir(shard=0, session=2, ino=1, cookie=0, limit=10)
-            reply = await world.ask(b, "meta.readdir", request)
+            reply = await world.call(b, "meta.readdir", request)
             assert [e.ino for e in reply.entries] == [created.ino] * 2
         assert [r.leases for r in a.recalls] == [(Held(created.ino, Lease.READ),)] * 2
 
@@ -333,18 +333,18 @@ def test_an_orphan_lives_while_it_is_open():
     async def test(world, a, b):
         (created, _) = await world.mutate(a, 1, 0, create(1, b"f"))
         request = meta.GetAttr(shard=0, session=2, ino=created.ino, lease=Lease.OPEN)
-        await world.ask(b, "meta.getattr", request)
+        await world.call(b, "meta.getattr", request)
         await world.mutate(a, 1, 0, meta.Unlink(parent=1, name=b"f"))
         await trio.sleep(10)
         for _ in range(3):
             renew = meta.Renew(session=2, shards=(0,))
-            await world.ask(b, "meta.renew", renew)
-        assert (await world.ask(b, "meta.getattr", request)).attr.nlink == 0
+            await world.call(b, "meta.renew", renew)
+        assert (await world.call(b, "meta.getattr", request)).attr.nlink == 0
         drop = (Held(created.ino, Lease.OPEN),)
-        await world.ask(b, "meta.renew", meta.Renew(session=2, shards=(0,), drop=drop))
+        await world.call(b, "meta.renew", meta.Renew(session=2, shards=(0,), drop=drop))
         await trio.sleep(1)
         with pytest.raises(FsError):
-            await world.ask(b, "meta.getattr", request)
+            await world.call(b, "meta.getattr", request)
 
     run(test)
 
@@ -398,11 +398,11 @@ def test_an_unnamed_file_gets_its_first_name_in_another_shard():
         link = meta.Link(ino=ino, parent=directory.ino, name=b"named")
         assert (await world.mutate(a, 1, shard, link))[0].nlink == 1
         drop = meta.Renew(session=1, shards=(0,), drop=(Held(ino, Lease.OPEN),))
-        await world.ask(a, "meta.renew", drop)
+        await world.call(a, "meta.renew", drop)
         await trio.sleep(1)
         reply = await world.lookup(b, 2, directory.ino, b"named")
         assert reply.entry.ino == ino
-        attr = await world.ask(b, "meta.getattr", meta.GetAttr(shard=0, session=2, ino=ino))
+        attr = await world.call(b, "meta.getattr", meta.GetAttr(shard=0, session=2, ino=ino))
         assert attr.attr.nlink == 1
 
     run(scenario)

@@ -8,7 +8,7 @@ from cfs.core.api.methods import METHODS
 from cfs.core.api.root import NodeStatus, Status
 from cfs.fs.metrics.cluster import show_status
 from cfs.fs.metrics.page import VALUES_MAX, Page
-from cfs.fs.metrics.process import EVENTS_MAX, itself, network
+from cfs.fs.metrics.process import EVENTS_MAX, network, resources
 from cfs.fs.metrics.table import ERRORS, OPERATIONS, TABLE, Type
 from cfs.fs.root.health import kinds
 from cfs.fs.root.health.kinds import Problem
@@ -46,7 +46,7 @@ def leaders_page():
     for method in METHODS:
         usage.answered[method.name] = Histogram()
         usage.answered[method.name].observe(0.02)
-    itself(page, version="1", role="meta", started_ms=5, epoch=7)
+    resources(page, version="1", role="meta", started_ms=5, epoch=7)
     network(page, {f"event_{n}": n for n in range(1000)}, usage)
     show_status(page, status(), [Problem(kinds.NODE_DOWN, "x"), Problem(kinds.NODE_DOWN, "y")])
     return page

@@ -79,7 +79,7 @@ class FakeGroup:
         self.commit = self.last_index = self.applied
         return self.applied, self._machine.apply(self.state, self.applied, data)
 
-    async def rise(self, level: int) -> None:
+    async def raise_level(self, level: int) -> None:
         self.level = max(self.level, level)
 
     async def read_barrier(self) -> int:

@@ -25,7 +25,7 @@ from cfs.fs.meta.replicas.peers import PoolSender
 from cfs.fs.meta.state.state import State
 from cfs.fs.root import bootstrap
 from cfs.fs.root.health.detector import Limits
-from cfs.fs.root.office import RootOffice
+from cfs.fs.root.server import RootServer
 from cfs.net.counters import Counters
 from cfs.net.pool import Pool
 from cfs.net.ports import WallClock
@@ -71,7 +71,7 @@ class Process:
         self.leader = RootLeader(self.pool, self.view)
         self.transport = transport
         self.host: Host | None = None
-        self.office: RootOffice | None = None
+        self.root_server: RootServer | None = None
         self.handlers: dict[str, Any] = {}
         if meta:
             self.store = LmdbStore(path / "state")
@@ -81,14 +81,14 @@ class Process:
                 seed=1, settings=FAST,
                 send=PoolSender(node=self.member.node_id, pool=self.pool),
             )  # fmt: skip
-            self.office = RootOffice(
+            self.root_server = RootServer(
                 home=self.home, member=self.member, host=self.host, view=self.view,
                 calls=self.pool, shards=NoShards(), clock=self.clock,
                 entropy=SystemEntropy(), threads=threads, limits=Limits(silence_s=1.0),
                 **more,
             )  # fmt: skip
             self.handlers = {
-                **self.office.handlers,
+                **self.root_server.handlers,
                 "raft.messages": self.host.on_raft_messages,
                 "raft.snapshot": self.host.on_snapshot_chunk,
             }
@@ -120,12 +120,12 @@ class Process:
                         started_ms=0, version="test", host=self.host, clock=self.clock,
                     )  # fmt: skip
                     await nursery.start(sender.run)
-                if self.office is not None:
-                    await nursery.start(self.office.run)
+                if self.root_server is not None:
+                    await nursery.start(self.root_server.run)
                 task_status.started()
 
     async def admin(self, command: str, **arguments: Any) -> dict[str, Any]:
-        reply = await self.leader.ask(
+        reply = await self.leader.call(
             "root.admin", root.Admin(command=command, arguments=arguments), timeout_s=10
         )
         value: dict[str, Any] = reply.value

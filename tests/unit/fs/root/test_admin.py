@@ -68,9 +68,11 @@ def sent(message: Any) -> Any:
 def test_every_command_has_a_handler_with_the_declared_types(tmp_path):
     make_first(tmp_path / "m1")
     data = DataPath(Mock(), Mock(), Mock())
-    office = Process(tmp_path / "m1", meta=True, links=Mock(), data=data, connect=Mock()).office
-    assert office is not None
-    table = office.admin.table
+    root_server = Process(
+        tmp_path / "m1", meta=True, links=Mock(), data=data, connect=Mock()
+    ).root_server
+    assert root_server is not None
+    table = root_server.admin.table
     assert set(table) == set(admin.BY_REQUEST)
     for request, run in table.items():
         taken, by, given = get_type_hints(run).values()

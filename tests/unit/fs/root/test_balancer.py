@@ -35,7 +35,7 @@ class Cluster:
         self.state.put(records.SETTINGS_KEY, records.encode(record))
         anything = cast("Any", self)
         plans = Plans(replica=anything, mover=anything, detector=anything, threads=anything)
-        self.balancer = Balancer(replica=anything, plans=plans, keeper=anything)
+        self.balancer = Balancer(replica=anything, plans=plans, scheduler=anything)
 
     def change(self, *, epoch: int) -> None:
         counters = records.Counters(placement_epoch=epoch, written=True)

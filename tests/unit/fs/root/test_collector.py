@@ -55,7 +55,7 @@ class FakeShard:
                 return results.Done()
             case shard_commands.Standing():
                 count = sum(r == command.round for r in self.condemned.values())
-                return results.Stands(count=count)
+                return results.CondemnedCount(count=count)
             case shard_commands.Collected():
                 live = tuple(s for s in command.segments if s in self.live)
                 self.gone |= set(command.segments) - set(live)

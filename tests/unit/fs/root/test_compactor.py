@@ -16,7 +16,7 @@ from cfs.core.api.cluster import Profile
 from cfs.core.api.meta import Commit, Create, Extent, ExtentKind, SetAttr
 from cfs.core.api.methods import InternalReply
 from cfs.core.api.store import ChunkRef
-from cfs.core.data.pipeline import Sealed
+from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import Malformed, Unavailable
 from cfs.core.ids import ChunkId
 from cfs.core.meta import queries, read
@@ -89,7 +89,11 @@ class Cluster:
         return self.segments[wanted.segment_id][at : at + length]
 
     async def pack(
-        self, sealed: Sequence[Sealed], *, avoid: Iterable[bytes], accept: Callable[[Any], bool]
+        self,
+        sealed: Sequence[EncryptedChunk],
+        *,
+        avoid: Iterable[bytes],
+        accept: Callable[[Any], bool],
     ) -> list[ChunkRef]:
         await self._step()
         assert set(avoid) <= self.withheld
@@ -112,7 +116,7 @@ class Cluster:
 
     # --- client operations
 
-    def store(self, chunks: Sequence[Sealed]) -> list[ChunkRef]:
+    def store(self, chunks: Sequence[EncryptedChunk]) -> list[ChunkRef]:
         whole, rows = container.build(chunks)
         self.sequence += 1
         name = segment(self.sequence)
@@ -126,7 +130,7 @@ class Cluster:
     def written(self, *sizes: int) -> list[Extent]:
         """Store new chunks as one segment and return adjacent extents for them."""
         blobs = [self.chance.randbytes(size) for size in sizes]
-        chunks = [Sealed(ChunkId(self.chance.randbytes(32)), 1, len(b), b) for b in blobs]
+        chunks = [EncryptedChunk(ChunkId(self.chance.randbytes(32)), 1, len(b), b) for b in blobs]
         extents, offset = [], 0
         for ref in self.store(chunks):
             extents.append(

@@ -12,7 +12,7 @@ from cfs.core.api.cluster import ShardPlacement
 from cfs.core.api.scrub import Finding
 from cfs.core.errors import Unavailable
 from cfs.fs.root.checks.comparer import DAY_S, Comparer
-from cfs.fs.root.checks.replicas import Verdict
+from cfs.fs.root.checks.replicas import Comparison
 from cfs.fs.root.workers import Worker
 
 GROUPS = tuple(ShardPlacement(group=n, voters=(1, 2, 3)) for n in range(9))
@@ -24,17 +24,17 @@ class World:
     def __init__(self) -> None:
         self.compared: list[tuple[int, bool]] = []
         self.noted: list[Any] = []
-        self.verdicts: list[Verdict | Exception] = []
+        self.verdicts: list[Comparison | Exception] = []
         self.start_s = 1_700_000_000.0
 
     def time_ns(self) -> int:
         return int((self.start_s + trio.current_time()) * 1e9)
 
-    async def compare(self, group: Any, *, recount: bool, log: bool, repair: bool) -> Verdict:
+    async def compare(self, group: Any, *, recount: bool, log: bool, repair: bool) -> Comparison:
         assert repair
         assert recount or not log
         self.compared.append((group.group, recount))
-        answer = self.verdicts.pop() if self.verdicts else Verdict()
+        answer = self.verdicts.pop() if self.verdicts else Comparison()
         if isinstance(answer, Exception):
             raise answer
         return answer
@@ -72,7 +72,7 @@ def test_every_group_is_read_in_half_the_time_however_often_the_leader_changes()
 def test_findings_are_recorded_and_errors_do_not_stop_the_worker() -> None:
     world = World()
     finding = Finding(kind="replica", key="replica m2 group 0", where="m2", detail="differs")
-    world.verdicts = [Verdict(findings=[finding]), Unavailable("no replica responds")]
+    world.verdicts = [Comparison(findings=[finding]), Unavailable("no replica responds")]
     worker = Worker("replicas", "m1")
     trio.run(lead, world.leader(worker), 4000.0, clock=trio.testing.MockClock(autojump_threshold=0))
     assert [c.findings for c in world.noted] == [(finding,)]

@@ -40,7 +40,7 @@ class Watch:
         for _ in range(int(seconds * 2)):
             self.now += 0.5
             self.beat(*beating)
-            for change in self.detector.look(self.now, list(self.records.values()), self.needed):
+            for change in self.detector.poll(self.now, list(self.records.values()), self.needed):
                 old = self.records[change.node_id]
                 assert old.node.state == change.old
                 self.records[change.node_id] = _record(

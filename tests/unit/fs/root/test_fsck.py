@@ -93,7 +93,7 @@ def test_the_number_of_queries_is_linear_in_the_number_of_inodes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(tallies, "RUN", 100)
-    monkeypatch.setattr(fsck, "AGAIN_S", 0.1)
+    monkeypatch.setattr(fsck, "RECHECK_S", 0.1)
     call_counts: list[int] = []
 
     async def scenario(world: World) -> None:

@@ -26,7 +26,7 @@ class Leader:
     def __init__(self):
         self.error = None
 
-    async def ask(self, method, request, **_limits):
+    async def call(self, method, request, **_limits):
         if self.error is not None:
             raise self.error
         return HeartbeatReply(epoch=request.epoch)

@@ -267,7 +267,7 @@ def test_a_start_that_is_repeated_is_not_denied_while_the_first_is_in_the_log() 
             nursery.start_soon(lambda: jobs.start("drain", {"key": "a"}, started_by="ann"))
             await trio.sleep(0.1)
             reasons.append("the node is down")
-            with pytest.raises(Refused, match=r"job 1 \(drain\) does that already"):
+            with pytest.raises(Refused, match=r"job 1 \(drain\) already covers this work"):
                 await jobs.start("drain", {"key": "a"}, started_by="ann")
             with pytest.raises(Refused, match="the node is down"):
                 await jobs.start("drain", {"key": "b"}, started_by="ann")

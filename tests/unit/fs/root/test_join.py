@@ -82,7 +82,7 @@ def test_three_meta_nodes_and_storage_come_together(
             assert sorted(wanted.values()) == [1, 2, 3]
             await until(lambda: {n: g.leader for n, g in host.groups.items()} == wanted)
 
-            status = await admin.leader.ask("root.status", root.GetStatus(), timeout_s=10)
+            status = await admin.leader.call("root.status", root.GetStatus(), timeout_s=10)
             assert {n.name for n in status.nodes if n.heartbeat} == {
                 "m1", "m2", "m3", "s1", "s2", "s3",
             }  # fmt: skip
@@ -93,11 +93,11 @@ def test_three_meta_nodes_and_storage_come_together(
 
 async def _lose_the_root_leader(admin: Process, metas: list[Process]) -> None:
     """Stop the root leader; its successor must mark it down and issue fresh sessions."""
-    before = (await admin.leader.ask("root.session", root.NewSession(client="a"))).session
-    (lost,) = [p for p in metas if p.office is not None and p.office.replica.leads]
+    before = (await admin.leader.call("root.session", root.NewSession(client="a"))).session
+    (lost,) = [p for p in metas if p.root_server is not None and p.root_server.replica.leads]
     others = [p for p in metas if p is not lost]
     lost.scope.cancel()
-    after = (await admin.leader.ask("root.session", root.NewSession(client="a"))).session
+    after = (await admin.leader.call("root.session", root.NewSession(client="a"))).session
     assert after > before
     me = lost.member.node_id
 
@@ -107,7 +107,7 @@ async def _lose_the_root_leader(admin: Process, metas: list[Process]) -> None:
 
     for process in others:
         await until(lambda p=process: state(p) == NodeState.DOWN)
-    status = await admin.leader.ask("root.status", root.GetStatus(), timeout_s=10)
+    status = await admin.leader.call("root.status", root.GetStatus(), timeout_s=10)
     assert any(f"node {lost.member.name} " in text for text in status.problems)
 
 
@@ -115,7 +115,7 @@ async def _lose_the_root_leader(admin: Process, metas: list[Process]) -> None:
 def test_the_ca_is_rotated_while_the_cluster_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(renewal, "LOOK_S", 0.05)
+    monkeypatch.setattr(renewal, "POLL_S", 0.05)
 
     async def main() -> None:
         async with first_node(tmp_path) as (nursery, admin, _first):
@@ -163,7 +163,7 @@ def test_joining_needs_a_good_token_and_an_empty_directory(tmp_path: Path) -> No
             client = Process(tmp_path / "c", meta=False)
             async with trio.open_nursery() as nursery:
                 await nursery.start(client.run)
-                reply = await client.leader.ask("root.session", root.NewSession(client="c"))
+                reply = await client.leader.call("root.session", root.NewSession(client="c"))
                 assert reply.session == 1
                 with pytest.raises(Refused):
                     await client.admin("node_list")

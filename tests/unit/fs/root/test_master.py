@@ -21,7 +21,7 @@ from cfs.core.root.sites import SECRET_CONFLICTS, SECRET_FOLLOWS, SECRET_LINK
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.root.jobs.jobs import JobContext
 from cfs.fs.root.jobs.pace import Pace
-from cfs.fs.root.keys.master import MasterKey, mark
+from cfs.fs.root.keys.master import MasterKey, fingerprint
 from cfs.fs.root.keys.vault import Vault
 from cfs.net.certificates import Authority
 from tests.unit.fs.root.fakes import FakeCalls, InlineThreads, SeededEntropy
@@ -138,7 +138,7 @@ class Cluster:
         [key] = keys
         vault = Vault(key, self.entropy)
         assert vault.authority(self.state).key == AUTHORITY.key
-        assert vault.open_named(self.state, "s3") == b"access"
+        assert vault.unwrap_named(self.state, "s3") == b"access"
         assert vault.volume_keys(self.state) == {1: self.volume_key}
         return key
 
@@ -163,7 +163,7 @@ def test_a_leader_that_dies_is_followed_by_one_that_finishes(
         for number in NAMES:
             cluster.start(number)
         result, _ = await cluster.replace(2, cursor if keeps_cursor else b"")
-        assert result == {"key": mark(cluster.check()), "away": []}
+        assert result == {"key": fingerprint(cluster.check()), "away": []}
 
     run(main)
 
@@ -174,7 +174,7 @@ def test_a_node_without_the_root_group_takes_part(tmp_path: Path) -> None:
         cluster.nodes[2]._replica.group = None  # type: ignore[misc]
         with trio.fail_after(100):
             result, _ = await cluster.replace(1)
-        assert result == {"key": mark(cluster.check()), "away": []}
+        assert result == {"key": fingerprint(cluster.check()), "away": []}
 
     run(main)
 
@@ -244,6 +244,6 @@ def test_a_secret_wrapped_during_the_rotation_is_readable_afterwards(tmp_path: P
         records.put_secret(cluster.state, "later", vault.wrap_named("later", b"value"))
         await cluster.replace(3, cursor)
         key = cluster.check()
-        assert Vault(key, cluster.entropy).open_named(cluster.state, "later") == b"value"
+        assert Vault(key, cluster.entropy).unwrap_named(cluster.state, "later") == b"value"
 
     run(main)

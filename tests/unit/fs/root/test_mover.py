@@ -26,13 +26,13 @@ class Stores:
         self.holders = holders
         self.fetched: list[int] = []
 
-    def answers(self, node: int) -> bool:
+    def is_up(self, node: int) -> bool:
         return node not in (0, self.lost)
 
     def name_of(self, node: int) -> str:
         return f"s{node}"
 
-    async def seal(self, nodes: set[int], _epoch: int) -> None:
+    async def fence(self, nodes: set[int], _epoch: int) -> None:
         await trio.lowlevel.checkpoint()
         assert self.lost not in nodes
 

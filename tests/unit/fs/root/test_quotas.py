@@ -12,7 +12,7 @@ from trio.testing import MockClock
 
 from cfs.core.api.meta import Acquire, Create, SetAttr
 from cfs.core.api.methods import InternalReply
-from cfs.core.api.quota import USER, Domain, MakeRoom, Want
+from cfs.core.api.quota import USER, Domain, QuotaNeed, RequestQuota
 from cfs.core.errors import FsError, Refused, Unavailable, from_wire
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import needs, queries, quota
@@ -20,7 +20,7 @@ from cfs.core.meta.commands import MakeInode, TxnFinish, TxnPrepare
 from cfs.core.meta.results import Failed
 from cfs.core.root import quotas
 from cfs.core.root.quotas import QuotaPhase, QuotaRecord
-from cfs.fs.root.quotas import LOOK_S, Quotas
+from cfs.fs.root.quotas import POLL_S, Quotas
 from cfs.fs.root.workers import Worker
 from tests.model.shard_world import DIR, REG, World, check
 
@@ -82,13 +82,13 @@ class Site:
         self.files = [self._file(shard) for shard in range(SHARDS)]
 
     def leader(self) -> Quotas:
-        async def hold_still(_epoch: int, act: Any) -> None:
+        async def while_frozen(_epoch: int, act: Any) -> None:
             await act()
 
         return Quotas(
             replica=self.replica, view=SimpleNamespace(map=SimpleNamespace(shard_count=SHARDS)),
             shards=self.shards, clock=SimpleNamespace(time_ns=lambda: 10**18),
-            hold_still=hold_still, worker=Worker("quotas", "m1"),
+            while_frozen=while_frozen, worker=Worker("quotas", "m1"),
         )  # type: ignore[arg-type]  # fmt: skip
 
     def _file(self, shard: int) -> int:
@@ -109,7 +109,7 @@ class Site:
         op = SetAttr(ino=self.files[shard], size=size)
         wants = needs.lacking(self.world.kvs[shard], [op])
         if wants:
-            await self.worker.make_room(MakeRoom(shard=shard, wants=wants))
+            await self.worker.grant_capacity(RequestQuota(shard=shard, wants=wants))
         try:
             self.world.op(op, shard=shard)
         except FsError:
@@ -177,14 +177,14 @@ def test_a_deposed_leader_cannot_move_caps_but_a_restored_one_can():
     async def main() -> None:
         site = Site()
         await site.limit()
-        want = Want(domain=ALICE, bytes=5000, inodes=0)
+        want = QuotaNeed(domain=ALICE, bytes=5000, inodes=0)
         site.replica.term = 4
-        assert await site.worker.make_room(MakeRoom(shard=0, wants=(want,)))
+        assert await site.worker.grant_capacity(RequestQuota(shard=0, wants=(want,)))
         # restored: the root group begins with an earlier term than the shards know of
         site.replica.term = 2
         with pytest.raises(Unavailable):
-            await site.worker.make_room(MakeRoom(shard=1, wants=(want,)))
-        assert await site.worker.make_room(MakeRoom(shard=1, wants=(want,)))
+            await site.worker.grant_capacity(RequestQuota(shard=1, wants=(want,)))
+        assert await site.worker.grant_capacity(RequestQuota(shard=1, wants=(want,)))
         # a leader that was deposed cannot propose, so it stays out
 
         async def deposed(_command: Any) -> int:
@@ -194,7 +194,7 @@ def test_a_deposed_leader_cannot_move_caps_but_a_restored_one_can():
         site.replica.propose = deposed  # type: ignore[method-assign]
         site.replica.term = 1
         with pytest.raises(Refused):
-            await site.worker.make_room(MakeRoom(shard=2, wants=(want,)))
+            await site.worker.grant_capacity(RequestQuota(shard=2, wants=(want,)))
 
     trio.run(main)
 
@@ -231,7 +231,7 @@ def test_a_soft_limit_holds_though_a_shard_was_silent_when_its_grace_ended(answe
         site.shards.fails_after = answered
         async with trio.open_nursery() as nursery:
             nursery.start_soon(site.worker.run)
-            await trio.sleep(5 * LOOK_S)
+            await trio.sleep(5 * POLL_S)
             assert not await site.resize(1, 1)
             nursery.cancel_scope.cancel()
 

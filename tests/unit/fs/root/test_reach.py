@@ -10,7 +10,7 @@ import trio
 
 from cfs.core.api.cluster import Node, NodeState, Role
 from cfs.core.errors import DeadlineExceeded, Refused, Unavailable
-from cfs.fs.membership.reach import PROBERS, TRIES, Reach, called_by
+from cfs.fs.membership.reach import PROBERS, TRIES, ReachabilityProbe, probe_targets
 
 
 def node(number: int, host: str, *, state: NodeState = NodeState.IN) -> Node:
@@ -31,7 +31,7 @@ def node(number: int, host: str, *, state: NodeState = NodeState.IN) -> Node:
 )
 def test_every_node_is_probed_from_other_machines(hosts: list[str]) -> None:
     nodes = [node(n, host) for n, host in enumerate(hosts, 1)]
-    calls = [(n, other) for n in nodes for other in called_by(n.node_id, nodes)]
+    calls = [(n, other) for n in nodes for other in probe_targets(n.node_id, nodes)]
     assert Counter(other.node_id for _, other in calls) == {n.node_id: PROBERS for n in nodes}
     if len(set(hosts)) > 1:
         assert all(caller.host != other.host for caller, other in calls)
@@ -39,8 +39,8 @@ def test_every_node_is_probed_from_other_machines(hosts: list[str]) -> None:
 
 def test_a_node_probes_neither_itself_nor_offline_nodes() -> None:
     nodes = [node(1, "a"), node(2, "b", state=NodeState.DOWN), node(3, "c")]
-    assert [n.node_id for n in called_by(1, nodes)] == [3]
-    assert called_by(1, nodes[:2]) == []
+    assert [n.node_id for n in probe_targets(1, nodes)] == [3]
+    assert probe_targets(1, nodes[:2]) == []
 
 
 class Calls:
@@ -55,12 +55,12 @@ class Calls:
 
 def test_only_failures_in_a_row_count_and_any_answer_ends_them() -> None:
     nodes, calls = [node(1, "a"), node(2, "b")], Calls()
-    reach = Reach(1)
+    reach = ReachabilityProbe(1)
 
     async def probe(error: Exception | None, times: int = 1) -> dict[int, str]:
         calls.error = error
         for _ in range(times):
-            await reach.look(nodes, calls, 1)
+            await reach.poll(nodes, calls, 1)
         return reach.unreached
 
     async def scenario() -> None:

@@ -17,7 +17,7 @@ from cfs.core.meta import read
 from cfs.fs.client.files import Files
 from cfs.fs.data.fragments import Segment
 from cfs.fs.root.segments.rechunker import Rechunker
-from cfs.fs.root.segments.survey import Found
+from cfs.fs.root.segments.survey import SegmentUsage
 from tests.unit.fs.client.world import Peer, World, run
 
 SIZE = 40_000
@@ -41,17 +41,17 @@ def rechunker(world: World, files: Files) -> Rechunker:
     async def call(_group: int, method: str, request: Any, **_how: Any) -> Any:
         return await world.serve(1, method, request, Peer(world, "root"))
 
-    async def look_at(segments: Iterable[bytes]) -> dict[bytes, Found]:
+    async def measure(segments: Iterable[bytes]) -> dict[bytes, SegmentUsage]:
         await trio.lowlevel.checkpoint()
         usages = {}
         for name in segments:
-            usages[name] = usage = Found(Segment(name, Profile(2, 1), 1 << 20))
+            usages[name] = usage = SegmentUsage(Segment(name, Profile(2, 1), 1 << 20))
             for _, extent in read.referrers(world.shared.state, name):
                 usage.chunks[extent.at] = extent.stored
                 usage.needs[extent.at] = 0 if extent.length < extent.raw else extent.stored
         return usages
 
-    return Rechunker(client=client, shards=cast("Any", SimpleNamespace(call=call)), look_at=look_at)
+    return Rechunker(client=client, shards=cast("Any", SimpleNamespace(call=call)), measure=measure)
 
 
 def partial(world: World, ino: int) -> int:

@@ -319,7 +319,7 @@ def test_a_restored_root_group_starts_with_the_relink_job() -> None:
 
 def test_the_status_reports_a_relink_and_for_one_day_its_losses() -> None:
     def problems(now_ms: int = 0, **fields: Any) -> tuple[Any, Any]:
-        return relinker.told([msgspec.structs.replace(JOB, **fields)], now_ms)
+        return relinker.status_problems([msgspec.structs.replace(JOB, **fields)], now_ms)
 
     [trouble], _ = problems()
     assert "no space is freed, until job 1 (relink)" in trouble
@@ -328,5 +328,5 @@ def test_the_status_reports_a_relink_and_for_one_day_its_losses() -> None:
     done = {"state": JobState.DONE, "result": {"found_again": 5, "missing": 2}}
     assert problems(**done)[0] == ()
     assert "2 segments" in problems(**done)[1][0]
-    assert problems(relinker.TOLD_MS, **done) == ((), ())
+    assert problems(relinker.REPORT_MS, **done) == ((), ())
     assert problems(state=JobState.DONE, result={"found_again": 5, "missing": 0}) == ((), ())

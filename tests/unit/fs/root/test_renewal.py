@@ -40,7 +40,7 @@ class Leader:
         self.reports_time = reports_time
         self.issued: list[float] = []
 
-    async def ask(self, method: str, request: Any) -> Any:
+    async def call(self, method: str, request: Any) -> Any:
         now_s = self.clock.time_ns() // 10**9
         if method == "root.map":
             return root.GetMapReply(map=None, now_ms=now_s * 1000 if self.reports_time else 0)
@@ -82,12 +82,12 @@ def renewals(
 def test_renewal_follows_the_cluster_clock(
     tmp_path: Path, own_day: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cfs.fs.membership.renewal.LOOK_S", 1800.0)
+    monkeypatch.setattr("cfs.fs.membership.renewal.POLL_S", 1800.0)
     assert renewals(tmp_path, own_day=own_day) == [14, 29]
 
 
 def test_the_local_clock_is_used_if_the_cluster_reports_no_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cfs.fs.membership.renewal.LOOK_S", 1800.0)
+    monkeypatch.setattr("cfs.fs.membership.renewal.POLL_S", 1800.0)
     assert renewals(tmp_path, own_day=0, reports_time=False) == [14, 29]

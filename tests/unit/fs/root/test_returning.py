@@ -76,13 +76,13 @@ class Machines:
 
         trio.run(main)
 
-    async def ask(self, name: str, clock: Clock | None = None) -> Any:
+    async def call(self, name: str, clock: Clock | None = None) -> Any:
         """Fetch the status as a short command would, with the identity in directory `name`."""
         process = self.process(name, clock)
         async with trio.open_nursery() as nursery:
             try:
                 await nursery.start(process.pool.run)
-                return await process.leader.ask("root.status", root.GetStatus(), timeout_s=20)
+                return await process.leader.call("root.status", root.GetStatus(), timeout_s=20)
             finally:
                 nursery.cancel_scope.cancel()
 
@@ -110,7 +110,7 @@ async def is_refused(
     machines: Machines, name: str, reason: str, clock: Clock | None = None
 ) -> None:
     with pytest.raises((Refused, ExceptionGroup)) as caught:
-        await machines.ask(name, clock)
+        await machines.call(name, clock)
     assert isinstance(error_of(caught.value), Refused)
     assert reason in str(error_of(caught.value))
 
@@ -141,14 +141,14 @@ def test_a_cluster_that_was_off_for_400_days_comes_back(
         await until(lambda: not any(p.transport.subject.ended(now_s) for p in running))
         for name in ("admin", "laptop"):
             before = machines.process(name).home.identity()
-            assert (await machines.ask(name)).map.name == "t"
+            assert (await machines.call(name)).map.name == "t"
             after = machines.process(name).home.identity()
             assert before.subject.ended(now_s)
             assert not after.subject.ended(now_s)
         await is_refused(machines, "stolen", "is revoked")
         # This client's clock has stopped, so it does not know that its certificate has expired.
-        assert (await machines.ask("tablet", Clock(0))).map.name == "t"
-        await is_refused(machines, "admin", "400 d apart: set the one that is wrong", Clock(800))
+        assert (await machines.call("tablet", Clock(0))).map.name == "t"
+        await is_refused(machines, "admin", "400 d apart: correct the wrong clock", Clock(800))
 
     machines.run(("m1",), first)
     machines.clock.day = 400

@@ -13,7 +13,7 @@ import trio.testing
 from cfs.core.api.cluster import Profile
 from cfs.core.api.moving import Held
 from cfs.core.api.store import ChunkRef
-from cfs.core.data.pipeline import Sealed
+from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import NotFound
 from cfs.core.ids import ChunkId
 from cfs.core.meta import commands as shard_commands
@@ -24,7 +24,7 @@ from cfs.fs.root.segments.rewriter import DataPath, Rewriter
 
 OLD, NEW = b"o" * 16, b"n" * 16
 GROUP = 40
-CHUNK = Sealed(ChunkId(b"c" * 32), 1, 200_000, b"sealed" * 30_000)
+CHUNK = EncryptedChunk(ChunkId(b"c" * 32), 1, 200_000, b"sealed" * 30_000)
 WHOLE, _ = container.build([CHUNK])
 COLLECTED_AFTER = 4
 """The number of scans after which the collector frees a queued, unreferenced segment."""
@@ -65,7 +65,7 @@ class Cluster:
     def lists(self) -> list[Any]:
         return [SimpleNamespace(members=(1, 2, 3, 4))] * 64
 
-    async def seal(self, _nodes: object, _epoch: int) -> None:
+    async def fence(self, _nodes: object, _epoch: int) -> None:
         await trio.lowlevel.checkpoint()
 
     async def pace(self, _count: int) -> None:
@@ -97,7 +97,7 @@ class Cluster:
             raise NotFound("too few fragments")
         return WHOLE
 
-    async def pack(self, sealed: Sequence[Sealed], **_how: object) -> list[ChunkRef]:
+    async def pack(self, sealed: Sequence[EncryptedChunk], **_how: object) -> list[ChunkRef]:
         await trio.lowlevel.checkpoint()
         return [
             ChunkRef(

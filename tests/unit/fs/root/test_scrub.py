@@ -214,5 +214,5 @@ def test_an_older_leader_can_read_the_scrub_cursor() -> None:
 
     from cfs.fs.root.checks import scrub as now  # noqa: PLC0415 - shadowed by the function above
 
-    written = msgspec.msgpack.encode(now.Place(stage="gaps", after=b"a", repaired=3))
+    written = msgspec.msgpack.encode(now.ScrubCursor(stage="gaps", after=b"a", repaired=3))
     assert msgspec.msgpack.decode(written, type=Place).after == b"a"

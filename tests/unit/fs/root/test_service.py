@@ -34,7 +34,7 @@ from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.service import INTERIM_S, RootService
 from cfs.fs.root.workers import Worker
 from cfs.net.certificates import make_request, new_key, subject_of
-from cfs.net.clocks import moment
+from cfs.net.clocks import format_time
 from cfs.net.token import decode_token
 from tests.unit.fs.root.fakes import (
     NOW_NS,
@@ -102,13 +102,13 @@ class Cluster:
         self.home.remove_genesis()
         self.detector.begin(trio.current_time())
 
-    async def ask(self, method: str, request: Any, as_: Any = None) -> Any:
+    async def call(self, method: str, request: Any, as_: Any = None) -> Any:
         self.calls.caller = as_ or peer("admin", "admin")
         reply, _ = await self.calls.call(1, method, request, timeout_s=1)
         return reply
 
     async def admin(self, command: str, **arguments: Any) -> dict[str, Any]:
-        reply = await self.ask("root.admin", root.Admin(command=command, arguments=arguments))
+        reply = await self.call("root.admin", root.Admin(command=command, arguments=arguments))
         value: dict[str, Any] = reply.value
         return value
 
@@ -120,7 +120,7 @@ class Cluster:
             csr=make_request(key), **fields,
         )  # fmt: skip
         caller = peer("enrol", subject.name, subject.serial)
-        reply: root.EnrolReply = await self.ask("root.enrol", request, caller)
+        reply: root.EnrolReply = await self.call("root.enrol", request, caller)
         return reply
 
     async def add_storage(self, name: str) -> int:
@@ -130,15 +130,15 @@ class Cluster:
 
     async def beat(self, node_id: int, name: str, role: str = "storage", **fields: Any) -> None:
         request = root.Heartbeat(node_id=node_id, epoch=1, started_ms=1, **fields)
-        await self.ask("root.heartbeat", request, peer(role, name))
+        await self.call("root.heartbeat", request, peer(role, name))
 
     async def settle(self) -> None:
         """Run failure detection and placement, as the root leader does twice a second."""
         now = trio.current_time()
-        for change in self.detector.look(now, self.replica.nodes(), 3):
+        for change in self.detector.poll(now, self.replica.nodes(), 3):
             await self.replica.propose(commands.SetStates(changes=(change,)))
         for _ in range(3):
-            await self.placer.look()
+            await self.placer.poll()
 
 
 def run(tmp_path: Path, scenario: Callable[[Cluster], Awaitable[None]]) -> None:
@@ -160,11 +160,11 @@ def test_a_cluster_is_created_only_once(tmp_path: Path) -> None:
         with pytest.raises(Refused):
             create_cluster(c.home.path, PLAN, clock=c.clock, entropy=c.entropy)
         assert c.home.genesis() is None
-        reply = await c.ask("root.map", root.GetMap())
+        reply = await c.call("root.map", root.GetMap())
         assert reply.map.name == "test"
         assert [n.name for n in reply.map.nodes] == ["m1"]
         assert reply.root_leader == 1
-        assert (await c.ask("root.map", root.GetMap(have_epoch=99))).map is None
+        assert (await c.call("root.map", root.GetMap(have_epoch=99))).map is None
         admin = NodeDirectory(c.home.path / "admin")
         assert admin.identity().subject.role == "admin"
         serials = [x["serial"] for x in (await c.admin("certificate_list"))["certificates"]]
@@ -175,13 +175,13 @@ def test_a_cluster_is_created_only_once(tmp_path: Path) -> None:
 
 def test_sessions_and_keys(tmp_path: Path) -> None:
     async def scenario(c: Cluster) -> None:
-        given = [(await c.ask("root.session", root.NewSession(client="c"))).session
+        given = [(await c.call("root.session", root.NewSession(client="c"))).session
                  for _ in range(3)]  # fmt: skip
         assert given == [1, 2, 3]
-        keys = (await c.ask("root.keys", root.GetVolumeKeys())).keys
+        keys = (await c.call("root.keys", root.GetVolumeKeys())).keys
         assert [len(k) for k in keys.values()] == [32]
         assert (await c.admin("key_rotate"))["version"] == 2
-        after = (await c.ask("root.keys", root.GetVolumeKeys())).keys
+        after = (await c.call("root.keys", root.GetVolumeKeys())).keys
         assert after[1] == keys[1]
         assert after[2] != keys[1]
         assert c.view.map.key_version == 2
@@ -210,7 +210,7 @@ def test_enrolment(tmp_path: Path) -> None:
         other = decode_token((await c.admin("token_create", role="client"))["token"])
         request = root.Enrol(token_id=other.token_id, role="client", name="x",
                              csr=make_request(new_key()))  # fmt: skip
-        await refused(Refused, c.ask("root.enrol", request, peer("enrol", "y", 12345)))
+        await refused(Refused, c.call("root.enrol", request, peer("enrol", "y", 12345)))
 
     run(tmp_path, scenario)
 
@@ -219,7 +219,7 @@ def test_renewal_and_revocation(tmp_path: Path) -> None:
     async def scenario(c: Cluster) -> None:
         await c.add_storage("s1")
         request = root.RenewCertificate(csr=make_request(new_key()))
-        reply = await c.ask("root.renew", request, peer("storage", "s1"))
+        reply = await c.call("root.renew", request, peer("storage", "s1"))
         assert reply.node_id == 2
         serial = subject_of(reply.certificate).serial
         node = c.view.node(2)
@@ -246,7 +246,7 @@ def holder(reply: root.EnrolReply) -> Any:
 
 async def renew(c: Cluster, member: Any, **fields: Any) -> root.EnrolReply:
     request = root.RenewCertificate(csr=make_request(new_key()), **fields)
-    reply: root.EnrolReply = await c.ask("root.renew", request, member)
+    reply: root.EnrolReply = await c.call("root.renew", request, member)
     return reply
 
 
@@ -403,7 +403,7 @@ def test_an_expired_token_names_the_cluster_clock(tmp_path: Path) -> None:
         c.clock.now_ns = NOW_NS
         text = (await c.admin("token_create", role="client", valid_s=3600))["token"]
         c.clock.now_ns += DAY_NS
-        with pytest.raises(Refused, match=moment(c.clock.now_ns // 10**6)):
+        with pytest.raises(Refused, match=format_time(c.clock.now_ns // 10**6)):
             await c.enrol(text, new_key(), "late")
 
     run(tmp_path, scenario)
@@ -438,7 +438,7 @@ def test_the_ca_rotates_in_three_steps(tmp_path: Path) -> None:
     async def scenario(c: Cluster) -> None:
         async def renew() -> None:
             request = root.RenewCertificate(csr=make_request(new_key()))
-            await c.ask("root.renew", request, peer("meta", "m1"))
+            await c.call("root.renew", request, peer("meta", "m1"))
 
         def trusted() -> int:
             return c.replica.cluster().ca_bundle.count(b"BEGIN CERTIFICATE")
@@ -469,12 +469,12 @@ def test_storage_comes_in_and_placement_follows(tmp_path: Path) -> None:
             assert all(len(m) == number for m in c.view.map.placement)
         await refused(Refused, c.beat(2, "s3"))
         # A packer's session is no sign of data: the next node still gets its share.
-        await c.ask("root.session", root.NewSession(client="packer"), peer("meta", "m1"))
+        await c.call("root.session", root.NewSession(client="packer"), peer("meta", "m1"))
         node = await c.add_storage("s4")
         await c.beat(node, "s4")
         await c.settle()
         assert sum(node in m for m in c.view.map.placement) == 6
-        await c.ask("root.session", root.NewSession(client="c"))
+        await c.call("root.session", root.NewSession(client="c"))
         before = c.view.map.placement
         node = await c.add_storage("s5")
         await c.beat(node, "s5")
@@ -495,7 +495,7 @@ def test_status_reports_problems(tmp_path: Path) -> None:
         await c.beat(3, "s2")
         await c.beat(1, "m1", "meta", rss_anon=rss_anon_bytes())
         await c.settle()
-        status: root.Status = await c.ask("root.status", root.GetStatus())
+        status: root.Status = await c.call("root.status", root.GetStatus())
         text = "\n".join(status.problems)
         assert "shard 1 has no leader" in text
         assert "storage node s1 is full" in text
@@ -543,9 +543,9 @@ def test_followers_redirect_to_the_leader(tmp_path: Path) -> None:
             ("root.heartbeat", root.Heartbeat(node_id=1, epoch=1, started_ms=1)),
         ):
             with pytest.raises(NotLeader) as caught:
-                await c.ask(method, request, peer("meta", "m1"))
+                await c.call(method, request, peer("meta", "m1"))
             assert caught.value.leader == 3
-        assert (await c.ask("root.map", root.GetMap())).map is not None
+        assert (await c.call("root.map", root.GetMap())).map is not None
 
     run(tmp_path, scenario)
 
@@ -557,7 +557,7 @@ def test_root_calls_follow_the_leader_and_the_sender_beats(tmp_path: Path) -> No
         client.attach(c.calls)
         client.root_leader = 77  # long gone
         leader = RootLeader(c.calls, client)
-        reply = await leader.ask("root.session", root.NewSession(client="x"))
+        reply = await leader.call("root.session", root.NewSession(client="x"))
         assert reply.session == 1
         assert client.root_leader == 1
         c.calls.caller = peer("storage", "s1")
@@ -597,9 +597,9 @@ def test_the_chunking_seed_survives_volume_key_rotation(tmp_path: Path) -> None:
     async def main() -> None:
         c = Cluster(tmp_path / "m1")
         await c.make()
-        before = await c.ask("root.keys", root.GetVolumeKeys(), peer("client", "c"))
+        before = await c.call("root.keys", root.GetVolumeKeys(), peer("client", "c"))
         await c.admin("key_rotate")
-        after = await c.ask("root.keys", root.GetVolumeKeys(), peer("client", "c"))
+        after = await c.call("root.keys", root.GetVolumeKeys(), peer("client", "c"))
         assert before.cuts == after.cuts != 0
         assert len(after.keys) == 2
 

@@ -2,7 +2,7 @@
 
 from cfs.core.api.root import Heartbeat, NodeStatus
 from cfs.fs.root.health.detector import Beat
-from cfs.fs.root.health.skew import SKEW_MS_MAX, AgreedClock, ahead_ms, skews
+from cfs.fs.root.health.skew import SKEW_MS_MAX, MedianCappedClock, ahead_ms, skews
 
 NOW_MS = 1_790_000_000_000
 HOUR_MS = 3_600_000
@@ -50,5 +50,5 @@ def test_a_clock_that_is_a_year_ahead_is_capped_at_the_median():
         def time_ns(self):
             return (NOW_MS + year_ms) * 1_000_000
 
-    assert AgreedClock(Wrong(), lambda: ahead[1]).time_ns() == NOW_MS * 1_000_000
-    assert AgreedClock(Wrong(), lambda: ahead[3]).time_ns() == Wrong().time_ns()
+    assert MedianCappedClock(Wrong(), lambda: ahead[1]).time_ns() == NOW_MS * 1_000_000
+    assert MedianCappedClock(Wrong(), lambda: ahead[3]).time_ns() == Wrong().time_ns()

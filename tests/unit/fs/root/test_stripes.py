@@ -11,7 +11,7 @@ import trio
 import trio.testing
 
 from cfs.core.api.cluster import NodeState, Role
-from cfs.core.api.scrub import Chunk, ProveReply, Stripe
+from cfs.core.api.scrub import Chunk, Stripe, VerifyStripesReply
 from cfs.core.api.store import FragmentInfo, ListFragmentsReply
 from cfs.core.meta import queries
 from cfs.fs.root.checks.stripes import Step, Stripes
@@ -56,7 +56,7 @@ class Cluster:
             return SimpleNamespace(segments=(), end=True), b""
         self.proved += request.stripes
         self.repairers.append((node, self.stripes.repairer(SEGMENT)))
-        return ProveReply(bytes_read=5), b""
+        return VerifyStripesReply(bytes_read=5), b""
 
     async def unreferred(self, _segments: list[bytes]) -> list[bytes]:
         await trio.lowlevel.checkpoint()

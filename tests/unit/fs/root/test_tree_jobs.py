@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from cfs.core.errors import Refused
-from cfs.fs.client.numbers import PAST
+from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.fs.client.trash import TRASH
 from cfs.fs.root.jobs.jobs import JobKind
 from cfs.fs.root.jobs.trees import TreeJobs, TreeSpec
@@ -17,7 +17,7 @@ from cfs.fs.root.jobs.trees import TreeJobs, TreeSpec
 
 @pytest.mark.parametrize(("source", "parent", "message"), [
     (TRASH, 1, "cfs undelete"),
-    (7, PAST + 5, "snapshots are read-only"),
+    (7, SNAPSHOT_BIT + 5, "snapshots are read-only"),
 ])  # fmt: skip
 def test_an_invalid_source_or_target_is_refused_before_the_job_starts(
     source: int, parent: int, message: str

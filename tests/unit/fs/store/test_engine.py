@@ -344,9 +344,9 @@ def test_an_index_ahead_of_its_log_is_rebuilt():
     disk = rig.open()
     assert listing(disk) == [(1, 0)]
     assert "rebuilt" in disk.warnings
-    assert disk.complaints()
+    assert disk.current_warnings()
     rig.now_ns += 2 * 3600 * 10**9
-    assert not disk.complaints()
+    assert not disk.current_warnings()
 
 
 def fill(disk: Disk, first: int, *, repair: bool = False) -> int:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cfs.fs.store.engine import Disk
-from cfs.fs.store.place import place_on
+from cfs.fs.store.layout import lock_disk
 
 from .rig import DISK_ID, listing, read
 
@@ -20,7 +20,7 @@ WRITER = """
 import random, sys, threading, time
 from pathlib import Path
 from cfs.fs.store.engine import Disk
-from cfs.fs.store.place import place_on
+from cfs.fs.store.layout import place_on
 from tests.unit.fs.store.rig import DISK_ID, delete, make_put, store
 
 place = place_on(Path(sys.argv[1]))
@@ -63,7 +63,7 @@ def test_acknowledged_changes_survive_kill_9(tmp_path: Path, lines: int):
                 alive.discard(int(number))
         unsure |= {last - 1, last, last + 1}
         first = last + 2
-        place = place_on(tmp_path)
+        place = lock_disk(tmp_path)
         disk = Disk(
             name="d",
             disk_id=DISK_ID,

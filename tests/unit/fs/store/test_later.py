@@ -59,7 +59,9 @@ def test_a_later_record_keeps_its_disk_out_of_use_and_is_not_lost(
         rig.store.crash()
     before = volume(rig)
     for _ in range(2):
-        with pytest.raises(Newer, match=r"fragment's record is of version 2.*install the release"):
+        with pytest.raises(
+            Newer, match=r"fragment's record has format version 2.*install the release"
+        ):
             rig.open()
         assert volume(rig) == before
     monkeypatch.setattr(record, "RECORD_VERSION", 2)
@@ -101,7 +103,7 @@ def test_a_scrub_and_a_rebuild_leave_a_later_record_alone(monkeypatch: pytest.Mo
     running.rebuild()
     assert volume(rig) == before
     assert not running.usable
-    [warning] = [text for text in running.complaints() if "accepts no changes" in text]
+    [warning] = [text for text in running.current_warnings() if "accepts no changes" in text]
     assert "install the release" in warning
     assert "replace" not in warning
 
@@ -113,7 +115,7 @@ def test_an_index_of_a_later_version_is_not_rebuilt() -> None:
     disk.close()
     rig.store.write([(index._FORMAT_KEY, b"\x02")], sync=True)
     kept = dict(rig.store.durable)
-    with pytest.raises(Newer, match="fragment index is of version 2"):
+    with pytest.raises(Newer, match="fragment index has format version 2"):
         rig.open()
     assert rig.store.durable == kept
 
@@ -125,7 +127,9 @@ def test_the_other_disks_of_a_node_serve(tmp_path: Path, monkeypatch: pytest.Mon
         assert world.serve("a") == []
     shutil.rmtree(tmp_path / "a" / "index")
     [warning] = world.serve("a", "b")
-    assert warning.startswith(f"disk {tmp_path}/a is not used: a fragment's record is of version 2")
+    assert warning.startswith(
+        f"disk {tmp_path}/a is not used: a fragment's record has format version 2"
+    )
     assert {Path(disk.path).name for disk in world.ledger().read() or ()} == {"a", "b"}
     service = world.node("a")
     with pytest.raises(BaseExceptionGroup) as caught:

@@ -11,9 +11,9 @@ import trio
 
 from cfs.core.api.cluster import Node, NodeState, Role
 from cfs.core.errors import Refused, cause_of
-from cfs.fs.disk.whole import FileNote
-from cfs.fs.store.ledger import FILE_NAME, Ledger, OwnedDisk, Sight, judge
-from cfs.fs.store.place import path_of
+from cfs.fs.disk.whole import RealStateFile
+from cfs.fs.store.layout import path_of
+from cfs.fs.store.ledger import FILE_NAME, DiskProbe, Ledger, OwnedDisk, check_disks
 from cfs.fs.store.service import StorageService
 
 from .test_service import CLUSTER, World, fragment
@@ -42,9 +42,9 @@ def test_only_a_listed_disk_is_accepted_at_a_listed_path():
         "an earlier version's": (["a", "b"], ["a1", "b"], "b", ""),
     }
     for name, (had, actual, refused, lost) in cases.items():
-        verdict = judge(
+        verdict = check_disks(
             [owned(disk[1:2], disk[0], given_up="!" in disk) for disk in had],
-            [Sight(path=probe[0], disk_id=probe[1:]) for probe in actual],
+            [DiskProbe(path=probe[0], disk_id=probe[1:]) for probe in actual],
             served=bool(had),
             directory="/node",
         )
@@ -53,8 +53,10 @@ def test_only_a_listed_disk_is_accepted_at_a_listed_path():
 
 
 def test_a_disk_with_io_errors_is_not_abandoned():
-    probes = [Sight(path="a", disk_id="1"), Sight(path="c", unusable="Input/output error")]
-    verdict = judge([owned("1", "a"), owned("2", "b")], probes, served=True, directory="/node")
+    probes = [DiskProbe(path="a", disk_id="1"), DiskProbe(path="c", unusable="Input/output error")]
+    verdict = check_disks(
+        [owned("1", "a"), owned("2", "b")], probes, served=True, directory="/node"
+    )
     assert verdict.refused == {"c": "Input/output error"}
     assert not verdict.lost
 
@@ -75,7 +77,7 @@ class Node1(World):
         self.map = msgspec.structs.replace(self.map, nodes=(node,))
 
     def ledger(self) -> Ledger:
-        return Ledger(FileNote(self.path / FILE_NAME), str(self.path))
+        return Ledger(RealStateFile(self.path / FILE_NAME), str(self.path))
 
     def node(self, *names: str) -> StorageService:
         return StorageService(
@@ -133,7 +135,7 @@ def test_an_empty_directory_is_refused_until_the_disk_is_replaced(tmp_path: Path
 
 
 def test_the_other_disks_serve_and_a_remounted_disk_is_opened(tmp_path: Path, monkeypatch):
-    monkeypatch.setattr("cfs.fs.store.service.LOOK_S", 0.05)
+    monkeypatch.setattr("cfs.fs.store.service.POLL_S", 0.05)
     world = Node1(tmp_path)
     assert world.serve("a", "b") == []
     (tmp_path / "b").rename(tmp_path / "away")

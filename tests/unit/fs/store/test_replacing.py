@@ -36,7 +36,7 @@ class Leader:
         self.repairer = repairer
         self.asked = []
 
-    async def ask(self, method, request, *, timeout_s):
+    async def call(self, method, request, *, timeout_s):
         assert (method, timeout_s > 0) == ("root.map", True)
         self.asked.append(request.repairing)
         if isinstance(self.repairer, Exception):
@@ -71,7 +71,7 @@ def test_an_intact_fragment_is_replaced_only_by_the_assigned_repairer():
 
 def test_replacement_is_allowed_under_an_older_root_leader():
     _, disk = stored()
-    judge(disk, root.NOT_TOLD)
+    judge(disk, root.NOT_REPORTED)
 
 
 def test_any_storage_node_may_write_a_damaged_or_missing_fragment():

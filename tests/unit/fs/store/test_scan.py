@@ -15,7 +15,7 @@ from cfs.core.segment.record import (
     encode_header,
     place_of,
 )
-from cfs.fs.store.scan import Found, Gap, scan_volume
+from cfs.fs.store.scan import Gap, ScannedRecord, scan_volume
 
 from .rig import DISK_ID, segment_of
 
@@ -67,9 +67,9 @@ def test_damage_hides_only_the_affected_records(*, seed: int, verify: bool):
     at = 0
     for event in events:
         assert event.offset == at
-        at += event.record.span if isinstance(event, Found) else event.length
+        at += event.record.span if isinstance(event, ScannedRecord) else event.length
     assert len(data) <= at < len(data) + ALIGNMENT
-    offsets = {e.offset for e in events if isinstance(e, Found)}
+    offsets = {e.offset for e in events if isinstance(e, ScannedRecord)}
     assert offsets == {
         offset
         for offset, record in records

@@ -34,7 +34,7 @@ from cfs.core.errors import (
     Unavailable,
 )
 from cfs.core.place.group import placement_group_of
-from cfs.fs.store.place import DiskPlace, place_on
+from cfs.fs.store.layout import DiskHandle, lock_disk
 from cfs.fs.store.service import StorageService
 
 from .rig import Rig, segment_of
@@ -73,7 +73,7 @@ class World:
     def random_bytes(self, count: int) -> bytes:
         return self.random.randbytes(count)
 
-    def service(self, *places: DiskPlace, node_id: int = 1, reserve: int = 0) -> StorageService:
+    def service(self, *places: DiskHandle, node_id: int = 1, reserve: int = 0) -> StorageService:
         return StorageService(
             node_id=node_id,
             cluster_id=CLUSTER,
@@ -86,8 +86,8 @@ class World:
         )
 
 
-def memory_place(rig: Rig, name: str = "m0") -> DiskPlace:
-    return DiskPlace(name=name, directory=rig.directory, open_store=rig.open_store)
+def memory_place(rig: Rig, name: str = "m0") -> DiskHandle:
+    return DiskHandle(name=name, directory=rig.directory, open_store=rig.open_store)
 
 
 def serve(service: StorageService, body: Callable[[Any], Awaitable[None]]) -> None:
@@ -307,7 +307,7 @@ def test_a_directory_of_another_cluster_or_node_is_refused(tmp_path: Path):
     async def body(call):
         await call("put", fragment(1), b"x")
 
-    place = place_on(tmp_path)
+    place = lock_disk(tmp_path)
     serve(world.service(place), body)
     with pytest.raises(BaseException) as caught:
         serve(world.service(place, node_id=2), body)
@@ -351,7 +351,7 @@ def test_real_files_survive_a_restart_with_any_index(tmp_path: Path, damage: str
                     await trio.sleep(0.05)
             assert bytes(data) == payload
 
-    place = place_on(tmp_path)
+    place = lock_disk(tmp_path)
     serve(world.service(place), fill)
     file = tmp_path / "index" / "data.mdb"
     if damage == "missing":
@@ -374,7 +374,7 @@ def test_real_files_survive_a_restart_with_any_index(tmp_path: Path, damage: str
 
 def test_a_flipped_byte_in_a_real_volume_is_corrupt(tmp_path: Path):
     world = World(real=True)
-    place = place_on(tmp_path)
+    place = lock_disk(tmp_path)
     service = world.service(place)
 
     async def body(call):

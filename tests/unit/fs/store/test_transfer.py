@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from cfs.core.api.cluster import ClusterMap, Move, Profile
-from cfs.core.api.moving import DropFragments, Fetch, FetchFragments, ListHeld, Proof, SealAt
+from cfs.core.api.moving import DropFragments, FenceAt, Fetch, FetchFragments, ListHeld, Proof
 from cfs.core.api.store import GetFragment, PutFragment
 from cfs.core.code import erasure
 from cfs.core.errors import NotFound, Refused, Unavailable
@@ -47,7 +47,7 @@ class Node:
         self.held_epoch = epoch
 
     async def put(self, _context: Any, request: PutFragment, payload: bytes) -> None:
-        await self.committer.carry_out(
+        await self.committer.submit(
             Put(
                 segment=segment_of(int.from_bytes(request.segment, "big")), index=request.index,
                 data=request.data, parity=request.parity, segment_length=request.segment_length,
@@ -56,7 +56,7 @@ class Node:
             )
         )  # fmt: skip
 
-    async def ask(self, method: str, request: Any) -> Any:
+    async def call(self, method: str, request: Any) -> Any:
         return await self.transfers.handlers[method](None, request, b"")  # type: ignore[arg-type, misc]
 
 
@@ -120,14 +120,14 @@ def test_a_fragment_is_copied_from_its_holder_or_rebuilt_and_read_back() -> None
         new = world.nodes[4]
         for number, holders in ((1, ((1, 0), (2, 1))), (1, ((2, 1), (3, 2)))):
             request = FetchFragments(fragments=(wanted(number, 0, *holders),))
-            (done,) = (await new.ask("store.fetch", request)).fragments
+            (done,) = (await new.call("store.fetch", request)).fragments
             entry = world.nodes[1].disk.find(segment_of(number), 0)
             assert entry is not None
             assert done.digest == transfer.digest_of(entry[1])
         assert done.copied == 0, "it was there already the second time"
         await world.store(2, without=0)
         request = FetchFragments(fragments=(wanted(2, 0, (2, 1), (3, 2)),))
-        (done,) = (await new.ask("store.fetch", request)).fragments
+        (done,) = (await new.call("store.fetch", request)).fragments
         assert done.copied == len(CONTENT) // 2
         assert new.disk.read(segment_of(2), 0, 0, 1000)[1] == CONTENT[:1000]
 
@@ -139,12 +139,12 @@ def test_a_transient_fetch_error_is_distinguished_from_data_loss() -> None:
         await world.store(1, without=0)
         world.down = {2}
         fetch = FetchFragments(fragments=(wanted(1, 0, (2, 1), (3, 2)),))
-        (done,) = (await world.nodes[4].ask("store.fetch", fetch)).fragments
+        (done,) = (await world.nodes[4].call("store.fetch", fetch)).fragments
         assert done.error
         assert not done.lost
         world.down = set()
         fetch = FetchFragments(fragments=(wanted(1, 0, (3, 2)),))
-        (done,) = (await world.nodes[4].ask("store.fetch", fetch)).fragments
+        (done,) = (await world.nodes[4].call("store.fetch", fetch)).fragments
         assert done.lost
 
     play(story)
@@ -159,7 +159,7 @@ def test_only_verified_fragments_of_other_groups_are_dropped() -> None:
         digest = transfer.digest_of(located[1])
         proof = Proof(segment=segment_of(1), index=0, digest=digest)
         with pytest.raises(Refused, match="member"):
-            await old.ask("store.drop", DropFragments(proofs=(proof,)))
+            await old.call("store.drop", DropFragments(proofs=(proof,)))
         group = placement_group_of(segment_of(1), 4)
         coming = Move(group=group, position=0, source=4, target=1, switched=False)
         world.map = ClusterMap(
@@ -167,16 +167,16 @@ def test_only_verified_fragments_of_other_groups_are_dropped() -> None:
             key_version=1, nodes=(), groups=(), placement=((4, 2, 3),) * 4, moves=(coming,),
         )  # fmt: skip
         with pytest.raises(Refused, match="member"):
-            await old.ask("store.drop", DropFragments(proofs=(proof,)))
+            await old.call("store.drop", DropFragments(proofs=(proof,)))
         world.map = ClusterMap(
             epoch=5, cluster_id=b"c", name="c", site=0, shard_count=1, profile=PROFILE,
             key_version=1, nodes=(), groups=(), placement=((4, 2, 3),) * 4,
         )  # fmt: skip
         wrong = Proof(segment=segment_of(1), index=0, digest=b"x" * 16)
-        reply = await old.ask("store.drop", DropFragments(proofs=(wrong,)))
+        reply = await old.call("store.drop", DropFragments(proofs=(wrong,)))
         assert (reply.dropped, reply.kept) == (0, 1)
         assert old.disk.find(segment_of(1), 0) is not None
-        reply = await old.ask("store.drop", DropFragments(proofs=(proof,)))
+        reply = await old.call("store.drop", DropFragments(proofs=(proof,)))
         assert (reply.dropped, reply.kept) == (1, 0)
         assert old.disk.find(segment_of(1), 0) is None
 
@@ -185,7 +185,7 @@ def test_only_verified_fragments_of_other_groups_are_dropped() -> None:
 
 def test_pages_go_through_every_fragment_of_a_group_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "PAGE_ROWS", 3)
-    monkeypatch.setattr(transfer, "PAGE_LOOKED_AT", 7)
+    monkeypatch.setattr(transfer, "PAGE_SCANNED_MAX", 7)
 
     async def story(world: World) -> None:
         for number in range(1, 40):
@@ -194,7 +194,7 @@ def test_pages_go_through_every_fragment_of_a_group_once(monkeypatch: pytest.Mon
             seen: list[bytes] = []
             request = ListHeld(groups=groups, group_count=4)
             while True:
-                reply = await world.nodes[2].ask("store.held", request)
+                reply = await world.nodes[2].call("store.held", request)
                 seen += [row.segment for row in reply.fragments]
                 if reply.end:
                     break
@@ -215,7 +215,7 @@ def test_a_fence_waits_for_earlier_puts() -> None:
     async def story(world: World) -> None:
         node = world.nodes[1]
         await world.store(1)
-        await node.ask("store.seal", SealAt(epoch=9))
+        await node.call("store.seal", FenceAt(epoch=9))
         assert node.held_epoch == 9
         assert node.disk.find(segment_of(1), 0) is not None
 

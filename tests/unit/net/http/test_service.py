@@ -317,7 +317,7 @@ def test_available_tls_records_are_read_in_one_call(
     async def main() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(trio.to_thread.run_sync, peer.sendall, sent)
-            reader = stream.Stream(await stream.secured(ours, contexts[0]))
+            reader = stream.Stream(await stream.accept_tls(ours, contexts[0]))
         if leaves:
             peer.shutdown(socket.SHUT_WR)
         buffer = memoryview(bytearray(2 * len(sent)))

@@ -1,30 +1,30 @@
 """The default FUSE binding: the kernel protocol on /dev/fuse, in pure Python on trio.
 
-opcodes      every request type and its layout
-flags        the flag bits of INIT, OPEN, SETATTR and other requests
-message      decodes requests and encodes replies
-replies      state shared by the handlers, and the kernel's cache timeouts
-attributes   handlers for attributes, extended attributes and statfs
-names        handlers for lookups and namespace changes
-whiteout     RENAME_WHITEOUT, for overlayfs
-directories  handlers for directory listings
-contents     handlers for open files
-spans        handlers for locks, fallocate, lseek and copy_file_range
-controls     the ioctl handler
-file_flags   the ioctls of lsattr and chattr
-operations   the dispatch table
-metering     wraps the dispatch table to collect metrics
-restrictions wraps the dispatch table for subdirectory and read-only mounts
-prefetch     fills the page cache around random reads
-notify       sends cache notifications to the kernel
-signals      detects callers that are being killed
-entries      timeouts and expiry of the kernel's cached directory entries
-revalidation forces lookups of directory entries that a shard is about to change
-retries      detects whether the kernel retries a call after ESTALE
-reopening    makes the second attempt at an open succeed
-session      INIT, the read loop, blocked requests and interrupts
-relay        carries blocked lock requests across a handover
-mountpoint   mounts with mount(2) or fusermount3, and unmounts
-handover     passes a live mount to another process
-mount        serves `Files` at a mount point
+opcodes       every request type and its layout
+flags         the flag bits of INIT, OPEN, SETATTR and other requests
+message       decodes requests and encodes replies
+replies       state shared by the handlers, and the kernel's cache timeouts
+attributes    handlers for attributes, extended attributes and statfs
+names         handlers for lookups and namespace changes
+whiteout      RENAME_WHITEOUT, for overlayfs
+directories   handlers for directory listings
+contents      handlers for open files
+spans         handlers for locks, fallocate, lseek and copy_file_range
+controls      the ioctl handler
+file_flags    the ioctls of lsattr and chattr
+operations    the dispatch table
+metering      wraps the dispatch table to collect metrics
+restrictions  wraps the dispatch table for subdirectory and read-only mounts
+prefetch      fills the page cache around random reads
+notify        sends cache notifications to the kernel
+signals       detects callers that are being killed
+entries       timeouts and expiry of the kernel's cached directory entries
+revalidation  forces lookups of directory entries that a shard is about to change
+retries       detects whether the kernel retries a call after ESTALE
+reopening     makes the second attempt at an open succeed
+session       INIT, the read loop, blocked requests and interrupts
+relay         carries blocked lock requests across a handover
+mountpoint    mounts with mount(2) or fusermount3, and unmounts
+handover      passes a live mount to another process
+mount         serves `Files` at a mount point
 """

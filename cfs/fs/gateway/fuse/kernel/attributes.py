@@ -25,7 +25,7 @@ from cfs.fs.gateway.fuse.invalidate import PAGE
 from cfs.fs.gateway.fuse.kernel import message
 from cfs.fs.gateway.fuse.kernel.flags import GETATTR_FH, SETXATTR_ACL_KILL_SGID, Fattr
 from cfs.fs.gateway.fuse.kernel.message import Request
-from cfs.fs.gateway.fuse.kernel.replies import DONE, Answer, Handlers, done
+from cfs.fs.gateway.fuse.kernel.replies import DONE, HandlerResult, Handlers, done
 from cfs.fs.gateway.fuse.permissions import Origin
 
 BLOCK = 4096
@@ -61,13 +61,13 @@ class Attributes(Handlers):
     extended_setxattr = False
     """The kernel sends SETXATTR in the layout of `Init.SETXATTR_EXT`."""
 
-    def getattr(self, request: Request) -> Answer:
+    def getattr(self, request: Request) -> HandlerResult:
         """Handle the FUSE GETATTR request."""
         ino = request.node
         if not self.invalidator.pending(ino):
             attr = self.files.try_getattr(ino)
-            if attr is not None and not self.invalidator.hides(ino, attr.size):
-                self.inodes.shown(attr)
+            if attr is not None and not self.invalidator.padding_hides(ino, attr.size):
+                self.inodes.reported(attr)
                 return message.attributes(attr, self.files.trust_left_s(ino))
         flags, _, fh = request.fields
         return self._getattr(ino, fh if flags & GETATTR_FH else None)
@@ -75,8 +75,8 @@ class Attributes(Handlers):
     async def _getattr(self, ino: int, fh: int | None) -> bytes:
         began, dropped = trio.current_time(), self.invalidator.pending(ino)
         attr = await self._settled(ino)
-        dropped = dropped or self.invalidator.hides(ino, attr.size)
-        await self.invalidator.grown(ino, attr.size)
+        dropped = dropped or self.invalidator.padding_hides(ino, attr.size)
+        await self.invalidator.before_size(ino, attr.size)
         discarded = dropped or self.replies.overtaken(ino, began)
         if fh is not None and stat.S_ISREG(attr.mode) and discarded:
             await self._force_size(ino, fh, attr.size)
@@ -102,17 +102,17 @@ class Attributes(Handlers):
                 self.inodes.tainted.add(ino)
             await self.invalidator.store(ino, start, data)
 
-    def statx(self, request: Request) -> Answer:
+    def statx(self, request: Request) -> HandlerResult:
         """Handle the FUSE STATX request: the GETATTR fields plus the birth time."""
         return self._statx(request.node)
 
     async def _statx(self, ino: int) -> bytes:
         attr = await self._settled(ino)
-        await self.invalidator.grown(ino, attr.size)
-        self.inodes.shown(attr)
+        await self.invalidator.before_size(ino, attr.size)
+        self.inodes.reported(attr)
         return message.statx(attr, self.attr_s(ino))
 
-    def setattr(self, request: Request) -> Answer:
+    def setattr(self, request: Request) -> HandlerResult:
         """Handle the FUSE SETATTR request."""
         ino, valid = request.node, request.fields[0]
         values = self._values(request.fields)
@@ -122,7 +122,7 @@ class Attributes(Handlers):
         if plain and self.permissions.is_decided(ino, values["mode"]):
             changed = self.files.try_setattr(ino, **values, caller=self.caller(request))
             if changed is not None:
-                return self.told(
+                return self.sized_reply(
                     changed, functools.partial(self.attributes, changed, set_here=True)
                 )
         return self._setattr(request, values)
@@ -167,11 +167,11 @@ class Attributes(Handlers):
                 request, ino, change, mode=values["mode"], uid=values["uid"], gid=values["gid"]
             )
         if valid & _SIZE:
-            await self.around.over(ino)
-            self.inodes.cut(ino, size)
+            await self.prefetcher.wait_idle(ino)
+            self.inodes.truncated(ino, size)
         if owner or valid & _SIZE:
             await self._strip_capability(changed)
-        await self.invalidator.grown(ino, changed.size)
+        await self.invalidator.before_size(ino, changed.size)
         return self.attributes(changed, set_here=True)
 
     # --- privileges
@@ -209,7 +209,7 @@ class Attributes(Handlers):
 
     # --- extended attributes
 
-    def getxattr(self, request: Request) -> Answer:
+    def getxattr(self, request: Request) -> HandlerResult:
         """Handle the FUSE GETXATTR request; a size of 0 queries the value's length."""
         size, ino, name = request.fields[0], request.node, request.names[0]
         caller = self.caller(request)
@@ -219,7 +219,7 @@ class Attributes(Handlers):
     async def _getxattr(self, ino: int, name: bytes, size: int, caller: Caller | None) -> bytes:
         return _sized(await self.files.getxattr(ino, name, caller=caller), size)
 
-    def listxattr(self, request: Request) -> Answer:
+    def listxattr(self, request: Request) -> HandlerResult:
         """Handle the FUSE LISTXATTR request."""
         names = self.files.try_listxattr(request.node)
         return self._listxattr(request) if names is None else self._listed(request, names)
@@ -230,7 +230,7 @@ class Attributes(Handlers):
     def _listed(self, request: Request, names: frozenset[bytes]) -> bytes:
         return _sized(_joined(self.permissions.visible(request, names)), request.fields[0])
 
-    def setxattr(self, request: Request) -> Answer:
+    def setxattr(self, request: Request) -> HandlerResult:
         """Handle the FUSE SETXATTR request."""
         (size, flags), name, data = request.fields, request.names[0], bytes(request.data)
         drops = None
@@ -248,7 +248,7 @@ class Attributes(Handlers):
 
         return done(self.permissions.change_xattr(request, ino, name, change, drops_group_id=drops))
 
-    def removexattr(self, request: Request) -> Answer:
+    def removexattr(self, request: Request) -> HandlerResult:
         """Handle the FUSE REMOVEXATTR request."""
         ino, name = request.node, request.names[0]
 
@@ -259,7 +259,7 @@ class Attributes(Handlers):
 
     # --- the file system
 
-    def statfs(self, request: Request) -> Answer:
+    def statfs(self, request: Request) -> HandlerResult:
         """Handle the FUSE STATFS request."""
         return self._statfs(request.node)
 
@@ -271,7 +271,7 @@ class Attributes(Handlers):
             BLOCK, NAME_BYTES_MAX, BLOCK, 0,
         )  # fmt: skip
 
-    def syncfs(self, request: Request) -> Answer:
+    def syncfs(self, request: Request) -> HandlerResult:
         """Handle the FUSE SYNCFS request by committing all changes."""
         del request
         return self._syncfs()

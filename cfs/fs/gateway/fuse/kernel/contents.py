@@ -17,9 +17,9 @@ import trio
 
 from cfs.core.api.meta import Caller
 from cfs.core.errors import FsError
-from cfs.fs.client.landing import Kept
 from cfs.fs.client.names import is_gone
-from cfs.fs.gateway.fuse.callers import Maker
+from cfs.fs.client.receive_buffer import SlabSlice
+from cfs.fs.gateway.fuse.callers import Creator
 from cfs.fs.gateway.fuse.kernel import message
 from cfs.fs.gateway.fuse.kernel.attributes import Attributes
 from cfs.fs.gateway.fuse.kernel.flags import (
@@ -30,7 +30,14 @@ from cfs.fs.gateway.fuse.kernel.flags import (
     Fopen,
 )
 from cfs.fs.gateway.fuse.kernel.message import Request
-from cfs.fs.gateway.fuse.kernel.replies import DONE, Answer, Handlers, Later, Replies, done
+from cfs.fs.gateway.fuse.kernel.replies import (
+    DONE,
+    HandlerResult,
+    Handlers,
+    PendingReply,
+    Replies,
+    done,
+)
 from cfs.fs.gateway.fuse.permissions import Origin
 
 _KEEP_CACHE = int(Fopen.KEEP_CACHE)
@@ -51,7 +58,7 @@ class Contents(Handlers):
     def __init__(self, replies: Replies, attributes: Attributes) -> None:
         super().__init__(replies)
         self.privileged, self.strip = attributes.privileged, attributes.strip
-        self.landing = self.files.client.landing
+        self.receive_buffer = self.files.client.receive_buffer
         self.releasing: dict[int, list[trio.Event]] = {}
 
     def _opened(self, fh: int, ino: int, flags: int) -> bytes:
@@ -64,13 +71,13 @@ class Contents(Handlers):
             reply_flags |= _KEEP_CACHE
         return message.OPEN_OUT.pack(fh, reply_flags, 0)
 
-    def open(self, request: Request) -> Answer:
+    def open(self, request: Request) -> HandlerResult:
         """Handle the FUSE OPEN request, including O_TRUNC."""
         ino = request.node
         flags, fuse_flags = request.fields  # an append-only file opens only with O_APPEND
         caller = self.caller(request)
         again = self.reopening.arrived(request.pid) == ino
-        filled = self.around.busy(ino) and flags & _CHANGING
+        filled = self.prefetcher.busy(ino) and flags & _CHANGING
         fh = None if filled else self.files.try_open(ino, flags, caller=caller)
         if fh is not None:
             return self._opened(fh, ino, flags)
@@ -78,7 +85,7 @@ class Contents(Handlers):
         # the same inode again: it is opened by its descriptor, and no lookup will find another
         return opening if again else self._open_or_refuse(opening, ino, request.pid)
 
-    async def _open_or_refuse(self, opening: Later, ino: int, thread: int) -> bytes:
+    async def _open_or_refuse(self, opening: PendingReply, ino: int, thread: int) -> bytes:
         """Answer ESTALE for a file that is gone, so that the kernel looks its name up again."""
         try:
             return await opening
@@ -92,19 +99,19 @@ class Contents(Handlers):
         ids = self.permissions.callers.squash or bool(fuse_flags & OPEN_KILL_SUIDGID)
         fh = await self.files.open(ino, flags, caller=caller, drop_ids=ids)
         if flags & os.O_TRUNC:
-            self.inodes.cut(ino, 0)
+            self.inodes.truncated(ino, 0)
             await self.strip(ino)
         if flags & _CHANGING:
-            await self.around.over(ino)
+            await self.prefetcher.wait_idle(ino)
         return self._opened(fh, ino, flags)
 
-    def create(self, request: Request) -> Answer:
+    def create(self, request: Request) -> HandlerResult:
         """Handle the FUSE CREATE request."""
         flags, mode, umask, _ = request.fields
         flags &= self.open_flags
-        maker = self.maker(request, mode)
+        creator = self.creator(request, mode)
         created = self.files.try_create_file(
-            request.node, request.names[0], mode, flags, umask=umask, **maker
+            request.node, request.names[0], mode, flags, umask=umask, **creator
         )
         if created is not None:
             fh, attr = created
@@ -112,44 +119,46 @@ class Contents(Handlers):
             return entry + self._opened(fh, attr.ino, flags)
         return self._create(request, mode, flags, umask)
 
-    def tmpfile(self, request: Request) -> Answer:
+    def tmpfile(self, request: Request) -> HandlerResult:
         """Handle the FUSE TMPFILE request: create an unnamed file."""
         flags, mode, umask, _ = request.fields
         flags &= self.open_flags
-        return self._tmpfile(request.node, mode, flags, umask, self.maker(request, mode))
+        return self._tmpfile(request.node, mode, flags, umask, self.creator(request, mode))
 
-    async def _tmpfile(self, parent: int, mode: int, flags: int, umask: int, maker: Maker) -> bytes:
-        fh, attr = await self.files.create_unnamed(parent, mode, flags, umask=umask, **maker)
+    async def _tmpfile(
+        self, parent: int, mode: int, flags: int, umask: int, creator: Creator
+    ) -> bytes:
+        fh, attr = await self.files.create_unnamed(parent, mode, flags, umask=umask, **creator)
         opened = self._opened(fh, attr.ino, flags)
         return self.entry(attr, parent, b"") + opened
 
     async def _create(self, request: Request, mode: int, flags: int, umask: int) -> bytes:
         parent, name = request.node, request.names[0]
         fh, attr = await self.permissions.create_file(request, (parent, name), mode, flags, umask)
-        await self.around.over(attr.ino)  # the file may already have existed
+        await self.prefetcher.wait_idle(attr.ino)  # the file may already have existed
         opened = self._opened(fh, attr.ino, flags)
         return self.entry(attr, parent, name) + opened
 
-    def read(self, request: Request) -> Answer:
+    def read(self, request: Request) -> HandlerResult:
         """Handle the FUSE READ request."""
         fh, offset, size, *_ = request.fields
         data = self.files.try_read(fh, offset, size)
         if data is None:
             return self._read(request.node, fh, offset, size, request.pid)
         if len(data) < size:
-            self.inodes.ended(request.node, offset + len(data), request.pid)
+            self.inodes.padded(request.node, offset + len(data), request.pid)
         return data
 
     async def _read(self, ino: int, fh: int, offset: int, size: int, reader: int) -> bytes:
-        self.around.fetched(ino, fh, offset, size)
+        self.prefetcher.fetched(ino, fh, offset, size)
         data = await self.files.read_to_end(fh, offset, size)
         if len(data) < size:
-            self.inodes.ended(ino, offset + len(data), reader)
+            self.inodes.padded(ino, offset + len(data), reader)
         if self.files.lease_epoch(ino) is None:
             self.inodes.tainted.add(ino)
         return data
 
-    def write(self, request: Request) -> Answer:
+    def write(self, request: Request) -> HandlerResult:
         """Handle the FUSE WRITE request."""
         fh, offset, size, flags, _, opened, _ = request.fields
         data = request.data
@@ -159,15 +168,15 @@ class Contents(Handlers):
         placed = flags & WRITE_CACHE != 0
         ids = flags & WRITE_KILL_SUIDGID != 0 or self.permissions.callers.squash
         if not self.privileged(ino, ids=ids):
-            written = self.files.try_write(fh, offset, data, self.landing, placed=placed)
+            written = self.files.try_write(fh, offset, data, self.receive_buffer, placed=placed)
             if written is not None:
-                answer = message.WRITE_OUT.pack(written, 0)
+                reply = message.WRITE_OUT.pack(written, 0)
                 if self._is_hidden(ino, fh, offset + written, opened) and not (
                     self.drops_first and self.inodes.dropped_by(ino, request.pid)
                 ):
-                    return self._reply_when_visible(ino, fh, answer)
-                return answer
-        held = self.landing.keep(size) or bytes(data)
+                    return self._reply_when_visible(ino, fh, reply)
+                return reply
+        held = self.receive_buffer.keep(size) or bytes(data)
         return self._write(
             ino, fh, offset, held, placed=placed, ids=ids, origin=request, opened=opened
         )
@@ -180,20 +189,20 @@ class Contents(Handlers):
         """
         handle = self.files.handle(fh)
         if (handle.flags | opened) & _BYPASS_CACHE:
-            return self.invalidator.hides(ino, handle.file.size)
+            return self.invalidator.padding_hides(ino, handle.file.size)
         self.inodes.filled(ino, end)
         return False
 
-    async def _reply_when_visible(self, ino: int, fh: int, answer: bytes) -> bytes:
-        await self.invalidator.grown(ino, self.files.handle(fh).file.size)
-        return answer
+    async def _reply_when_visible(self, ino: int, fh: int, reply: bytes) -> bytes:
+        await self.invalidator.before_size(ino, self.files.handle(fh).file.size)
+        return reply
 
     async def _write(
         self,
         ino: int,
         fh: int,
         offset: int,
-        data: bytes | Kept,
+        data: bytes | SlabSlice,
         *,
         placed: bool,
         ids: bool,
@@ -207,18 +216,18 @@ class Contents(Handlers):
             written = await self.files.write(fh, offset, data, placed=placed)
         finally:
             self.invalidator.write_ends(ino)
-        answer = message.WRITE_OUT.pack(written, 0)
+        reply = message.WRITE_OUT.pack(written, 0)
         hidden = self._is_hidden(ino, fh, offset + written, opened)
-        return await self._reply_when_visible(ino, fh, answer) if hidden else answer
+        return await self._reply_when_visible(ino, fh, reply) if hidden else reply
 
-    def flush(self, request: Request) -> Answer:
+    def flush(self, request: Request) -> HandlerResult:
         """Handle FUSE FLUSH: one descriptor closes, releasing its process's POSIX locks."""
         fh, _, _, owner = request.fields
         if self.files.try_flush(fh, owner):
             return DONE
         return done(self.files.flush(fh, owner))
 
-    def release(self, request: Request) -> Answer:
+    def release(self, request: Request) -> HandlerResult:
         """Handle FUSE RELEASE, sent asynchronously after the last descriptor is closed."""
         fh, ino = request.fields[0], request.node
         if self.files.try_release(fh):
@@ -241,7 +250,7 @@ class Contents(Handlers):
         for finished in list(self.releasing.get(ino, ())):
             await finished.wait()
 
-    def fsync(self, request: Request) -> Answer:
+    def fsync(self, request: Request) -> HandlerResult:
         """Handle the FUSE FSYNC request."""
         fh, flags, _ = request.fields
         if self.files.try_fsync(fh):

@@ -22,8 +22,8 @@ from cfs.core.ids import ROOT_INO
 from cfs.fs.gateway.fuse.callers import Capability
 from cfs.fs.gateway.fuse.kernel import file_flags
 from cfs.fs.gateway.fuse.kernel.message import Request
-from cfs.fs.gateway.fuse.kernel.replies import Answer, Handlers
-from cfs.fs.gateway.fuse.orders import ORDER_BYTES_MAX, carry_out
+from cfs.fs.gateway.fuse.kernel.replies import HandlerResult, Handlers
+from cfs.fs.gateway.fuse.orders import ORDER_BYTES_MAX, execute
 
 _LOG = structlog.get_logger()
 
@@ -51,7 +51,7 @@ def unpack(buffer: bytes) -> bytes:
 class Controls(Handlers):
     """The FUSE handler for ioctls."""
 
-    def ioctl(self, request: Request) -> Answer:
+    def ioctl(self, request: Request) -> HandlerResult:
         """Handle the FUSE IOCTL request."""
         command = request.fields[2]
         if command == SYNC:
@@ -95,5 +95,5 @@ class Controls(Handlers):
 
     async def _order(self, directory: int, caller: Caller | None, buffer: bytes) -> bytes:
         root = self.replies.root or int(ROOT_INO)
-        answer = await carry_out(self.files, root, directory, caller, unpack(buffer))
-        return _OUT.pack(0, 0, 0, 0) + pack(answer)
+        reply = await execute(self.files, root, directory, caller, unpack(buffer))
+        return _OUT.pack(0, 0, 0, 0) + pack(reply)

@@ -18,12 +18,12 @@ from operator import attrgetter
 
 from cfs.core.api.meta import Caller
 from cfs.core.errors import FsError
-from cfs.fs.client.inodes.name import Name
+from cfs.fs.client.inodes.name import CachedEntry
 from cfs.fs.client.listing import Listed
 from cfs.fs.gateway.fuse.kernel import message
 from cfs.fs.gateway.fuse.kernel.flags import Fopen
 from cfs.fs.gateway.fuse.kernel.message import DIRENT_SIZE, ENTRY_SIZE, NO_ENTRY, Request
-from cfs.fs.gateway.fuse.kernel.replies import DONE, Answer, Handlers, Replies, done
+from cfs.fs.gateway.fuse.kernel.replies import DONE, HandlerResult, Handlers, Replies, done
 
 COOKIE_START, COOKIE_SELF, COOKIE_PARENT = 0, 1, 2
 """Readdir cookies for the start, after `.` and after `..`. Real entries have larger ones."""
@@ -109,7 +109,7 @@ class Directories(Handlers):
         except KeyError:
             raise FsError(errno.EBADF) from None
 
-    def opendir(self, request: Request) -> Answer:
+    def opendir(self, request: Request) -> HandlerResult:
         """Handle the FUSE OPENDIR request."""
         ino = request.node
         caller = self.caller(request)
@@ -129,22 +129,22 @@ class Directories(Handlers):
             reply_flags |= _CACHE_DIR
         return message.OPEN_OUT.pack(handle, reply_flags, 0)
 
-    def listed(self, handle: int, ino: int) -> None:
+    def restore_handle(self, handle: int, ino: int) -> None:
         """Register a directory handle inherited from the previous mount daemon."""
         self.listings[handle] = _Listing(ino)
 
-    def releasedir(self, request: Request) -> Answer:
+    def releasedir(self, request: Request) -> HandlerResult:
         """Handle the FUSE RELEASEDIR request."""
         handle = request.fields[0]
         self.listings.pop(handle, None)
         self.files.try_releasedir(handle)
         return DONE
 
-    def fsyncdir(self, request: Request) -> Answer:
+    def fsyncdir(self, request: Request) -> HandlerResult:
         """Handle the FUSE FSYNCDIR request."""
         return done(self.files.fsyncdir(request.fields[0]))
 
-    def readdir(self, request: Request) -> Answer:
+    def readdir(self, request: Request) -> HandlerResult:
         """Handle the FUSE READDIR request: entries without attributes."""
         handle, cookie, size, *_ = request.fields
         listing = self._listing_of(handle)
@@ -161,7 +161,7 @@ class Directories(Handlers):
         self._add_names(page, names, cookie if cookie > COOKIE_PARENT else 0)
         return page.encode()
 
-    def readdirplus(self, request: Request) -> Answer:
+    def readdirplus(self, request: Request) -> HandlerResult:
         """Handle FUSE READDIRPLUS: entries with attributes, each counted as a LOOKUP."""
         handle, cookie, size, *_ = request.fields
         listing = self._listing_of(handle)
@@ -220,7 +220,7 @@ class Directories(Handlers):
         return True
 
     @staticmethod
-    def _add_names(page: _Page, names: list[Name], cookie: int) -> None:
+    def _add_names(page: _Page, names: list[CachedEntry], cookie: int) -> None:
         first = bisect_right(names, cookie, key=_COOKIE) if cookie else 0
         for index in range(first, len(names)):
             name = names[index]
@@ -236,10 +236,10 @@ class Directories(Handlers):
             if attr is None or not page.fits(name):
                 return
             entry = NO_ENTRY
-            if not self.invalidator.hides(ino, attr.size):
+            if not self.invalidator.padding_hides(ino, attr.size):
                 self.inodes.looked_up(ino)
-                self.inodes.shown(attr)
-                name_s = self.entries.give(parent, name, left_s, raced=None)
+                self.inodes.reported(attr)
+                name_s = self.entries.grant_timeout(parent, name, left_s, raced=None)
                 entry = message.entry(attr, name_s, self.attr_s(ino))
             page.add(ino, listed.cookie, listed.kind, name, entry)
 
@@ -253,7 +253,7 @@ class Directories(Handlers):
                 if not page.fits(listed.name):
                     return False
                 entry = NO_ENTRY
-                size_is_safe = attr is not None and not self.invalidator.hides(
+                size_is_safe = attr is not None and not self.invalidator.padding_hides(
                     listed.ino, attr.size
                 )
                 if page.plus and attr is not None and size_is_safe:

@@ -76,7 +76,7 @@ class Entries:
         """By thread: the entries of its last refused change, and the deadline for its retry."""
         self._pauses: dict[int, tuple[float, float]] = {}
 
-    def give(self, parent: int, name: bytes, left_s: float, *, raced: int | None) -> float:
+    def grant_timeout(self, parent: int, name: bytes, left_s: float, *, raced: int | None) -> float:
         """Record and return a directory entry's cache timeout in seconds.
 
         The timeout is at most `left_s`, the guaranteed remainder of the lease. `raced` is the
@@ -102,7 +102,7 @@ class Entries:
             self._raced.setdefault(parent, {})[name] = now, raced
         return timeout_s
 
-    async def ask_anew(
+    async def begin_change(
         self, names: Collection[Name], pid: int, *, retried: Callable[[int], bool] = lambda _: True
     ) -> None:
         """Wait until these entries are uncached in the kernel; they stay so until `changed`.
@@ -139,7 +139,7 @@ class Entries:
         """Whether any change that was refused with ESTALE still awaits its retry."""
         return bool(self._refused)
 
-    def came(self, names: Collection[Name], pid: int) -> None:
+    def record_retry(self, names: Collection[Name], pid: int) -> None:
         """Record a change that bypassed `begin_change`, since it may be an awaited retry.
 
         A retry completes immediately if its directory was delegated in the meantime.
@@ -184,7 +184,7 @@ class Entries:
                 await self._send_expiry(parent, late)
         self._drop(parent, cached)
 
-    async def over(self) -> None:
+    async def wait_expired(self) -> None:
         """Wait until all directory entries cached before this call have timed out."""
         deadlines = [until for names in self._given.values() for until in names.values()]
         await trio.sleep_until(max(deadlines, default=0.0))

@@ -74,10 +74,10 @@ class Request:
         self.data: memoryview
 
 
-def decode(buffer: memoryview, count: int, landed: memoryview | None = None) -> Request:
+def decode(buffer: memoryview, count: int, tail: memoryview | None = None) -> Request:
     """Decode a FUSE request of `count` bytes. Raises Malformed.
 
-    `landed` is the part after the first `HEAD_BYTES`, if it was read into a separate buffer. The
+    `tail` is the part after the first `HEAD_BYTES`, if it was read into a separate buffer. The
     data of a WRITE is not copied out of it.
     """
     if count < _HEADER_SIZE:
@@ -87,8 +87,8 @@ def decode(buffer: memoryview, count: int, landed: memoryview | None = None) -> 
     if length != count or end < _HEADER_SIZE:
         raise Malformed(f"a request of {count} bytes declares a length of {length}", unique=unique)
     request = Request(opcode, unique, node, uid, gid, pid)
-    if landed is not None and opcode != _WRITE:
-        buffer = memoryview(b"".join((buffer, landed)))
+    if tail is not None and opcode != _WRITE:
+        buffer = memoryview(b"".join((buffer, tail)))
     layout = LAYOUTS.get(opcode)
     at = _HEADER_SIZE
     if layout is not None:
@@ -104,24 +104,24 @@ def decode(buffer: memoryview, count: int, landed: memoryview | None = None) -> 
                 raise Malformed(f"request {opcode} has an unterminated name", unique=unique)
             request.names = parts
             at = end - len(parts[names])
-    if landed is not None and opcode == _WRITE:
-        request.data = landed[: end - at]
+    if tail is not None and opcode == _WRITE:
+        request.data = tail[: end - at]
     else:
         request.data = buffer[at:end]
     return request
 
 
-def answer(unique: int, body: bytes) -> bytes:
+def success_reply(unique: int, body: bytes) -> bytes:
     """Encode a successful FUSE reply, header included."""
     return OUT.pack(16 + len(body), 0, unique) + body
 
 
-def head(unique: int, size: int) -> bytes:
+def reply_header(unique: int, size: int) -> bytes:
     """Encode the header of a reply whose `size`-byte body is written separately."""
     return OUT.pack(16 + size, 0, unique)
 
 
-def refusal(unique: int, errno: int) -> bytes:
+def error_reply(unique: int, errno: int) -> bytes:
     """Encode a FUSE error reply."""
     return OUT.pack(16, -errno, unique)
 
@@ -147,7 +147,7 @@ def entry(attr: Attr, entry_s: float, attr_s: float) -> bytes:
     )  # fmt: skip
 
 
-def absence(entry_s: float) -> bytes:
+def negative_entry(entry_s: float) -> bytes:
     """Encode a negative directory entry; the cache timeout is in seconds."""
     whole = int(entry_s)
     return _ENTRY.pack(0, 0, whole, 0, int((entry_s - whole) * _NS), 0, *_NO_ATTR)

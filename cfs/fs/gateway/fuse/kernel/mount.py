@@ -19,13 +19,20 @@ from cfs.core.ids import ROOT_INO
 from cfs.fs.client.client import NoKernel
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.fuse.attachment import MountOptions, abort, device_of, raise_readahead
-from cfs.fs.gateway.fuse.callers import ROOT_NODE, Callers, outward
+from cfs.fs.gateway.fuse.callers import ROOT_NODE, Callers, with_root_node
 from cfs.fs.gateway.fuse.invalidate import Invalidator
-from cfs.fs.gateway.fuse.kernel import narrowed
-from cfs.fs.gateway.fuse.kernel.door import IDMAP_FEATURE, PATIENCE_S, Door, Hello, State, Taken
+from cfs.fs.gateway.fuse.kernel import restrictions
 from cfs.fs.gateway.fuse.kernel.entries import Entries
 from cfs.fs.gateway.fuse.kernel.flags import Init
-from cfs.fs.gateway.fuse.kernel.measured import Meter
+from cfs.fs.gateway.fuse.kernel.handover import (
+    DRAIN_TIMEOUT_S,
+    IDMAP_FEATURE,
+    HandoverSocket,
+    Hello,
+    InheritedMount,
+    State,
+)
+from cfs.fs.gateway.fuse.kernel.metering import Meter
 from cfs.fs.gateway.fuse.kernel.mountpoint import Mountpoint, attach
 from cfs.fs.gateway.fuse.kernel.notify import Notifier
 from cfs.fs.gateway.fuse.kernel.operations import Operations
@@ -35,7 +42,7 @@ from cfs.fs.gateway.fuse.known_inodes import Inodes
 
 _LOG = structlog.get_logger()
 
-ANSWER_S = 2.0
+SHUTDOWN_GRACE_S = 2.0
 """Grace period for in-flight requests when the mount shuts down."""
 WRITE_BACK_S = 20.0
 """Timeout for the kernel to write back dirty pages when a signal stops the mount."""
@@ -46,8 +53,8 @@ async def serve_mount(
     mountpoint: str,
     *,
     options: MountOptions,
-    door: Door | None = None,
-    taken: Taken | None = None,
+    handover: HandoverSocket | None = None,
+    taken: InheritedMount | None = None,
     meter: Meter | None = None,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
@@ -71,26 +78,26 @@ async def serve_mount(
     invalidator = operations.replies.invalidator
     if taken is not None:
         operations.restore(taken.state)
-    transfer = Leaving(files, operations, session, notifier)
+    transfer = MountTransfer(files, operations, session, notifier)
     try:
         async with trio.open_nursery() as nursery:
             invalidator.start(nursery)
             files.attach(invalidator)
-            nursery.start_soon(operations.replies.around.run)
+            nursery.start_soon(operations.replies.prefetcher.run)
             if options.signals:
                 await nursery.start(_end_on_signal, nursery.cancel_scope, mounted.write_back)
             nursery.start_soon(raise_readahead, mountpoint, device, operations.initialized)
             task_status.started()
-            if door is not None:
-                await nursery.start(door.run, session.pause)
+            if handover is not None:
+                await nursery.start(handover.run, session.pause)
             if taken is not None:
-                transfer.take_up(taken.state)
+                transfer.resume(taken.state)
             async with trio.open_nursery() as waiting:
                 while await session.serve(waiting):
-                    assert door is not None
-                    await door.hand(transfer.prepare, *mounted.descriptors())
-                    transfer.stay()
-                waiting.cancel_scope.deadline = trio.current_time() + ANSWER_S
+                    assert handover is not None
+                    await handover.hand_over(transfer.prepare, *mounted.descriptors())
+                    transfer.abort()
+                waiting.cancel_scope.deadline = trio.current_time() + SHUTDOWN_GRACE_S
             files.attach(NoKernel())
             await invalidator.stop(functools.partial(abort, device))
             nursery.cancel_scope.cancel()
@@ -109,9 +116,9 @@ def build(
     inodes = Inodes(options.root)
     inodes.report_to(files.client.unlinked)
     notifier = Notifier(device)
-    entries = Entries(outward(options.root, notifier.expire))
+    entries = Entries(with_root_node(options.root, notifier.expire))
     invalidator = Invalidator(
-        inodes, outward(options.root, notifier.drop), entries.end, notifier.store
+        inodes, with_root_node(options.root, notifier.drop), entries.end, notifier.store
     )
     operations = Operations(files, inodes, invalidator, entries)
     operations.replies.permissions.callers = Callers(squash=options.root_squash)
@@ -122,14 +129,16 @@ def build(
         wanted = wanted | Init.WRITEBACK_CACHE
     table = operations.table()
     if options.read_only:
-        table = narrowed.read_only(table)
+        table = restrictions.read_only(table)
     if options.root != ROOT_INO:
         operations.replies.root = options.root
-        table = narrowed.confined(table, options.root, inodes)
+        table = restrictions.confined(table, options.root, inodes)
         wanted &= ~Init.EXPORT_SUPPORT
     if meter is not None:
         table = meter.wrap(table)
-    session = Relay(device, table, files.client.landing, wanted=wanted, agreed=operations.agreed)
+    session = Relay(
+        device, table, files.client.receive_buffer, wanted=wanted, agreed=operations.agreed
+    )
     return operations, session, notifier
 
 
@@ -150,7 +159,7 @@ async def _end_on_signal(
             return
 
 
-class Leaving:
+class MountTransfer:
     """Prepares a mount for handover to another daemon, and resumes it on either side."""
 
     def __init__(
@@ -167,7 +176,7 @@ class Leaving:
         Raises CfsError if a handover is currently impossible. Call `abort` if no successor takes
         the mount.
         """
-        deadline = trio.current_time() + PATIENCE_S
+        deadline = trio.current_time() + DRAIN_TIMEOUT_S
         operations = self._operations
         if operations.flags & Init.ALLOW_IDMAP and IDMAP_FEATURE not in successor.features.split():
             raise Refused(
@@ -182,27 +191,27 @@ class Leaving:
                 "version cannot resume their requests on this kernel; stop them, or "
                 "unmount and mount again"
             )
-        await operations.replies.around.pause()
+        await operations.replies.prefetcher.pause()
         handed = await self._files.hand_over(deadline)
         counts = operations.replies.inodes.counts()
         # the successor will not receive recalls for these leases, so expire the kernel's caches now
         await trio.to_thread.run_sync(self._notifier.drop_attributes, [ROOT_NODE, *counts])
-        await operations.replies.entries.over()
+        await operations.replies.entries.wait_expired()
         return State(
             files=handed,
             agreed=operations.flags,
             counts=counts,
-            tainted=operations.replies.inodes.doubtful(),
+            tainted=operations.replies.inodes.with_pages(),
             root=operations.replies.root or ROOT_INO,
             unanswered=unanswered,
         )
 
-    def stay(self) -> None:
+    def abort(self) -> None:
         """Resume service after a failed handover. The next `serve` restarts blocked requests."""
         self._files.keep_on()
-        self._operations.replies.around.paused = False
+        self._operations.replies.prefetcher.paused = False
 
-    def take_up(self, state: State) -> None:
+    def resume(self, state: State) -> None:
         """Resume the requests that the previous daemon read but did not answer."""
         if state.unanswered is not None:
             self._session.unanswered = state.unanswered

@@ -154,7 +154,7 @@ def _run_fusermount(path: str, options: MountOptions) -> int:
         detach(path, lazily=True)
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        command = [_FUSERMOUNT, "-o", ",".join(sorted(options.words())), "--", path]
+        command = [_FUSERMOUNT, "-o", ",".join(sorted(options.option_strings())), "--", path]
         result = subprocess.run(  # noqa: S603 fixed words and a path
             command, env={**os.environ, "_FUSE_COMMFD": str(theirs.fileno())}, check=False,
             pass_fds=(theirs.fileno(),), capture_output=True, text=True,

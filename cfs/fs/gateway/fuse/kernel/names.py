@@ -13,12 +13,12 @@ from collections.abc import Awaitable, Callable
 
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
-from cfs.fs.client.names import LOOKS_MAX, RENAME_EXCHANGE, RENAME_NOREPLACE, is_gone
-from cfs.fs.client.numbers import PAST
+from cfs.fs.client.names import LOOKUP_ATTEMPTS_MAX, RENAME_EXCHANGE, RENAME_NOREPLACE, is_gone
+from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.fs.gateway.fuse.kernel import message, whiteout
 from cfs.fs.gateway.fuse.kernel.message import FORGET_ONE, Request
 from cfs.fs.gateway.fuse.kernel.reopening import RETRY_S
-from cfs.fs.gateway.fuse.kernel.replies import DONE, Answer, Handlers
+from cfs.fs.gateway.fuse.kernel.replies import DONE, HandlerResult, Handlers
 from cfs.fs.gateway.fuse.permissions import Name
 
 _RENAME = RENAME_NOREPLACE | RENAME_EXCHANGE
@@ -27,7 +27,7 @@ _RENAME = RENAME_NOREPLACE | RENAME_EXCHANGE
 class Names(Handlers):
     """FUSE handlers that look up, create, remove and rename directory entries."""
 
-    def lookup(self, request: Request) -> Answer:
+    def lookup(self, request: Request) -> HandlerResult:
         """Handle the FUSE LOOKUP request."""
         parent, name = request.node, request.names[0]
         caller = self.caller(request)
@@ -35,9 +35,9 @@ class Names(Handlers):
             return self._lookup(self._find_and_keep, parent, name, caller, request.pid)
         if caller is None and self.files.is_absent(parent, name):
             # fast path: a negative lookup precedes every file creation
-            timeout_s = self.entries.give(parent, name, self.attr_s(parent), raced=None)
+            timeout_s = self.entries.grant_timeout(parent, name, self.attr_s(parent), raced=None)
             if timeout_s:
-                return message.absence(timeout_s)
+                return message.negative_entry(timeout_s)
         try:
             attr = self.files.try_lookup(parent, name, caller=caller)
         except FsError as error:
@@ -47,13 +47,13 @@ class Names(Handlers):
         if attr is None:
             return self._lookup(self.files.lookup, parent, name, caller, request.pid)
         entry = functools.partial(self.entry, attr, parent, name, thread=request.pid)
-        return self.told(attr, entry)
+        return self.sized_reply(attr, entry)
 
     async def _find_and_keep(self, parent: int, name: bytes, *, caller: Caller | None) -> Attr:
         """Look a name up, and keep a file from being reclaimed before it is opened."""
-        for _ in range(LOOKS_MAX):
+        for _ in range(LOOKUP_ATTEMPTS_MAX):
             attr = await self.files.lookup(parent, name, caller=caller)
-            if not stat.S_ISREG(attr.mode) or attr.ino >= PAST:
+            if not stat.S_ISREG(attr.mode) or attr.ino >= SNAPSHOT_BIT:
                 break
             try:
                 await self.files.keep(attr.ino, RETRY_S)
@@ -73,7 +73,7 @@ class Names(Handlers):
             if error.errno != errno.ENOENT:
                 raise
             return self._absent(parent, name, error)
-        await self.invalidator.grown(attr.ino, attr.size)
+        await self.invalidator.before_size(attr.ino, attr.size)
         return self.entry(attr, parent, name, thread=thread)
 
     def _absent(self, parent: int, name: bytes, error: FsError) -> bytes:
@@ -81,74 +81,74 @@ class Names(Handlers):
         timeout_s = self.replies.entry_s(parent, name, 0)
         if not timeout_s:
             raise error
-        return message.absence(timeout_s)
+        return message.negative_entry(timeout_s)
 
     async def _created(self, creation: Awaitable[Attr], parent: int, name: bytes) -> bytes:
         attr = await creation
-        await self.invalidator.grown(attr.ino, attr.size)
+        await self.invalidator.before_size(attr.ino, attr.size)
         return self.entry(attr, parent, name)
 
-    def forget(self, request: Request) -> Answer:
+    def forget(self, request: Request) -> HandlerResult:
         """Handle the FUSE FORGET request."""
         self.inodes.forget(((request.node, request.fields[0]),))
         return None
 
-    def batch_forget(self, request: Request) -> Answer:
+    def batch_forget(self, request: Request) -> HandlerResult:
         """Handle the FUSE BATCH_FORGET request."""
         size = FORGET_ONE.size * request.fields[0]
         self.inodes.forget(FORGET_ONE.iter_unpack(request.data[:size]))
         return None
 
-    def readlink(self, request: Request) -> Answer:
+    def readlink(self, request: Request) -> HandlerResult:
         """Handle the FUSE READLINK request."""
         target = self.files.try_readlink(request.node)
         return self.files.readlink(request.node) if target is None else target
 
-    def symlink(self, request: Request) -> Answer:
+    def symlink(self, request: Request) -> HandlerResult:
         """Handle the FUSE SYMLINK request."""
         name, target = request.names[0], request.names[1]
-        maker = self.maker(request)
+        creator = self.creator(request)
         mode = stat.S_IFLNK | 0o777
-        created = self.files.try_create(request.node, name, mode, target=target, **maker)
+        created = self.files.try_create(request.node, name, mode, target=target, **creator)
         if created is not None:
             return self.entry(created, request.node, name)
-        creation = self.files.symlink(request.node, name, target, **maker)
+        creation = self.files.symlink(request.node, name, target, **creator)
         return self._created(creation, request.node, name)
 
-    def mknod(self, request: Request) -> Answer:
+    def mknod(self, request: Request) -> HandlerResult:
         """Handle the FUSE MKNOD request."""
         mode, rdev, umask, _ = request.fields
-        parent, name, maker = request.node, request.names[0], self.maker(request, mode)
-        creation = self.files.mknod(parent, name, mode, rdev, umask=umask, **maker)
+        parent, name, creator = request.node, request.names[0], self.creator(request, mode)
+        creation = self.files.mknod(parent, name, mode, rdev, umask=umask, **creator)
         return self._created(creation, parent, name)
 
-    def mkdir(self, request: Request) -> Answer:
+    def mkdir(self, request: Request) -> HandlerResult:
         """Handle the FUSE MKDIR request."""
         mode, umask = stat.S_IFDIR | stat.S_IMODE(request.fields[0]), request.fields[1]
-        parent, name, maker = request.node, request.names[0], self.maker(request)
-        created = self.files.try_create(parent, name, mode, umask=umask, **maker)
+        parent, name, creator = request.node, request.names[0], self.creator(request)
+        created = self.files.try_create(parent, name, mode, umask=umask, **creator)
         if created is not None:
             return self.entry(created, parent, name)
-        creation = self.files.mkdir(parent, name, mode, umask=umask, **maker)
+        creation = self.files.mkdir(parent, name, mode, umask=umask, **creator)
         return self._created(creation, parent, name)
 
-    def link(self, request: Request) -> Answer:
+    def link(self, request: Request) -> HandlerResult:
         """Handle the FUSE LINK request."""
         ino, parent, name = request.fields[0], request.node, request.names[0]
         caller = self.caller(request)
         linked = self.files.try_link(ino, parent, name, caller=caller)
         if linked is not None:
-            return self.told(linked, functools.partial(self.entry, linked, parent, name))
+            return self.sized_reply(linked, functools.partial(self.entry, linked, parent, name))
         return self._created(self.files.link(ino, parent, name, caller=caller), parent, name)
 
-    def unlink(self, request: Request) -> Answer:
+    def unlink(self, request: Request) -> HandlerResult:
         """Handle the FUSE UNLINK request."""
         name, caller = (request.node, request.names[0]), self.caller(request)
         if self._is_decided(name) and self.files.try_unlink(*name, caller=caller):
             return DONE
         return self._remove(request, functools.partial(self.files.unlink, *name), name)
 
-    def rmdir(self, request: Request) -> Answer:
+    def rmdir(self, request: Request) -> HandlerResult:
         """Handle the FUSE RMDIR request."""
         name, caller = (request.node, request.names[0]), self.caller(request)
         if self._is_decided(name) and self.files.try_rmdir(*name, caller=caller):
@@ -164,25 +164,25 @@ class Names(Handlers):
         await remove(caller=await self.permissions.remover(request, *names))
         return DONE
 
-    def rename(self, request: Request) -> Answer:
+    def rename(self, request: Request) -> HandlerResult:
         """Handle the FUSE RENAME request."""
         return self._rename(request, request.fields[0], 0)
 
-    def rename2(self, request: Request) -> Answer:
+    def rename2(self, request: Request) -> HandlerResult:
         """Handle FUSE RENAME2, with RENAME_NOREPLACE, RENAME_EXCHANGE or RENAME_WHITEOUT."""
         new_parent, flags, _ = request.fields
         if flags & ~RENAME_NOREPLACE == whiteout.WHITEOUT:
             move = request.node, request.names[0], new_parent, request.names[1]
             moving = functools.partial(
                 whiteout.move, self.files, move, flags, temporary=b".whiteout-%d" % request.unique,
-                maker=self.maker(request),
+                creator=self.creator(request),
             )  # fmt: skip
             return self._remove(request, moving, move[:2], move[2:])
         if flags & ~_RENAME:
             raise FsError(errno.EINVAL)
         return self._rename(request, new_parent, flags)
 
-    def _rename(self, request: Request, new_parent: int, flags: int) -> Answer:
+    def _rename(self, request: Request, new_parent: int, flags: int) -> HandlerResult:
         move = request.node, request.names[0], new_parent, request.names[1]
         names, caller = (move[:2], move[2:]), self.caller(request)
         if not (self._is_decided(*names) and self.files.try_rename(*move, flags, caller=caller)):

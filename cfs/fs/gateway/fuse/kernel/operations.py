@@ -9,16 +9,16 @@ import trio
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.fuse.invalidate import Invalidator
 from cfs.fs.gateway.fuse.kernel.attributes import Attributes
-from cfs.fs.gateway.fuse.kernel.changing import asked_anew
 from cfs.fs.gateway.fuse.kernel.contents import Contents
 from cfs.fs.gateway.fuse.kernel.controls import Controls
 from cfs.fs.gateway.fuse.kernel.directories import Directories
-from cfs.fs.gateway.fuse.kernel.door import State
 from cfs.fs.gateway.fuse.kernel.entries import Entries
 from cfs.fs.gateway.fuse.kernel.flags import Init
+from cfs.fs.gateway.fuse.kernel.handover import State
 from cfs.fs.gateway.fuse.kernel.names import Names
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 from cfs.fs.gateway.fuse.kernel.replies import Handler, Replies
+from cfs.fs.gateway.fuse.kernel.revalidation import with_revalidation
 from cfs.fs.gateway.fuse.kernel.spans import Spans
 from cfs.fs.gateway.fuse.known_inodes import Inodes
 
@@ -46,7 +46,7 @@ class Operations:
         self.agreed(state.agreed)
         self.replies.inodes.restore(state.counts, state.tainted)
         for handle, ino in state.files.directories:
-            self._directories.listed(handle, ino)
+            self._directories.restore_handle(handle, ino)
 
     def agreed(self, flags: int) -> None:
         """Configure the handlers for the flags negotiated in FUSE INIT."""
@@ -115,4 +115,4 @@ class Operations:
             Opcode.STATX: attributes.statx,
             Opcode.COPY_FILE_RANGE_64: spans.copy_file_range,
         }
-        return asked_anew(table, self.replies.entries, self.replies.reopening)
+        return with_revalidation(table, self.replies.entries, self.replies.reopening)

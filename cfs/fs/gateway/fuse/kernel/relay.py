@@ -14,7 +14,7 @@ import trio
 
 from cfs.fs.gateway.fuse.kernel.message import HEAD_BYTES, HEADER, Request
 from cfs.fs.gateway.fuse.kernel.opcodes import LAYOUTS, Opcode
-from cfs.fs.gateway.fuse.kernel.replies import Later
+from cfs.fs.gateway.fuse.kernel.replies import PendingReply
 from cfs.fs.gateway.fuse.kernel.session import Session
 
 
@@ -31,11 +31,11 @@ class Relay(Session):
         for request in unanswered:
             self._head[:] = request[:HEAD_BYTES].ljust(HEAD_BYTES, b"\0")
             rest = request[HEAD_BYTES:]
-            self._landing.room[: len(rest)] = rest
+            self._receive_buffer.free_area[: len(rest)] = rest
             self._take(len(request))
         return await super().serve(nursery)
 
-    async def _wait(self, opcode: int, unique: int, work: Later) -> None:
+    async def _wait(self, opcode: int, unique: int, work: PendingReply) -> None:
         request, scope = self._waiting[unique]
         await super()._wait(opcode, unique, work)
         if self._dropping and scope.cancelled_caught:

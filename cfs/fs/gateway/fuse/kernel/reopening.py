@@ -4,7 +4,7 @@ An open is a LOOKUP followed by an OPEN or a CREATE, and the file can be removed
 answer is then ESTALE, at which the kernel resolves the path again, but only once: a second ESTALE
 reaches the program. So the threads whose open was refused are remembered here. The file that such
 a thread looks up is pinned until its OPEN has had time to arrive, and its CREATE is not refused
-(`changing`).
+(`revalidation`).
 """
 
 from __future__ import annotations

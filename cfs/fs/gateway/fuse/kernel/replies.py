@@ -22,16 +22,16 @@ from cfs.fs.client.files import Files
 from cfs.fs.gateway.fuse.callers import Callers
 from cfs.fs.gateway.fuse.invalidate import Invalidator
 from cfs.fs.gateway.fuse.kernel import message
-from cfs.fs.gateway.fuse.kernel.around import Around
 from cfs.fs.gateway.fuse.kernel.entries import Entries
 from cfs.fs.gateway.fuse.kernel.message import Request
+from cfs.fs.gateway.fuse.kernel.prefetch import RegionPrefetcher
 from cfs.fs.gateway.fuse.kernel.reopening import Reopening
 from cfs.fs.gateway.fuse.known_inodes import Inodes
 from cfs.fs.gateway.fuse.permissions import Permissions
 
-Later = Coroutine[Any, Any, bytes]
-Answer = bytes | Later | None
-Handler = Callable[[Request], Answer]
+PendingReply = Coroutine[Any, Any, bytes]
+HandlerResult = bytes | PendingReply | None
+Handler = Callable[[Request], HandlerResult]
 
 REPLY_APPLIED_S = 0.5
 """The time within which the kernel is assumed to apply a reply, even under load."""
@@ -51,7 +51,7 @@ class Replies:
         self.inodes = inodes
         self.invalidator = invalidator
         self.entries = entries
-        self.around = Around(files, invalidator)
+        self.prefetcher = RegionPrefetcher(files, invalidator)
         self.permissions = Permissions(files, inodes, Callers())
         self.reopening = Reopening()
         self._unleased: dict[int, float] = {}
@@ -79,7 +79,7 @@ class Replies:
         `raced` is the thread that applies the reply, if it may do so without the directory lock.
         """
         left_s = self.attr_s(parent) if self.files.said(parent, name) == ino else 0.0
-        return self.entries.give(parent, name, left_s, raced=raced)
+        return self.entries.grant_timeout(parent, name, left_s, raced=raced)
 
     def entry(self, attr: Attr, parent: int, name: bytes, *, thread: int | None = None) -> bytes:
         """Encode a directory entry reply and increment the inode's lookup count.
@@ -87,24 +87,24 @@ class Replies:
         `thread` is the sender of a LOOKUP, which may be revalidating a cached entry.
         """
         ino = attr.ino
-        raced = thread if thread is not None and self.inodes.known(ino) else None
+        raced = thread if thread is not None and self.inodes.is_cached(ino) else None
         self.inodes.looked_up(ino)
-        self.inodes.shown(attr)
+        self.inodes.reported(attr)
         return message.entry(attr, self.entry_s(parent, name, ino, raced=raced), self.attr_s(ino))
 
-    def told(self, attr: Attr, answer: Callable[[], bytes]) -> Answer:
+    def sized_reply(self, attr: Attr, reply: Callable[[], bytes]) -> HandlerResult:
         """Return a reply that contains a file size, deferred until zero padding is invalidated."""
-        if self.invalidator.hides(attr.ino, attr.size):
-            return self._deferred_reply(attr, answer)
-        return answer()
+        if self.invalidator.padding_hides(attr.ino, attr.size):
+            return self._deferred_reply(attr, reply)
+        return reply()
 
-    async def _deferred_reply(self, attr: Attr, answer: Callable[[], bytes]) -> bytes:
-        await self.invalidator.grown(attr.ino, attr.size)
-        return answer()
+    async def _deferred_reply(self, attr: Attr, reply: Callable[[], bytes]) -> bytes:
+        await self.invalidator.before_size(attr.ino, attr.size)
+        return reply()
 
     def attributes(self, attr: Attr, *, set_here: bool = False) -> bytes:
         """Encode an attribute reply; `set_here` marks a reply to SETATTR."""
-        self.inodes.shown(attr, set_here=set_here)
+        self.inodes.reported(attr, set_here=set_here)
         return message.attributes(attr, self.attr_s(attr.ino))
 
 
@@ -117,12 +117,12 @@ class Handlers:
         self.inodes = replies.inodes
         self.invalidator = replies.invalidator
         self.entries = replies.entries
-        self.around = replies.around
+        self.prefetcher = replies.prefetcher
         self.reopening = replies.reopening
         self.permissions = replies.permissions
-        self.caller, self.maker = self.permissions.caller, self.permissions.maker
+        self.caller, self.creator = self.permissions.caller, self.permissions.creator
         self.attr_s, self.attributes = replies.attr_s, replies.attributes
-        self.entry, self.told = replies.entry, replies.told
+        self.entry, self.sized_reply = replies.entry, replies.sized_reply
 
 
 async def done(operation: Awaitable[Any]) -> bytes:

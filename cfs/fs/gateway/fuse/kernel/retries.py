@@ -22,7 +22,7 @@ _MOUNT = {
 }
 
 
-def tries_again(task: int) -> bool:
+def retries_estale(task: int) -> bool:
     """Return whether a thread that is blocked in a FUSE request retries after ESTALE.
 
     A thread that cannot be inspected is assumed to be an ordinary program.

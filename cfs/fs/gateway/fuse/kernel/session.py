@@ -23,13 +23,13 @@ import structlog
 import trio
 
 from cfs.core.errors import CfsError, DeadlineExceeded, Malformed
-from cfs.fs.client.landing import Landing
-from cfs.fs.gateway.fuse.errnos import LOUD, errno_of
+from cfs.fs.client.receive_buffer import ReceiveBuffer
+from cfs.fs.gateway.fuse.errnos import LOGGED_ERRNOS, errno_of
 from cfs.fs.gateway.fuse.kernel import message
 from cfs.fs.gateway.fuse.kernel.flags import Init
 from cfs.fs.gateway.fuse.kernel.message import HEAD_BYTES, WRITE_BYTES_MAX, Request, decode
 from cfs.fs.gateway.fuse.kernel.opcodes import UNANSWERED, Opcode
-from cfs.fs.gateway.fuse.kernel.replies import DONE, Answer, Handler, Later
+from cfs.fs.gateway.fuse.kernel.replies import DONE, Handler, HandlerResult, PendingReply
 from cfs.fs.gateway.fuse.kernel.signals import is_killed
 
 _LOG = structlog.get_logger()
@@ -98,23 +98,28 @@ def negotiate(fields: tuple[int, ...], more: memoryview, wanted: int) -> tuple[b
     agreed = flags & wanted
     if not agreed & Init.ALLOW_IDMAP:
         agreed &= ~int(IDMAP)
-    answer = _INIT_OUT.pack(
+    reply = _INIT_OUT.pack(
         MAJOR, min(minor, MINOR), readahead, agreed & 0xFFFFFFFF, BACKGROUND, BACKGROUND * 3 // 4,
         WRITE_BYTES_MAX, 1, PAGES_MAX, 0, agreed >> 32, 0, 0,
     )  # fmt: skip
-    return answer, agreed
+    return reply, agreed
 
 
 class Session:
     """Reads, dispatches and answers the requests of one FUSE connection."""
 
     def __init__(
-        self, device: int, handlers: dict[int, Handler], landing: Landing, *, wanted: int,
+        self,
+        device: int,
+        handlers: dict[int, Handler],
+        receive_buffer: ReceiveBuffer,
+        *,
+        wanted: int,
         agreed: Callable[[int], None] = lambda _: None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._device = device
         self._agreed = agreed
-        self._landing = landing
+        self._receive_buffer = receive_buffer
         self._wanted = wanted
         self._handlers: dict[int, Handler] = {
             **handlers,
@@ -165,11 +170,11 @@ class Session:
         self._dropping = False
 
     async def _serve(self) -> None:
-        device, head, landing = self._device, self._head, self._landing
+        device, head, receive_buffer = self._device, self._head, self._receive_buffer
         polls = served = 0
         while True:
             try:
-                count = os.readv(device, (head, landing.room))
+                count = os.readv(device, (head, receive_buffer.free_area))
             except BlockingIOError:
                 polls += 1
                 if polls < POLLS and not self._waiting:
@@ -197,33 +202,33 @@ class Session:
 
     def _take(self, count: int) -> None:
         """Dispatch the FUSE request in the buffer: reply at once or start a task."""
-        landed = self._landing.room[: count - HEAD_BYTES] if count > HEAD_BYTES else None
+        tail = self._receive_buffer.free_area[: count - HEAD_BYTES] if count > HEAD_BYTES else None
         try:
-            request = decode(self._head, count, landed)
+            request = decode(self._head, count, tail)
         except Malformed as error:
             _LOG.warning("fuse_malformed", error=str(error))
             if unique := error.detail.get("unique"):
-                self._write(message.refusal(unique, errno.EINVAL))
+                self._write(message.error_reply(unique, errno.EINVAL))
             return
         opcode = request.opcode
         handler = self._handlers.get(opcode)
         if handler is None:
-            self._write(message.refusal(request.unique, errno.ENOSYS))
+            self._write(message.error_reply(request.unique, errno.ENOSYS))
             return
         try:
-            answer = handler(request)
+            reply = handler(request)
         except Exception as error:
             self._reply_error(opcode, request.unique, error)
             if opcode == Opcode.INIT:
                 raise
             return  # only a failed INIT ends the mount
-        if isinstance(answer, bytes):
-            self._reply(request.unique, answer)
-        elif answer is not None:
+        if isinstance(reply, bytes):
+            self._reply(request.unique, reply)
+        elif reply is not None:
             self._waiting[request.unique] = (request, trio.CancelScope())
-            self._nursery.start_soon(self._wait, opcode, request.unique, answer)
+            self._nursery.start_soon(self._wait, opcode, request.unique, reply)
 
-    async def _wait(self, opcode: int, unique: int, work: Later) -> None:
+    async def _wait(self, opcode: int, unique: int, work: PendingReply) -> None:
         """Await a blocked handler and send its reply."""
         scope = self._waiting[unique][1]
         try:
@@ -231,7 +236,7 @@ class Session:
                 self._reply(unique, await work)
                 return
             if not self._dropping:
-                self._write(message.refusal(unique, errno.EINTR))
+                self._write(message.error_reply(unique, errno.EINTR))
         except Exception as error:  # noqa: BLE001 nothing a request does ends the mount
             self._reply_error(opcode, unique, error)
         finally:
@@ -244,22 +249,22 @@ class Session:
 
     def _reply(self, unique: int, body: bytes) -> None:
         if len(body) <= JOINED_BYTES_MAX:
-            self._write(message.answer(unique, body))
+            self._write(message.success_reply(unique, body))
         else:
-            self._write(message.head(unique, len(body)), body)
+            self._write(message.reply_header(unique, len(body)), body)
 
     def _reply_error(self, opcode: int, unique: int, error: Exception) -> None:
         if isinstance(error, CfsError):
             number = errno_of(error)
             if number == errno.ENOENT and opcode in _LOOKED_UP:
                 number = errno.ESTALE
-            if number in LOUD:
+            if number in LOGGED_ERRNOS:
                 _LOG.warning("fuse_error", operation=_name(opcode), error=str(error))
         else:
             number = errno.EIO
             _LOG.error("fuse_defect", operation=_name(opcode), exc_info=error)
         if opcode not in UNANSWERED:
-            self._write(message.refusal(unique, number))
+            self._write(message.error_reply(unique, number))
 
     def _write(self, *parts: bytes) -> None:
         try:
@@ -274,15 +279,15 @@ class Session:
 
     # --- connection-level requests
 
-    def _init(self, request: Request) -> Answer:
+    def _init(self, request: Request) -> HandlerResult:
         """Handle FUSE INIT, writing the reply directly so that a rejection is fatal."""
         body, agreed = negotiate(request.fields, request.data, self._wanted)
         self._agreed(agreed)
-        os.write(self._device, message.answer(request.unique, body))
+        os.write(self._device, message.success_reply(request.unique, body))
         _LOG.info("fuse_init", kernel=f"{request.fields[0]}.{request.fields[1]}")
         return None
 
-    def _interrupt(self, request: Request) -> Answer:
+    def _interrupt(self, request: Request) -> HandlerResult:
         waiting = self._waiting.get(request.fields[0])
         if waiting is not None:
             interrupted, scope = waiting
@@ -304,7 +309,7 @@ class Session:
                 return
 
     @staticmethod
-    def _destroy(request: Request) -> Answer:
+    def _destroy(request: Request) -> HandlerResult:
         del request
         return DONE
 

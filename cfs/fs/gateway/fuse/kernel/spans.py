@@ -16,7 +16,7 @@ from cfs.fs.gateway.fuse.kernel.contents import Contents
 from cfs.fs.gateway.fuse.kernel.flags import LOCK_FLOCK
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
-from cfs.fs.gateway.fuse.kernel.replies import DONE, Answer, Handlers, Replies, done
+from cfs.fs.gateway.fuse.kernel.replies import DONE, HandlerResult, Handlers, Replies, done
 
 F_UNLCK = 2
 COPY_BYTES_MAX = 1 << 31
@@ -37,7 +37,7 @@ class Spans(Handlers):
             raise FsError(errno.ENOSYS)
         return method
 
-    def getlk(self, request: Request) -> Answer:
+    def getlk(self, request: Request) -> HandlerResult:
         """Handle the FUSE GETLK request: find a conflicting lock."""
         _, owner, start, end, kind, pid, _, _ = request.fields
         return self._getlk(
@@ -52,7 +52,7 @@ class Spans(Handlers):
         start, end, kind, pid = conflict
         return message.LOCK_OUT.pack(start, end, kind, pid)
 
-    def setlk(self, request: Request) -> Answer:
+    def setlk(self, request: Request) -> HandlerResult:
         """Handle FUSE SETLK and the blocking SETLKW: acquire, change or release a lock."""
         fh, owner, start, end, kind, pid, flags, _ = request.fields
         wait, flock = request.opcode == Opcode.SETLKW, bool(flags & LOCK_FLOCK)
@@ -70,12 +70,12 @@ class Spans(Handlers):
         await setting
         return DONE
 
-    def fallocate(self, request: Request) -> Answer:
+    def fallocate(self, request: Request) -> HandlerResult:
         """Handle the FUSE FALLOCATE request."""
         fh, offset, length, mode, _ = request.fields
         return done(self._optional_method("fallocate")(fh, mode, offset, length))
 
-    def lseek(self, request: Request) -> Answer:
+    def lseek(self, request: Request) -> HandlerResult:
         """Handle the FUSE LSEEK request: SEEK_DATA and SEEK_HOLE."""
         fh, offset, whence, _ = request.fields
         return self._number(self._optional_method("lseek")(fh, offset, whence))
@@ -84,7 +84,7 @@ class Spans(Handlers):
     async def _number(query: Awaitable[int]) -> bytes:
         return message.WORD_OUT.pack(await query)
 
-    def copy_file_range(self, request: Request) -> Answer:
+    def copy_file_range(self, request: Request) -> HandlerResult:
         """Handle the FUSE COPY_FILE_RANGE and COPY_FILE_RANGE_64 requests."""
         fh_in, offset_in, _, fh_out, offset_out, length, flags = request.fields
         copy = self._optional_method("copy_file_range")
@@ -96,15 +96,15 @@ class Spans(Handlers):
         return self._copied(copying, fh_out, lambda count: message.WRITE_OUT.pack(count, 0))
 
     async def _copied(
-        self, copying: Awaitable[int], fh_out: int, answer: Callable[[int], bytes]
+        self, copying: Awaitable[int], fh_out: int, reply: Callable[[int], bytes]
     ) -> bytes:
         count = await copying
         file = self.files.handle(fh_out).file
-        await self.invalidator.grown(file.ino, file.size)
-        return answer(count)
+        await self.invalidator.before_size(file.ino, file.size)
+        return reply(count)
 
     @staticmethod
-    def unsupported(request: Request) -> Answer:
+    def unsupported(request: Request) -> HandlerResult:
         """Fail ACCESS, BMAP and POLL with ENOSYS, so that the kernel uses its defaults."""
         del request
         raise FsError(errno.ENOSYS)

@@ -15,7 +15,7 @@ from cfs.core.api.meta import Caller
 from cfs.core.errors import CfsError, FsError
 from cfs.fs.client.files import Files
 from cfs.fs.client.names import RENAME_EXCHANGE, RENAME_NOREPLACE
-from cfs.fs.gateway.fuse.callers import Maker
+from cfs.fs.gateway.fuse.callers import Creator
 
 WHITEOUT = 4
 """The RENAME_WHITEOUT flag of renameat2(2)."""
@@ -26,7 +26,13 @@ Move = tuple[int, bytes, int, bytes]
 
 
 async def move(
-    files: Files, move: Move, flags: int, *, temporary: bytes, caller: Caller | None, maker: Maker
+    files: Files,
+    move: Move,
+    flags: int,
+    *,
+    temporary: bytes,
+    caller: Caller | None,
+    creator: Creator,
 ) -> None:
     """Rename a directory entry and leave a whiteout in its place.
 
@@ -35,7 +41,7 @@ async def move(
     """
     parent, name, new_parent, new_name = move
     try:
-        await files.mknod(new_parent, new_name, _KIND, 0, **maker)
+        await files.mknod(new_parent, new_name, _KIND, 0, **creator)
     except FsError as error:
         if error.errno != errno.EEXIST or flags & RENAME_NOREPLACE:
             raise
@@ -45,7 +51,7 @@ async def move(
     replaced = await files.lookup(new_parent, new_name)
     if stat.S_ISDIR(replaced.mode) and replaced.size:
         raise FsError(errno.ENOTEMPTY)
-    await files.mknod(parent, temporary, _KIND, 0, **maker)
+    await files.mknod(parent, temporary, _KIND, 0, **creator)
     await _exchange(files, move, (parent, temporary), caller)
     if stat.S_ISDIR(replaced.mode):
         await files.rmdir(parent, name, caller=caller)

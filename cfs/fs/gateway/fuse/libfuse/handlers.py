@@ -31,8 +31,8 @@ from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import CfsError
 from cfs.core.meta import access
 from cfs.fs.client.files import Files
-from cfs.fs.gateway.fuse.callers import Callers, Capability, outward
-from cfs.fs.gateway.fuse.errnos import LOUD, errno_of
+from cfs.fs.gateway.fuse.callers import Callers, Capability, with_root_node
+from cfs.fs.gateway.fuse.errnos import LOGGED_ERRNOS, errno_of
 from cfs.fs.gateway.fuse.invalidate import Invalidator
 from cfs.fs.gateway.fuse.kernel import whiteout
 from cfs.fs.gateway.fuse.known_inodes import Inodes
@@ -40,7 +40,7 @@ from cfs.fs.gateway.fuse.libfuse.listing import Listing
 from cfs.fs.gateway.fuse.permissions import Permissions
 
 _LOG = structlog.get_logger()
-_G = TypeVar("_G", bound="Gate")
+_G = TypeVar("_G", bound="FuseHandlers")
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 
@@ -52,7 +52,7 @@ COOKIE_START, COOKIE_SELF, COOKIE_PARENT = 0, 1, 2
 """Readdir cookies for the start, after `.` and after `..`. Real entries have larger ones."""
 
 
-def answering(
+def translate_errors(
     method: Callable[Concatenate[_G, _P], Coroutine[Any, Any, _R]],
 ) -> Callable[Concatenate[_G, _P], Coroutine[Any, Any, _R]]:
     """Convert a handler's exceptions to FUSEError; any other would end the mount."""
@@ -65,7 +65,7 @@ def answering(
             raise
         except CfsError as error:
             number = errno_of(error)
-            if number in LOUD:
+            if number in LOGGED_ERRNOS:
                 _LOG.warning("fuse_error", operation=method.__name__, error=str(error))
             raise pyfuse3.FUSEError(number) from None
         except Exception:  # noqa: BLE001 a defect must not end the mount
@@ -75,7 +75,7 @@ def answering(
     return handler  # type: ignore[return-value]  # wraps hides that `self` is positional
 
 
-class Gate(pyfuse3.Operations):
+class FuseHandlers(pyfuse3.Operations):
     """The FUSE request handlers of a pyfuse3 mount."""
 
     enable_acl = True
@@ -87,8 +87,8 @@ class Gate(pyfuse3.Operations):
         self.inodes = Inodes(root)
         self.inodes.report_to(files.client.unlinked)
         self.permissions = Permissions(files, self.inodes, Callers(squash=squash))
-        self._caller, self._maker = self.permissions.caller, self.permissions.maker
-        self.invalidator = Invalidator(self.inodes, outward(root, pyfuse3.invalidate_inode))
+        self._caller, self._creator = self.permissions.caller, self.permissions.creator
+        self.invalidator = Invalidator(self.inodes, with_root_node(root, pyfuse3.invalidate_inode))
         self.supports_dot_lookup = root == pyfuse3.ROOT_INODE
         self._listings: dict[int, Listing] = {}
 
@@ -100,7 +100,7 @@ class Gate(pyfuse3.Operations):
             return node
         if node == pyfuse3.ROOT_INODE:
             return self.root
-        if not self.inodes.known(node):
+        if not self.inodes.is_cached(node):
             raise pyfuse3.FUSEError(errno.ESTALE)
         return node
 
@@ -128,18 +128,18 @@ class Gate(pyfuse3.Operations):
 
     async def _report(self, attr: Attr, *, set_here: bool = False) -> pyfuse3.EntryAttributes:
         """Return attributes for the kernel, once stale zero padding is invalidated."""
-        await self.invalidator.grown(attr.ino, attr.size)
-        self.inodes.shown(attr, set_here=set_here)
+        await self.invalidator.before_size(attr.ino, attr.size)
+        self.inodes.reported(attr, set_here=set_here)
         return self._attributes(attr)
 
     async def _entry(self, attr: Attr) -> pyfuse3.EntryAttributes:
         """Return a directory entry for the kernel and increment its lookup count."""
-        await self.invalidator.grown(attr.ino, attr.size)
+        await self.invalidator.before_size(attr.ino, attr.size)
         self.inodes.looked_up(attr.ino)
-        self.inodes.shown(attr)
+        self.inodes.reported(attr)
         return self._attributes(attr)
 
-    @answering
+    @translate_errors
     async def lookup(self, parent_inode: int, name: bytes, ctx: Any) -> pyfuse3.EntryAttributes:
         parent = self._inode_of(parent_inode)
         return await self._entry(await self.files.lookup(parent, name, caller=self._caller(ctx)))
@@ -147,14 +147,14 @@ class Gate(pyfuse3.Operations):
     async def forget(self, inode_list: Sequence[tuple[int, int]]) -> None:
         self.inodes.forget(inode_list)
 
-    @answering
+    @translate_errors
     async def getattr(self, inode: int, ctx: Any) -> pyfuse3.EntryAttributes:
         inode = self._inode_of(inode)
         if self.invalidator.pending(inode):
             await self.invalidator.settled(inode)
         return await self._report(await self.files.getattr(inode))
 
-    @answering
+    @translate_errors
     async def setattr(
         self, inode: int, attr: Any, fields: Any, fh: int | None, ctx: Any
     ) -> pyfuse3.EntryAttributes:
@@ -182,7 +182,7 @@ class Gate(pyfuse3.Operations):
             # permission was checked at open
             opened = fh is not None and self.files.handle(fh).writes
             changed = await change(None if opened else self._caller(ctx))
-            self.inodes.cut(inode, attr.st_size)
+            self.inodes.truncated(inode, attr.st_size)
         else:
             changed = await self.permissions.as_owner(
                 ctx, inode, change, mode=mode, uid=uid, gid=gid
@@ -201,13 +201,13 @@ class Gate(pyfuse3.Operations):
         now = self.files.client.clock.time_ns()
         return bool(max(abs(attr.st_atime_ns - now), abs(attr.st_mtime_ns - now)) < _PRESENT_NS)
 
-    @answering
+    @translate_errors
     async def readlink(self, inode: int, ctx: Any) -> bytes:
         return await self.files.readlink(self._inode_of(inode))
 
     # --- namespace changes
 
-    @answering
+    @translate_errors
     async def mknod(
         self, parent_inode: int, name: bytes, mode: int, rdev: int, ctx: Any
     ) -> pyfuse3.EntryAttributes:
@@ -218,29 +218,31 @@ class Gate(pyfuse3.Operations):
                 mode,
                 rdev,
                 umask=ctx.umask,
-                **self._maker(ctx, mode),
+                **self._creator(ctx, mode),
             )
         )
 
-    @answering
+    @translate_errors
     async def mkdir(
         self, parent_inode: int, name: bytes, mode: int, ctx: Any
     ) -> pyfuse3.EntryAttributes:
         return await self._entry(
             await self.files.mkdir(
-                self._inode_of(parent_inode), name, mode, umask=ctx.umask, **self._maker(ctx)
+                self._inode_of(parent_inode), name, mode, umask=ctx.umask, **self._creator(ctx)
             )
         )
 
-    @answering
+    @translate_errors
     async def symlink(
         self, parent_inode: int, name: bytes, target: bytes, ctx: Any
     ) -> pyfuse3.EntryAttributes:
         return await self._entry(
-            await self.files.symlink(self._inode_of(parent_inode), name, target, **self._maker(ctx))
+            await self.files.symlink(
+                self._inode_of(parent_inode), name, target, **self._creator(ctx)
+            )
         )
 
-    @answering
+    @translate_errors
     async def link(
         self, inode: int, new_parent_inode: int, new_name: bytes, ctx: Any
     ) -> pyfuse3.EntryAttributes:
@@ -249,17 +251,17 @@ class Gate(pyfuse3.Operations):
             await self.files.link(self._inode_of(inode), parent, new_name, caller=self._caller(ctx))
         )
 
-    @answering
+    @translate_errors
     async def unlink(self, parent_inode: int, name: bytes, ctx: Any) -> None:
         entry = self._inode_of(parent_inode), name
         await self.files.unlink(*entry, caller=await self.permissions.remover(ctx, entry))
 
-    @answering
+    @translate_errors
     async def rmdir(self, parent_inode: int, name: bytes, ctx: Any) -> None:
         entry = self._inode_of(parent_inode), name
         await self.files.rmdir(*entry, caller=await self.permissions.remover(ctx, entry))
 
-    @answering
+    @translate_errors
     async def rename(
         self, parent_inode_old: int, name_old: bytes, parent_inode_new: int, name_new: bytes,
         flags: int, ctx: Any,
@@ -274,7 +276,7 @@ class Gate(pyfuse3.Operations):
         if flags & ~pyfuse3.RENAME_NOREPLACE == whiteout.WHITEOUT:
             await whiteout.move(
                 self.files, move, flags, temporary=b".whiteout-%d" % ctx.pid,
-                caller=caller, maker=self._maker(ctx),
+                caller=caller, creator=self._creator(ctx),
             )  # fmt: skip
             return
         if flags & ~(pyfuse3.RENAME_EXCHANGE | pyfuse3.RENAME_NOREPLACE):
@@ -283,14 +285,14 @@ class Gate(pyfuse3.Operations):
 
     # --- directories
 
-    @answering
+    @translate_errors
     async def opendir(self, inode: int, ctx: Any) -> int:
         inode = self._inode_of(inode)
         fh = await self.files.opendir(inode, caller=self._caller(ctx))
         self._listings[fh] = Listing(inode)
         return fh
 
-    @answering
+    @translate_errors
     async def readdir(self, fh: int, start_id: int, token: Any) -> None:
         listing = self._listings[fh]
         cookie = start_id
@@ -331,12 +333,12 @@ class Gate(pyfuse3.Operations):
         above = msgspec.structs.replace(directory, ino=parent or ino)
         return bool(pyfuse3.readdir_reply(token, b"..", self._attributes(above), COOKIE_PARENT))
 
-    @answering
+    @translate_errors
     async def releasedir(self, fh: int) -> None:
         self._listings.pop(fh, None)
         await self.files.releasedir(fh)
 
-    @answering
+    @translate_errors
     async def fsyncdir(self, fh: int, datasync: bool) -> None:  # noqa: FBT001
         await self.files.fsyncdir(fh)
 
@@ -350,7 +352,7 @@ class Gate(pyfuse3.Operations):
             keep_cache=self.inodes.may_keep(ino, self.files.lease_epoch(ino)),
         )
 
-    @answering
+    @translate_errors
     async def open(self, inode: int, flags: int, ctx: Any) -> pyfuse3.FileInfo:
         inode, caller = self._inode_of(inode), self._caller(ctx)
         truncates = bool(flags & os.O_TRUNC)
@@ -358,7 +360,7 @@ class Gate(pyfuse3.Operations):
         fh = await self.files.open(inode, flags, caller=caller, drop_ids=drop_ids)
         return self._info(fh, inode, flags)
 
-    @answering
+    @translate_errors
     async def create(
         self, parent_inode: int, name: bytes, mode: int, flags: int, ctx: Any
     ) -> tuple[pyfuse3.FileInfo, pyfuse3.EntryAttributes]:
@@ -367,17 +369,17 @@ class Gate(pyfuse3.Operations):
         )
         return self._info(fh, attr.ino, flags), await self._entry(attr)
 
-    @answering
+    @translate_errors
     async def read(self, fh: int, off: int, size: int) -> bytes:
         ino = self.files.handle(fh).file.ino
         data = await self.files.read_to_end(fh, off, size)
         if self.files.lease_epoch(ino) is None:
             self.inodes.tainted.add(ino)
         if len(data) < size:
-            self.inodes.ended(ino, off + len(data))
+            self.inodes.padded(ino, off + len(data))
         return data
 
-    @answering
+    @translate_errors
     async def write(self, fh: int, off: int, buf: bytes) -> int:
         handle = self.files.handle(fh)
         ino = handle.file.ino
@@ -387,26 +389,26 @@ class Gate(pyfuse3.Operations):
         finally:
             self.invalidator.write_ends(ino)
         if handle.flags & (os.O_APPEND | os.O_DIRECT):  # bypasses the page cache
-            await self.invalidator.grown(ino, handle.file.size)
+            await self.invalidator.before_size(ino, handle.file.size)
         else:
             self.inodes.filled(ino, off + written)
         return written
 
-    @answering
+    @translate_errors
     async def flush(self, fh: int) -> None:
         await self.files.flush(fh)
 
-    @answering
+    @translate_errors
     async def fsync(self, fh: int, datasync: bool) -> None:  # noqa: FBT001
         await self.files.fsync(fh, datasync=datasync)
 
-    @answering
+    @translate_errors
     async def release(self, fh: int) -> None:
         await self.files.release(fh)
 
     # --- statfs and extended attributes
 
-    @answering
+    @translate_errors
     async def statfs(self, ctx: Any) -> pyfuse3.StatvfsData:
         totals = await self.files.statfs(self._inode_of(pyfuse3.ROOT_INODE))
         data = pyfuse3.StatvfsData()
@@ -419,17 +421,17 @@ class Gate(pyfuse3.Operations):
         data.f_namemax = NAME_BYTES_MAX
         return data
 
-    @answering
+    @translate_errors
     async def getxattr(self, inode: int, name: bytes, ctx: Any) -> bytes:
         return await self.files.getxattr(self._inode_of(inode), name, caller=self._caller(ctx))
 
-    @answering
+    @translate_errors
     async def listxattr(self, inode: int, ctx: Any) -> Sequence[bytes]:
         return sorted(
             self.permissions.visible(ctx, await self.files.listxattr(self._inode_of(inode)))
         )
 
-    @answering
+    @translate_errors
     async def setxattr(self, inode: int, name: bytes, value: bytes, ctx: Any) -> None:
         access.check_namespace(name)
         ino = self._inode_of(inode)
@@ -438,7 +440,7 @@ class Gate(pyfuse3.Operations):
             drops_group_id=None,
         )  # fmt: skip
 
-    @answering
+    @translate_errors
     async def removexattr(self, inode: int, name: bytes, ctx: Any) -> None:
         ino = self._inode_of(inode)
         await self.permissions.change_xattr(

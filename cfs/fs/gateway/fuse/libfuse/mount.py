@@ -24,8 +24,8 @@ from cfs.fs.gateway.fuse.attachment import (
     device_of,
     raise_readahead,
 )
-from cfs.fs.gateway.fuse.libfuse.orders import OrderlyGate
-from cfs.fs.gateway.fuse.libfuse.read_only import ReadOnlyGate
+from cfs.fs.gateway.fuse.libfuse.orders import ControlHandlers
+from cfs.fs.gateway.fuse.libfuse.read_only import ReadOnlyHandlers
 
 __all__ = ["MountOptions", "serve_mount"]
 
@@ -51,9 +51,9 @@ async def serve_mount(
     closed on return, so its nursery may exit.
     """
     await clear_dead_mount(mountpoint)
-    handlers = ReadOnlyGate if options.read_only else OrderlyGate
+    handlers = ReadOnlyHandlers if options.read_only else ControlHandlers
     operations = handlers(files, root=options.root, squash=options.root_squash)
-    pyfuse3.init(operations, mountpoint, options.words())
+    pyfuse3.init(operations, mountpoint, options.option_strings())
     device = device_of(mountpoint)
     signalled = trio.Event()
     try:

@@ -7,15 +7,15 @@ from typing import Any
 
 import pyfuse3
 
-from cfs.fs.gateway.fuse.libfuse.handlers import Gate, answering
-from cfs.fs.gateway.fuse.orders import ATTRIBUTE, carry_out
+from cfs.fs.gateway.fuse.libfuse.handlers import FuseHandlers, translate_errors
+from cfs.fs.gateway.fuse.orders import ATTRIBUTE, execute
 
 REPLIES_MAX = 64
 """Maximum number of control replies kept for their senders to read."""
 _NAME = ATTRIBUTE.encode()
 
 
-class OrderlyGate(Gate):
+class ControlHandlers(FuseHandlers):
     """The pyfuse3 handlers, extended with control requests from `cfs` commands."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
@@ -23,7 +23,7 @@ class OrderlyGate(Gate):
         self._replies: dict[tuple[int, int], bytes] = {}
         """The last control reply, by uid and thread."""
 
-    @answering
+    @translate_errors
     async def setxattr(self, inode: int, name: bytes, value: bytes, ctx: Any) -> None:
         """Execute a control request, or set an ordinary extended attribute."""
         if name != _NAME:
@@ -31,14 +31,14 @@ class OrderlyGate(Gate):
             return
         directory = self._inode_of(inode)
         caller = self.permissions.credentials(ctx)  # the kernel does not check this namespace
-        reply = await carry_out(self.files, self.root, directory, caller, value)
+        reply = await execute(self.files, self.root, directory, caller, value)
         sender = ctx.uid, ctx.pid
         self._replies.pop(sender, None)
         while len(self._replies) >= REPLIES_MAX:
             del self._replies[next(iter(self._replies))]
         self._replies[sender] = reply
 
-    @answering
+    @translate_errors
     async def getxattr(self, inode: int, name: bytes, ctx: Any) -> bytes:
         """Return this thread's last control reply, or an ordinary extended attribute."""
         if name != _NAME:

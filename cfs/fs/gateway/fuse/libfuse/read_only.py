@@ -11,7 +11,7 @@ from typing import Any
 
 import pyfuse3
 
-from cfs.fs.gateway.fuse.libfuse.handlers import Gate
+from cfs.fs.gateway.fuse.libfuse.handlers import FuseHandlers
 
 CHANGES = (
     "setattr", "mknod", "mkdir", "symlink", "link", "unlink", "rmdir", "rename", "create", "write",
@@ -19,11 +19,11 @@ CHANGES = (
 )  # fmt: skip
 
 
-async def _refuse(_gate: Gate, *_arguments: Any) -> None:
+async def _refuse(_gate: FuseHandlers, *_arguments: Any) -> None:
     raise pyfuse3.FUSEError(errno.EROFS)
 
 
-class ReadOnlyGate(Gate):
+class ReadOnlyHandlers(FuseHandlers):
     """The pyfuse3 request handlers of a read-only mount."""
 
     async def open(self, inode: int, flags: int, ctx: Any) -> pyfuse3.FileInfo:
@@ -34,4 +34,4 @@ class ReadOnlyGate(Gate):
 
 
 for _name in CHANGES:
-    setattr(ReadOnlyGate, _name, _refuse)
+    setattr(ReadOnlyHandlers, _name, _refuse)

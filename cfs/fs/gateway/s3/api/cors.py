@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from cfs.fs.gateway.s3.objects.settings import CorsRule
-from cfs.fs.gateway.s3.protocol.wildcards import fits
+from cfs.fs.gateway.s3.protocol.wildcards import matches
 
 
 def granted(
@@ -37,4 +37,4 @@ def granted(
 
 
 def _matches(pattern: str, text: str) -> bool:
-    return fits(pattern, text, marks=False)
+    return matches(pattern, text, marks=False)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations
 from cfs.fs.gateway.s3.protocol.documents import Content
 from cfs.fs.gateway.s3.protocol.errors import S3Error
-from cfs.fs.gateway.s3.protocol.request import Ask, xml
+from cfs.fs.gateway.s3.protocol.request import S3Request, xml
 from cfs.net.http.message import Response
 
 _DOCUMENTS: dict[str, tuple[str, Content]] = {
@@ -25,7 +25,7 @@ _NOT_CONFIGURED = {
     "replication": "ReplicationConfigurationNotFoundError",
     "website": "NoSuchWebsiteConfiguration",
 }
-WORDS = {
+SUBRESOURCES = {
     "accelerate": ("GetBucketAccelerateConfiguration", "GetAccelerateConfiguration"),
     "encryption": ("GetBucketEncryption", "GetEncryptionConfiguration"),
     "logging": ("GetBucketLogging", ""),
@@ -37,16 +37,18 @@ WORDS = {
 """By S3 subresource: the operation name, and its policy action if that differs."""
 
 
-class FixedAnswers:
+class FixedResponses:
     """Handler for the bucket queries that have constant responses."""
 
     def __init__(self, buckets: BucketOperations) -> None:
         self._buckets = buckets
 
-    async def get(self, ask: Ask) -> Response:
+    async def get(self, request: S3Request) -> Response:
         """Authorize the request and return the constant response for its subresource."""
-        await self._buckets.open(ask)
-        subresource = next(subresource for subresource in WORDS if subresource in ask.query)
+        await self._buckets.open(request)
+        subresource = next(
+            subresource for subresource in SUBRESOURCES if subresource in request.query
+        )
         if subresource in _NOT_CONFIGURED:
             raise S3Error(
                 _NOT_CONFIGURED[subresource], f"the bucket has no {subresource} configuration"

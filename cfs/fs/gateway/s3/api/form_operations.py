@@ -8,14 +8,14 @@ from urllib.parse import quote, urlencode, urlsplit
 
 from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations
 from cfs.fs.gateway.s3.api.members import checked
-from cfs.fs.gateway.s3.api.object_operations import ObjectOperations, noted, version_header
+from cfs.fs.gateway.s3.api.object_operations import ObjectOperations, parse_metadata, version_header
 from cfs.fs.gateway.s3.auth.form_policy import verify_form
 from cfs.fs.gateway.s3.auth.signed import KeyOf, Signed
 from cfs.fs.gateway.s3.objects.writing import Writer
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.form import read_form
 from cfs.fs.gateway.s3.protocol.payload import Payload
-from cfs.fs.gateway.s3.protocol.request import Ask, key_of, xml
+from cfs.fs.gateway.s3.protocol.request import S3Request, key_of, xml
 from cfs.fs.gateway.s3.protocol.tagging import read_tags
 from cfs.net.http.message import Response
 
@@ -36,45 +36,52 @@ class FormOperations:
         self._objects = objects
         self._authenticate = authenticate
 
-    async def post(self, ask: Ask) -> Response:
+    async def post(self, request: S3Request) -> Response:
         """Handle the S3 `PostObject` request."""
-        form = await read_form(ask.request)
+        form = await read_form(request.http)
         fields = form.fields
         signed = await self._authenticate(
-            lambda keys, now_s: verify_form(form, ask.bucket, keys, now_s)
+            lambda keys, now_s: verify_form(form, request.bucket, keys, now_s)
         )
         key = key_of(form.key)
         if not key:
             raise S3Error("InvalidArgument", "the form has no key field")
         headers = fields | ({"x-amz-acl": fields["acl"]} if "acl" in fields else {})
         headers.pop("x-amz-decoded-content-length", None)  # a form's file is never in chunks
-        request = checked(ask.operation, replace(ask.request, body=form.file, headers=headers), {})
-        ask = replace(ask, request=request, key=key, signed=signed)
-        notes = noted(headers)
+        http = checked(
+            request.operation, replace(request.http, body=form.file, headers=headers), {}
+        )
+        request = replace(request, http=http, key=key, signed=signed)
+        metadata = parse_metadata(headers)
         if "tagging" in fields:
-            notes.tags = read_tags(key_of(fields["tagging"]))
-        bucket = await self._buckets.open(ask, writes=True)
-        goal = await self._objects.goal(ask, bucket, notes)
-        stored = await self._writer.put(goal, Payload(request, None, md5=True), notes, {})
-        return _response(ask, stored.notes.etag, version_header(stored.notes))
+            metadata.tags = read_tags(key_of(fields["tagging"]))
+        bucket = await self._buckets.open(request, writes=True)
+        destination = await self._objects.destination(request, bucket, metadata)
+        stored = await self._writer.put(destination, Payload(http, None, md5=True), metadata, {})
+        return _response(request, stored.metadata.etag, version_header(stored.metadata))
 
 
-def _response(ask: Ask, etag: str, more: dict[str, str]) -> Response:
+def _response(request: S3Request, etag: str, more: dict[str, str]) -> Response:
     """Build the redirect or status response that the upload form requests."""
-    fields, path = ask.headers, f"/{ask.bucket}/{quote(ask.key)}"
+    fields, path = request.headers, f"/{request.bucket}/{quote(request.key)}"
     headers = {"etag": f'"{etag}"', "location": path, **more}
     target = fields.get("success_action_redirect") or fields.get("redirect", "")
     if _is_url(target):
-        query = urlencode({"bucket": ask.bucket, "key": ask.key, "etag": f'"{etag}"'})
+        query = urlencode({"bucket": request.bucket, "key": request.key, "etag": f'"{etag}"'})
         sign = "&" if urlsplit(target).query else "?"
-        location = "".join(f"{target}{sign}{query}".splitlines())
-        return Response(status=303, headers={**headers, "location": location})
+        redirect = "".join(f"{target}{sign}{query}".splitlines())
+        return Response(status=303, headers={**headers, "location": redirect})
     status = fields.get("success_action_status", "")
     if status == "201":
-        key_text = ask.key.decode("utf-8", "replace")
+        key_text = request.key.decode("utf-8", "replace")
         response = xml(
             "PostResponse",
-            [("Location", path), ("Bucket", ask.bucket), ("Key", key_text), ("ETag", f'"{etag}"')],
+            [
+                ("Location", path),
+                ("Bucket", request.bucket),
+                ("Key", key_text),
+                ("ETag", f'"{etag}"'),
+            ],
             201,
         )
         response.headers = {**response.headers, **headers}

@@ -45,16 +45,16 @@ def _rule(tree: Tree) -> ExpiryRule:
         fields["tags"] = tags_in(inside, TAGS_MAX)
         fields["larger"] = _number(inside, "ObjectSizeGreaterThan")
         fields["not_empty"] = bool(inside.all("ObjectSizeGreaterThan")) and not fields["larger"]
-        fields["smaller"] = _number(inside, "ObjectSizeLessThan", least=1)
+        fields["smaller"] = _number(inside, "ObjectSizeLessThan", minimum=1)
     for element in tree.all("Expiration"):
-        fields["days"] = _number(element, "Days", least=1)
+        fields["days"] = _number(element, "Days", minimum=1)
         fields["date_ms"] = _date_ms(element.get("Date", "").strip())
         fields["markers"] = element.flag("ExpiredObjectDeleteMarker")
     for element in tree.all("NoncurrentVersionExpiration"):
-        fields["versions_days"] = _number(element, "NoncurrentDays", least=1)
-        fields["versions_kept"] = _number(element, "NewerNoncurrentVersions", least=1)
+        fields["versions_days"] = _number(element, "NoncurrentDays", minimum=1)
+        fields["versions_kept"] = _number(element, "NewerNoncurrentVersions", minimum=1)
     for element in tree.all("AbortIncompleteMultipartUpload"):
-        fields["uploads_days"] = _number(element, "DaysAfterInitiation", least=1)
+        fields["uploads_days"] = _number(element, "DaysAfterInitiation", minimum=1)
     rule = ExpiryRule(**fields)
     _validate(rule)
     if not rule.id:
@@ -85,14 +85,14 @@ def _check_filter(rule: Tree) -> None:
         raise S3Error("MalformedXML", "a Filter has one condition; put several inside <And>")
 
 
-def _number(tree: Tree, name: str, least: int = 0) -> int:
+def _number(tree: Tree, name: str, minimum: int = 0) -> int:
     if not tree.all(name):
         return 0
     text = tree.get(name).strip()
     number = read_decimal(text)
-    if number is None or number < least:
+    if number is None or number < minimum:
         raise S3Error(
-            "InvalidArgument", f"{name} must be an integer of at least {least}, not {text}"
+            "InvalidArgument", f"{name} must be an integer of at least {minimum}, not {text}"
         )
     return number
 

@@ -19,14 +19,14 @@ from cfs.fs.gateway.s3.auth import actions
 from cfs.fs.gateway.s3.auth.admitted import Admitted
 from cfs.fs.gateway.s3.auth.authorization import limited_key
 from cfs.fs.gateway.s3.objects import locks
-from cfs.fs.gateway.s3.objects.buckets import visitor_of
+from cfs.fs.gateway.s3.objects.buckets import principal_of
 from cfs.fs.gateway.s3.objects.locks import OFF, ON
 from cfs.fs.gateway.s3.objects.settings import LockConfiguration, write_setting
-from cfs.fs.gateway.s3.objects.tree import Found, anew
+from cfs.fs.gateway.s3.objects.tree import ObjectFile, retry_on_enoent
 from cfs.fs.gateway.s3.objects.versions import ENABLED, Condition
 from cfs.fs.gateway.s3.protocol.documents import Content, Element, Tree, parse
 from cfs.fs.gateway.s3.protocol.errors import S3Error
-from cfs.fs.gateway.s3.protocol.request import Ask, xml
+from cfs.fs.gateway.s3.protocol.request import S3Request, xml
 from cfs.fs.gateway.s3.protocol.scalars import read_decimal
 from cfs.net.http.message import Response
 
@@ -43,9 +43,9 @@ class LockOperations:
 
     # --- the bucket
 
-    async def get_configuration(self, ask: Ask) -> Response:
+    async def get_configuration(self, request: S3Request) -> Response:
         """Handle the S3 `GetObjectLockConfiguration` request."""
-        lock = (await self._buckets.open(ask)).settings.lock
+        lock = (await self._buckets.open(request)).settings.lock
         if lock is None:
             raise S3Error("ObjectLockConfigurationNotFoundError", "the bucket has no Object Lock")
         content: list[tuple[str, Content]] = [("ObjectLockEnabled", ENABLED)]
@@ -54,11 +54,11 @@ class LockOperations:
             content.append(("Rule", [("DefaultRetention", [("Mode", lock.mode), period])]))
         return xml("ObjectLockConfiguration", content)
 
-    async def put_configuration(self, ask: Ask) -> Response:
+    async def put_configuration(self, request: S3Request) -> Response:
         """`PutObjectLockConfiguration`: Object Lock can be enabled, but never disabled."""
-        lock = _configuration(parse(await self._buckets.body(ask), "ObjectLockConfiguration"))
+        lock = _configuration(parse(await self._buckets.body(request), "ObjectLockConfiguration"))
         locks.check_available(self._files)
-        bucket = await self._buckets.open(ask, writes=True)
+        bucket = await self._buckets.open(request, writes=True)
         if bucket.settings.versioning != ENABLED:
             raise S3Error("InvalidBucketState", f"enable versioning on bucket {bucket.name} first")
         await write_setting(self._files, bucket, "lock", lock)
@@ -66,101 +66,103 @@ class LockOperations:
 
     # --- objects
 
-    async def get_retention(self, ask: Ask) -> Response:
+    async def get_retention(self, request: S3Request) -> Response:
         """Handle the S3 `GetObjectRetention` request."""
-        _, attr = await self._find(ask, writes=False)
+        _, attr = await self._find(request, writes=False)
         retention = (attr.protection or UNPROTECTED).retention
         if retention is None:
             raise S3Error("NoSuchObjectLockConfiguration", "the object has no retention period")
         until = locks.date_of(retention)
         return xml("Retention", [("Mode", retention.mode.name), ("RetainUntilDate", until)])
 
-    async def put_retention(self, ask: Ask) -> Response:
+    async def put_retention(self, request: S3Request) -> Response:
         """`PutObjectRetention`; an empty document removes the period."""
-        document = parse(await self._buckets.body(ask), "Retention")
+        document = parse(await self._buckets.body(request), "Retention")
         retention = None
         if document.all():
             mode, until = (document.get(name).strip() for name in ("Mode", "RetainUntilDate"))
             retention = locks.read_retention(mode, until, "MalformedXML")
         locks.check_future(self._files, retention)
-        await anew(partial(self._retain, ask, retention))
+        await retry_on_enoent(partial(self._retain, request, retention))
         return Response()
 
-    async def _retain(self, ask: Ask, retention: Retention | None) -> None:
-        bucket, attr = await self._find(ask, writes=True)
-        caller, bypass = bucket.visitor.caller, await self._bypasses(ask)
+    async def _retain(self, request: S3Request, retention: Retention | None) -> None:
+        bucket, attr = await self._find(request, writes=True)
+        caller, bypass = bucket.principal.caller, await self._bypasses(request)
         if retention is None:
             await self._files.retention.clear(attr.ino, bypass_governance=bypass, caller=caller)
             return
-        await locks.anchor(self._objects.tree, bucket, ask.key)
+        await locks.anchor(self._objects.tree, bucket, request.key)
         await self._files.retention.set(
             attr.ino, retention=retention, bypass_governance=bypass, caller=caller
         )
 
-    async def get_hold(self, ask: Ask) -> Response:
+    async def get_hold(self, request: S3Request) -> Response:
         """Handle the S3 `GetObjectLegalHold` request."""
-        _, attr = await self._find(ask, writes=False)
+        _, attr = await self._find(request, writes=False)
         held = (attr.protection or UNPROTECTED).legal_hold
         return xml("LegalHold", [("Status", ON if held else OFF)])
 
-    async def put_hold(self, ask: Ask) -> Response:
+    async def put_hold(self, request: S3Request) -> Response:
         """Handle the S3 `PutObjectLegalHold` request."""
-        status = parse(await self._buckets.body(ask), "LegalHold").get("Status").strip()
+        status = parse(await self._buckets.body(request), "LegalHold").get("Status").strip()
         if status not in {ON, OFF}:
             raise S3Error("MalformedXML", f"Status must be {ON} or {OFF}, not {status}")
-        if status == OFF and ask.user is not None and ask.user.grants:
-            raise limited_key(ask.user, "lift a legal hold")
-        await anew(partial(self._hold, ask, held=status == ON))
+        if status == OFF and request.user is not None and request.user.grants:
+            raise limited_key(request.user, "lift a legal hold")
+        await retry_on_enoent(partial(self._hold, request, held=status == ON))
         return Response()
 
-    async def _hold(self, ask: Ask, *, held: bool) -> None:
-        bucket, attr = await self._find(ask, writes=True)
+    async def _hold(self, request: S3Request, *, held: bool) -> None:
+        bucket, attr = await self._find(request, writes=True)
         if held:
-            await locks.anchor(self._objects.tree, bucket, ask.key)
-        await self._files.retention.set(attr.ino, legal_hold=held, caller=bucket.visitor.caller)
+            await locks.anchor(self._objects.tree, bucket, request.key)
+        await self._files.retention.set(attr.ino, legal_hold=held, caller=bucket.principal.caller)
 
     async def before_removal(
-        self, ask: Ask, bucket: Admitted, condition: Condition | None, found: Found
+        self, request: S3Request, bucket: Admitted, condition: Condition | None, file: ObjectFile
     ) -> None:
         """Check that a version may be deleted, bypassing governance retention on request.
 
         Raises AccessDenied.
         """
         if condition is not None:
-            await condition(found)
-        protection = found.attr.protection
-        if protection is None or not self._files.retention.is_locked(found.attr):
+            await condition(file)
+        protection = file.attr.protection
+        if protection is None or not self._files.retention.is_locked(file.attr):
             return
         retention = protection.retention
         if protection.legal_hold or retention is None:
             raise S3Error("AccessDenied", "Object Lock: the version is under a legal hold")
-        if retention.mode is not RetentionMode.GOVERNANCE or not await self._bypasses(ask):
+        if retention.mode is not RetentionMode.GOVERNANCE or not await self._bypasses(request):
             raise S3Error(
                 "AccessDenied",
                 f"Object Lock: the version is under {retention.mode.name.lower()} retention until "
                 f"{locks.date_of(retention)}",
             )
-        owns = ask.user is not None and ask.user.uid == found.attr.uid  # even if it is sponsored
-        caller = (visitor_of(ask.user) if owns else bucket.visitor).caller
-        await self._files.retention.clear(found.attr.ino, bypass_governance=True, caller=caller)
+        owns = (
+            request.user is not None and request.user.uid == file.attr.uid
+        )  # even if it is sponsored
+        caller = (principal_of(request.user) if owns else bucket.principal).caller
+        await self._files.retention.clear(file.attr.ino, bypass_governance=True, caller=caller)
 
-    async def _bypasses(self, ask: Ask) -> bool:
+    async def _bypasses(self, request: S3Request) -> bool:
         """Return whether a request bypasses governance retention. Raises AccessDenied."""
-        if ask.headers.get("x-amz-bypass-governance-retention", "").lower() != "true":
+        if request.headers.get("x-amz-bypass-governance-retention", "").lower() != "true":
             return False
-        await self._buckets.open(replace(ask, action=actions.BYPASS), writes=True)
+        await self._buckets.open(replace(request, action=actions.BYPASS), writes=True)
         return True
 
-    async def _find(self, ask: Ask, *, writes: bool) -> tuple[Admitted, Attr]:
-        bucket = await self._buckets.open(ask, writes=writes)
+    async def _find(self, request: S3Request, *, writes: bool) -> tuple[Admitted, Attr]:
+        bucket = await self._buckets.open(request, writes=writes)
         locks.check_enabled(self._files, bucket)
-        found, _ = await self._objects.find(bucket, ask.key, ask.query.get("versionId", ""))
-        if writes and not stat.S_ISREG(found.attr.mode):
+        file, _ = await self._objects.find(bucket, request.key, request.query.get("versionId", ""))
+        if writes and not stat.S_ISREG(file.attr.mode):
             raise S3Error("InvalidRequest", "this key is a directory, which cannot be locked")
-        if writes and bucket.visitor.uid not in {0, found.attr.uid}:
-            message = f"only the object's owner, user {found.attr.uid}, may change its lock"
+        if writes and bucket.principal.uid not in {0, file.attr.uid}:
+            message = f"only the object's owner, user {file.attr.uid}, may change its lock"
             raise S3Error("AccessDenied", message)
-        return bucket, found.attr
+        return bucket, file.attr
 
 
 def _configuration(document: Tree) -> LockConfiguration:

@@ -17,7 +17,7 @@ from cfs.fs.gateway.s3.objects.tree import Bucket, busy
 from cfs.fs.gateway.s3.objects.versions import ENABLED
 from cfs.fs.gateway.s3.protocol.documents import parse
 from cfs.fs.gateway.s3.protocol.errors import S3Error
-from cfs.fs.gateway.s3.protocol.request import Ask
+from cfs.fs.gateway.s3.protocol.request import S3Request
 from cfs.fs.gateway.s3.protocol.tagging import BUCKET_TAGS_MAX, tags_in
 
 DEFAULT_REGION = "us-east-1"
@@ -35,22 +35,26 @@ class NewBucket(NamedTuple):
     """Fields of `Settings`, in the order in which they are written."""
 
     @classmethod
-    def of(cls, files: Files, ask: Ask, user: Key, body: bytes) -> NewBucket:
+    def of(cls, files: Files, request: S3Request, user: Key, body: bytes) -> NewBucket:
         """Parse the options of a `CreateBucket` request. Raises S3Error."""
-        ownership = ask.headers.get("x-amz-object-ownership", "")
-        legacy = not (ask.access.private or ownership)
-        if legacy and canned.shares(ask.headers):
+        ownership = request.headers.get("x-amz-object-ownership", "")
+        legacy = not (request.access.private or ownership)
+        if legacy and canned.shares(request.headers):
             raise canned.not_supported()
-        acl = None if legacy else canned.from_headers(ask.headers, ask.access, user.uid, user.uid)
+        acl = (
+            None
+            if legacy
+            else canned.from_headers(request.headers, request.access, user.uid, user.uid)
+        )
         if ownership:
             check_ownership(ownership, acl or ())
         if user.grants and _shares(acl or ()):
             raise limited_key(user, "grant access to others")
         settings = {"ownership": ownership, **(_configuration(body) if body else {})}
-        if ask.headers.get("x-amz-bucket-object-lock-enabled", "").lower() == "true":
+        if request.headers.get("x-amz-bucket-object-lock-enabled", "").lower() == "true":
             locks.check_available(files)
             settings |= {"versioning": ENABLED, "lock": LockConfiguration()}
-        default = PRIVATE if ask.access.private else None
+        default = PRIVATE if request.access.private else None
         return cls(acl or default, acl is not None, {n: v for n, v in settings.items() if v})
 
     @property
@@ -64,7 +68,7 @@ class NewBucket(NamedTuple):
             await write_setting(files, bucket, name, value)
         if self.acl is not None:
             attr = await files.getattr(bucket.ino)
-            if not await grants.apply(files, attr, self.acl, bucket.visitor.caller):
+            if not await grants.apply(files, attr, self.acl, bucket.principal.caller):
                 raise busy()
             await files.sync_names()
 

@@ -17,23 +17,35 @@ from cfs.fs.gateway.s3.api.members import META
 from cfs.fs.gateway.s3.auth.admitted import Admitted
 from cfs.fs.gateway.s3.objects.listing import KEYS_MAX
 from cfs.fs.gateway.s3.objects.locks import NewLock, check_future, lock_headers
-from cfs.fs.gateway.s3.objects.metadata import PARTS_MAX, XATTR, Notes, read_notes, size_of
+from cfs.fs.gateway.s3.objects.metadata import (
+    PARTS_MAX,
+    XATTR,
+    ObjectMetadata,
+    read_metadata,
+    size_of,
+)
 from cfs.fs.gateway.s3.objects.new_objects import NewObject, deferred
 from cfs.fs.gateway.s3.objects.reading import Span, check_unchanged, checksum, parse_range, read
-from cfs.fs.gateway.s3.objects.tree import Bucket, Found, Goal, Tree, anew
+from cfs.fs.gateway.s3.objects.tree import Bucket, Destination, ObjectFile, Tree, retry_on_enoent
 from cfs.fs.gateway.s3.objects.versions import NULL, Versions
 from cfs.fs.gateway.s3.objects.writing import SMALL_BYTES, Stored, Writer
 from cfs.fs.gateway.s3.protocol import digests
-from cfs.fs.gateway.s3.protocol.conditions import check_read, http_date, is_as_known, xml_date
+from cfs.fs.gateway.s3.protocol.conditions import check_read, http_date, if_range_matches, xml_date
 from cfs.fs.gateway.s3.protocol.documents import Content
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.payload import Payload
-from cfs.fs.gateway.s3.protocol.request import Ask, xml
+from cfs.fs.gateway.s3.protocol.request import S3Request, xml
 from cfs.fs.gateway.s3.protocol.tagging import check_tags, read_tags, tag_elements
 from cfs.net.http.message import Response
 
 META_BYTES_MAX = 8 << 10
-KEPT = ("cache-control", "content-disposition", "content-encoding", "content-language", "expires")
+STORED_HEADERS = (
+    "cache-control",
+    "content-disposition",
+    "content-encoding",
+    "content-language",
+    "expires",
+)
 """HTTP headers that are stored with an object and returned on download."""
 UNKNOWN_TYPE = "binary/octet-stream"
 _COMPRESSED = {
@@ -65,206 +77,231 @@ class ObjectOperations:
 
     # --- reading
 
-    async def get(self, ask: Ask) -> Response:
+    async def get(self, request: S3Request) -> Response:
         """Handle the S3 `GetObject` request."""
-        bucket = await self._buckets.open(ask)
-        found, notes = await self.find(bucket, ask.key, ask.query.get("versionId", ""))
-        access.check(found.attr, bucket.visitor.caller, access.READ)
-        headers = shown(ask, found, notes)
+        bucket = await self._buckets.open(request)
+        file, metadata = await self.find(bucket, request.key, request.query.get("versionId", ""))
+        access.check(file.attr, bucket.principal.caller, access.READ)
+        headers = object_headers(request, file, metadata)
         try:
-            check_read(ask.headers, notes.etag, found.attr.mtime_ns)
+            check_read(request.headers, metadata.etag, file.attr.mtime_ns)
         except S3Error as error:
             if error.name != "NotModified":
                 raise
             return Response(status=304, headers=headers)
-        size = size_of(found.attr)
-        range_header = ask.headers.get("range")
+        size = size_of(file.attr)
+        range_header = request.headers.get("range")
         span = (
             parse_range(range_header, size)
-            if range_header and is_as_known(ask.headers, headers)
+            if range_header and if_range_matches(request.headers, headers)
             else None
         )
-        summed = notes if span is None else Notes()
-        if "partNumber" in ask.query:
+        summed = metadata if span is None else ObjectMetadata()
+        if "partNumber" in request.query:
             if range_header:
                 raise S3Error("InvalidRequest", "specify either a range or a partNumber, not both")
-            span = _part(ask, notes, size)
-            summed = notes.of_part(ask.number("partNumber", 0, PARTS_MAX))
-            headers["x-amz-mp-parts-count"] = str(len(notes.parts) or 1)
+            span = _part(request, metadata, size)
+            summed = metadata.of_part(request.number("partNumber", 0, PARTS_MAX))
+            headers["x-amz-mp-parts-count"] = str(len(metadata.parts) or 1)
         status = 200
         if span is not None:
             status = 206
             headers["content-range"] = f"bytes {span.start}-{span.stop - 1}/{size}"
-        if ask.headers.get("x-amz-checksum-mode", "").upper() == "ENABLED":
+        if request.headers.get("x-amz-checksum-mode", "").upper() == "ENABLED":
             headers |= checksum_headers(summed)
         span = span or Span(0, size)
         length = span.stop - span.start
-        if ask.request.method == "HEAD" or not length:
+        if request.http.method == "HEAD" or not length:
             return Response(status=status, headers=headers, length=length)
-        body = await read(self.files, found, bucket.visitor, span)
+        body = await read(self.files, file, bucket.principal, span)
         return Response(status=status, headers=headers, body=body, length=length)
 
-    async def find(self, bucket: Admitted, key: bytes, version: str) -> tuple[Found, Notes]:
+    async def find(
+        self, bucket: Admitted, key: bytes, version: str
+    ) -> tuple[ObjectFile, ObjectMetadata]:
         """Find an object or version and its metadata. Raises S3Error, such as NoSuchKey."""
-        found, notes = await self._find(bucket, key, version)
-        bucket.confirm(found.attr)
-        return found, notes
+        file, metadata = await self._find(bucket, key, version)
+        bucket.confirm(file.attr)
+        return file, metadata
 
-    async def _find(self, bucket: Bucket, key: bytes, version: str) -> tuple[Found, Notes]:
+    async def _find(
+        self, bucket: Bucket, key: bytes, version: str
+    ) -> tuple[ObjectFile, ObjectMetadata]:
         if not version:
             try:
-                found = await self.tree.find(bucket, key)
+                file = await self.tree.find(bucket, key)
             except S3Error as error:
                 if error.name == "NoSuchKey":
                     error.headers = marker_header(await self.versions.newest(bucket, key))
                 raise
-            return found, await read_notes(self.files, found.attr)
-        found = await self.versions.find(bucket, key, version)
-        notes = await read_notes(self.files, found.attr)
-        if notes.deleted:
+            return file, await read_metadata(self.files, file.attr)
+        file = await self.versions.find(bucket, key, version)
+        metadata = await read_metadata(self.files, file.attr)
+        if metadata.deleted:
             refusal = S3Error("MethodNotAllowed", "this version is a delete marker")
-            refusal.headers = marker_header(notes)
+            refusal.headers = marker_header(metadata)
             raise refusal
-        return found, notes
+        return file, metadata
 
     # --- writing
 
-    async def put(self, ask: Ask) -> Response:
+    async def put(self, request: S3Request) -> Response:
         """Handle the S3 `PutObject` request."""
-        notes = noted(told(ask))
-        bucket = await self._buckets.open(ask, writes=True)
-        payload = Payload(ask.request, ask.signed, md5=True)
-        goal = await self.goal(ask, bucket, notes)
-        stored = await self._writer.put(goal, payload, notes, ask.headers)
-        headers = {"etag": f'"{stored.notes.etag}"', **checksum_headers(stored.notes)}
-        return Response(headers=headers | version_header(stored.notes))
+        metadata = parse_metadata(headers_with_metadata(request))
+        bucket = await self._buckets.open(request, writes=True)
+        payload = Payload(request.http, request.signed, md5=True)
+        destination = await self.destination(request, bucket, metadata)
+        stored = await self._writer.put(destination, payload, metadata, request.headers)
+        headers = {"etag": f'"{stored.metadata.etag}"', **checksum_headers(stored.metadata)}
+        return Response(headers=headers | version_header(stored.metadata))
 
-    async def goal(self, ask: Ask, bucket: Admitted, notes: Notes) -> Goal:
+    async def destination(
+        self, request: S3Request, bucket: Admitted, metadata: ObjectMetadata
+    ) -> Destination:
         """Return a new object's destination, including its ACL and lock. Raises S3Error."""
-        new, lock = self._acl_and_lock(ask, bucket)
-        goal = await self.versions.begin(bucket, ask.key, notes)
-        return lock.at(new.at(goal), self.tree, self.versions, bucket, ask.key)
+        new, lock = self._acl_and_lock(request, bucket)
+        destination = await self.versions.begin(bucket, request.key, metadata)
+        return lock.at(new.at(destination), self.tree, self.versions, bucket, request.key)
 
-    def _acl_and_lock(self, ask: Ask, bucket: Admitted) -> tuple[NewObject, NewLock]:
-        lock = NewLock.of(self.files, bucket, ask.headers)
+    def _acl_and_lock(self, request: S3Request, bucket: Admitted) -> tuple[NewObject, NewLock]:
+        lock = NewLock.of(self.files, bucket, request.headers)
         check_future(self.files, lock.retention)
-        return NewObject.of(self.files, ask, bucket, ask.headers), lock
+        return NewObject.of(self.files, request, bucket, request.headers), lock
 
-    def upload_notes(self, ask: Ask, bucket: Admitted) -> Notes:
+    def upload_metadata(self, request: S3Request, bucket: Admitted) -> ObjectMetadata:
         """Return a new multipart upload's metadata, with the headers applied on completion."""
-        self._acl_and_lock(ask, bucket)
-        notes = noted(told(ask))
-        notes.headers |= deferred(ask.headers)
-        return notes
+        self._acl_and_lock(request, bucket)
+        metadata = parse_metadata(headers_with_metadata(request))
+        metadata.headers |= deferred(request.headers)
+        return metadata
 
-    def upload_goal(self, ask: Ask, bucket: Admitted, notes: Notes, goal: Goal) -> Goal:
+    def upload_destination(
+        self,
+        request: S3Request,
+        bucket: Admitted,
+        metadata: ObjectMetadata,
+        destination: Destination,
+    ) -> Destination:
         """Revalidate an upload's deferred ACL and lock headers; apply them to its destination."""
-        headers = deferred(notes.headers)
-        notes.headers = {n: value for n, value in notes.headers.items() if n not in headers}
-        goal = NewObject.of(self.files, ask, bucket, headers).at(goal)
+        headers = deferred(metadata.headers)
+        metadata.headers = {n: value for n, value in metadata.headers.items() if n not in headers}
+        destination = NewObject.of(self.files, request, bucket, headers).at(destination)
         lock = NewLock.of(self.files, bucket, headers)
-        return lock.at(goal, self.tree, self.versions, bucket, ask.key)
+        return lock.at(destination, self.tree, self.versions, bucket, request.key)
 
-    async def copy(self, ask: Ask) -> Response:
+    async def copy(self, request: S3Request) -> Response:
         """Handle the S3 `CopyObject` request."""
-        found, notes, source = await self.source(ask)
-        replaces = ask.headers.get("x-amz-metadata-directive", "COPY").upper() == "REPLACE"
-        itself = (source.bucket.name, source.key, source.version) == (ask.bucket, ask.key, "")
+        file, metadata, source = await self.source(request)
+        replaces = request.headers.get("x-amz-metadata-directive", "COPY").upper() == "REPLACE"
+        itself = (source.bucket.name, source.key, source.version) == (
+            request.bucket,
+            request.key,
+            "",
+        )
         if itself and not replaces:
             raise S3Error("InvalidRequest", "an object is copied to itself only to change metadata")
-        after = noted(told(ask)) if replaces else notes
-        if ask.headers.get("x-amz-tagging-directive", "COPY").upper() == "REPLACE":
-            after.tags = noted(ask.headers).tags
+        after = parse_metadata(headers_with_metadata(request)) if replaces else metadata
+        if request.headers.get("x-amz-tagging-directive", "COPY").upper() == "REPLACE":
+            after.tags = parse_metadata(request.headers).tags
         else:
-            after.tags = notes.tags
-        after.etag, after.checksum = notes.etag, notes.checksum
-        after.parts, after.part_sums = notes.parts, notes.part_sums
-        after.composite = notes.composite
-        bucket = await self._buckets.open(ask, writes=True)
-        name = ask.headers.get("x-amz-checksum-algorithm", "").lower()
-        if name and name not in notes.checksum:
+            after.tags = metadata.tags
+        after.etag, after.checksum = metadata.etag, metadata.checksum
+        after.parts, after.part_sums = metadata.parts, metadata.part_sums
+        after.composite = metadata.composite
+        bucket = await self._buckets.open(request, writes=True)
+        name = request.headers.get("x-amz-checksum-algorithm", "").lower()
+        if name and name not in metadata.checksum:
             value = await checksum(
-                self.files, found, source.bucket.visitor, name, self._writer.threads
+                self.files, file, source.bucket.principal, name, self._writer.threads
             )
             after.checksum, after.part_sums, after.composite = {name: value}, {}, False
-        goal = await self.goal(ask, bucket, after)
-        stored = await self._copy(source.bucket, ask, found, after, goal)
+        destination = await self.destination(request, bucket, after)
+        stored = await self._copy(source.bucket, request, file, after, destination)
         response = xml(
             "CopyObjectResult",
             [
-                ("ETag", f'"{stored.notes.etag}"'),
+                ("ETag", f'"{stored.metadata.etag}"'),
                 ("LastModified", xml_date(stored.attr.mtime_ns)),
-                *checksum_elements(stored.notes),
+                *checksum_elements(stored.metadata),
             ],
         )
-        response.headers = {**response.headers, **version_header(stored.notes)}
+        response.headers = {**response.headers, **version_header(stored.metadata)}
         if source.version:
             response.headers = {**response.headers, "x-amz-copy-source-version-id": source.version}
         return response
 
-    async def source(self, ask: Ask) -> tuple[Found, Notes, Source]:
+    async def source(self, request: S3Request) -> tuple[ObjectFile, ObjectMetadata, Source]:
         """Find the source object in the `x-amz-copy-source` header. Raises S3Error."""
-        named, _, query = ask.headers["x-amz-copy-source"].partition("?")
+        named, _, query = request.headers["x-amz-copy-source"].partition("?")
         version = dict(parse_qsl(query)).get("versionId", "")
         path = unquote_to_bytes(named).removeprefix(b"/")
         name, _, key = path.partition(b"/")
         if not key:
             raise S3Error("InvalidArgument", f"x-amz-copy-source must be BUCKET/KEY, not {named}")
-        bucket = await self._buckets.open_source(ask, name.decode("utf-8", "replace"), key, version)
-        found, notes = await self.find(bucket, key, version)
-        access.check(found.attr, bucket.visitor.caller, access.READ)
-        check_read(ask.headers, notes.etag, found.attr.mtime_ns, prefix="x-amz-copy-source-")
-        return found, notes, Source(bucket, key, version)
+        bucket = await self._buckets.open_source(
+            request, name.decode("utf-8", "replace"), key, version
+        )
+        file, metadata = await self.find(bucket, key, version)
+        access.check(file.attr, bucket.principal.caller, access.READ)
+        check_read(request.headers, metadata.etag, file.attr.mtime_ns, prefix="x-amz-copy-source-")
+        return file, metadata, Source(bucket, key, version)
 
     async def _copy(
-        self, bucket: Bucket, ask: Ask, found: Found, notes: Notes, goal: Goal
+        self,
+        bucket: Bucket,
+        request: S3Request,
+        file: ObjectFile,
+        metadata: ObjectMetadata,
+        destination: Destination,
     ) -> Stored:
-        size = size_of(found.attr)
+        size = size_of(file.attr)
         if size <= SMALL_BYTES:
-            data = await read(self.files, found, bucket.visitor, Span(0, size)) if size else b""
+            data = await read(self.files, file, bucket.principal, Span(0, size)) if size else b""
             assert isinstance(data, bytes)
-            return await self._writer.put_bytes(goal, data, notes, ask.headers)
+            return await self._writer.put_bytes(destination, data, metadata, request.headers)
 
-        async def fill(handle: int) -> Notes:
-            await copy_span(self.files, found, bucket, handle, 0, Span(0, size))
-            return notes
+        async def fill(handle: int) -> ObjectMetadata:
+            await copy_span(self.files, file, bucket, handle, 0, Span(0, size))
+            return metadata
 
-        return await self._writer.put_filled(goal, fill, ask.headers)
+        return await self._writer.put_filled(destination, fill, request.headers)
 
     # --- tags and attributes
 
-    async def _find_checked(self, ask: Ask, *, writes: bool = False) -> tuple[Bucket, Found, Notes]:
-        bucket = await self._buckets.open(ask, writes=writes)
-        found, notes = await self.find(bucket, ask.key, ask.query.get("versionId", ""))
+    async def _find_checked(
+        self, request: S3Request, *, writes: bool = False
+    ) -> tuple[Bucket, ObjectFile, ObjectMetadata]:
+        bucket = await self._buckets.open(request, writes=writes)
+        file, metadata = await self.find(bucket, request.key, request.query.get("versionId", ""))
         want = access.WRITE if writes else access.READ
-        access.check(found.attr, bucket.visitor.caller, want)
-        return bucket, found, notes
+        access.check(file.attr, bucket.principal.caller, want)
+        return bucket, file, metadata
 
-    async def get_tags(self, ask: Ask) -> Response:
+    async def get_tags(self, request: S3Request) -> Response:
         """Handle the S3 `GetObjectTagging` request."""
-        _, _, notes = await self._find_checked(ask)
-        return xml("Tagging", [("TagSet", tag_elements(notes.tags))])
+        _, _, metadata = await self._find_checked(request)
+        return xml("Tagging", [("TagSet", tag_elements(metadata.tags))])
 
-    async def put_tags(self, ask: Ask) -> Response:
+    async def put_tags(self, request: S3Request) -> Response:
         """Handle the S3 `PutObjectTagging` request."""
-        tags = read_tags(await self._buckets.body(ask))
-        return await anew(lambda: self._tag(ask, tags, 200))
+        tags = read_tags(await self._buckets.body(request))
+        return await retry_on_enoent(lambda: self._tag(request, tags, 200))
 
-    async def remove_tags(self, ask: Ask) -> Response:
+    async def remove_tags(self, request: S3Request) -> Response:
         """Handle the S3 `DeleteObjectTagging` request."""
-        return await anew(lambda: self._tag(ask, {}, 204))
+        return await retry_on_enoent(lambda: self._tag(request, {}, 204))
 
-    async def _tag(self, ask: Ask, tags: dict[str, str], status: int) -> Response:
-        _, found, notes = await self._find_checked(ask, writes=True)
-        notes.tags = tags
-        await self.files.setxattr(found.attr.ino, XATTR, notes.encoded())
+    async def _tag(self, request: S3Request, tags: dict[str, str], status: int) -> Response:
+        _, file, metadata = await self._find_checked(request, writes=True)
+        metadata.tags = tags
+        await self.files.setxattr(file.attr.ino, XATTR, metadata.encoded())
         await self.files.sync_names()
         return Response(status=status)
 
-    async def attributes(self, ask: Ask) -> Response:
+    async def attributes(self, request: S3Request) -> Response:
         """Handle the S3 `GetObjectAttributes` request."""
-        _, found, notes = await self._find_checked(ask)
-        wanted = {w.strip() for w in ask.headers.get("x-amz-object-attributes", "").split(",")}
+        _, file, metadata = await self._find_checked(request)
+        wanted = {w.strip() for w in request.headers.get("x-amz-object-attributes", "").split(",")}
         if not wanted <= _ATTRIBUTES:
             names = ", ".join(sorted(_ATTRIBUTES))
             raise S3Error(
@@ -272,26 +309,26 @@ class ObjectOperations:
             )
         elements: list[tuple[str, Content]] = []
         if "ETag" in wanted:
-            elements.append(("ETag", notes.etag))
-        if "Checksum" in wanted and notes.checksum:
-            elements.append(("Checksum", checksum_elements(notes)))
-        if "ObjectParts" in wanted and notes.parts:
-            elements.append(("ObjectParts", _parts(ask, notes)))
+            elements.append(("ETag", metadata.etag))
+        if "Checksum" in wanted and metadata.checksum:
+            elements.append(("Checksum", checksum_elements(metadata)))
+        if "ObjectParts" in wanted and metadata.parts:
+            elements.append(("ObjectParts", _parts(request, metadata)))
         if "StorageClass" in wanted:
             elements.append(("StorageClass", "STANDARD"))
         if "ObjectSize" in wanted:
-            elements.append(("ObjectSize", size_of(found.attr)))
+            elements.append(("ObjectSize", size_of(file.attr)))
         response = xml("GetObjectAttributesResponse", elements)
-        headers = {"last-modified": http_date(found.attr.mtime_ns), **version_header(notes)}
+        headers = {"last-modified": http_date(file.attr.mtime_ns), **version_header(metadata)}
         response.headers = {**response.headers, **headers}
         return response
 
 
 async def copy_span(
-    files: Files, found: Found, bucket: Bucket, target: int, to: int, span: Span
+    files: Files, file: ObjectFile, bucket: Bucket, target: int, to: int, span: Span
 ) -> None:
     """Copy a byte range of an object into an open file by reference, as the bucket's user."""
-    source = await files.open(found.attr.ino, os.O_RDONLY, caller=bucket.visitor.caller)
+    source = await files.open(file.attr.ino, os.O_RDONLY, caller=bucket.principal.caller)
     try:
         at = span.start
         while at < span.stop:
@@ -301,55 +338,60 @@ async def copy_span(
             if not done:
                 raise S3Error("ServiceUnavailable", "the source was truncated during the copy")
             at += done
-        await check_unchanged(files, found.attr)
+        await check_unchanged(files, file.attr)
     finally:
         with trio.CancelScope(shield=True):
             await files.release(source)
 
 
-def _parts(ask: Ask, notes: Notes) -> list[tuple[str, Content]]:
+def _parts(request: S3Request, metadata: ObjectMetadata) -> list[tuple[str, Content]]:
     """Return the XML elements for one page of a multipart object's parts."""
-    after = ask.number("x-amz-part-number-marker", 0, len(notes.parts))
-    limit = ask.number("x-amz-max-parts", KEYS_MAX, KEYS_MAX)
-    page = list(enumerate(notes.parts, 1))[after : after + limit]
+    after = request.number("x-amz-part-number-marker", 0, len(metadata.parts))
+    limit = request.number("x-amz-max-parts", KEYS_MAX, KEYS_MAX)
+    page = list(enumerate(metadata.parts, 1))[after : after + limit]
     last = page[-1][0] if page else after
     return [
-        ("PartsCount", len(notes.parts)), ("PartNumberMarker", after),
-        ("NextPartNumberMarker", last), ("MaxParts", limit),
-        ("IsTruncated", last < len(notes.parts)),
+        ("PartsCount", len(metadata.parts)),
+        ("PartNumberMarker", after),
+        ("NextPartNumberMarker", last),
+        ("MaxParts", limit),
+        ("IsTruncated", last < len(metadata.parts)),
         *(
-            ("Part", [("PartNumber", number), ("Size", size), *sum_elements(notes.of_part(number))])
+            (
+                "Part",
+                [("PartNumber", number), ("Size", size), *sum_elements(metadata.of_part(number))],
+            )
             for number, size in page
         ),
-    ]  # fmt: skip
+    ]
 
 
-def _part(ask: Ask, notes: Notes, size: int) -> Span | None:
+def _part(request: S3Request, metadata: ObjectMetadata, size: int) -> Span | None:
     """Return the byte range of the requested `partNumber`. Raises InvalidPartNumber."""
-    lengths = notes.parts or [size]
-    number = ask.number("partNumber", 0, len(lengths) + 1)
+    lengths = metadata.parts or [size]
+    number = request.number("partNumber", 0, len(lengths) + 1)
     if not 1 <= number <= len(lengths):
         raise S3Error("InvalidPartNumber", f"the object has {len(lengths)} parts")
     start = sum(lengths[: number - 1])
     return Span(start, start + lengths[number - 1]) if size else None
 
 
-def told(ask: Ask) -> Mapping[str, str]:
+def headers_with_metadata(request: S3Request) -> Mapping[str, str]:
     """Return a request's headers plus the user metadata in its presigned URL."""
-    if ask.signed is None:
-        return ask.headers
-    query = {name.lower(): value for name, value in ask.query.items()}
-    return {**{n: v for n, v in query.items() if n.startswith(META)}, **ask.headers}
+    if request.signed is None:
+        return request.headers
+    query = {name.lower(): value for name, value in request.query.items()}
+    return {**{n: v for n, v in query.items() if n.startswith(META)}, **request.headers}
 
 
-def noted(headers: Mapping[str, str]) -> Notes:
+def parse_metadata(headers: Mapping[str, str]) -> ObjectMetadata:
     """Parse object metadata and tags from request headers. Raises S3Error."""
     meta = {n.removeprefix(META): v for n, v in headers.items() if n.startswith(META)}
     if sum(len(name) + len(value) for name, value in meta.items()) > META_BYTES_MAX:
         raise S3Error(
             "MetadataTooLarge", f"user metadata exceeds the limit of {META_BYTES_MAX} bytes"
         )
-    kept = {name: headers[name] for name in KEPT if name in headers}
+    kept = {name: headers[name] for name in STORED_HEADERS if name in headers}
     encoding = kept.get("content-encoding", "")
     if "aws-chunked" in encoding:  # describes the transfer, not the object
         rest = [w.strip() for w in encoding.split(",") if w.strip() != "aws-chunked"]
@@ -361,67 +403,71 @@ def noted(headers: Mapping[str, str]) -> Notes:
     if len(tags) < len(pairs):
         raise S3Error("InvalidTag", "x-amz-tagging names a tag twice")
     check_tags(tags)
-    notes = Notes(type=headers.get("content-type", ""), headers=kept, meta=meta, tags=tags)
+    metadata = ObjectMetadata(
+        type=headers.get("content-type", ""), headers=kept, meta=meta, tags=tags
+    )
     try:
-        notes.encoded()
+        metadata.encoded()
     except UnicodeEncodeError:
         raise S3Error("InvalidArgument", "metadata in a query or a form must be UTF-8") from None
-    return notes
+    return metadata
 
 
-def shown(ask: Ask, found: Found, notes: Notes) -> dict[str, str]:
+def object_headers(
+    request: S3Request, file: ObjectFile, metadata: ObjectMetadata
+) -> dict[str, str]:
     """Return the response headers that describe an object."""
-    guessed, compression = mimetypes.guess_type(found.place.name.decode(errors="replace"))
+    guessed, compression = mimetypes.guess_type(file.dentry.name.decode(errors="replace"))
     if compression:  # the guess describes the bytes after decompression
         guessed = _COMPRESSED.get(compression)
     headers = {
-        "etag": f'"{notes.etag}"',
-        "last-modified": http_date(found.attr.mtime_ns),
+        "etag": f'"{metadata.etag}"',
+        "last-modified": http_date(file.attr.mtime_ns),
         "accept-ranges": "bytes",
-        "content-type": notes.type or guessed or UNKNOWN_TYPE,
-        **{name: value for name, value in notes.headers.items() if name in KEPT},
-        **{META + name: value for name, value in notes.meta.items()},
+        "content-type": metadata.type or guessed or UNKNOWN_TYPE,
+        **{name: value for name, value in metadata.headers.items() if name in STORED_HEADERS},
+        **{META + name: value for name, value in metadata.meta.items()},
     }
-    headers |= version_header(notes) | lock_headers(found.attr)
-    if notes.tags:
-        headers["x-amz-tagging-count"] = str(len(notes.tags))
-    for name, value in ask.query.items():
+    headers |= version_header(metadata) | lock_headers(file.attr)
+    if metadata.tags:
+        headers["x-amz-tagging-count"] = str(len(metadata.tags))
+    for name, value in request.query.items():
         header = name.removeprefix("response-")
-        if header != name and (header == "content-type" or header in KEPT):
-            if ask.signed is None:
+        if header != name and (header == "content-type" or header in STORED_HEADERS):
+            if request.signed is None:
                 raise S3Error("InvalidRequest", f"{name} needs a signed request")
             headers[header] = value
     return headers
 
 
-def version_header(notes: Notes) -> dict[str, str]:
+def version_header(metadata: ObjectMetadata) -> dict[str, str]:
     """Return the `x-amz-version-id` header, if the object has a version id."""
-    return {"x-amz-version-id": notes.id} if notes.id else {}
+    return {"x-amz-version-id": metadata.id} if metadata.id else {}
 
 
-def marker_header(notes: Notes | None) -> dict[str, str]:
+def marker_header(metadata: ObjectMetadata | None) -> dict[str, str]:
     """Return the delete marker headers, if the version is a delete marker."""
-    if notes is None or not notes.deleted:
+    if metadata is None or not metadata.deleted:
         return {}
-    return {"x-amz-delete-marker": "true", "x-amz-version-id": notes.id or NULL}
+    return {"x-amz-delete-marker": "true", "x-amz-version-id": metadata.id or NULL}
 
 
-def checksum_headers(notes: Notes) -> dict[str, str]:
+def checksum_headers(metadata: ObjectMetadata) -> dict[str, str]:
     """Return an object's checksums as response headers."""
-    headers = {digests.PREFIX + name: value for name, value in notes.checksum.items()}
+    headers = {digests.PREFIX + name: value for name, value in metadata.checksum.items()}
     if headers:
-        headers["x-amz-checksum-type"] = "COMPOSITE" if notes.composite else "FULL_OBJECT"
+        headers["x-amz-checksum-type"] = "COMPOSITE" if metadata.composite else "FULL_OBJECT"
     return headers
 
 
-def sum_elements(notes: Notes) -> list[tuple[str, Content]]:
+def sum_elements(metadata: ObjectMetadata) -> list[tuple[str, Content]]:
     """Return the checksums of an object or part as XML elements."""
-    return [(f"Checksum{name.upper()}", value) for name, value in notes.checksum.items()]
+    return [(f"Checksum{name.upper()}", value) for name, value in metadata.checksum.items()]
 
 
-def checksum_elements(notes: Notes) -> list[tuple[str, Content]]:
+def checksum_elements(metadata: ObjectMetadata) -> list[tuple[str, Content]]:
     """Return an object's checksums and their checksum type as XML elements."""
-    elements = sum_elements(notes)
+    elements = sum_elements(metadata)
     if elements:
-        elements.append(("ChecksumType", "COMPOSITE" if notes.composite else "FULL_OBJECT"))
+        elements.append(("ChecksumType", "COMPOSITE" if metadata.composite else "FULL_OBJECT"))
     return elements

@@ -14,10 +14,10 @@ import re
 from collections.abc import Awaitable, Callable, Container, Mapping
 from typing import NamedTuple
 
-from cfs.fs.gateway.s3.api.acl_operations import AccessLists
+from cfs.fs.gateway.s3.api.acl_operations import AclOperations
 from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations
-from cfs.fs.gateway.s3.api.fixed import WORDS as FIXED
-from cfs.fs.gateway.s3.api.fixed import FixedAnswers
+from cfs.fs.gateway.s3.api.fixed import SUBRESOURCES as FIXED
+from cfs.fs.gateway.s3.api.fixed import FixedResponses
 from cfs.fs.gateway.s3.api.form_operations import FormOperations
 from cfs.fs.gateway.s3.api.lock_operations import LockOperations
 from cfs.fs.gateway.s3.api.object_operations import ObjectOperations
@@ -27,15 +27,15 @@ from cfs.fs.gateway.s3.api.sharing_operations import SharingOperations
 from cfs.fs.gateway.s3.api.upload_operations import UploadOperations
 from cfs.fs.gateway.s3.api.version_operations import VersionOperations
 from cfs.fs.gateway.s3.protocol.errors import S3Error
-from cfs.fs.gateway.s3.protocol.request import Ask
+from cfs.fs.gateway.s3.protocol.request import S3Request
 from cfs.net.http.message import Response
 
-Run = Callable[[Ask], Awaitable[Response]]
+Run = Callable[[S3Request], Awaitable[Response]]
 _Row = tuple[str, str, str, str, str, Run]
 """A route: method, target, subresource, operation, policy action if different, handler."""
 _VERBS = {"GET": "Get", "HEAD": "Head", "PUT": "Put", "POST": "Post", "DELETE": "Delete"}
 COPIES = {"CopyObject", "UploadPartCopy"}
-WORDS = {
+SUBRESOURCES = {
     "uploadId": "Upload", "accelerate": "AccelerateConfiguration", "acl": "Acl",
     "analytics": "AnalyticsConfiguration", "attributes": "Attributes", "cors": "Cors",
     "delete": "s", "encryption": "Encryption",
@@ -96,8 +96,8 @@ class Operation(NamedTuple):
 
 def table_of(
     buckets: BucketOperations, settings: SettingsOperations, objects: ObjectOperations,
-    uploads: UploadOperations, fixed: FixedAnswers, versions: VersionOperations,
-    forms: FormOperations, lists: AccessLists, removals: RemovalOperations,
+    uploads: UploadOperations, fixed: FixedResponses, versions: VersionOperations,
+    forms: FormOperations, lists: AclOperations, removals: RemovalOperations,
     sharing: SharingOperations, locks: LockOperations,
 ) -> Mapping[tuple[str, str, str], Operation]:  # fmt: skip
     """Build the routing table, keyed by HTTP method, target and subresource."""
@@ -191,7 +191,7 @@ def table_of(
 
 
 def _protection_rows(
-    sharing: SharingOperations, lists: AccessLists, locks: LockOperations
+    sharing: SharingOperations, lists: AclOperations, locks: LockOperations
 ) -> list[_Row]:
     return [
         ("GET", "bucket", "policy", "GetBucketPolicy", "", sharing.get_policy),
@@ -225,24 +225,26 @@ def _protection_rows(
     ]  # fmt: skip
 
 
-def word_of(method: str, level: str, query: Mapping[str, str]) -> str:
+def subresource_of(method: str, level: str, query: Mapping[str, str]) -> str:
     """Return the subresource that a query selects, or an empty string if there is none."""
     bare = [subresource for subresource, value in query.items() if not value]
     candidates = [subresource for subresource in bare if (method, level, subresource) in _NAMES]
-    candidates += [subresource for subresource in WORDS if subresource in query]
+    candidates += [subresource for subresource in SUBRESOURCES if subresource in query]
     if method not in {"GET", "HEAD"}:
         candidates += filter(_POSSIBLE_SUBRESOURCE.fullmatch, bare)
     return candidates[0] if candidates else ""
 
 
-def missing(
+def not_implemented(
     method: str, level: str, subresource: str, query: Container[str] | None = None
 ) -> S3Error:
     """Return the S3 error for an unimplemented operation or HTTP method."""
     if method not in _VERBS:
         return S3Error("MethodNotAllowed", f"the HTTP method {method} is not allowed")
     default = (
-        _VERBS[method] + level.title() + WORDS.get(subresource, subresource and f"?{subresource}")
+        _VERBS[method]
+        + level.title()
+        + SUBRESOURCES.get(subresource, subresource and f"?{subresource}")
     )
     name = _NAMES.get((method, level, subresource), default)
     if (

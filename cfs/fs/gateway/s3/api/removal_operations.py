@@ -10,23 +10,23 @@ from cfs.core.errors import CfsError
 from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations
 from cfs.fs.gateway.s3.api.lock_operations import LockOperations
 from cfs.fs.gateway.s3.auth.admitted import Admitted
-from cfs.fs.gateway.s3.objects.metadata import read_notes, size_of
-from cfs.fs.gateway.s3.objects.tree import Found, Tree
+from cfs.fs.gateway.s3.objects.metadata import read_metadata, size_of
+from cfs.fs.gateway.s3.objects.tree import ObjectFile, Tree
 from cfs.fs.gateway.s3.objects.versions import Versions
 from cfs.fs.gateway.s3.protocol.conditions import check_removal
 from cfs.fs.gateway.s3.protocol.documents import Content, parse
 from cfs.fs.gateway.s3.protocol.errors import S3Error, translated
 from cfs.fs.gateway.s3.protocol.payload import Payload
-from cfs.fs.gateway.s3.protocol.request import DOCUMENT_BYTES_MAX, Ask, key_of, xml
+from cfs.fs.gateway.s3.protocol.request import DOCUMENT_BYTES_MAX, S3Request, key_of, xml
 from cfs.net.http.message import Response
 from cfs.net.tasks import run_all
 
 REMOVED_MAX = 1000
 """Maximum number of objects in one `DeleteObjects` request."""
-AT_ONCE = 16
+CONCURRENCY = 16
 
 
-class Wanted(NamedTuple):
+class Deletion(NamedTuple):
     """An object or version to delete, with preconditions; an empty string matches anything."""
 
     key: bytes
@@ -47,56 +47,60 @@ class RemovalOperations:
         self._tree = tree
         self._versions = versions
 
-    async def remove(self, ask: Ask) -> Response:
+    async def remove(self, request: S3Request) -> Response:
         """Handle the S3 `DeleteObject` request, which also succeeds for a missing key."""
-        bucket = await self._buckets.open(ask, writes=True)
+        bucket = await self._buckets.open(request, writes=True)
         match = (
-            ask.headers.get(name, "")
+            request.headers.get(name, "")
             for name in ("if-match", "x-amz-if-match-last-modified-time", "x-amz-if-match-size")
         )
         headers = await self._delete(
-            ask, bucket, Wanted(ask.key, ask.query.get("versionId", ""), *match)
+            request, bucket, Deletion(request.key, request.query.get("versionId", ""), *match)
         )
         await self._tree.files.sync_names()
         return Response(status=204, headers=headers)
 
-    async def remove_many(self, ask: Ask) -> Response:
+    async def remove_many(self, request: S3Request) -> Response:
         """Handle S3 `DeleteObjects`: delete each key independently and report the failures."""
-        await self._buckets.open(replace(ask, action="") if ask.user else ask, writes=True)
-        body = await Payload(ask.request, ask.signed).read(DOCUMENT_BYTES_MAX)
+        await self._buckets.open(
+            replace(request, action="") if request.user else request, writes=True
+        )
+        body = await Payload(request.http, request.signed).read(DOCUMENT_BYTES_MAX)
         tree = parse(body, "Delete")
         names = ("VersionId", "ETag", "LastModifiedTime", "Size")
         wanted = [
-            Wanted(key_of(item.get("Key")), *(item.get(name, "").strip() for name in names))
+            Deletion(key_of(item.get("Key")), *(item.get(name, "").strip() for name in names))
             for item in tree.all("Object")
         ]
         if not 0 < len(wanted) <= REMOVED_MAX:
             raise S3Error("MalformedXML", f"the request must list 1 to {REMOVED_MAX} objects")
-        results: dict[Wanted, S3Error | dict[str, str]] = {}
+        results: dict[Deletion, S3Error | dict[str, str]] = {}
 
-        async def remove(item: Wanted) -> None:
-            single = replace(ask, key=item.key, query={"versionId": item.version})
+        async def remove(item: Deletion) -> None:
+            single = replace(request, key=item.key, query={"versionId": item.version})
             try:
                 bucket = await self._buckets.open(single, writes=True)  # policies apply per key
                 results[item] = await self._delete(single, bucket, item)
             except CfsError as error:
                 results[item] = translated(error)
 
-        await run_all(remove, dict.fromkeys(wanted), at_once=AT_ONCE)
+        await run_all(remove, dict.fromkeys(wanted), at_once=CONCURRENCY)
         await self._tree.files.sync_names()
         quiet = tree.get("Quiet", "").strip().lower() == "true"
         elements = [_result_element(item, results[item]) for item in wanted]
         elements = [result for result in elements if result[0] == "Error" or not quiet]
         return xml("DeleteResult", elements)
 
-    async def _delete(self, ask: Ask, bucket: Admitted, wanted: Wanted) -> dict[str, str]:
+    async def _delete(
+        self, request: S3Request, bucket: Admitted, wanted: Deletion
+    ) -> dict[str, str]:
         """Delete an object or version; return the version id and delete marker headers."""
         key, version, *match = wanted
         condition = partial(self._check, wanted) if any(match) else None
         if version and condition is not None:
             await self._versions.locate(bucket, key, version)
         if version:
-            unlocked = partial(self._locks.before_removal, ask, bucket, condition)
+            unlocked = partial(self._locks.before_removal, request, bucket, condition)
             marker = await self._versions.remove_version(bucket, key, version, unlocked)
             headers = {"x-amz-version-id": version}
         else:
@@ -104,15 +108,15 @@ class RemovalOperations:
             marker, headers = bool(marker_id), {"x-amz-version-id": marker_id} if marker_id else {}
         return headers | ({"x-amz-delete-marker": "true"} if marker else {})
 
-    async def _check(self, wanted: Wanted, found: Found) -> None:
+    async def _check(self, wanted: Deletion, file: ObjectFile) -> None:
         """Raise PreconditionFailed unless an object meets the conditions of its deletion."""
-        notes = await read_notes(self._tree.files, found.attr)
-        actual = notes.etag, found.attr.mtime_ns, size_of(found.attr)
+        metadata = await read_metadata(self._tree.files, file.attr)
+        actual = metadata.etag, file.attr.mtime_ns, size_of(file.attr)
         check_removal(wanted.etag, wanted.modified, wanted.size, actual)
 
 
 def _result_element(
-    wanted: Wanted, result: S3Error | dict[str, str]
+    wanted: Deletion, result: S3Error | dict[str, str]
 ) -> tuple[str, list[tuple[str, Content]]]:
     """Return the `Deleted` or `Error` element for one key of `DeleteObjects`."""
     elements: list[tuple[str, Content]] = [("Key", wanted.key.decode("utf-8", "replace"))]

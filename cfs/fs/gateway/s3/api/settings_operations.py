@@ -17,7 +17,7 @@ from cfs.fs.gateway.s3.objects.settings import (
 from cfs.fs.gateway.s3.objects.versions import ENABLED, SUSPENDED
 from cfs.fs.gateway.s3.protocol.documents import Content, Tree, parse
 from cfs.fs.gateway.s3.protocol.errors import S3Error
-from cfs.fs.gateway.s3.protocol.request import Ask, xml
+from cfs.fs.gateway.s3.protocol.request import S3Request, xml
 from cfs.fs.gateway.s3.protocol.scalars import read_decimal
 from cfs.fs.gateway.s3.protocol.tagging import BUCKET_TAGS_MAX, read_tags, tag_elements
 from cfs.net.http.message import Response
@@ -32,96 +32,98 @@ class SettingsOperations:
         self._buckets = buckets
         self._files = files
 
-    async def _read(self, ask: Ask) -> Settings:
-        return await show_settings(self._files, await self._buckets.open(ask))
+    async def _read(self, request: S3Request) -> Settings:
+        return await show_settings(self._files, await self._buckets.open(request))
 
-    async def _change(self, ask: Ask, **changes: Any) -> Response:
-        bucket = await self._buckets.open(ask, writes=True)
+    async def _change(self, request: S3Request, **changes: Any) -> Response:
+        bucket = await self._buckets.open(request, writes=True)
         for name, value in changes.items():
             await write_setting(self._files, bucket, name, value)
-        return Response(status=200 if ask.request.method == "PUT" else 204)
+        return Response(status=200 if request.http.method == "PUT" else 204)
 
-    async def _body(self, ask: Ask) -> bytes:
-        return await self._buckets.body(ask)
+    async def _body(self, request: S3Request) -> bytes:
+        return await self._buckets.body(request)
 
     # --- versions
 
-    async def get_versioning(self, ask: Ask) -> Response:
+    async def get_versioning(self, request: S3Request) -> Response:
         """Handle the S3 `GetBucketVersioning` request."""
-        status = (await self._read(ask)).versioning
+        status = (await self._read(request)).versioning
         return xml("VersioningConfiguration", [("Status", status)] if status else "")
 
-    async def put_versioning(self, ask: Ask) -> Response:
+    async def put_versioning(self, request: S3Request) -> Response:
         """Handle the S3 `PutBucketVersioning` request."""
-        document = parse(await self._body(ask), "VersioningConfiguration")
+        document = parse(await self._body(request), "VersioningConfiguration")
         if document.get("MfaDelete", "").strip() not in {"", "Disabled"}:
             raise S3Error("NotImplemented", "MFA delete is not supported")
         status = document.get("Status").strip()
         if status not in {ENABLED, SUSPENDED}:
             raise S3Error("MalformedXML", f"Status must be {ENABLED} or {SUSPENDED}")
-        if status != ENABLED and (await self._buckets.open(ask, writes=True)).settings.lock:
+        if status != ENABLED and (await self._buckets.open(request, writes=True)).settings.lock:
             raise S3Error("InvalidBucketState", "a bucket with Object Lock must keep versioning")
-        return await self._change(ask, versioning=status)
+        return await self._change(request, versioning=status)
 
     # --- tags
 
-    async def get_tags(self, ask: Ask) -> Response:
+    async def get_tags(self, request: S3Request) -> Response:
         """Handle the S3 `GetBucketTagging` request."""
-        tags = (await self._read(ask)).tags
+        tags = (await self._read(request)).tags
         if not tags:
             raise S3Error("NoSuchTagSet", "the bucket has no tags")
         return xml("Tagging", [("TagSet", tag_elements(tags))])
 
-    async def put_tags(self, ask: Ask) -> Response:
+    async def put_tags(self, request: S3Request) -> Response:
         """Handle the S3 `PutBucketTagging` request."""
-        response = await self._change(ask, tags=read_tags(await self._body(ask), BUCKET_TAGS_MAX))
+        response = await self._change(
+            request, tags=read_tags(await self._body(request), BUCKET_TAGS_MAX)
+        )
         response.status = 204
         return response
 
-    async def remove_tags(self, ask: Ask) -> Response:
+    async def remove_tags(self, request: S3Request) -> Response:
         """Handle the S3 `DeleteBucketTagging` request."""
-        return await self._change(ask, tags={})
+        return await self._change(request, tags={})
 
     # --- CORS
 
-    async def get_cors(self, ask: Ask) -> Response:
+    async def get_cors(self, request: S3Request) -> Response:
         """Handle the S3 `GetBucketCors` request."""
-        rules = (await self._read(ask)).cors
+        rules = (await self._read(request)).cors
         if not rules:
             raise S3Error("NoSuchCORSConfiguration", "the bucket has no CORS configuration")
         return xml("CORSConfiguration", [("CORSRule", _cors_elements(rule)) for rule in rules])
 
-    async def put_cors(self, ask: Ask) -> Response:
+    async def put_cors(self, request: S3Request) -> Response:
         """Handle the S3 `PutBucketCors` request."""
-        tree = parse(await self._body(ask), "CORSConfiguration")
+        tree = parse(await self._body(request), "CORSConfiguration")
         rules = [_cors_rule(element) for element in tree.all("CORSRule")]
         if not 0 < len(rules) <= 100:
             raise S3Error("MalformedXML", "a CORS configuration must have 1 to 100 rules")
-        return await self._change(ask, cors=rules)
+        return await self._change(request, cors=rules)
 
-    async def remove_cors(self, ask: Ask) -> Response:
+    async def remove_cors(self, request: S3Request) -> Response:
         """Handle the S3 `DeleteBucketCors` request."""
-        return await self._change(ask, cors=[])
+        return await self._change(request, cors=[])
 
     # --- lifecycle
 
-    async def get_expiry(self, ask: Ask) -> Response:
+    async def get_expiry(self, request: S3Request) -> Response:
         """Handle the S3 `GetBucketLifecycleConfiguration` request."""
-        rules = (await self._read(ask)).expiry
+        rules = (await self._read(request)).expiry
         if not rules:
             raise S3Error(
                 "NoSuchLifecycleConfiguration", "the bucket has no lifecycle configuration"
             )
         return xml("LifecycleConfiguration", [("Rule", rule_elements(rule)) for rule in rules])
 
-    async def put_expiry(self, ask: Ask) -> Response:
+    async def put_expiry(self, request: S3Request) -> Response:
         """Handle the S3 `PutBucketLifecycleConfiguration` request."""
-        tree = parse(await self._body(ask), "LifecycleConfiguration")
-        return await self._change(ask, swept_ms=0, expiry=read_rules(tree))
+        tree = parse(await self._body(request), "LifecycleConfiguration")
+        return await self._change(request, swept_ms=0, expiry=read_rules(tree))
 
-    async def remove_expiry(self, ask: Ask) -> Response:
+    async def remove_expiry(self, request: S3Request) -> Response:
         """Handle the S3 `DeleteBucketLifecycle` request."""
-        return await self._change(ask, expiry=[])
+        return await self._change(request, expiry=[])
 
 
 def _cors_rule(tree: Tree) -> CorsRule:

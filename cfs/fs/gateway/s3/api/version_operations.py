@@ -7,15 +7,15 @@ from functools import partial
 
 from cfs.core.api.meta import Attr
 from cfs.core.meta import access
-from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations, encoding_of, folding
-from cfs.fs.gateway.s3.objects.listing import AT_ONCE, KEYS_MAX, Entry, Lister, Page, Wish
-from cfs.fs.gateway.s3.objects.metadata import concealed, listed_notes, size_of
+from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations, encoding_of, listing_options
+from cfs.fs.gateway.s3.objects.listing import CONCURRENCY, KEYS_MAX, Entry, Lister, ListQuery, Page
+from cfs.fs.gateway.s3.objects.metadata import concealed, listed_metadata, size_of
 from cfs.fs.gateway.s3.objects.tree import Bucket
-from cfs.fs.gateway.s3.objects.versions import NULL, Kept, Version, Versions
+from cfs.fs.gateway.s3.objects.versions import NULL, Version, VersionEntry, Versions
 from cfs.fs.gateway.s3.protocol.conditions import xml_date
 from cfs.fs.gateway.s3.protocol.documents import Content
 from cfs.fs.gateway.s3.protocol.errors import S3Error
-from cfs.fs.gateway.s3.protocol.request import Ask, xml
+from cfs.fs.gateway.s3.protocol.request import S3Request, xml
 from cfs.net.http.message import Response
 from cfs.net.tasks import run_all
 
@@ -28,23 +28,23 @@ class VersionOperations:
         self._lister = lister
         self._versions = versions
 
-    async def list_versions(self, ask: Ask) -> Response:
+    async def list_versions(self, request: S3Request) -> Response:
         """Handle the S3 `ListObjectVersions` request."""
-        bucket = await self._buckets.open(ask)
-        encode = encoding_of(ask)
-        prefix, delimiter, marker = map(ask.key_in, ("prefix", "delimiter", "key-marker"))
-        most = ask.number("max-keys", KEYS_MAX, KEYS_MAX)
-        after = ask.query.get("version-id-marker", "")
+        bucket = await self._buckets.open(request)
+        encode = encoding_of(request)
+        prefix, delimiter, marker = map(request.key_in, ("prefix", "delimiter", "key-marker"))
+        limit = request.number("max-keys", KEYS_MAX, KEYS_MAX)
+        after = request.query.get("version-id-marker", "")
         if after and not marker:
             raise S3Error("InvalidArgument", "version-id-marker needs a key-marker")
-        query = Wish(prefix, delimiter, marker, most, going_on=bool(marker), versions=True)
+        query = ListQuery(prefix, delimiter, marker, limit, continued=bool(marker), versions=True)
         results, more = await self._collect(bucket, query, after)
-        page = results[:most]
+        page = results[:limit]
         elements: list[tuple[str, Content]] = [
-            ("Name", ask.bucket), ("Prefix", encode(prefix)), ("KeyMarker", encode(marker)),
-            ("VersionIdMarker", after), ("MaxKeys", most), ("IsTruncated", more),
+            ("Name", request.bucket), ("Prefix", encode(prefix)), ("KeyMarker", encode(marker)),
+            ("VersionIdMarker", after), ("MaxKeys", limit), ("IsTruncated", more),
         ]  # fmt: skip
-        elements += folding(ask, encode)
+        elements += listing_options(request, encode)
         if more:
             last = page[-1]
             elements.append(
@@ -56,31 +56,31 @@ class VersionOperations:
             if isinstance(version, bytes):
                 elements.append(("CommonPrefixes", [("Prefix", encode(version))]))
             else:
-                elements.append(_element(ask, version, encode(version.key)))
+                elements.append(_element(request, version, encode(version.key)))
         return xml("ListVersionsResult", elements)
 
     async def _collect(
-        self, bucket: Bucket, query: Wish, after: str
+        self, bucket: Bucket, query: ListQuery, after: str
     ) -> tuple[list[Version | bytes], bool]:
         """Return at least a page of sorted versions and common prefixes, and whether more follow.
 
         `after` is the id of the version at which the previous page ended.
         """
         results: list[Version | bytes] = []
-        if after and query.after.startswith(query.prefix) and query.most:
-            results += await self._rest_of(bucket, query.after, after, query.most + 1)
-        while query.most and len(results) <= query.most:
+        if after and query.after.startswith(query.prefix) and query.limit:
+            results += await self._rest_of(bucket, query.after, after, query.limit + 1)
+        while query.limit and len(results) <= query.limit:
             page = await self._lister.page(
-                bucket, query._replace(most=query.most + 1 - len(results))
+                bucket, query._replace(limit=query.limit + 1 - len(results))
             )
             histories = _histories(page)
-            while histories and (remaining := query.most + 1 - len(results)) > 0:
-                batch, histories = histories[:AT_ONCE], histories[AT_ONCE:]
+            while histories and (remaining := query.limit + 1 - len(results)) > 0:
+                batch, histories = histories[:CONCURRENCY], histories[CONCURRENCY:]
                 results += await self._expanded(bucket, batch, remaining)
             if not page.last:
                 break
-            query = query._replace(after=page.last, going_on=True)
-        return results, len(results) > query.most
+            query = query._replace(after=page.last, continued=True)
+        return results, len(results) > query.limit
 
     async def _expanded(
         self, bucket: Bucket, histories: list[_History], remaining: int
@@ -109,28 +109,28 @@ class VersionOperations:
             names = await self._versions.names(bucket, history.key, entry.attr.ino if entry else 0)
             # a snapshot restore may have made a copy of a noncurrent version current
             history.names = [
-                version for version in names if entry is None or version.id != entry.notes.id
+                version for version in names if entry is None or version.id != entry.metadata.id
             ]
 
-    async def _describe(self, most: int, history: _History) -> None:
-        while history.names and (count := most - len(history.older)) > 0:
+    async def _describe(self, limit: int, history: _History) -> None:
+        while history.names and (count := limit - len(history.older)) > 0:
             names, history.names = history.names[:count], history.names[count:]
             history.older += await self._versions.described(history.key, names)
 
-    async def _rest_of(self, bucket: Bucket, key: bytes, after: str, most: int) -> list[Version]:
+    async def _rest_of(self, bucket: Bucket, key: bytes, after: str, limit: int) -> list[Version]:
         """Return a key's versions after the version `after`, or all if that one was deleted."""
-        page = await self._lister.page(bucket, Wish(prefix=key, most=1, versions=True))
+        page = await self._lister.page(bucket, ListQuery(prefix=key, limit=1, versions=True))
         history = next((version for version in _histories(page) if version.key == key), None)
         if history is None:
             return []
         await self._load_names(bucket, history)
         ids = [version.id for version in history.names]
-        is_current = history.entry is not None and (history.entry.notes.id or NULL) == after
+        is_current = history.entry is not None and (history.entry.metadata.id or NULL) == after
         if not is_current and after not in ids:
-            await self._describe(most, history)
+            await self._describe(limit, history)
             return _redacted(bucket, history.all())
         del history.names[: 0 if is_current else ids.index(after) + 1]
-        await self._describe(most, history)
+        await self._describe(limit, history)
         return _redacted(bucket, history.older, await self._versions.newest_file(bucket, key))
 
 
@@ -142,7 +142,7 @@ class _History:
     entry: Entry | None
     has_older: bool
     is_common: bool
-    names: list[Kept] = field(default_factory=list)
+    names: list[VersionEntry] = field(default_factory=list)
     """The directory entries of noncurrent versions not yet loaded into `older`."""
     older: list[Version] = field(default_factory=list)
 
@@ -150,7 +150,9 @@ class _History:
         """Return the key's loaded versions, newest first."""
         versions = list(self.older)
         if (entry := self.entry) is not None:
-            versions.insert(0, Version(self.key, entry.notes.id or NULL, entry.attr, entry.notes))
+            versions.insert(
+                0, Version(self.key, entry.metadata.id or NULL, entry.attr, entry.metadata)
+            )
         return [version._replace(latest=not at) for at, version in enumerate(versions)]
 
 
@@ -168,33 +170,33 @@ def _redacted(bucket: Bucket, versions: list[Version], newest: Attr | None = Non
 
     `newest`: the key's newest version that is no delete marker, unless it is among `versions`.
     """
-    caller = bucket.visitor.caller
+    caller = bucket.principal.caller
     newest = newest or next(
-        (version.attr for version in versions if not version.notes.deleted), None
+        (version.attr for version in versions if not version.metadata.deleted), None
     )
     if caller is None or newest is None:
         return versions
     is_open = access.permits(newest, caller, access.READ)
     return [
-        version._replace(notes=listed_notes(version.attr, version.notes, caller))
+        version._replace(metadata=listed_metadata(version.attr, version.metadata, caller))
         if is_open or version.attr.uid == caller.uid
-        else version._replace(notes=concealed(version.attr, version.notes))
+        else version._replace(metadata=concealed(version.attr, version.metadata))
         for version in versions
     ]
 
 
-def _element(ask: Ask, version: Version, key: str) -> tuple[str, Content]:
+def _element(request: S3Request, version: Version, key: str) -> tuple[str, Content]:
     elements: list[tuple[str, Content]] = [
         ("Key", key), ("VersionId", version.id), ("IsLatest", version.latest),
         ("LastModified", xml_date(version.attr.mtime_ns)),
-        ("Owner", ask.person(version.attr.uid)),
+        ("Owner", request.user_elements(version.attr.uid)),
     ]  # fmt: skip
-    if version.notes.deleted:
+    if version.metadata.deleted:
         return "DeleteMarker", elements
     size = ("Size", size_of(version.attr))
     return "Version", [
         *elements,
-        ("ETag", f'"{version.notes.etag}"'),
+        ("ETag", f'"{version.metadata.etag}"'),
         size,
         ("StorageClass", "STANDARD"),
     ]

@@ -20,7 +20,7 @@ from cfs.core.api.s3 import Access, Key
 from cfs.core.errors import CfsError, Refused
 
 REFRESH_S = 5.0
-ASK_AGAIN_S = 0.5
+REFRESH_MIN_S = 0.5
 """Minimum interval between refreshes, which any client can trigger with unknown keys."""
 Groups = Callable[[Key], Awaitable[tuple[int, ...] | None]]
 """Returns the current groups of a key's user; None if this machine does not know the user."""
@@ -74,7 +74,7 @@ class AccessTable:
     async def refresh(self) -> None:
         """Fetch the access table, unless it was just fetched. Raises CfsError."""
         async with self._fetching:
-            if trio.current_time() < self._fetched_at + ASK_AGAIN_S:
+            if trio.current_time() < self._fetched_at + REFRESH_MIN_S:
                 return
             table = await self._fetch()
             if table is None:

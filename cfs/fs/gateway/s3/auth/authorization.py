@@ -30,9 +30,9 @@ from cfs.fs.gateway.s3.auth.policy import Verdict
 from cfs.fs.gateway.s3.auth.policy_conditions import Values
 from cfs.fs.gateway.s3.auth.publication import is_published
 from cfs.fs.gateway.s3.auth.users import key_of_user, names_of, uid_of
-from cfs.fs.gateway.s3.objects.buckets import Buckets, visitor_of
+from cfs.fs.gateway.s3.objects.buckets import Buckets, principal_of
 from cfs.fs.gateway.s3.objects.settings import PREFIX, read_settings
-from cfs.fs.gateway.s3.objects.tree import ITSELF, Found, Tree, Visitor, anew
+from cfs.fs.gateway.s3.objects.tree import GATEWAY, ObjectFile, Principal, Tree, retry_on_enoent
 from cfs.fs.gateway.s3.objects.versions import Versions
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 
@@ -53,7 +53,7 @@ Refresh = Callable[[s3.Key], Awaitable[s3.Key]]
 """Returns a key with its user's current groups."""
 
 
-class Visit(NamedTuple):
+class AccessRequest(NamedTuple):
     """The user, action and key of an S3 request, as input to authorization."""
 
     user: s3.Key | None
@@ -96,68 +96,73 @@ class Authorization:
         self.refresh = refresh
         self._buckets = buckets
 
-    async def open(self, name: str, access: s3.Access, visit: Visit) -> Admitted:
+    async def open(self, name: str, access: s3.Access, intent: AccessRequest) -> Admitted:
         """Admit a request to a bucket. Raises NoSuchBucket, AccessDenied."""
-        _check_key(name, visit)
-        directory = await self._buckets.open(name, access, ITSELF)
+        _check_key(name, intent)
+        directory = await self._buckets.open(name, access, GATEWAY)
         attr = await self.files.getattr(directory.ino)
         settings = await read_settings(self.files, directory.ino)
         private = grants.XATTR in await self.files.listxattr(directory.ino)
         bucket = Admitted(
             name,
             directory.ino,
-            visitor_of(visit.user),
+            principal_of(intent.user),
             attr=attr,
             settings=settings,
             private=private,
             legacy=not (access.private or private or settings.ownership),
         )
-        if visit.expected_owner is not None and uid_of(visit.expected_owner, access) != attr.uid:
+        if intent.expected_owner is not None and uid_of(intent.expected_owner, access) != attr.uid:
             raise S3Error("AccessDenied", f"bucket {name} does not belong to the expected owner")
-        if not visit.action:
+        if not intent.action:
             return bucket
-        admitted = await self._admit(bucket, access, visit)
+        admitted = await self._admit(bucket, access, intent)
         if any(definition.path and definition.name == name for definition in access.buckets):
             # Only a named user passes the directories above the bucket on another's behalf.
-            named = _verdict(bucket, access, visit) is Verdict.NAMED
-            await self._buckets.open(name, access, (admitted if named else bucket).visitor)
+            named = _verdict(bucket, access, intent) is Verdict.NAMED
+            await self._buckets.open(name, access, (admitted if named else bucket).principal)
         else:
-            may_enter(await self.files.getattr(ROOT_INO), bucket.visitor.caller)
+            may_enter(await self.files.getattr(ROOT_INO), bucket.principal.caller)
         return admitted
 
-    async def _admit(self, bucket: Admitted, access: s3.Access, visit: Visit) -> Admitted:
-        verdict = _verdict(bucket, access, visit)
-        caller = bucket.visitor.caller
-        is_owner = visit.user is not None and visit.user.uid == bucket.attr.uid
+    async def _admit(self, bucket: Admitted, access: s3.Access, intent: AccessRequest) -> Admitted:
+        verdict = _verdict(bucket, access, intent)
+        caller = bucket.principal.caller
+        is_owner = intent.user is not None and intent.user.uid == bucket.attr.uid
         if caller is None or (is_owner and verdict is not Verdict.NAMED):
             return bucket
-        return await anew(_Decision(self, bucket, access, visit, caller, verdict).make)
+        return await retry_on_enoent(_Decision(self, bucket, access, intent, caller, verdict).make)
 
 
 class _Decision:
     """Chooses the credentials of one request by a caller who is neither root nor the owner."""
 
     def __init__(
-        self, authorization: Authorization, bucket: Admitted, access: s3.Access, visit: Visit,
-        caller: Caller, verdict: Verdict,
-    ) -> None:  # fmt: skip
+        self,
+        authorization: Authorization,
+        bucket: Admitted,
+        access: s3.Access,
+        intent: AccessRequest,
+        caller: Caller,
+        verdict: Verdict,
+    ) -> None:
         self._authorization = authorization
         self._files = authorization.files
         self._tree = authorization.tree
         self._bucket = bucket
         self._access = access
-        self._visit = visit
+        self._intent = intent
         self._caller = caller
         self._verdict = verdict
-        self._uid = None if visit.user is None else visit.user.uid
+        self._uid = None if intent.user is None else intent.user.uid
 
     async def make(self) -> Admitted:
         """Return the bucket with the credentials to use. Raises AccessDenied."""
-        bucket, visit = self._bucket, self._visit
+        bucket, intent = self._bucket, self._intent
         published = await self._is_published()
-        may_try = visit.user is not None or published or self._verdict is Verdict.EVERYBODY
+        may_try = intent.user is not None or published or self._verdict is Verdict.EVERYBODY
         # A grantee writes as the owner, so that the directories made for keys are the owner's.
-        if visit.action in actions.WRITES and (granted := await self._by_acl()):
+        if intent.action in actions.WRITES and (granted := await self._by_acl()):
             return granted
         if may_try and await self._suffices():
             return bucket
@@ -165,16 +170,16 @@ class _Decision:
             return sponsored
         if may_try and await self._file_system_decides():
             return bucket
-        if visit.user is None:
+        if intent.user is None:
             message = f"bucket {bucket.name} is not public; sign the request"
         else:
-            message = f"user {visit.user.user} may not {visit.action} in bucket {bucket.name}"
+            message = f"user {intent.user.user} may not {intent.action} in bucket {bucket.name}"
         raise S3Error("AccessDenied", message)
 
     async def _sponsored(self, *, published: bool) -> Admitted | None:
         author = await self._author()
         if author is not None and self._verdict is Verdict.NAMED:
-            return replace(self._bucket, visitor=author, by_policy=True)
+            return replace(self._bucket, principal=author, by_policy=True)
         if author is not None and (guest := await self._as_guest(author)):
             return replace(guest, by_policy=True)
         if published and (guest := await self._as_guest(await self._owner())):
@@ -185,14 +190,14 @@ class _Decision:
 
     async def _suffices(self) -> bool:
         """Return whether the caller's own credentials allow the request."""
-        bucket, action = self._bucket, self._visit.action
+        bucket, action = self._bucket, self._intent.action
         try:
             if action in actions.WRITES:
                 await self._check_writable()
                 return not await self._is_ignored(bucket.attr)
             if action in _ON_OBJECT:
-                found = await self._lookup(bucket)
-                return found is None or await self._suffices_for(found.attr)
+                file = await self._lookup(bucket)
+                return file is None or await self._suffices_for(file.attr)
         except FsError as error:
             if error.errno not in {errno.EACCES, errno.EPERM}:
                 raise
@@ -203,7 +208,7 @@ class _Decision:
         return self._uid == bucket.attr.uid
 
     async def _suffices_for(self, attr: Attr) -> bool:
-        action = self._visit.action
+        action = self._intent.action
         if self._uid == attr.uid:
             return True
         if action in actions.OWNED or await self._is_ignored(attr):
@@ -213,14 +218,14 @@ class _Decision:
         return permits(attr, self._caller, WRITE if action in actions.TAGGINGS else READ)
 
     async def _check_writable(self) -> None:
-        await self._tree.check_writable(self._bucket, self._visit.key or b"key")
-        found = await self._lookup(self._bucket) if self._visit.key else None
-        if found is not None:
-            await self._tree.check_removable(self._bucket, self._visit.key, found)
+        await self._tree.check_writable(self._bucket, self._intent.key or b"key")
+        file = await self._lookup(self._bucket) if self._intent.key else None
+        if file is not None:
+            await self._tree.check_removable(self._bucket, self._intent.key, file)
 
     async def _file_system_decides(self) -> bool:
         """Return whether the file system's own permission checks can decide the request."""
-        bucket, action = self._bucket, self._visit.action
+        bucket, action = self._bucket, self._intent.action
         if action in _ON_OBJECT or not permits(bucket.attr, self._caller, SEARCH):
             return False
         if action in actions.LISTINGS or action in actions.WRITES:
@@ -236,26 +241,26 @@ class _Decision:
 
     # --- borrowed access
 
-    async def _as_guest(self, sponsor: Visitor) -> Admitted | None:
+    async def _as_guest(self, sponsor: Principal) -> Admitted | None:
         """Authorize the request through a public policy or `--public`; None if not allowed."""
-        visit, guest = self._visit, self._caller
-        bucket = replace(self._bucket, visitor=sponsor)
-        want = READ | SEARCH if visit.action in actions.LISTINGS else SEARCH
+        intent, guest = self._intent, self._caller
+        bucket = replace(self._bucket, principal=sponsor)
+        want = READ | SEARCH if intent.action in actions.LISTINGS else SEARCH
         if not await self._is_open(bucket.attr, want):
             return None
-        if visit.action in {"ListBucket", "GetBucketLocation"}:
+        if intent.action in {"ListBucket", "GetBucketLocation"}:
             return replace(bucket, guest=guest)
-        if visit.action in actions.WRITES:
-            return bucket if await guests.may_write(self._tree, bucket, visit.key, guest) else None
-        if visit.action not in actions.READS | actions.TAGGINGS:
+        if intent.action in actions.WRITES:
+            return bucket if await guests.may_write(self._tree, bucket, intent.key, guest) else None
+        if intent.action not in actions.READS | actions.TAGGINGS:
             return None
-        if not await guests.may_reach(self._tree, bucket, visit.key, guest):
+        if not await guests.may_reach(self._tree, bucket, intent.key, guest):
             return None
-        found = await self._lookup(bucket)
-        if found is None:
+        file = await self._lookup(bucket)
+        if file is None:
             return replace(bucket, only=ABSENT)
-        is_open = await self._is_open(found.attr, READ)
-        return replace(bucket, only=found.attr.ino) if is_open else None
+        is_open = await self._is_open(file.attr, READ)
+        return replace(bucket, only=file.attr.ino) if is_open else None
 
     async def _is_open(self, attr: Attr, want: int) -> bool:
         """Return whether a guest may access an inode, or is blocked only by an S3 ACL."""
@@ -265,39 +270,40 @@ class _Decision:
 
     async def _by_acl(self) -> Admitted | None:
         """Authorize the request through the bucket or object ACL; None if not allowed."""
-        visit = self._visit
-        if not self._bucket.has_acls or visit.action not in _PERMISSIONS:
+        intent = self._intent
+        if not self._bucket.has_acls or intent.action not in _PERMISSIONS:
             return None
-        if visit.action in _ON_OBJECT:
+        if intent.action in _ON_OBJECT:
             return await self._by_object_acl()
-        locks = {"PutObjectRetention", "PutObjectLegalHold"}.intersection(visit.implied)
+        locks = {"PutObjectRetention", "PutObjectLegalHold"}.intersection(intent.implied)
         if locks or not await self._is_granted(self._bucket.attr):
             return None
-        if visit.action in actions.LISTINGS:
+        if intent.action in actions.LISTINGS:
             return self._bucket
-        bucket = replace(self._bucket, visitor=await self._owner())
-        if visit.action in actions.WRITES and (
-            visit.version or not await guests.may_write(self._tree, bucket, visit.key, self._caller)
+        bucket = replace(self._bucket, principal=await self._owner())
+        if intent.action in actions.WRITES and (
+            intent.version
+            or not await guests.may_write(self._tree, bucket, intent.key, self._caller)
         ):
             return None
         return bucket
 
     async def _by_object_acl(self) -> Admitted | None:
-        bucket = replace(self._bucket, visitor=await self._owner())
+        bucket = replace(self._bucket, principal=await self._owner())
         if not await self._is_open(bucket.attr, SEARCH):
             return None
-        if not await guests.may_reach(self._tree, bucket, self._visit.key, self._caller):
+        if not await guests.may_reach(self._tree, bucket, self._intent.key, self._caller):
             return None
-        found = await self._lookup(bucket)
-        if found is None:  # only a caller who may list the bucket learns that a key is missing
+        file = await self._lookup(bucket)
+        if file is None:  # only a caller who may list the bucket learns that a key is missing
             lists = grants.allows(await self._grants(bucket.attr), self._uid, grants.READ)
             return replace(bucket, only=ABSENT) if lists else None
-        if not await self._is_granted(found.attr):
+        if not await self._is_granted(file.attr):
             return None
-        return replace(bucket, only=found.attr.ino)
+        return replace(bucket, only=file.attr.ino)
 
     async def _is_granted(self, attr: Attr) -> bool:
-        permission = _PERMISSIONS.get(self._visit.action, grants.FULL)
+        permission = _PERMISSIONS.get(self._intent.action, grants.FULL)
         return grants.allows(await self._grants(attr), self._uid, permission)
 
     async def _grants(self, attr: Attr) -> Grants:
@@ -307,49 +313,49 @@ class _Decision:
         return tuple(grant for grant in recorded or () if grant.grantee not in ignored)
 
     async def _is_published(self) -> bool:
-        bucket, visit = self._bucket, self._visit
-        if visit.action not in _PUBLISHED or visit.version or bucket.settings.block.restrict:
+        bucket, intent = self._bucket, self._intent
+        if intent.action not in _PUBLISHED or intent.version or bucket.settings.block.restrict:
             return False
         return await is_published(self._files, self._access, bucket.name, bucket.ino)
 
-    async def _author(self) -> Visitor | None:
+    async def _author(self) -> Principal | None:
         """Return the author of a policy that allows the request, while that user has a key."""
         if self._verdict is Verdict.SILENT:
             return None
         uid = policy.author_of(self._bucket.settings)
         key = None if uid is None else key_of_user(uid, self._access)
-        return None if key is None else visitor_of(await self._authorization.refresh(key))
+        return None if key is None else principal_of(await self._authorization.refresh(key))
 
-    async def _owner(self) -> Visitor:
+    async def _owner(self) -> Principal:
         attr = self._bucket.attr
         key = key_of_user(attr.uid, self._access)
         if key is not None:
-            return visitor_of(await self._authorization.refresh(key))
-        return Visitor(attr.uid, attr.gid, Caller(attr.uid, attr.gid))
+            return principal_of(await self._authorization.refresh(key))
+        return Principal(attr.uid, attr.gid, Caller(attr.uid, attr.gid))
 
-    async def _lookup(self, bucket: Admitted) -> Found | None:
-        visit = self._visit
-        if not visit.version:
-            return await self._tree.look(bucket, visit.key)
+    async def _lookup(self, bucket: Admitted) -> ObjectFile | None:
+        intent = self._intent
+        if not intent.version:
+            return await self._tree.lookup(bucket, intent.key)
         try:
-            return await self._authorization.versions.locate(bucket, visit.key, visit.version)
+            return await self._authorization.versions.locate(bucket, intent.key, intent.version)
         except S3Error as error:
             if error.name != "NoSuchVersion":
                 raise
             return None
 
 
-def _check_key(name: str, visit: Visit) -> None:
+def _check_key(name: str, intent: AccessRequest) -> None:
     """Enforce an access key's bucket restrictions. Raises AccessDenied."""
-    key = visit.user
+    key = intent.user
     if key is None or not key.grants:
         return
     granted = key.grants.get(name)
-    if granted is None or (visit.writes and granted != s3.WRITE):
-        operation = "write to" if visit.writes else "read"
+    if granted is None or (intent.writes and granted != s3.WRITE):
+        operation = "write to" if intent.writes else "read"
         raise S3Error("AccessDenied", f"key {key.access} may not {operation} bucket {name}")
-    if visit.action in actions.ADMINISTRATIVE:
-        raise limited_key(key, visit.action)
+    if intent.action in actions.ADMINISTRATIVE:
+        raise limited_key(key, intent.action)
 
 
 def limited_key(key: s3.Key, operation: str) -> S3Error:
@@ -361,7 +367,7 @@ def limited_key(key: s3.Key, operation: str) -> S3Error:
     )
 
 
-def _verdict(bucket: Admitted, access: s3.Access, visit: Visit) -> Verdict:
+def _verdict(bucket: Admitted, access: s3.Access, intent: AccessRequest) -> Verdict:
     """Return the bucket policy's verdict on a request. Raises AccessDenied on a Deny.
 
     The policy of a renamed or copied directory names another bucket. Its intended denials are
@@ -370,14 +376,14 @@ def _verdict(bucket: Admitted, access: s3.Access, visit: Visit) -> Verdict:
     text, name = bucket.settings.policy, bucket.name
     if not text:
         return Verdict.SILENT
-    names = set() if visit.user is None else names_of(visit.user, access)
+    names = set() if intent.user is None else names_of(intent.user, access)
     try:
         verdicts = {
-            action: policy.judge(text, name, visit.key, action, names, visit.values)
-            for action in visit.actions
+            action: policy.evaluate(text, name, intent.key, action, names, intent.values)
+            for action in intent.actions
         }
     except S3Error as error:
-        if visit.action in actions.ON_POLICY and visit.user is not None:
+        if intent.action in actions.ON_POLICY and intent.user is not None:
             return Verdict.SILENT
         message = (
             f"bucket {name} is blocked by an invalid policy ({error}); replace or delete the policy"
@@ -386,12 +392,12 @@ def _verdict(bucket: Admitted, access: s3.Access, visit: Visit) -> Verdict:
     denied = sorted(action for action, verdict in verdicts.items() if verdict is Verdict.DENIED)
     if denied:
         message = f"the policy of bucket {name} denies {denied[0]}"
-        if visit.action in actions.ON_POLICY:
+        if intent.action in actions.ON_POLICY:
             message += (
                 "; to remove the policy, run as root on a mount: setfattr -x "
                 f"{PREFIX.decode()}policy BUCKET"
             )
         raise S3Error("AccessDenied", message)
-    verdict = min(verdicts[action] for action in visit.needed)
+    verdict = min(verdicts[action] for action in intent.needed)
     restricted = bucket.settings.block.restrict and policy.is_public(text, name)
     return Verdict.SILENT if restricted and verdict is Verdict.EVERYBODY else verdict

@@ -21,7 +21,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from cfs.fs.gateway.s3.auth.signature import signing_key
-from cfs.fs.gateway.s3.auth.signed import ALGORITHM, KeyOf, Signed, known
+from cfs.fs.gateway.s3.auth.signed import ALGORITHM, KeyOf, Signed, require_key
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.form import Form
 
@@ -60,11 +60,11 @@ def _signed(fields: dict[str, str], key_of: KeyOf) -> Signed:
                     "ACCESS/DATE/REGION/s3/aws4_request"
                 ),
             )
-        key = known(key_of, access)
+        key = require_key(key_of, access)
         digest = hmac.new(signing_key(key.secret, *scope[:2]), policy, hashlib.sha256)
         expected, provided = digest.hexdigest(), fields["x-amz-signature"]
     elif "signature" in fields and "awsaccesskeyid" in fields:
-        key = known(key_of, fields["awsaccesskeyid"])
+        key = require_key(key_of, fields["awsaccesskeyid"])
         old = hmac.new(key.secret.encode(), policy, hashlib.sha1)
         expected, provided = base64.b64encode(old.digest()).decode(), fields["signature"]
     else:
@@ -98,8 +98,8 @@ def _enforce(policy: dict[str, Any], form: Form, values: dict[str, str]) -> None
     covered = set(_EXEMPT)
     for condition in policy["conditions"]:
         match condition:
-            case ["content-length-range", int(least), int(most)]:
-                form.file.least, form.file.most = least, most
+            case ["content-length-range", int(min_bytes), int(max_bytes)]:
+                form.file.min_bytes, form.file.max_bytes = min_bytes, max_bytes
                 continue
             case [str(how), str(name), str(wanted)] if how.lower() in {"eq", "starts-with"}:
                 name = name.removeprefix("$").lower()

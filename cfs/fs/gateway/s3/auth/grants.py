@@ -109,7 +109,7 @@ async def apply(files: Files, attr: Attr, grants: Grants, caller: Caller | None)
     Returns False if other requests kept changing them meanwhile.
     """
     acl = _to_posix(grants, is_directory=stat.S_ISDIR(attr.mode))
-    record = _Record(mode=acl.bits, acl=posix.beside_mode(acl), grants=grants)
+    record = _Record(mode=acl.bits, acl=posix.encode_access(acl), grants=grants)
     for _ in range(TRIES):
         await files.setxattr(attr.ino, posix.ACCESS, posix.to_xattr(acl), caller=caller)
         await files.setxattr(attr.ino, XATTR, msgspec.json.encode(record))

@@ -12,8 +12,8 @@ from cfs.core.api.meta import Attr, Caller
 from cfs.core.meta.access import READ, SEARCH, WRITE, permits
 from cfs.fs.gateway.s3.auth.admitted import Admitted
 from cfs.fs.gateway.s3.objects import keys
-from cfs.fs.gateway.s3.objects.listing import Lister, Page, Wish
-from cfs.fs.gateway.s3.objects.tree import ITSELF, Bucket, Tree
+from cfs.fs.gateway.s3.objects.listing import Lister, ListQuery, Page
+from cfs.fs.gateway.s3.objects.tree import GATEWAY, Bucket, Tree
 from cfs.fs.gateway.s3.objects.walk import LAST
 
 
@@ -37,7 +37,7 @@ async def may_write(tree: Tree, bucket: Admitted, key: bytes, guest: Caller) -> 
     )
 
 
-async def page(tree: Tree, lister: Lister, bucket: Admitted, query: Wish) -> Page:
+async def page(tree: Tree, lister: Lister, bucket: Admitted, query: ListQuery) -> Page:
     """Return a page of a listing without the keys in directories that the guest may not read."""
     guest = bucket.guest
     if guest is None:
@@ -56,19 +56,19 @@ async def page(tree: Tree, lister: Lister, bucket: Admitted, query: Wish) -> Pag
 
     visible = Page([], [], b"")
     while True:
-        most = query.most - len(visible.entries) - len(visible.common)
-        batch = await lister.page(bucket, query._replace(most=most))
+        limit = query.limit - len(visible.entries) - len(visible.common)
+        batch = await lister.page(bucket, query._replace(limit=limit))
         visible.entries.extend([entry for entry in batch.entries if not await closed(entry.key)])
         visible.common.extend([prefix for prefix in batch.common if not await closed(prefix)])
         hidden = await closed(batch.last)
         if not hidden:
             return visible._replace(last=batch.last)
         # The continuation token would reveal a hidden key, so the page continues past them.
-        query = query._replace(after=hidden + LAST, going_on=True)
+        query = query._replace(after=hidden + LAST, continued=True)
 
 
 async def _directories(tree: Tree, bucket: Admitted, key: bytes) -> list[Attr]:
     """Return the existing directories on the path of a key, below the bucket's own."""
     if not key:
         return []
-    return (await tree.route(Bucket(bucket.name, bucket.ino, ITSELF), key)).directories[1:]
+    return (await tree.route(Bucket(bucket.name, bucket.ino, GATEWAY), key)).directories[1:]

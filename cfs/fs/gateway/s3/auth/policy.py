@@ -21,7 +21,7 @@ from cfs.fs.gateway.s3.auth.policy_conditions import Condition, Values, is_like,
 from cfs.fs.gateway.s3.auth.policy_variables import LANGUAGE, escaped
 from cfs.fs.gateway.s3.objects.settings import PolicyAuthor, Settings
 from cfs.fs.gateway.s3.protocol.errors import S3Error
-from cfs.fs.gateway.s3.protocol.wildcards import fits
+from cfs.fs.gateway.s3.protocol.wildcards import matches
 
 ARN = "arn:aws:s3:::"
 _KNOWN = {
@@ -54,11 +54,11 @@ class Statement(NamedTuple):
     not_resources: bool
     conditions: tuple[Condition, ...]
 
-    def fits(self, names: Iterable[str], action: str, resource: str, values: Values) -> bool:
+    def applies_to(self, names: Iterable[str], action: str, resource: str, values: Values) -> bool:
         """Return whether the policy statement applies to a request."""
         return (
             any(item in self.principals for item in names)
-            and any(fits(item, action.lower()) for item in self.actions) != self.not_actions
+            and any(matches(item, action.lower()) for item in self.actions) != self.not_actions
             and any(is_like(resource, item, values) for item in self.resources)
             != self.not_resources
             and all(condition.holds(values) for condition in self.conditions)
@@ -95,7 +95,7 @@ def _statement(statement: Any, bucket: str) -> Statement:
     resources = _texts(statement, "Resource", "NotResource")
     for resource in resources:
         name = resource.removeprefix(ARN).partition("/")[0]
-        if not resource.startswith(ARN) or not fits(name, bucket):
+        if not resource.startswith(ARN) or not matches(name, bucket):
             raise S3Error("MalformedPolicy", f"{resource} is not in bucket {bucket}")
     return Statement(
         allows=statement["Effect"] == "Allow",
@@ -141,14 +141,16 @@ def principal_name(text: str) -> str:
     return account[1] if account else text.rpartition("/")[2] or text
 
 
-def judge(
+def evaluate(
     policy: str, bucket: str, key: bytes, action: str, names: set[str], values: Values
 ) -> Verdict:
     """Evaluate a bucket policy for a caller's principal names. Raises MalformedPolicy."""
     text = key.decode("utf-8", "replace")
     resource = f"{ARN}{bucket}/{text}" if key else f"{ARN}{bucket}"
     statements = parse_policy(policy, bucket)
-    matching = [s for s in statements if s.fits(("*", *names), f"s3:{action}", resource, values)]
+    matching = [
+        s for s in statements if s.applies_to(("*", *names), f"s3:{action}", resource, values)
+    ]
     if any(not statement.allows for statement in matching):
         return Verdict.DENIED
     if any(names.intersection(statement.principals) - {"*"} for statement in matching):

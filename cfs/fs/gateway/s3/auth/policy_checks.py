@@ -22,7 +22,7 @@ from cfs.fs.gateway.s3.auth.policy import (
 from cfs.fs.gateway.s3.auth.policy_variables import LANGUAGE, check_variables
 from cfs.fs.gateway.s3.auth.users import uid_of
 from cfs.fs.gateway.s3.protocol.errors import S3Error
-from cfs.fs.gateway.s3.protocol.wildcards import fits
+from cfs.fs.gateway.s3.protocol.wildcards import matches
 
 _VERSIONS = (LANGUAGE, "2008-10-17")
 _PRINCIPAL = re.compile(r"arn:aws:iam::[^:]*:(root|user/[^*?]+)|[^:/*?]+|\*")
@@ -54,7 +54,7 @@ def check_policy(text: str, bucket: str, access: Access, *, by_root: bool) -> No
         _check_actions(statement)
         for condition in statement.conditions:
             condition.check()
-        compared = (operand for condition in statement.conditions for operand in condition.said)
+        compared = (operand for condition in statement.conditions for operand in condition.operands)
         for operand in (*statement.resources, *compared):
             check_variables(operand)
 
@@ -84,8 +84,8 @@ def _check_actions(statement: Statement) -> None:
     itself = statement.not_resources or any("/" not in path for path in paths)
     applies = statement.not_actions
     for pattern in statement.actions:
-        on_objects = any(fits(pattern, action) for action in _ON_OBJECTS)
-        on_buckets = any(fits(pattern, action) for action in _ON_BUCKETS)
+        on_objects = any(matches(pattern, action) for action in _ON_OBJECTS)
+        on_buckets = any(matches(pattern, action) for action in _ON_BUCKETS)
         if not (on_objects or on_buckets):
             raise _malformed(f"{pattern} is not a bucket or object action, such as s3:GetObject")
         applies = applies or (on_objects and objects) or (on_buckets and itself)

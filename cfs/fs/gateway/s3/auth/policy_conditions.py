@@ -20,8 +20,8 @@ from urllib.parse import unquote
 from cfs.fs.gateway.s3.api.members import APPLIED
 from cfs.fs.gateway.s3.auth.policy_variables import USER, fill, literal
 from cfs.fs.gateway.s3.protocol.errors import S3Error
-from cfs.fs.gateway.s3.protocol.request import Ask
-from cfs.fs.gateway.s3.protocol.wildcards import fits
+from cfs.fs.gateway.s3.protocol.request import S3Request
+from cfs.fs.gateway.s3.protocol.wildcards import matches
 
 Values = Callable[[str], str | None]
 """Callback that returns a request's value for a condition key, or None if absent."""
@@ -42,19 +42,21 @@ _PREFIX_MIN = {4: 8, 6: 32}
 """By IP version: the shortest network prefix that does not count as public."""
 
 
-def value_of(ask: Ask, name: str) -> str | None:
+def value_of(request: S3Request, name: str) -> str | None:
     """Return a request's value for a lower-case policy condition key."""
     if name == "s3:versionid":
-        return ask.query.get("versionId") or None
+        return request.query.get("versionId") or None
     if name in _QUERY:  # a parameter that the operation does not apply must not meet a condition
-        return ask.query.get(_QUERY[name]) if _QUERY[name] in APPLIED[ask.operation] else None
+        return (
+            request.query.get(_QUERY[name]) if _QUERY[name] in APPLIED[request.operation] else None
+        )
     if name == "aws:securetransport":
-        return str(ask.request.secure).lower()
+        return str(request.http.secure).lower()
     if name == "aws:sourceip":
-        return ask.request.peer
+        return request.http.peer
     if name == USER:
-        return None if ask.user is None else ask.user.user
-    value = ask.headers.get(_HEADERS.get(name, name.removeprefix("s3:")))
+        return None if request.user is None else request.user.user
+    value = request.headers.get(_HEADERS.get(name, name.removeprefix("s3:")))
     if value is not None and name == "s3:x-amz-copy-source":
         return unquote(value).removeprefix("/")
     return value
@@ -67,7 +69,7 @@ def is_like(actual: str, operand: str, values: Values) -> bool:
 
 
 def _fits_filled(actual: str, pattern: str) -> bool:
-    return fits(pattern, literal(actual))
+    return matches(pattern, literal(actual))
 
 
 def _is_in(actual: str, operand: str) -> bool:
@@ -88,16 +90,16 @@ def _by_number(compare: Callable[[float, float], bool]) -> Holds:
 
 
 _OPERATORS: dict[str, Holds] = {
-    "stringequals": lambda has, said: has == said,
-    "stringequalsignorecase": lambda has, said: has.lower() == said.lower(),
+    "stringequals": lambda has, operands: has == operands,
+    "stringequalsignorecase": lambda has, operands: has.lower() == operands.lower(),
     "stringlike": _fits_filled,
-    "bool": lambda has, said: has == said.lower(),
+    "bool": lambda has, operands: has == operands.lower(),
     "ipaddress": _is_in,
-    "numericequals": _by_number(lambda has, said: has == said),
-    "numericlessthan": _by_number(lambda has, said: has < said),
-    "numericlessthanequals": _by_number(lambda has, said: has <= said),
-    "numericgreaterthan": _by_number(lambda has, said: has > said),
-    "numericgreaterthanequals": _by_number(lambda has, said: has >= said),
+    "numericequals": _by_number(lambda has, operands: has == operands),
+    "numericlessthan": _by_number(lambda has, operands: has < operands),
+    "numericlessthanequals": _by_number(lambda has, operands: has <= operands),
+    "numericgreaterthan": _by_number(lambda has, operands: has > operands),
+    "numericgreaterthanequals": _by_number(lambda has, operands: has >= operands),
 }
 _NEGATED = {
     "stringnotequals": "stringequals", "stringnotequalsignorecase": "stringequalsignorecase",
@@ -113,7 +115,7 @@ class Condition(NamedTuple):
     """A bucket policy condition: one operator applied to one key."""
 
     key: str
-    said: tuple[str, ...]
+    operands: tuple[str, ...]
     compare: Holds | None
     """The comparison function; None for the Null operator, which tests for absence."""
     negated: bool
@@ -128,13 +130,16 @@ class Condition(NamedTuple):
             problem = f"{self.operator} compares only {_KEY_OF_KIND[kind]}"
         elif self.key.startswith("s3:x-amz-grant-") and self.key[3:] not in APPLIED["PutObjectAcl"]:
             problem = "there is no such header"
-        elif not self.said:
+        elif not self.operands:
             problem = "it needs at least one value"
-        elif kind in {"bool", "null"} and not {s.lower() for s in self.said} <= {"true", "false"}:
+        elif kind in {"bool", "null"} and not {s.lower() for s in self.operands} <= {
+            "true",
+            "false",
+        }:
             problem = "its value must be true or false"
-        elif kind == "numeric" and not all(map(_is_number, self.said)):
+        elif kind == "numeric" and not all(map(_is_number, self.operands)):
             problem = "its value must be a number"
-        elif self.key == "aws:sourceip" and kind != "ipaddress" and "/" in "".join(self.said):
+        elif self.key == "aws:sourceip" and kind != "ipaddress" and "/" in "".join(self.operands):
             problem = "networks are compared by IpAddress and NotIpAddress"
         else:
             return
@@ -144,11 +149,11 @@ class Condition(NamedTuple):
         """Return whether a request satisfies the policy condition."""
         actual = values(self.key)
         if self.compare is None:
-            return str(actual is None).lower() in map(str.lower, self.said)
+            return str(actual is None).lower() in map(str.lower, self.operands)
         if actual is None:
             return self.if_exists or self.negated
         quote = literal if self.compare is _fits_filled else str
-        filled = (fill(operand, values(USER), quote) for operand in self.said)
+        filled = (fill(operand, values(USER), quote) for operand in self.operands)
         return (
             any(item is not None and self.compare(actual, item) for item in filled) != self.negated
         )
@@ -158,7 +163,7 @@ class Condition(NamedTuple):
         """Whether the condition limits source addresses to networks that AWS deems non-public."""
         if self.key != "aws:sourceip" or self.compare is not _is_in or self.negated:
             return False
-        networks = (ip_network(operand, strict=False) for operand in self.said)
+        networks = (ip_network(operand, strict=False) for operand in self.operands)
         return all(item.prefixlen >= _PREFIX_MIN[item.version] for item in networks)
 
 

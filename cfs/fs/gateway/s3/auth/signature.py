@@ -18,7 +18,7 @@ from functools import lru_cache
 from urllib.parse import quote, unquote_to_bytes
 
 from cfs.fs.gateway.s3.auth import signature_v2
-from cfs.fs.gateway.s3.auth.signed import ALGORITHM, BLANKS, KeyOf, Query, Signed, known
+from cfs.fs.gateway.s3.auth.signed import ALGORITHM, BLANKS, KeyOf, Query, Signed, require_key
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.scalars import read_decimal, read_http_date
 from cfs.net.http.message import Request
@@ -101,7 +101,7 @@ def _check(request: Request, query: Query, claim: _Claim, key_of: KeyOf) -> Sign
     unsigned = [n for n in request.headers if n.startswith("x-amz-") and n not in signed]
     if unsigned:
         raise S3Error("AccessDenied", f"the header {unsigned[0]} is not signed")
-    key = known(key_of, access)
+    key = require_key(key_of, access)
     canonical = "\n".join(
         (
             request.method,

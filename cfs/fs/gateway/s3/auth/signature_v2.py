@@ -11,7 +11,7 @@ import base64
 import hashlib
 import hmac
 
-from cfs.fs.gateway.s3.auth.signed import BLANKS, KeyOf, Query, Signed, known
+from cfs.fs.gateway.s3.auth.signed import BLANKS, KeyOf, Query, Signed, require_key
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.query_headers import as_header
 from cfs.fs.gateway.s3.protocol.scalars import read_decimal
@@ -41,7 +41,7 @@ def verify(request: Request, query: Query, key_of: KeyOf, now_s: float, path: st
         )
     if now_s > end_s:
         raise S3Error("AccessDenied", "Request has expired")
-    key = known(key_of, access)
+    key = require_key(key_of, access)
     headers = request.headers
     # If a name occurs twice, verify the value that takes effect.
     sent = {**{as_header(name.lower()): as_header(v) for name, v in values.items()}, **headers}

@@ -37,7 +37,7 @@ class Signed:
         return hmac.new(self.signing_key, data, hashlib.sha256).hexdigest()
 
 
-def known(key_of: KeyOf, access: str) -> Key:
+def require_key(key_of: KeyOf, access: str) -> Key:
     """Return the access key with this id. Raises InvalidAccessKeyId."""
     key = key_of(access)
     if key is None:

@@ -6,9 +6,9 @@ ordinary directory `.s3`, which earlier releases read and write too. Both have t
 in `keys`. A key is looked for in every area on its path, so it stays readable while `relocation`
 moves it, and when directories appear on its path later.
 
-Permissions are never decided here: callers check the visitor against `Route.guard`. The gateway
+Permissions are never decided here: callers check the requester against `Route.guard`. The gateway
 acts as root only in areas that no user can change. In a `.s3` that a user owns it acts as the
-visitor, and stores nothing there for other users.
+requester, and stores nothing there for other users.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError
 from cfs.fs.gateway.s3.objects import folders, keys
-from cfs.fs.gateway.s3.objects.routes import ITSELF, Bucket, Place, Route, Routes, Visitor
+from cfs.fs.gateway.s3.objects.routes import GATEWAY, Bucket, DirEntry, Principal, Route, Routes
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 
 _MODE = 0o700
@@ -31,15 +31,15 @@ _MODE = 0o700
 class Area(NamedTuple):
     """An existing hidden directory for unusual keys, versions and multipart uploads."""
 
-    place: Place
+    dentry: DirEntry
     attr: Attr
-    visitor: Visitor
+    principal: Principal
     """The identity used to read and modify the hidden area."""
 
     @property
     def is_annex(self) -> bool:
         """Whether the hidden area is a directory's annex rather than a bucket's legacy `.s3`."""
-        return self.place.name == ANNEX
+        return self.dentry.name == ANNEX
 
 
 class Areas:
@@ -58,7 +58,7 @@ class Areas:
         if legacy is not None:
             yield legacy, route.rest(0)
         for depth, directory in enumerate(route.directories):
-            if directory.nlink > 2 or depth < len(route.way) or legacy is not None:
+            if directory.nlink > 2 or depth < len(route.dentries) or legacy is not None:
                 annex = await self.annex(directory.ino)
                 if annex is not None:
                     yield annex, route.rest(depth)
@@ -73,20 +73,20 @@ class Areas:
     async def annex(self, directory: int) -> Area | None:
         """Return a directory's hidden annex, if it has one."""
         attr = await self._routes.child(directory, ANNEX)
-        return None if attr is None else Area(Place(directory, ANNEX), attr, ITSELF)
+        return None if attr is None else Area(DirEntry(directory, ANNEX), attr, GATEWAY)
 
     async def legacy(self, bucket: Bucket) -> Area | None:
         """Return a bucket's legacy `.s3` directory, if it exists and the requester may use it."""
-        attr = await self._routes.child(bucket.ino, keys.ASIDE)
+        attr = await self._routes.child(bucket.ino, keys.LEGACY_AREA)
         if attr is None or not stat.S_ISDIR(attr.mode):
             return None
-        place, marked = Place(bucket.ino, keys.ASIDE), await self._is_marked(attr)
+        dentry, marked = DirEntry(bucket.ino, keys.LEGACY_AREA), await self._is_marked(attr)
         if not attr.uid and marked and not attr.mode & 0o066:
-            return Area(place, attr, ITSELF)
+            return Area(dentry, attr, GATEWAY)
         if attr.uid and not marked and self._files.annexes.available:
             return None  # a user made it
-        visitor = bucket.visitor
-        return Area(place, attr, visitor) if visitor.uid in {0, attr.uid} else None
+        principal = bucket.principal
+        return Area(dentry, attr, principal) if principal.uid in {0, attr.uid} else None
 
     async def _is_marked(self, attr: Attr) -> bool:
         try:
@@ -99,19 +99,19 @@ class Areas:
     async def home(self, bucket: Bucket, route: Route) -> tuple[Area, bytes]:
         """Return the hidden area for a key's new entries, and the key relative to that area."""
         if self._files.annexes.available:
-            return await self.make(bucket, route.guard.ino), route.rest(len(route.way))
+            return await self.make(bucket, route.guard.ino), route.rest(len(route.dentries))
         return await self.make(bucket, bucket.ino), route.rest(0)
 
     async def make(self, bucket: Bucket, directory: int) -> Area:
         """Return a directory's hidden area, creating it if needed. Raises AccessDenied, ENOENT."""
         if self._files.annexes.available:
-            attr = await self._routes.enter(directory, ANNEX, ITSELF, marked=False)
-            return Area(Place(directory, ANNEX), attr, ITSELF)
-        attr = await self._routes.enter(bucket.ino, keys.ASIDE, ITSELF, mode=_MODE)
+            attr = await self._routes.enter(directory, ANNEX, GATEWAY, marked=False)
+            return Area(DirEntry(directory, ANNEX), attr, GATEWAY)
+        attr = await self._routes.enter(bucket.ino, keys.LEGACY_AREA, GATEWAY, mode=_MODE)
         area = await self.legacy(bucket)
-        if area is None and await self._routes.child(bucket.ino, keys.ASIDE) is None:
+        if area is None and await self._routes.child(bucket.ino, keys.LEGACY_AREA) is None:
             raise FsError(errno.ENOENT)
-        if area is None or area.visitor.uid != area.attr.uid:
+        if area is None or area.principal.uid != area.attr.uid:
             raise S3Error(
                 "AccessDenied",
                 f"the gateway did not make .s3 in bucket {bucket.name}, or it belongs to user "
@@ -122,7 +122,7 @@ class Areas:
 
     async def close(self, area: Area) -> None:
         """Take search permission on `.s3` away from other users; earlier releases gave it."""
-        if area.visitor is ITSELF and area.attr.mode & 0o077:
+        if area.principal is GATEWAY and area.attr.mode & 0o077:
             await self._files.setattr(area.attr.ino, mode=_MODE)
 
     async def find(self, area: Area, names: Sequence[bytes]) -> Attr | None:
@@ -135,14 +135,14 @@ class Areas:
         attr = await self.find(area, names)
         return attr.ino if attr is not None and stat.S_ISDIR(attr.mode) else None
 
-    async def _follow(self, area: Area, names: Sequence[bytes]) -> list[tuple[Place, Attr]]:
-        steps = [(area.place, area.attr)]
+    async def _follow(self, area: Area, names: Sequence[bytes]) -> list[tuple[DirEntry, Attr]]:
+        steps = [(area.dentry, area.attr)]
         for name in names:
             parent = steps[-1][1].ino
-            attr = await self._routes.child(parent, name, area.visitor)
+            attr = await self._routes.child(parent, name, area.principal)
             if attr is None:
                 break
-            steps.append((Place(parent, name), attr))
+            steps.append((DirEntry(parent, name), attr))
         return steps
 
     async def enter(self, area: Area, names: Sequence[bytes]) -> int:
@@ -150,11 +150,11 @@ class Areas:
         parent = area.attr.ino
         for name in names:
             attr = await self._routes.enter(
-                parent, name, area.visitor, mode=_MODE, marked=not area.is_annex
+                parent, name, area.principal, mode=_MODE, marked=not area.is_annex
             )
             if not stat.S_ISDIR(attr.mode):
                 raise S3Error(
-                    "InternalError", f"{name!r} in {area.place.name!r} is not a directory"
+                    "InternalError", f"{name!r} in {area.dentry.name!r} is not a directory"
                 )
             parent = attr.ino
         return parent
@@ -162,9 +162,11 @@ class Areas:
     async def clear(self, area: Area, names: Sequence[bytes]) -> None:
         """Remove the empty directories along a path in a hidden area, and the area if empty."""
         routes = self._routes
-        for place, _ in reversed(await self._follow(area, names)):
-            attr = await routes.child(*place)
+        for dentry, _ in reversed(await self._follow(area, names)):
+            attr = await routes.child(*dentry)
             if attr is None:
                 continue
-            if not await routes.is_vacant(attr) or not await routes.try_rmdir(place, area.visitor):
+            if not await routes.is_vacant(attr) or not await routes.try_rmdir(
+                dentry, area.principal
+            ):
                 return

@@ -23,14 +23,14 @@ from cfs.fs.gateway.fuse.callers import NOBODY
 from cfs.fs.gateway.s3.objects import keys
 from cfs.fs.gateway.s3.objects.bucket_paths import Resolved, resolve
 from cfs.fs.gateway.s3.objects.settings import Settings, read_settings
-from cfs.fs.gateway.s3.objects.tree import UMASK, Bucket, Visitor
+from cfs.fs.gateway.s3.objects.tree import UMASK, Bucket, Principal
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 
 _ADDRESSABLE = re.compile(r"[A-Za-z0-9._-]{1,255}")
 """Matches the bucket names that S3 clients accept in requests."""
 _NEW = re.compile(r"(?!\d+\.\d+\.\d+\.\d+$)(?!xn--)[a-z0-9](?:[a-z0-9-]|\.(?![.-])){1,61}[a-z0-9]")
 """Matches the names that S3 allows for a new bucket."""
-ANYBODY = Visitor(NOBODY, NOBODY, Caller(NOBODY, NOBODY))
+ANONYMOUS = Principal(NOBODY, NOBODY, Caller(NOBODY, NOBODY))
 
 
 class Listed(NamedTuple):
@@ -45,12 +45,12 @@ class Listed(NamedTuple):
         return self.attr.ino
 
 
-def visitor_of(key: s3.Key | None) -> Visitor:
+def principal_of(key: s3.Key | None) -> Principal:
     """Return the identity that an access key acts as, or the anonymous one for None."""
     if key is None:
-        return ANYBODY
+        return ANONYMOUS
     caller = Caller(key.uid, key.gid, key.groups) if key.uid else None
-    return Visitor(key.uid, key.gid, caller)
+    return Principal(key.uid, key.gid, caller)
 
 
 class Buckets:
@@ -59,20 +59,20 @@ class Buckets:
     def __init__(self, files: Files) -> None:
         self._files = files
 
-    async def open(self, name: str, access: s3.Access, visitor: Visitor) -> Bucket:
+    async def open(self, name: str, access: s3.Access, principal: Principal) -> Bucket:
         """Open a bucket as a given user. Raises NoSuchBucket, EACCES."""
-        bucket = await self.open_as(name, access, visitor)
+        bucket = await self.open_as(name, access, principal)
         if bucket is None:
             raise S3Error("NoSuchBucket", f"there is no bucket {name}", BucketName=name)
         return bucket
 
-    async def open_as(self, name: str, access: s3.Access, visitor: Visitor) -> Bucket | None:
+    async def open_as(self, name: str, access: s3.Access, principal: Principal) -> Bucket | None:
         """Open a bucket, if it exists; no policy applies. Raises EACCES."""
         resolved = await self._resolve(_settings(access, name))
         if resolved is None:
             return None
-        resolved.check(visitor.caller)
-        return Bucket(name, resolved.attr.ino, visitor)
+        resolved.check(principal.caller)
+        return Bucket(name, resolved.attr.ino, principal)
 
     async def settings(self, name: str, access: s3.Access) -> Settings:
         """Return a bucket's settings, or the defaults if the bucket does not exist."""
@@ -95,7 +95,7 @@ class Buckets:
 
         Buckets that the user can only read are not listed, but are accessible by name.
         """
-        caller = visitor_of(key).caller
+        caller = principal_of(key).caller
         want = SEARCH | (READ if key.grants else WRITE)
         buckets = await self.all(access, set(key.grants))
         return [
@@ -124,7 +124,7 @@ class Buckets:
                 "a bucket name must have 3 to 63 lower-case letters, digits, dots and hyphens",
             )
         settings = _settings(access, name)
-        user = visitor_of(key)
+        user = principal_of(key)
         existing = await self._find(settings)
         if existing is not None and user.caller is not None and existing.uid != user.uid:
             raise S3Error(
@@ -164,7 +164,7 @@ class Buckets:
                 ),
             )
         try:
-            await self._files.rmdir(ROOT_INO, bucket.name.encode(), caller=bucket.visitor.caller)
+            await self._files.rmdir(ROOT_INO, bucket.name.encode(), caller=bucket.principal.caller)
         except FsError as error:
             if error.errno != errno.ENOTEMPTY:
                 raise
@@ -178,4 +178,8 @@ def _settings(access: s3.Access, name: str) -> s3.Bucket:
 
 def _is_bucket_name(name: str) -> bool:
     """Return whether a top-level directory with this name is automatically a bucket."""
-    return bool(_ADDRESSABLE.fullmatch(name)) and name[0] != "." and not keys.is_ours(name.encode())
+    return (
+        bool(_ADDRESSABLE.fullmatch(name))
+        and name[0] != "."
+        and not keys.is_reserved(name.encode())
+    )

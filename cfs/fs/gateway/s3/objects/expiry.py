@@ -25,17 +25,17 @@ from cfs.fs.client.files import Files
 from cfs.fs.gateway.fuse.callers import NOBODY
 from cfs.fs.gateway.s3.auth.access import AccessTable
 from cfs.fs.gateway.s3.objects.buckets import Buckets, Listed
-from cfs.fs.gateway.s3.objects.listing import Entry, Lister, Page, Wish
-from cfs.fs.gateway.s3.objects.metadata import Notes, arrival_ns, read_notes, size_of
+from cfs.fs.gateway.s3.objects.listing import Entry, Lister, ListQuery, Page
+from cfs.fs.gateway.s3.objects.metadata import ObjectMetadata, arrival_ns, read_metadata, size_of
 from cfs.fs.gateway.s3.objects.settings import DAY_MS, ExpiryRule, read_settings, write_setting
-from cfs.fs.gateway.s3.objects.tree import Bucket, Found, Tree, Visitor, unless
+from cfs.fs.gateway.s3.objects.tree import Bucket, ObjectFile, Principal, Tree, suppress_errno
 from cfs.fs.gateway.s3.objects.uploads import Uploads
 from cfs.fs.gateway.s3.objects.versions import Versions
 from cfs.net.ports import WallClock
 
-LOOK_S = 600.0
+POLL_S = 600.0
 SWEEP_MS = DAY_MS
-ROOT = Visitor(0, 0, None)
+ROOT = Principal(0, 0, None)
 
 _LOG = structlog.get_logger()
 
@@ -63,13 +63,13 @@ class Expiry:
     async def run(self) -> None:
         """Apply lifecycle rules periodically until cancelled."""
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             try:
-                await self.look()
+                await self.run_once()
             except CfsError as error:
                 _LOG.warning("s3_expiry_failed", error=str(error))
 
-    async def look(self) -> None:
+    async def run_once(self) -> None:
         """Apply the lifecycle rules of each bucket not swept for a day. Raises CfsError."""
         now_ms = self._clock.time_ns() // 1_000_000
         for listed in await self._buckets.all(self._access.table):
@@ -110,20 +110,20 @@ class Expiry:
             removed += await self._remove(bucket, rule, now_ms)
         return removed
 
-    def _author(self, rule: ExpiryRule, directory: Attr) -> Visitor:
+    def _author(self, rule: ExpiryRule, directory: Attr) -> Principal:
         """Return the user who set a rule; for a rule of an earlier release, the bucket's owner."""
         author = rule.author
         if author is None:
             owner_keys = (key for key in self._access.table.keys if key.uid == directory.uid)
             credentials = (Caller(key.uid, key.gid, key.groups) for key in owner_keys)
             author = next(credentials, Caller(directory.uid, NOBODY))
-        return Visitor(author.uid, author.gid, author if author.uid else None)
+        return Principal(author.uid, author.gid, author if author.uid else None)
 
     async def _pages(
         self, bucket: Bucket, rule: ExpiryRule, *, versions: bool = False
     ) -> AsyncIterator[Page]:
         lister = Lister(self._tree)
-        query = Wish(prefix=rule.prefix.encode(), going_on=True, versions=versions)
+        query = ListQuery(prefix=rule.prefix.encode(), continued=True, versions=versions)
         while True:
             page = await lister.page(bucket, query)
             yield page
@@ -132,13 +132,13 @@ class Expiry:
             query = query._replace(after=page.last)
 
     async def _remove(self, bucket: Bucket, rule: ExpiryRule, now_ms: int) -> int:
-        async def check(key: bytes, found: Found | Entry) -> None:
-            attr = found.attr
+        async def check(key: bytes, file: ObjectFile | Entry) -> None:
+            attr = file.attr
             if not stat.S_ISREG(attr.mode):
                 raise _NotExpired
-            notes = await read_notes(self._files, attr)
-            age_ms = now_ms - arrival_ns(attr, notes, bucket.name, key) // 1_000_000
-            if (rule.days and age_ms < rule.days * DAY_MS) or not _matches(attr, notes, rule):
+            metadata = await read_metadata(self._files, attr)
+            age_ms = now_ms - arrival_ns(attr, metadata, bucket.name, key) // 1_000_000
+            if (rule.days and age_ms < rule.days * DAY_MS) or not _matches(attr, metadata, rule):
                 raise _NotExpired
 
         removed = 0
@@ -148,7 +148,7 @@ class Expiry:
                     continue
                 with _skipping():
                     await check(entry.key, entry)
-                    if await self._tree.look(bucket, entry.key) is not None:
+                    if await self._tree.lookup(bucket, entry.key) is not None:
                         # check again: the object may have been replaced since it was listed
                         await self._versions.remove(bucket, entry.key, partial(check, entry.key))
                         removed += 1
@@ -163,30 +163,30 @@ class Expiry:
         remains.
         """
 
-        async def check(found: Found) -> None:  # a version that became current again is kept
-            if not found.older:
+        async def check(file: ObjectFile) -> None:  # a version that became current again is kept
+            if not file.older:
                 raise _NotExpired
 
-        found = await self._tree.look(bucket, key)
-        versions = await self._versions.of(bucket, key, found.attr.ino if found else 0)
+        file = await self._tree.lookup(bucket, key)
+        versions = await self._versions.of(bucket, key, file.attr.ino if file else 0)
         if not versions:
             return 0
-        removed = versions[0].notes.deleted and found is None
+        removed = versions[0].metadata.deleted and file is None
         older = versions[1:] if removed else versions
-        if found is not None:
+        if file is not None:
             since_ns = arrival_ns(
-                found.attr, await read_notes(self._files, found.attr), bucket.name, key
+                file.attr, await read_metadata(self._files, file.attr), bucket.name, key
             )
         else:  # a program removed the object at an unknown time, unless there is a marker
             since_ns = versions[0].attr.btime_ns if removed else now_ms * 1_000_000
         deleted = 0
         for number, version in enumerate(older if rule.versions_days else ()):
             expired = now_ms - since_ns // 1_000_000 >= rule.versions_days * DAY_MS
-            since_ns = min(since_ns, arrival_ns(version.attr, version.notes, bucket.name, key))
+            since_ns = min(since_ns, arrival_ns(version.attr, version.metadata, bucket.name, key))
             if (
                 expired
                 and number >= rule.versions_kept
-                and _matches(version.attr, version.notes, rule)
+                and _matches(version.attr, version.metadata, rule)
             ):
                 with _skipping():
                     await self._versions.remove_version(bucket, key, version.id, check)
@@ -211,13 +211,13 @@ class Expiry:
 @contextmanager
 def _skipping() -> Iterator[None]:
     """Skip objects that are unexpired, already deleted, or protected from the rule's author."""
-    with suppress(_NotExpired), unless(errno.ENOENT, errno.EACCES, errno.EPERM):
+    with suppress(_NotExpired), suppress_errno(errno.ENOENT, errno.EACCES, errno.EPERM):
         yield
 
 
-def _matches(attr: Attr, notes: Notes, rule: ExpiryRule) -> bool:
+def _matches(attr: Attr, metadata: ObjectMetadata, rule: ExpiryRule) -> bool:
     """Return whether an object or version matches a lifecycle rule's size and tag filters."""
     size = size_of(attr)
     if size <= rule.larger > 0 or size >= rule.smaller > 0 or (rule.not_empty and not size):
         return False
-    return rule.tags.items() <= notes.tags.items()
+    return rule.tags.items() <= metadata.tags.items()

@@ -14,25 +14,25 @@ from msgspec.structs import replace
 from cfs.core.api.meta import Attr, MakeOrphan
 from cfs.core.meta import access, acl, change
 from cfs.fs.client.files import Files
-from cfs.fs.client.inodes.xattr_names import access_list
-from cfs.fs.gateway.s3.objects.tree import UMASK, Spot
+from cfs.fs.client.inodes.xattr_names import acl_xattr
+from cfs.fs.gateway.s3.objects.tree import UMASK, Location
 
 MODE = 0o666
 PRIVATE = 0o600
 
 
-def first_mode(spot: Spot, existing: Attr | None) -> int:
+def first_mode(location: Location, existing: Attr | None) -> int:
     """Return the mode to create a file with, before the umask: never wider than it will be."""
-    return MODE if existing is None and spot.route is not None else PRIVATE
+    return MODE if existing is None and location.route is not None else PRIVATE
 
 
-async def settle(files: Files, attr: Attr, spot: Spot, existing: Attr | None) -> None:
+async def settle(files: Files, attr: Attr, location: Location, existing: Attr | None) -> None:
     """Set the owner and permissions of a new object's file, which replaces `existing`."""
-    wanted = _wanted(attr, spot, existing)
+    wanted = _wanted(attr, location, existing)
     if (wanted.uid, wanted.gid) != (attr.uid, attr.gid):
         await files.setattr(attr.ino, uid=wanted.uid, gid=wanted.gid)
     if wanted.acl and (wanted.acl, wanted.mode) != (attr.acl, attr.mode):
-        await files.setxattr(attr.ino, acl.ACCESS, access_list(wanted, acl.ACCESS))
+        await files.setxattr(attr.ino, acl.ACCESS, acl_xattr(wanted, acl.ACCESS))
         return
     if attr.acl and not wanted.acl:
         await files.removexattr(attr.ino, acl.ACCESS)
@@ -40,14 +40,14 @@ async def settle(files: Files, attr: Attr, spot: Spot, existing: Attr | None) ->
         await files.setattr(attr.ino, mode=stat.S_IMODE(wanted.mode))
 
 
-def _wanted(attr: Attr, spot: Spot, existing: Attr | None) -> Attr:
-    if spot.route is None:
+def _wanted(attr: Attr, location: Location, existing: Attr | None) -> Attr:
+    if location.route is None:
         return attr
-    owner = spot.owner
+    owner = location.owner
     op = MakeOrphan(
-        parent=spot.parent, mode=stat.S_IFREG | MODE, uid=owner.uid, gid=owner.gid, umask=UMASK
+        parent=location.parent, mode=stat.S_IFREG | MODE, uid=owner.uid, gid=owner.gid, umask=UMASK
     )
-    new = replace(attr, **change.inherit(spot.route.guard, op))
+    new = replace(attr, **change.inherit(location.route.guard, op))
     if existing is None:
         return new
     new = replace(new, mode=stat.S_IFREG | existing.mode & 0o777, acl=existing.acl)

@@ -22,11 +22,11 @@ from cfs.core.api import annex
 from cfs.core.meta.entries import DOTS, NAME_BYTES_MAX, SNAPSHOTS
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 
-ASIDE = b".s3"
+LEGACY_AREA = b".s3"
 """The name of a bucket's single hidden directory below feature level 4."""
 KEYS = b"keys"
 UPLOADS = annex.UPLOADS
-OLDER = b"versions"
+VERSIONS = b"versions"
 UNFINISHED = b".s3~"
 KEY_BYTES_MAX = 1024
 MORE = b"+"
@@ -39,9 +39,9 @@ _TO_KEY = {0xDC00 + byte: 0xEF00 + byte for byte in range(0x80, 0x100)}
 _TO_NAME = {shown: escaped for escaped, shown in _TO_KEY.items()}
 
 
-def is_ours(name: bytes) -> bool:
+def is_reserved(name: bytes) -> bool:
     """Return whether a file name is reserved for the gateway and hidden from S3."""
-    return name in {ASIDE, annex.ANNEX} or name.startswith(UNFINISHED)
+    return name in {LEGACY_AREA, annex.ANNEX} or name.startswith(UNFINISHED)
 
 
 def is_part(name: bytes) -> bool:
@@ -50,7 +50,7 @@ def is_part(name: bytes) -> bool:
         0 < len(name) <= NAME_BYTES_MAX
         and name not in DOTS
         and name != SNAPSHOTS
-        and not is_ours(name)
+        and not is_reserved(name)
         and b"\0" not in name
     )
 
@@ -80,13 +80,13 @@ def name_of(part: bytes) -> bytes:
     return name if part_of(name) == part else part
 
 
-def names_aside(rest: bytes) -> list[bytes]:
+def encode_hidden(rest: bytes) -> list[bytes]:
     """Encode a relative key as a path below a hidden `keys` or `versions` directory."""
     quoted = quote(rest, safe="").encode()
     pieces = [quoted[at : at + PIECE] for at in range(0, len(quoted) or 1, PIECE)]
     return [*(MORE + piece for piece in pieces[:-1]), END + pieces[-1]]
 
 
-def key_aside(names: list[bytes]) -> bytes:
+def decode_hidden(names: list[bytes]) -> bytes:
     """Decode a hidden path to a relative key; the inverse of `encode_hidden`."""
     return unquote_to_bytes(b"".join(name[1:] for name in names))

@@ -18,13 +18,13 @@ from cfs.core.api.meta import Caller
 from cfs.core.errors import FsError
 from cfs.core.meta import access
 from cfs.fs.gateway.s3.objects import folders, keys
-from cfs.fs.gateway.s3.objects.tree import Bucket, Place, Tree, unless
+from cfs.fs.gateway.s3.objects.tree import Bucket, DirEntry, Tree, suppress_errno
 
 
 class Leftover(NamedTuple):
     """A directory entry in a bucket that represents no S3 object."""
 
-    place: Place
+    dentry: DirEntry
     is_directory: bool
     caller: Caller | None
     """The credentials used to remove the entry."""
@@ -38,19 +38,19 @@ class _Directory(NamedTuple):
 
 
 async def find(
-    tree: Tree, bucket: Bucket, *, but: Container[int | None] = ()
+    tree: Tree, bucket: Bucket, *, exclude: Container[int | None] = ()
 ) -> list[Leftover] | None:
     """List a bucket's non-object entries, outermost first; None if it holds anything else.
 
-    The directories in `but` are not entered. A directory that the requester may not list is not a
+    Directories in `exclude` are not entered. A directory that the requester may not list is not a
     leftover.
     """
     leftovers: list[Leftover] = []
     legacy = await tree.areas.legacy(bucket)
-    directories = [_Directory(bucket.ino, bucket.visitor.caller, is_ours=True)]
+    directories = [_Directory(bucket.ino, bucket.principal.caller, is_ours=True)]
     while directories:
         parent, caller, is_ours = directories.pop()
-        with unless(errno.ENOENT):
+        with suppress_errno(errno.ENOENT):
             attr = await tree.files.getattr(parent)
             if attr.size and caller is not None and not access.permits(attr, caller, access.READ):
                 return None
@@ -59,14 +59,14 @@ async def find(
                 return None
             async with aclosing(tree.files.pages(parent, plain=True)) as pages:
                 async for entry in (entry async for page in pages for entry in page):
-                    is_directory, ours = stat.S_ISDIR(entry.kind), keys.is_ours(entry.name)
+                    is_directory, ours = stat.S_ISDIR(entry.kind), keys.is_reserved(entry.name)
                     if not is_directory and not entry.name.startswith(keys.UNFINISHED):
                         return None
                     inner = None if entry.name == ANNEX else caller
                     if legacy is not None and entry.ino == legacy.attr.ino:
-                        inner = legacy.visitor.caller
-                    leftovers.append(Leftover(Place(parent, entry.name), is_directory, inner))
-                    if is_directory and entry.ino not in but:
+                        inner = legacy.principal.caller
+                    leftovers.append(Leftover(DirEntry(parent, entry.name), is_directory, inner))
+                    if is_directory and entry.ino not in exclude:
                         inherited = is_ours and parent != bucket.ino
                         directories.append(_Directory(entry.ino, inner, ours or inherited))
     return leftovers
@@ -74,7 +74,7 @@ async def find(
 
 async def remove(tree: Tree, bucket: Bucket) -> None:
     """Empty a bucket that holds no objects. Concurrent requests in it will retry."""
-    for place, is_directory, caller in reversed(await find(tree, bucket) or ()):
+    for dentry, is_directory, caller in reversed(await find(tree, bucket) or ()):
         delete = tree.files.rmdir if is_directory else tree.files.unlink
         with suppress(FsError):  # in use, or already removed
-            await delete(*place, caller=caller)
+            await delete(*dentry, caller=caller)

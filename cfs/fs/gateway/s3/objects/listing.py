@@ -11,23 +11,23 @@ from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.objects.keys import KEY_BYTES_MAX
 from cfs.fs.gateway.s3.objects.metadata import (
     XATTR,
-    Notes,
-    listed_notes,
-    notes_of,
-    read_notes,
+    ObjectMetadata,
+    decode_metadata,
+    listed_metadata,
+    read_metadata,
     size_of,
 )
 from cfs.fs.gateway.s3.objects.order import Order
-from cfs.fs.gateway.s3.objects.tree import Bucket, Tree, unless
+from cfs.fs.gateway.s3.objects.tree import Bucket, Tree, suppress_errno
 
 # ruff: noqa: PLC0414 - these names are re-exported
 from cfs.fs.gateway.s3.objects.walk import KEYS_MAX as KEYS_MAX
 from cfs.fs.gateway.s3.objects.walk import Item, Walk
-from cfs.fs.gateway.s3.objects.walk import Wish as Wish
-from cfs.fs.gateway.s3.objects.walk import folded as folded
+from cfs.fs.gateway.s3.objects.walk import ListQuery as ListQuery
+from cfs.fs.gateway.s3.objects.walk import common_prefix as common_prefix
 from cfs.net.tasks import run_all
 
-AT_ONCE = 64
+CONCURRENCY = 64
 
 
 class Entry(NamedTuple):
@@ -35,7 +35,7 @@ class Entry(NamedTuple):
 
     key: bytes
     attr: Attr
-    notes: Notes
+    metadata: ObjectMetadata
 
     @property
     def size(self) -> int:
@@ -62,9 +62,9 @@ class Lister:
         self._files: Files = tree.files
         self._order = Order(tree.files)
 
-    async def page(self, bucket: Bucket, query: Wish) -> Page:
+    async def page(self, bucket: Bucket, query: ListQuery) -> Page:
         """Return one page of an object listing. Raises AccessDenied."""
-        if not query.most:
+        if not query.limit:
             return Page([], [], b"")
         walk = Walk(self._tree, self._order, bucket, query)
         await walk.begin()
@@ -72,10 +72,10 @@ class Lister:
         common: list[bytes] = []
         last = more = b""
         while (item := await walk.next()) is not None:
-            if len(items) + len(common) == query.most:
+            if len(items) + len(common) == query.limit:
                 more = last
                 break
-            last = folded(item.key, query.prefix, query.delimiter)
+            last = common_prefix(item.key, query.prefix, query.delimiter)
             if last:
                 common.append(last)
                 walk.skip(last)
@@ -89,21 +89,21 @@ class Lister:
         """Load the attributes and metadata of listed objects, omitting any deleted meanwhile."""
         by_inode = await describe(self._files, [item.ino for item in items if item.ino], XATTR)
         by_key = {
-            item.key: (by_inode[item.ino].attr, notes_of(*by_inode[item.ino]))
+            item.key: (by_inode[item.ino].attr, decode_metadata(*by_inode[item.ino]))
             for item in items
             if item.ino in by_inode
         }
 
-        async def look(key: bytes) -> None:
-            with unless(errno.ENOENT, errno.EACCES):
-                if (result := await self._tree.look(bucket, key)) is not None:
-                    by_key[key] = result.attr, await read_notes(self._files, result.attr)
+        async def load(key: bytes) -> None:
+            with suppress_errno(errno.ENOENT, errno.EACCES):
+                if (result := await self._tree.lookup(bucket, key)) is not None:
+                    by_key[key] = result.attr, await read_metadata(self._files, result.attr)
 
         unknown = [i.key for i in items if i.key not in by_key and len(i.key) <= KEY_BYTES_MAX]
-        await run_all(look, unknown, at_once=AT_ONCE)
-        caller = bucket.visitor.caller
+        await run_all(load, unknown, at_once=CONCURRENCY)
+        caller = bucket.principal.caller
         return [
-            Entry(item.key, result[0], listed_notes(*result, caller))
+            Entry(item.key, result[0], listed_metadata(*result, caller))
             for item in items
             if (result := by_key.get(item.key)) is not None
         ]

@@ -20,9 +20,9 @@ from cfs.core.errors import Refused
 from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.auth.admitted import Admitted
-from cfs.fs.gateway.s3.objects.metadata import read_notes
+from cfs.fs.gateway.s3.objects.metadata import read_metadata
 from cfs.fs.gateway.s3.objects.settings import DAY_MS, LockConfiguration
-from cfs.fs.gateway.s3.objects.tree import Goal, Tree
+from cfs.fs.gateway.s3.objects.tree import Destination, Tree
 from cfs.fs.gateway.s3.objects.versions import NULL, Versions
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 
@@ -54,12 +54,16 @@ class NewLock(NamedTuple):
             raise S3Error("InvalidArgument", f"{HOLD} must be {ON} or {OFF}, not {hold}")
         return cls(read_retention(mode, until, "InvalidArgument") if mode else None, hold == ON)
 
-    def at(self, goal: Goal, tree: Tree, versions: Versions, bucket: Admitted, key: bytes) -> Goal:
+    def at(
+        self, destination: Destination, tree: Tree, versions: Versions, bucket: Admitted, key: bytes
+    ) -> Destination:
         """Add the locking step to a new object's destination, if the object needs a lock."""
         default = bucket.settings.lock
         if default is None or not (self.retention or self.hold or default.mode):
-            return goal
-        return goal._replace(finish=partial(self._lock, tree, versions, bucket, key, default))
+            return destination
+        return destination._replace(
+            finish=partial(self._lock, tree, versions, bucket, key, default)
+        )
 
     async def _lock(
         self, tree: Tree, versions: Versions, bucket: Admitted, key: bytes,
@@ -75,10 +79,10 @@ class NewLock(NamedTuple):
             stored.ino, retention=retention, legal_hold=self.hold or None
         )
         try:
-            found = await versions.locate(bucket, key, (await read_notes(files, attr)).id or NULL)
+            file = await versions.locate(bucket, key, (await read_metadata(files, attr)).id or NULL)
         except S3Error:
-            found = None
-        if found is None or (found.attr.ino, attr.data_version) != (attr.ino, stored.data_version):
+            file = None
+        if file is None or (file.attr.ino, attr.data_version) != (attr.ino, stored.data_version):
             raise S3Error(
                 "ServiceUnavailable", "the object was changed before it was locked; store it again"
             )

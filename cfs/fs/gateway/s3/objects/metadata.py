@@ -18,11 +18,11 @@ from cfs.core.formats import UNREADABLE, Format
 from cfs.core.meta import access
 from cfs.core.meta.entries import NAME_BYTES_MAX
 from cfs.core.meta.xattrs import VALUE_BYTES_MAX
-from cfs.fs.client.annexes import NOTES
+from cfs.fs.client.annexes import S3_METADATA_XATTR
 from cfs.fs.client.files import Files
 
 _FORMAT = Format("S3 object metadata", "unknown fields are ignored", levels=())
-XATTR = NOTES
+XATTR = S3_METADATA_XATTR
 FOLDER = b"user.s3.folder"
 """The extended attribute that marks a directory as only a key prefix; see `folders`."""
 PARTS_MAX = 10_000
@@ -30,7 +30,7 @@ _LENGTH_BYTES = 5
 """Bytes per packed big-endian part length; a part is at most 5 GiB."""
 
 
-class Notes(msgspec.Struct, kw_only=True, omit_defaults=True):
+class ObjectMetadata(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The stored metadata of an S3 object. Empty fields are omitted."""
 
     version: int = 0
@@ -63,12 +63,12 @@ class Notes(msgspec.Struct, kw_only=True, omit_defaults=True):
     upload: str = ""
     """The id of the multipart upload that created the object."""
 
-    def of_part(self, number: int) -> Notes:
+    def of_part(self, number: int) -> ObjectMetadata:
         """Return the checksums of one part, counted from 1. A plain object has a single part."""
         if not self.parts:
             return self
         sums = {name: sums[number - 1] for name, sums in self.part_sums.items()}
-        return Notes(checksum=sums, composite=self.composite)
+        return ObjectMetadata(checksum=sums, composite=self.composite)
 
     def encoded(self) -> bytes:
         """Encode the metadata as an extended attribute value, compacting it if too large."""
@@ -81,7 +81,7 @@ class Notes(msgspec.Struct, kw_only=True, omit_defaults=True):
         return msgspec.json.encode(msgspec.structs.replace(self, parts=[], packed_parts=packed))
 
 
-_DECODER = msgspec.json.Decoder(Notes)
+_DECODER = msgspec.json.Decoder(ObjectMetadata)
 
 
 EMPTY = "d41d8cd98f00b204e9800998ecf8427e"
@@ -93,51 +93,55 @@ def size_of(attr: Attr) -> int:
     return 0 if stat.S_ISDIR(attr.mode) else attr.size
 
 
-async def read_notes(files: Files, attr: Attr) -> Notes:
+async def read_metadata(files: Files, attr: Attr) -> ObjectMetadata:
     """Read a file's S3 metadata, which always includes an ETag."""
     if stat.S_ISDIR(attr.mode):
-        return Notes(etag=EMPTY, type="application/x-directory")
-    return notes_of(attr, await files.find_xattr(attr.ino, XATTR))
+        return ObjectMetadata(etag=EMPTY, type="application/x-directory")
+    return decode_metadata(attr, await files.find_xattr(attr.ino, XATTR))
 
 
-def notes_of(attr: Attr, value: bytes | None) -> Notes:
+def decode_metadata(attr: Attr, value: bytes | None) -> ObjectMetadata:
     """Decode a file's S3 metadata, discarding an outdated ETag and checksums.
 
     `value` is None if the file has no metadata attribute.
     """
     try:
-        notes = _DECODER.decode(value) if value else Notes()
-        if notes.packed_parts:
-            notes.parts, notes.packed_parts = _unpacked(notes.packed_parts), b""
+        metadata = _DECODER.decode(value) if value else ObjectMetadata()
+        if metadata.packed_parts:
+            metadata.parts, metadata.packed_parts = _unpacked(metadata.packed_parts), b""
     except (*UNREADABLE, zlib.error):  # a program set it
-        notes = Notes()
-    if notes.id and not is_word(notes.id):
-        notes.id = ""
-    if _describes(notes, attr) and _is_consistent(notes, attr):
-        return notes
-    notes.etag, notes.version = _plain_etag(attr), 0
-    notes.checksum, notes.parts, notes.part_sums, notes.composite = {}, [], {}, False
-    return notes
+        metadata = ObjectMetadata()
+    if metadata.id and not is_word(metadata.id):
+        metadata.id = ""
+    if _describes(metadata, attr) and _is_consistent(metadata, attr):
+        return metadata
+    metadata.etag, metadata.version = _plain_etag(attr), 0
+    metadata.checksum, metadata.parts, metadata.part_sums, metadata.composite = {}, [], {}, False
+    return metadata
 
 
-def _describes(notes: Notes, attr: Attr) -> bool:
-    return bool(notes.etag) and notes.version == attr.data_version and notes.ino in {0, attr.ino}
+def _describes(metadata: ObjectMetadata, attr: Attr) -> bool:
+    return (
+        bool(metadata.etag)
+        and metadata.version == attr.data_version
+        and metadata.ino in {0, attr.ino}
+    )
 
 
 def _plain_etag(attr: Attr) -> str:
     return f"{attr.ino:032x}-{attr.data_version}"
 
 
-def listed_notes(attr: Attr, notes: Notes, caller: Caller | None) -> Notes:
+def listed_metadata(attr: Attr, metadata: ObjectMetadata, caller: Caller | None) -> ObjectMetadata:
     """Return an object's metadata for a listing, hiding digests if the caller cannot read it."""
     if caller is None or stat.S_ISDIR(attr.mode) or access.permits(attr, caller, access.READ):
-        return notes
-    return concealed(attr, notes)
+        return metadata
+    return concealed(attr, metadata)
 
 
-def concealed(attr: Attr, notes: Notes) -> Notes:
+def concealed(attr: Attr, metadata: ObjectMetadata) -> ObjectMetadata:
     """Return metadata that identifies a version but reveals nothing about its contents."""
-    return Notes(etag=_plain_etag(attr), id=notes.id, deleted=notes.deleted)
+    return ObjectMetadata(etag=_plain_etag(attr), id=metadata.id, deleted=metadata.deleted)
 
 
 def key_digest(bucket: str, key: bytes) -> int:
@@ -145,12 +149,12 @@ def key_digest(bucket: str, key: bytes) -> int:
     return zlib.crc32(key, zlib.crc32(bucket.encode() + b"/")) or 1
 
 
-def arrival_ns(attr: Attr, notes: Notes, bucket: str, key: bytes) -> int:
+def arrival_ns(attr: Attr, metadata: ObjectMetadata, bucket: str, key: bytes) -> int:
     """Return when a file became the object of a key, or a later time where that is not known.
 
     Programs can set a file's mtime and bring old files in by renaming, but cannot set its ctime.
     """
-    if notes.version == attr.data_version and notes.key in {0, key_digest(bucket, key)}:
+    if metadata.version == attr.data_version and metadata.key in {0, key_digest(bucket, key)}:
         return min(max(attr.btime_ns, attr.mtime_ns), attr.ctime_ns)
     return attr.ctime_ns
 
@@ -166,10 +170,10 @@ def _unpacked(packed: bytes) -> list[int]:
     return [int.from_bytes(data[at : at + _LENGTH_BYTES]) for at in starts]
 
 
-def _is_consistent(notes: Notes, attr: Attr) -> bool:
+def _is_consistent(metadata: ObjectMetadata, attr: Attr) -> bool:
     """Return whether stored part lengths and checksums are consistent with the file."""
-    if notes.parts and (min(notes.parts) < 0 or sum(notes.parts) != attr.size):
+    if metadata.parts and (min(metadata.parts) < 0 or sum(metadata.parts) != attr.size):
         return False
-    if any(len(sums) != len(notes.parts) for sums in notes.part_sums.values()):
+    if any(len(sums) != len(metadata.parts) for sums in metadata.part_sums.values()):
         return False
-    return all(map(is_word, [*notes.checksum, *notes.part_sums]))
+    return all(map(is_word, [*metadata.checksum, *metadata.part_sums]))

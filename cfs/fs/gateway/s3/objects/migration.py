@@ -14,11 +14,11 @@ from cfs.core.errors import CfsError
 from cfs.fs.gateway.s3.auth.access import AccessTable
 from cfs.fs.gateway.s3.objects.buckets import Buckets
 from cfs.fs.gateway.s3.objects.relocation import Relocation
-from cfs.fs.gateway.s3.objects.tree import ITSELF, Bucket, Tree
+from cfs.fs.gateway.s3.objects.tree import GATEWAY, Bucket, Tree
 
-LOOK_S = 5.0
+POLL_S = 5.0
 """Interval for polling the cluster's feature level, which needs no request."""
-AGAIN_S = 600.0
+REPEAT_S = 600.0
 
 _LOG = structlog.get_logger()
 
@@ -35,18 +35,18 @@ class Migration:
         """Migrate buckets periodically and on feature level changes, until cancelled."""
         annexes = self._tree.files.annexes
         while True:
-            available, due = annexes.available, trio.current_time() + AGAIN_S
+            available, due = annexes.available, trio.current_time() + REPEAT_S
             try:
-                await self.look()
+                await self.run_once()
             except CfsError as error:
                 _LOG.warning("s3_migration_failed", error=str(error))
             while annexes.available == available and trio.current_time() < due:  # noqa: ASYNC110
-                await trio.sleep(LOOK_S)
+                await trio.sleep(POLL_S)
 
-    async def look(self) -> None:
+    async def run_once(self) -> None:
         """Run one migration pass over all buckets. Raises CfsError."""
         for listed in await self._buckets.all(self._access.table):
-            bucket = Bucket(listed.name, listed.ino, ITSELF)
+            bucket = Bucket(listed.name, listed.ino, GATEWAY)
             try:
                 has_legacy = await self._tree.areas.legacy(bucket) is not None
                 if has_legacy and await Relocation(self._tree).migrate(bucket):

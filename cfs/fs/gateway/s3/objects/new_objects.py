@@ -16,12 +16,12 @@ from cfs.fs.gateway.s3.auth.admitted import ENFORCED, PREFERRED, Admitted
 from cfs.fs.gateway.s3.auth.authorization import limited_key
 from cfs.fs.gateway.s3.auth.grants import FULL, OWNER, PRIVATE, Grant, Grants
 from cfs.fs.gateway.s3.objects import locks
-from cfs.fs.gateway.s3.objects.tree import Goal, busy
+from cfs.fs.gateway.s3.objects.tree import Destination, busy
 from cfs.fs.gateway.s3.protocol.errors import S3Error
-from cfs.fs.gateway.s3.protocol.request import Ask
+from cfs.fs.gateway.s3.protocol.request import S3Request
 
 
-def check_grants(ask: Ask, bucket: Admitted, wanted: Grants, before: Grants = ()) -> None:
+def check_grants(request: S3Request, bucket: Admitted, wanted: Grants, before: Grants = ()) -> None:
     """Refuse grants that the bucket or the access key does not permit. Raises S3Error."""
     owners = {OWNER, str(bucket.attr.uid)}
     shared = {grant for grant in wanted if grant.grantee not in owners}
@@ -31,8 +31,8 @@ def check_grants(ask: Ask, bucket: Admitted, wanted: Grants, before: Grants = ()
         raise S3Error(
             "AccessDenied", f"the public access block of bucket {bucket.name} forbids public ACLs"
         )
-    if ask.user is not None and ask.user.grants and not shared <= set(before):
-        raise limited_key(ask.user, "grant access to others")
+    if request.user is not None and request.user.grants and not shared <= set(before):
+        raise limited_key(request.user, "grant access to others")
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,27 +47,31 @@ class NewObject:
     """The requested ACL, or None if the request has none."""
 
     @classmethod
-    def of(cls, files: Files, ask: Ask, bucket: Admitted, headers: Mapping[str, str]) -> NewObject:
+    def of(
+        cls, files: Files, request: S3Request, bucket: Admitted, headers: Mapping[str, str]
+    ) -> NewObject:
         """Determine a new object's owner and ACL from request headers. Raises S3Error."""
         if not bucket.has_acls and canned.shares(headers):
             raise canned.not_supported()
         ownership = bucket.settings.ownership
         offered = ownership == PREFERRED and headers.get(canned.HEADER) == canned.FOR_BUCKET_OWNER
-        owner = bucket.attr if ownership == ENFORCED or offered else ask.user or bucket.visitor
-        wanted = canned.from_headers(headers, ask.access, owner.uid, bucket.attr.uid)
-        check_grants(ask, bucket, wanted or ())
+        owner = (
+            bucket.attr if ownership == ENFORCED or offered else request.user or bucket.principal
+        )
+        wanted = canned.from_headers(headers, request.access, owner.uid, bucket.attr.uid)
+        check_grants(request, bucket, wanted or ())
         return cls(files, bucket, owner.uid, owner.gid, None if bucket.legacy else wanted)
 
-    def at(self, goal: Goal) -> Goal:
+    def at(self, destination: Destination) -> Destination:
         """Add the step that sets owner and permissions to a new object's destination."""
-        return goal._replace(prepare=self._prepare)
+        return destination._replace(prepare=self._prepare)
 
     async def _prepare(self, attr: Attr, replaced: Attr | None) -> None:
         bucket = self.bucket
         wanted = self.wanted if self.wanted is not None else await self._default(attr, replaced)
         keeps_owner = replaced is not None and wanted is None
         if attr.uid != self.uid and (not keeps_owner or bucket.settings.ownership == ENFORCED):
-            gid = self.gid if attr.gid == bucket.visitor.gid else attr.gid  # else it is inherited
+            gid = self.gid if attr.gid == bucket.principal.gid else attr.gid  # else it is inherited
             attr = await self.files.setattr(attr.ino, uid=self.uid, gid=gid)
         if wanted is None:
             return

@@ -24,7 +24,7 @@ import trio
 from cfs.fs.client.files import Files
 from cfs.fs.client.listing import Listed
 from cfs.fs.gateway.s3.objects import keys
-from cfs.fs.gateway.s3.objects.routes import unless
+from cfs.fs.gateway.s3.objects.routes import suppress_errno
 
 WINDOW_NAMES = 1 << 18
 KEPT_NAMES = 1 << 20
@@ -67,7 +67,7 @@ class Order:
         self._reading: dict[int, trio.Lock] = {}
 
     async def names(
-        self, ino: int, first: bytes, *, going_on: bool, quoted: bool = False
+        self, ino: int, first: bytes, *, continued: bool, quoted: bool = False
     ) -> tuple[Window, int, bool]:
         """Return a directory's sorted names, the index of `first`, and whether they are current.
 
@@ -79,7 +79,9 @@ class Order:
         try:
             async with lock:
                 window = self._windows.get(ino)
-                if window is None or not self._is_usable(window, version, first, going_on=going_on):
+                if window is None or not self._is_usable(
+                    window, version, first, continued=continued
+                ):
                     window = await self._read(ino, first, version, quoted=quoted)
                     self._keep(ino, window)
         finally:
@@ -87,10 +89,10 @@ class Order:
                 self._reading.pop(ino, None)
         return window, bisect_left(window.names, first), window.version == version
 
-    def _is_usable(self, window: Window, version: int, first: bytes, *, going_on: bool) -> bool:
+    def _is_usable(self, window: Window, version: int, first: bytes, *, continued: bool) -> bool:
         if not window.covers(first):
             return False
-        fresh = going_on and trio.current_time() < window.read_at + STALE_S
+        fresh = continued and trio.current_time() < window.read_at + STALE_S
         return window.version == version or (fresh and len(window.names) > SMALL_NAMES)
 
     async def _read(self, ino: int, first: bytes, version: int, *, quoted: bool) -> Window:
@@ -99,7 +101,7 @@ class Order:
         todo = [(ino, b"")]
         while todo:
             directory, pieces = todo.pop()
-            with unless(*([errno.ENOENT] if pieces else [])):
+            with suppress_errno(*([errno.ENOENT] if pieces else [])):
                 async for page in self._files.pages(directory, plain=True):
                     named = _quoted(page, pieces, todo) if quoted else _plain(page)
                     entries += [entry for entry in named if entry[0] >= first]
@@ -126,7 +128,7 @@ class Order:
 def _plain(page: list[Listed]) -> Iterator[tuple[bytes, int]]:
     """Yield the files and subdirectories of a visible directory, named as in keys."""
     for entry in page:
-        if keys.is_ours(entry.name):
+        if keys.is_reserved(entry.name):
             continue
         if stat.S_ISDIR(entry.kind):
             yield keys.part_of(entry.name) + b"/", entry.ino
@@ -140,6 +142,6 @@ def _quoted(
     """Yield the complete keys in a hidden directory; add continuation directories to `todo`."""
     for entry in page:
         if entry.name.startswith(keys.END):
-            yield keys.key_aside([keys.MORE + pieces, entry.name]), entry.ino
+            yield keys.decode_hidden([keys.MORE + pieces, entry.name]), entry.ino
         elif entry.name.startswith(keys.MORE) and stat.S_ISDIR(entry.kind):
             todo.append((entry.ino, pieces + entry.name[1:]))

@@ -18,7 +18,7 @@ from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.objects.metadata import size_of
-from cfs.fs.gateway.s3.objects.tree import Found, Visitor
+from cfs.fs.gateway.s3.objects.tree import ObjectFile, Principal
 from cfs.fs.gateway.s3.protocol import digests
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.net.http.message import Buffer, Pieces
@@ -78,9 +78,9 @@ def exact_range(text: str, size: int) -> Span:
     return Span(int(match[1]), int(match[2]) + 1)
 
 
-async def read(files: Files, found: Found, visitor: Visitor, span: Span) -> Buffer | Pieces:
+async def read(files: Files, file: ObjectFile, principal: Principal, span: Span) -> Buffer | Pieces:
     """Read a byte range of an object: as a buffer if it is small, otherwise as a stream."""
-    pieces = _pieces(files, found.attr, visitor, span)
+    pieces = _pieces(files, file.attr, principal, span)
     await anext(pieces)  # opens the file; from here on the generator always closes it
     if span.stop - span.start > PIECE_BYTES:
         return pieces
@@ -89,10 +89,10 @@ async def read(files: Files, found: Found, visitor: Visitor, span: Span) -> Buff
 
 
 async def checksum(
-    files: Files, found: Found, visitor: Visitor, name: str, threads: Threads
+    files: Files, file: ObjectFile, principal: Principal, name: str, threads: Threads
 ) -> str:
     """Read an object and return its base64 checksum. Raises InvalidRequest."""
-    digest, size = digests.make(name), size_of(found.attr)
+    digest, size = digests.make(name), size_of(file.attr)
     if size > SUMMED_BYTES_MAX:
         raise S3Error(
             "InvalidRequest",
@@ -102,7 +102,7 @@ async def checksum(
             ),
         )
     if size:
-        async with aclosing(_pieces(files, found.attr, visitor, Span(0, size))) as pieces:
+        async with aclosing(_pieces(files, file.attr, principal, Span(0, size))) as pieces:
             async for piece in pieces:
                 await threads.run(digest.update, piece)
     return digests.encode(digest.digest())
@@ -114,8 +114,8 @@ async def check_unchanged(files: Files, attr: Attr) -> None:
         raise FsError(errno.ENOENT, "a program changed the file while it was read")
 
 
-async def _pieces(files: Files, attr: Attr, visitor: Visitor, span: Span) -> Pieces:
-    handle = await files.open(attr.ino, os.O_RDONLY, caller=visitor.caller)
+async def _pieces(files: Files, attr: Attr, principal: Principal, span: Span) -> Pieces:
+    handle = await files.open(attr.ino, os.O_RDONLY, caller=principal.caller)
     try:
         yield b""
         at = span.start

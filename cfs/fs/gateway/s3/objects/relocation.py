@@ -25,10 +25,10 @@ from cfs.fs.client.names import RENAME_NOREPLACE
 from cfs.fs.gateway.s3.objects import keys
 from cfs.fs.gateway.s3.objects.areas import Area
 from cfs.fs.gateway.s3.objects.order import Order
-from cfs.fs.gateway.s3.objects.tree import Bucket, Place, Route, Tree, Visitor, unless
+from cfs.fs.gateway.s3.objects.tree import Bucket, DirEntry, Principal, Route, Tree, suppress_errno
 from cfs.net.tasks import run_all
 
-AT_ONCE = 16
+CONCURRENCY = 16
 _RACED = (errno.ENOENT, errno.EEXIST, errno.ESTALE)
 
 _LOG = structlog.get_logger()
@@ -50,7 +50,7 @@ class Relocation:
         if not self._files.annexes.available:
             return
         route = await self._tree.route(bucket, key)
-        depth = len(route.way)
+        depth = len(route.dentries)
         name, base = route.parts[depth], key.removesuffix(route.rest(depth))
         annex = await self._areas.annex(route.guard.ino) if route.guard.nlink > 2 else None
         if annex is None or not keys.is_part(name):
@@ -59,24 +59,24 @@ class Relocation:
             return
         async for rest in self._relative_keys(annex, keys.KEYS, name):
             if rest == name or rest.startswith(name + b"/"):
-                with unless(*_RACED, errno.EACCES, errno.EPERM, errno.EDQUOT, errno.EXDEV):
+                with suppress_errno(*_RACED, errno.EACCES, errno.EPERM, errno.EDQUOT, errno.EXDEV):
                     await self._make_visible(bucket, base + rest, annex, rest)
 
     async def _make_visible(self, bucket: Bucket, key: bytes, area: Area, rest: bytes) -> None:
         """Move one hidden key to its visible path, with its owner's credentials."""
         source, attr = await self._entry(area, keys.KEYS, rest)
-        if attr.uid != bucket.visitor.uid:
+        if attr.uid != bucket.principal.uid:
             caller = Caller(attr.uid, attr.gid) if attr.uid else None
-            bucket = replace(bucket, visitor=Visitor(attr.uid, attr.gid, caller))
+            bucket = replace(bucket, principal=Principal(attr.uid, attr.gid, caller))
         route = await self._tree.route(bucket, key, make=True)
-        held = (await self._files.getattr(area.place.parent)).protection
+        held = (await self._files.getattr(area.dentry.parent)).protection
         if held is not None and held.anchored:  # the key may have locked versions
-            await self._files.retention.anchor(route.guard.ino, area.place.parent)
-        spot = await self._tree.new_spot(bucket, route)
-        await self._files.rename(*source, spot.parent, spot.name, RENAME_NOREPLACE)
-        await self._areas.clear(area, [keys.KEYS, *keys.names_aside(rest)[:-1]])
-        if route.way and route.guard.ino != area.place.parent:
-            await self._move(area, keys.OLDER, rest, bucket, route)
+            await self._files.retention.anchor(route.guard.ino, area.dentry.parent)
+        location = await self._tree.new_location(bucket, route)
+        await self._files.rename(*source, location.parent, location.name, RENAME_NOREPLACE)
+        await self._areas.clear(area, [keys.KEYS, *keys.encode_hidden(rest)[:-1]])
+        if route.dentries and route.guard.ino != area.dentry.parent:
+            await self._move(area, keys.VERSIONS, rest, bucket, route)
 
     # --- `.s3`
 
@@ -92,14 +92,14 @@ class Relocation:
         if not self._files.annexes.available:
             return False
         if uid := legacy.attr.uid:
-            owner = Visitor(uid, legacy.attr.gid, Caller(uid, legacy.attr.gid))
-            bucket, legacy = replace(bucket, visitor=owner), legacy._replace(visitor=owner)
+            owner = Principal(uid, legacy.attr.gid, Caller(uid, legacy.attr.gid))
+            bucket, legacy = replace(bucket, principal=owner), legacy._replace(principal=owner)
         await self._migrate_uploads(bucket, legacy)
-        for section in (keys.OLDER, keys.KEYS):
+        for section in (keys.VERSIONS, keys.KEYS):
             batch: list[bytes] = []
             async for key in self._relative_keys(legacy, section, b""):
                 batch.append(key)
-                if len(batch) == AT_ONCE:
+                if len(batch) == CONCURRENCY:
                     await self._migrate_keys(bucket, legacy, section, batch)
             await self._migrate_keys(bucket, legacy, section, batch)
             await self._areas.clear(legacy, [section])
@@ -116,20 +116,22 @@ class Relocation:
             except CfsError as error:  # the key stays readable, and the next pass tries again
                 _LOG.warning("s3_key_not_migrated", bucket=bucket.name, error=str(error))
 
-        await run_all(move, batch, at_once=AT_ONCE)
+        await run_all(move, batch, at_once=CONCURRENCY)
         batch.clear()
 
     async def _migrate_uploads(self, bucket: Bucket, legacy: Area) -> None:
         source = await self._areas.directory(legacy, [keys.UPLOADS])
-        with unless(errno.ENOENT):
+        with suppress_errno(errno.ENOENT):
             for name, ino, is_directory in await self._tree.entries(source) if source else ():
                 if source and is_directory:
-                    access.may_add(await self._files.getattr(bucket.ino), bucket.visitor.caller)
+                    access.may_add(await self._files.getattr(bucket.ino), bucket.principal.caller)
                     annex = await self._areas.make(bucket, bucket.ino)
                     target = await self._areas.enter(annex, [keys.UPLOADS])
-                    with unless(*_RACED):
+                    with suppress_errno(*_RACED):
                         attr = await self._files.getattr(ino)
-                        await self._rename(legacy, Place(source, name), attr, Place(target, name))
+                        await self._rename(
+                            legacy, DirEntry(source, name), attr, DirEntry(target, name)
+                        )
         await self._areas.clear(legacy, [keys.UPLOADS])
 
     # --- moving between areas
@@ -149,19 +151,19 @@ class Relocation:
             ),
             default=0,
         )
-        with unless(errno.ENOENT):
+        with suppress_errno(errno.ENOENT):
             source, attr = await self._entry(area, section, rest)
             annex = await self._areas.make(bucket, route.directories[depth].ino)
-            *names, last = keys.names_aside(route.rest(depth))
-            target = Place(await self._areas.enter(annex, [section, *names]), last)
+            *names, last = keys.encode_hidden(route.rest(depth))
+            target = DirEntry(await self._areas.enter(annex, [section, *names]), last)
             if source != target:
                 await self._rename(area, source, attr, target)
-        await self._areas.clear(area, [section, *keys.names_aside(rest)])
+        await self._areas.clear(area, [section, *keys.encode_hidden(rest)])
 
-    async def _rename(self, area: Area, source: Place, attr: Attr, target: Place) -> None:
+    async def _rename(self, area: Area, source: DirEntry, attr: Attr, target: DirEntry) -> None:
         """Move a file or directory. It replaces a file, and is merged with a directory."""
         parent = await self._files.getattr(source.parent)
-        access.may_remove(parent, attr, area.visitor.caller)
+        access.may_remove(parent, attr, area.principal.caller)
         try:
             await self._files.rename(*source, *target)
         except FsError as error:
@@ -170,22 +172,26 @@ class Relocation:
             existing = await self._files.lookup(*target)
             for name, ino, _ in await self._tree.entries(attr.ino):
                 inner = await self._files.getattr(ino)
-                await self._rename(area, Place(attr.ino, name), inner, Place(existing.ino, name))
-            await self._tree.try_rmdir(source, area.visitor)
+                await self._rename(
+                    area, DirEntry(attr.ino, name), inner, DirEntry(existing.ino, name)
+                )
+            await self._tree.try_rmdir(source, area.principal)
         else:
             if attr.nlink > 1 and not stat.S_ISDIR(attr.mode):
-                with unless(errno.ENOENT, errno.ESTALE):  # rename(2) keeps two names of one file
+                with suppress_errno(
+                    errno.ENOENT, errno.ESTALE
+                ):  # rename(2) keeps two names of one file
                     if (await self._files.lookup(*target)).ino == attr.ino:
                         await self._files.unlink(*source, ino=attr.ino)
 
-    async def _entry(self, area: Area, section: bytes, rest: bytes) -> tuple[Place, Attr]:
+    async def _entry(self, area: Area, section: bytes, rest: bytes) -> tuple[DirEntry, Attr]:
         """Find a key's directory entry in a hidden area. Raises ENOENT."""
-        *names, last = keys.names_aside(rest)
+        *names, last = keys.encode_hidden(rest)
         parent = await self._areas.directory(area, [section, *names])
         if parent is None:
             raise FsError(errno.ENOENT)
-        return Place(parent, last), await self._files.lookup(
-            parent, last, caller=area.visitor.caller
+        return DirEntry(parent, last), await self._files.lookup(
+            parent, last, caller=area.principal.caller
         )
 
     async def _relative_keys(
@@ -195,7 +201,7 @@ class Relocation:
         ino, first = await self._areas.directory(area, [section]), prefix
         while ino is not None:
             try:
-                window, at, _ = await self._order.names(ino, first, going_on=False, quoted=True)
+                window, at, _ = await self._order.names(ino, first, continued=False, quoted=True)
             except FsError as error:
                 if error.errno != errno.ENOENT:
                     raise

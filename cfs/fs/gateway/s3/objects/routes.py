@@ -34,7 +34,7 @@ LEFT_MAX = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Visitor:
+class Principal:
     """The user identity that an S3 request runs as."""
 
     uid: int
@@ -49,14 +49,14 @@ class Bucket:
 
     name: str
     ino: int
-    visitor: Visitor
+    principal: Principal
 
 
-ITSELF = Visitor(0, 0, None)
+GATEWAY = Principal(0, 0, None)
 """The gateway's own root identity, for directories that only the gateway can modify."""
 
 
-class Place(NamedTuple):
+class DirEntry(NamedTuple):
     """A directory entry: parent inode and name."""
 
     parent: int
@@ -69,7 +69,7 @@ class Route(NamedTuple):
     parts: list[bytes]
     directories: list[Attr]
     """The bucket's directory, then one for each leading part of the key."""
-    way: list[Place]
+    dentries: list[DirEntry]
     """The directory entries of the path's directories below the bucket."""
 
     @property
@@ -95,7 +95,7 @@ class Route(NamedTuple):
         """Check that the caller may remove or replace this key's file. Raises EACCES, EPERM.
 
         A sticky directory also protects the files that are older than the directories below it.
-        Otherwise anybody could take over hidden files by making a directory on their path.
+        Otherwise any user could take over hidden files by making a directory on their path.
         """
         access.may_remove(self.guard, attr, caller)
         protection.check_entries(self.guard.ino, self.guard, removes=True)
@@ -123,41 +123,43 @@ class Routes:
         With `make`, create the missing directories as far as the key is a valid path. That raises
         ENOENT if a directory is concurrently removed with its last key.
         """
-        visitor = bucket.visitor
+        principal = bucket.principal
         route = Route(keys.parts_of(key), [await self.files.getattr(bucket.ino)], [])
         for part in route.parts[:-1]:
             parent = route.guard.ino
-            name, attr = await self.step(parent, part, visitor)
+            name, attr = await self.step(parent, part, principal)
             if attr is None and make and keys.is_part(name):
-                await self._will_add(route, visitor)
-                attr = await self.enter(parent, name, visitor)
+                await self._will_add(route, principal)
+                attr = await self.enter(parent, name, principal)
             if attr is None or not stat.S_ISDIR(attr.mode):
                 break
             route.directories.append(attr)
-            route.way.append(Place(parent, name))
-        access.may_enter(route.guard, visitor.caller)
+            route.dentries.append(DirEntry(parent, name))
+        access.may_enter(route.guard, principal.caller)
         if make:
-            await self._will_add(route, visitor)
+            await self._will_add(route, principal)
         return route
 
-    async def _will_add(self, route: Route, visitor: Visitor) -> None:
-        route.check_addition(visitor.caller)
-        if route.way and route.guard.protection is None:
+    async def _will_add(self, route: Route, principal: Principal) -> None:
+        route.check_addition(principal.caller)
+        if route.dentries and route.guard.protection is None:
             await folders.mark_kept(self.files, route.guard)
 
-    async def step(self, parent: int, part: bytes, visitor: Visitor) -> tuple[bytes, Attr | None]:
+    async def step(
+        self, parent: int, part: bytes, principal: Principal
+    ) -> tuple[bytes, Attr | None]:
         """Look up one key component; return its file name and, if it exists, its attributes."""
-        attr = await self.child(parent, part, visitor) if keys.is_part(part) else None
+        attr = await self.child(parent, part, principal) if keys.is_part(part) else None
         if attr is None and (name := keys.name_of(part)) != part and keys.is_part(name):
-            attr = await self.child(parent, name, visitor)
+            attr = await self.child(parent, name, principal)
             if attr is not None:
                 return name, attr
         return part, attr
 
-    async def child(self, parent: int, name: bytes, visitor: Visitor = ITSELF) -> Attr | None:
+    async def child(self, parent: int, name: bytes, principal: Principal = GATEWAY) -> Attr | None:
         """Look up a directory entry; return None if it does not exist."""
         try:
-            return await self.files.lookup(parent, name, caller=visitor.caller)
+            return await self.files.lookup(parent, name, caller=principal.caller)
         except FsError as error:
             if error.errno not in {errno.ENOENT, errno.ENOTDIR}:
                 raise
@@ -173,33 +175,45 @@ class Routes:
         ]
 
     async def enter(
-        self, parent: int, name: bytes, visitor: Visitor, *, mode: int = 0o777, marked: bool = True
+        self,
+        parent: int,
+        name: bytes,
+        principal: Principal,
+        *,
+        mode: int = 0o777,
+        marked: bool = True,
     ) -> Attr:
         """Look up a directory entry, creating a directory if it is missing. Raises ENOENT."""
         for _ in range(TRIES):
-            attr = await self.child(parent, name, visitor)
+            attr = await self.child(parent, name, principal)
             if attr is not None:
                 return attr
-            with unless(errno.EEXIST):
+            with suppress_errno(errno.EEXIST):
                 return await (self._make_marked if marked else self._make)(
-                    parent, name, visitor, mode
+                    parent, name, principal, mode
                 )
         raise S3Error(
             "ServiceUnavailable", f"directory {name!r} keeps being created and removed; try again"
         )
 
-    async def _make(self, parent: int, name: bytes, visitor: Visitor, mode: int) -> Attr:
+    async def _make(self, parent: int, name: bytes, principal: Principal, mode: int) -> Attr:
         return await self.files.mkdir(
-            parent, name, mode, uid=visitor.uid, gid=visitor.gid, umask=UMASK, caller=visitor.caller
+            parent,
+            name,
+            mode,
+            uid=principal.uid,
+            gid=principal.gid,
+            umask=UMASK,
+            caller=principal.caller,
         )
 
-    async def _make_marked(self, parent: int, name: bytes, visitor: Visitor, mode: int) -> Attr:
+    async def _make_marked(self, parent: int, name: bytes, principal: Principal, mode: int) -> Attr:
         """Create a prefix directory, marked before it is named so it never appears as an object."""
         async with self._unfinished.name(parent, is_directory=True) as unfinished:
-            attr = await self._make(parent, unfinished, visitor, mode)
+            attr = await self._make(parent, unfinished, principal, mode)
             await folders.mark_made(self.files, attr)
             await self.files.rename(
-                parent, unfinished, parent, name, RENAME_NOREPLACE, caller=visitor.caller
+                parent, unfinished, parent, name, RENAME_NOREPLACE, caller=principal.caller
             )
         return attr
 
@@ -213,28 +227,28 @@ class Routes:
         except FsError:
             return False  # the directory was removed
 
-    async def try_rmdir(self, place: Place, visitor: Visitor) -> bool:
+    async def try_rmdir(self, dentry: DirEntry, principal: Principal) -> bool:
         """Remove a directory; return False if it is not empty, missing or not permitted."""
         try:
-            await self.files.rmdir(*place, caller=visitor.caller)
+            await self.files.rmdir(*dentry, caller=principal.caller)
         except FsError:
             return False
         return True
 
 
-async def anew(work: Callable[[], Awaitable[_T]]) -> _T:
+async def retry_on_enoent(work: Callable[[], Awaitable[_T]]) -> _T:
     """Run a bucket operation, retrying when a file or directory disappears (ENOENT).
 
     Between any two steps, an object may be replaced or a directory removed with its last key.
     """
     for _ in range(TRIES):
-        with unless(errno.ENOENT):
+        with suppress_errno(errno.ENOENT):
             return await work()
     raise busy()
 
 
 @contextmanager
-def unless(*numbers: int) -> Iterator[None]:
+def suppress_errno(*numbers: int) -> Iterator[None]:
     """Suppress an FsError with one of these errno values, typically from a lost race."""
     try:
         yield

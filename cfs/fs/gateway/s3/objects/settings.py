@@ -141,8 +141,8 @@ async def read_settings(files: Files, ino: int) -> Settings:
 
 async def show_settings(files: Files, bucket: Bucket) -> Settings:
     """Return a bucket's settings if the requester may read it. Raises AccessDenied."""
-    attr, caller = await files.getattr(bucket.ino), bucket.visitor.caller
-    if bucket.visitor.uid != attr.uid:
+    attr, caller = await files.getattr(bucket.ino), bucket.principal.caller
+    if bucket.principal.uid != attr.uid:
         access.check(attr, caller, access.READ)
     return await read_settings(files, bucket.ino)
 
@@ -156,11 +156,11 @@ def check_size(encoded: bytes) -> None:
 async def write_setting(files: Files, bucket: Bucket, name: str, value: Any) -> None:
     """Set a field of the settings, as the bucket's owner. Raises AccessDenied, EntityTooLarge."""
     attr = await files.getattr(bucket.ino)
-    visitor = bucket.visitor
-    if visitor.caller is not None and visitor.uid != attr.uid:
+    principal = bucket.principal
+    if principal.caller is not None and principal.uid != attr.uid:
         raise S3Error("AccessDenied", f"bucket {bucket.name} belongs to another user")
     if name == "expiry":
-        author = visitor.caller or Caller()
+        author = principal.caller or Caller()
         value = [msgspec.structs.replace(rule, author=author) for rule in value]
     encoded = msgspec.json.encode(value)
     check_size(encoded)

@@ -20,27 +20,27 @@ from cfs.fs.gateway.s3.objects import folders, keys
 from cfs.fs.gateway.s3.objects.areas import Areas
 
 # ruff: noqa: PLC0414 - these names are re-exported
-from cfs.fs.gateway.s3.objects.routes import ITSELF as ITSELF
+from cfs.fs.gateway.s3.objects.routes import GATEWAY as GATEWAY
 from cfs.fs.gateway.s3.objects.routes import LEFT_MAX, Routes
 from cfs.fs.gateway.s3.objects.routes import TRIES as TRIES
 from cfs.fs.gateway.s3.objects.routes import UMASK as UMASK
 from cfs.fs.gateway.s3.objects.routes import Bucket as Bucket
-from cfs.fs.gateway.s3.objects.routes import Place as Place
+from cfs.fs.gateway.s3.objects.routes import DirEntry as DirEntry
+from cfs.fs.gateway.s3.objects.routes import Principal as Principal
 from cfs.fs.gateway.s3.objects.routes import Route as Route
-from cfs.fs.gateway.s3.objects.routes import Visitor as Visitor
-from cfs.fs.gateway.s3.objects.routes import anew as anew
 from cfs.fs.gateway.s3.objects.routes import busy as busy
-from cfs.fs.gateway.s3.objects.routes import unless as unless
+from cfs.fs.gateway.s3.objects.routes import retry_on_enoent as retry_on_enoent
+from cfs.fs.gateway.s3.objects.routes import suppress_errno as suppress_errno
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.net.ports import Entropy, WallClock
 
 
-class Spot(NamedTuple):
+class Location(NamedTuple):
     """The directory entry under which an object will be stored."""
 
     parent: int
     name: bytes
-    owner: Visitor
+    owner: Principal
     """The owner of the new file."""
     caller: Caller | None
     """The credentials used to modify the parent directory."""
@@ -52,17 +52,17 @@ class Spot(NamedTuple):
     """The location is valid only for replacing an existing file; new files go elsewhere."""
 
 
-class Goal(NamedTuple):
+class Destination(NamedTuple):
     """Callbacks that locate and set up a new object; called again after concurrent changes."""
 
-    find: Callable[[], Awaitable[Spot]]
+    find: Callable[[], Awaitable[Location]]
     """Callback that returns the object's location, creating its parent directories."""
-    near: Callable[[], Awaitable[Spot]] | None = None
+    near: Callable[[], Awaitable[Location]] | None = None
     """Callback that returns a provisional location without creating directories.
 
     See `Tree.near`. None if `find` creates no visible directories.
     """
-    leave: Callable[[], Awaitable[None]] | None = None
+    clean_up: Callable[[], Awaitable[None]] | None = None
     """Callback that removes the newly created directories if storing the object fails."""
     prepare: Callable[[Attr, Attr | None], Awaitable[None]] | None = None
     """Callback that adjusts the new file before it is named; also receives the replaced one.
@@ -73,14 +73,14 @@ class Goal(NamedTuple):
     """Callback that applies Object Lock once the file is durable under its name."""
 
 
-class Found(NamedTuple):
+class ObjectFile(NamedTuple):
     """The file that stores an S3 object or version, with its directory entry."""
 
-    place: Place
+    dentry: DirEntry
     attr: Attr
     caller: Caller | None
     """The credentials used to modify the file's parent directory."""
-    aside: bool = False
+    hidden: bool = False
     """The object's file is stored in a hidden directory."""
     older: bool = False
     """The file is a noncurrent version."""
@@ -97,143 +97,149 @@ class Tree(Routes):
 
     # --- finding
 
-    async def find(self, bucket: Bucket, key: bytes) -> Found:
+    async def find(self, bucket: Bucket, key: bytes) -> ObjectFile:
         """Find an object. Raises NoSuchKey, AccessDenied."""
-        found = await self.look(bucket, key)
-        if found is None:
+        file = await self.lookup(bucket, key)
+        if file is None:
             text = key.decode("utf-8", "replace")
             raise S3Error("NoSuchKey", f"there is no object {text}", Key=text)
-        return found
+        return file
 
-    async def look(self, bucket: Bucket, key: bytes) -> Found | None:
+    async def lookup(self, bucket: Bucket, key: bytes) -> ObjectFile | None:
         """Find an object; None when there is none. Raises AccessDenied.
 
         An empty directory may be an object, too (`folders`): of no bytes, its key ending with `/`.
         """
         route = await self.route(bucket, key)
-        found = await self._lookup(bucket, route)
-        if found is None and await self._has_changed(route.guard):  # it may have left an area
-            found = await self._lookup(bucket, await self.route(bucket, key))
-        return found
+        file = await self._lookup(bucket, route)
+        if file is None and await self._has_changed(route.guard):  # it may have left an area
+            file = await self._lookup(bucket, await self.route(bucket, key))
+        return file
 
     async def _has_changed(self, directory: Attr) -> bool:
-        with unless(errno.ENOENT):
+        with suppress_errno(errno.ENOENT):
             return (await self.files.getattr(directory.ino)).data_version != directory.data_version
         return True
 
-    async def _lookup(self, bucket: Bucket, route: Route) -> Found | None:
-        visitor, guard = bucket.visitor, route.guard
+    async def _lookup(self, bucket: Bucket, route: Route) -> ObjectFile | None:
+        principal, guard = bucket.principal, route.guard
         if route.is_complete:
-            name, attr = await self.step(guard.ino, route.parts[-1], visitor)
+            name, attr = await self.step(guard.ino, route.parts[-1], principal)
             if attr is not None and stat.S_ISREG(attr.mode):
-                return Found(Place(guard.ino, name), attr, visitor.caller)
+                return ObjectFile(DirEntry(guard.ino, name), attr, principal.caller)
         if hidden := await self._hidden(bucket, route):
             return hidden[0]
         if _is_folder(route) and not guard.size:
-            with unless(errno.ENOENT):
+            with suppress_errno(errno.ENOENT):
                 if not await folders.is_prefix(self.files, guard.ino):
-                    return Found(route.way[-1], guard, visitor.caller)
+                    return ObjectFile(route.dentries[-1], guard, principal.caller)
         return None
 
-    async def _hidden(self, bucket: Bucket, route: Route) -> list[Found]:
+    async def _hidden(self, bucket: Bucket, route: Route) -> list[ObjectFile]:
         """Find a key's files in hidden areas. Only races and renames leave more than one."""
         matches = []
         async for area, rest in self.areas.on(bucket, route):
-            *names, last = keys.names_aside(rest)
+            *names, last = keys.encode_hidden(rest)
             parent = await self.areas.directory(area, [keys.KEYS, *names])
-            attr = None if parent is None else await self.child(parent, last, area.visitor)
+            attr = None if parent is None else await self.child(parent, last, area.principal)
             if parent is not None and attr is not None and stat.S_ISREG(attr.mode):
-                matches.append(Found(Place(parent, last), attr, area.visitor.caller, aside=True))
+                matches.append(
+                    ObjectFile(DirEntry(parent, last), attr, area.principal.caller, hidden=True)
+                )
         return matches
 
     # --- creating
 
     async def check_writable(self, bucket: Bucket, key: bytes) -> Route:
         """Check that the requester may create or delete a key's object. Raises AccessDenied."""
-        route = await anew(partial(self.route, bucket, key))
-        route.check_addition(bucket.visitor.caller)
+        route = await retry_on_enoent(partial(self.route, bucket, key))
+        route.check_addition(bucket.principal.caller)
         return route
 
-    async def near(self, bucket: Bucket, key: bytes) -> Spot:
+    async def near(self, bucket: Bucket, key: bytes) -> Location:
         """Return an existing object's location, or the directory that a new one inherits from.
 
         In the second case the name is empty. Creates nothing. Raises AccessDenied, or ENOENT after
         a concurrent removal.
         """
-        visitor = bucket.visitor
+        principal = bucket.principal
         route = await self.check_writable(bucket, key)
-        found = await self._lookup(bucket, route)
-        if found is not None and stat.S_ISREG(found.attr.mode):
-            return Spot(*found.place, visitor, found.caller, route=route)
+        file = await self._lookup(bucket, route)
+        if file is not None and stat.S_ISREG(file.attr.mode):
+            return Location(*file.dentry, principal, file.caller, route=route)
         if not self.files.annexes.available and not all(map(keys.is_part, route.parts)):
-            return Spot(bucket.ino, b"", visitor, None, route=route)  # the quota tree of `.s3`
-        return Spot(route.guard.ino, b"", visitor, visitor.caller, route=route)
+            return Location(
+                bucket.ino, b"", principal, None, route=route
+            )  # the quota tree of `.s3`
+        return Location(route.guard.ino, b"", principal, principal.caller, route=route)
 
-    async def place(self, bucket: Bucket, key: bytes) -> Spot:
+    async def prepare_location(self, bucket: Bucket, key: bytes) -> Location:
         """Return the location for storing an object, creating its parent directories."""
-        return await anew(partial(self._place, bucket, key))
+        return await retry_on_enoent(partial(self._prepare_location, bucket, key))
 
-    async def _place(self, bucket: Bucket, key: bytes) -> Spot:
+    async def _prepare_location(self, bucket: Bucket, key: bytes) -> Location:
         route = await self.route(bucket, key, make=True)
-        found = await self._lookup(bucket, route)
-        if found is None or stat.S_ISDIR(found.attr.mode):
-            return await self.new_spot(bucket, route)
-        return Spot(*found.place, bucket.visitor, found.caller, route=route, occupied=found.aside)
+        file = await self._lookup(bucket, route)
+        if file is None or stat.S_ISDIR(file.attr.mode):
+            return await self.new_location(bucket, route)
+        return Location(
+            *file.dentry, bucket.principal, file.caller, route=route, occupied=file.hidden
+        )
 
-    async def new_spot(self, bucket: Bucket, route: Route) -> Spot:
+    async def new_location(self, bucket: Bucket, route: Route) -> Location:
         """Return the location for a new object. The caller has checked permissions."""
-        visitor, parent, last = bucket.visitor, route.guard.ino, route.parts[-1]
+        principal, parent, last = bucket.principal, route.guard.ino, route.parts[-1]
         if route.is_complete and keys.is_part(last):
-            existing = await self.child(parent, last, visitor)
+            existing = await self.child(parent, last, principal)
             if existing is None or stat.S_ISREG(existing.mode):
-                return Spot(parent, last, visitor, visitor.caller, route=route)
+                return Location(parent, last, principal, principal.caller, route=route)
         area, rest = await self.areas.home(bucket, route)
-        *names, last = keys.names_aside(rest)
+        *names, last = keys.encode_hidden(rest)
         parent = await self.areas.enter(area, [keys.KEYS, *names])
-        return Spot(parent, last, visitor, area.visitor.caller, route=route)
+        return Location(parent, last, principal, area.principal.caller, route=route)
 
     # --- removing
 
-    async def check_removable(self, bucket: Bucket, key: bytes, found: Found) -> Route:
+    async def check_removable(self, bucket: Bucket, key: bytes, file: ObjectFile) -> Route:
         """Check that the requester may delete an object or version. Raises AccessDenied."""
-        route, caller = await self.route(bucket, key), bucket.visitor.caller
-        if found.aside:
-            route.check_removal(found.attr, caller)
+        route, caller = await self.route(bucket, key), bucket.principal.caller
+        if file.hidden:
+            route.check_removal(file.attr, caller)
         else:
-            parent = await self.files.getattr(found.place.parent)
-            access.may_remove(parent, found.attr, caller)
+            parent = await self.files.getattr(file.dentry.parent)
+            access.may_remove(parent, file.attr, caller)
             protection.check_entries(parent.ino, parent, removes=True)
         return route
 
-    async def remove_found(self, bucket: Bucket, key: bytes, found: Found) -> bool:
+    async def remove_found(self, bucket: Bucket, key: bytes, file: ObjectFile) -> bool:
         """Delete exactly this file of a key; return False if it was already replaced or removed.
 
         Directories that the gateway created for the key are removed if they become empty.
         """
-        route = await self.check_removable(bucket, key, found)
+        route = await self.check_removable(bucket, key, file)
         for hidden in await self._hidden(bucket, route):
-            if hidden.place != found.place:  # it would take the place of the object
-                with unless(errno.EPERM):
-                    route.check_removal(hidden.attr, bucket.visitor.caller)
+            if hidden.dentry != file.dentry:  # it would take the place of the object
+                with suppress_errno(errno.EPERM):
+                    route.check_removal(hidden.attr, bucket.principal.caller)
                     await self._remove(hidden)
-        if not await self._remove(found):
+        if not await self._remove(file):
             return False
-        await self.leave(bucket, key, deleted=True, emptied=True)
+        await self.clean_up(bucket, key, deleted=True, emptied=True)
         return True
 
-    async def _remove(self, found: Found) -> bool:
+    async def _remove(self, file: ObjectFile) -> bool:
         try:
-            if stat.S_ISDIR(found.attr.mode):
-                await self.files.rmdir(*found.place, caller=found.caller)
+            if stat.S_ISDIR(file.attr.mode):
+                await self.files.rmdir(*file.dentry, caller=file.caller)
             else:
-                await self.files.unlink(*found.place, ino=found.attr.ino, caller=found.caller)
+                await self.files.unlink(*file.dentry, ino=file.attr.ino, caller=file.caller)
         except FsError as error:
             if error.errno not in {errno.ENOENT, errno.ENOTEMPTY, errno.ESTALE, errno.EISDIR}:
                 raise
             return False
         return True
 
-    async def leave(
+    async def clean_up(
         self, bucket: Bucket, key: bytes, *, deleted: bool = False, emptied: bool = False
     ) -> None:
         """Remove the empty directories on a key's path, both hidden and visible.
@@ -244,23 +250,23 @@ class Tree(Routes):
         """
         route = await self.route(bucket, key)
         async for area, rest in self.areas.on(bucket, route):
-            names = keys.names_aside(rest)
+            names = keys.encode_hidden(rest)
             await self.areas.clear(area, [keys.KEYS, *names[:-1]])
-            await self.areas.clear(area, [keys.OLDER, *names])
+            await self.areas.clear(area, [keys.VERSIONS, *names])
         named = deleted and _is_folder(route)
-        with unless(errno.ENOENT):
-            for depth in range(len(route.way), 0, -1):
-                place = route.way[depth - 1]
-                attr = await self.files.lookup(*place)
+        with suppress_errno(errno.ENOENT):
+            for depth in range(len(route.dentries), 0, -1):
+                dentry = route.dentries[depth - 1]
+                attr = await self.files.lookup(*dentry)
                 own_key = b"/".join([*route.parts[:depth], b""])
-                if not await self._clear(bucket, own_key, place, attr, named=named):
+                if not await self._clear(bucket, own_key, dentry, attr, named=named):
                     if emptied and await self._shows_nothing(attr):
                         await folders.mark_emptied(self.files, attr)
                     return
                 named, emptied = False, True
 
     async def _clear(
-        self, bucket: Bucket, key: bytes, place: Place, attr: Attr, *, named: bool
+        self, bucket: Bucket, key: bytes, dentry: DirEntry, attr: Attr, *, named: bool
     ) -> bool:
         """Remove an empty directory that has no key of its own; return whether it was removed."""
         if not stat.S_ISDIR(attr.mode) or attr.size > LEFT_MAX:
@@ -271,7 +277,7 @@ class Tree(Routes):
             bucket, await self.route(bucket, key)
         ):
             return False
-        return await self.try_rmdir(place, bucket.visitor)
+        return await self.try_rmdir(dentry, bucket.principal)
 
     async def _shows_nothing(self, directory: Attr) -> bool:
         if not stat.S_ISDIR(directory.mode) or directory.size > 1:

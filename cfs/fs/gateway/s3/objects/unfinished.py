@@ -16,7 +16,7 @@ from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.objects import keys
 from cfs.net.ports import Entropy
 
-LEFT_NS = 60 * 10**9
+ABANDONED_NS = 60 * 10**9
 """Age at which a temporary name counts as abandoned.
 
 A name is used for only a few operations, and never while a request body is being received.
@@ -51,7 +51,7 @@ class Unfinished:
         if not all(name.startswith(keys.UNFINISHED) for name, _, _ in entries):
             return False
         for name, ino, is_directory in entries:
-            if now_ns - (await self._files.getattr(ino)).ctime_ns < LEFT_NS:
+            if now_ns - (await self._files.getattr(ino)).ctime_ns < ABANDONED_NS:
                 return False
             await self._remove(parent, name, is_directory=is_directory)
         return True

@@ -32,18 +32,18 @@ from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.api.object_operations import copy_span
 from cfs.fs.gateway.s3.objects import keys, leftovers
 from cfs.fs.gateway.s3.objects.areas import Area
-from cfs.fs.gateway.s3.objects.metadata import PARTS_MAX, Notes, is_word, read_notes
+from cfs.fs.gateway.s3.objects.metadata import PARTS_MAX, ObjectMetadata, is_word, read_metadata
 from cfs.fs.gateway.s3.objects.reading import Span
 from cfs.fs.gateway.s3.objects.tree import (
     Bucket,
-    Found,
-    Goal,
-    Place,
-    Spot,
+    Destination,
+    DirEntry,
+    Location,
+    ObjectFile,
+    Principal,
     Tree,
-    Visitor,
-    anew,
-    unless,
+    retry_on_enoent,
+    suppress_errno,
 )
 from cfs.fs.gateway.s3.objects.versions import Versions
 from cfs.fs.gateway.s3.objects.writing import Stored, Writer
@@ -60,7 +60,7 @@ ID_CHARACTERS = 32
 QUICK_PARTS_MAX = 1000
 QUICK_BYTES_MAX = 16 << 30
 """Uploads within this size and `QUICK_PARTS_MAX` complete in about ten seconds."""
-AT_ONCE = 64
+CONCURRENCY = 64
 
 
 class Record(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -69,7 +69,7 @@ class Record(msgspec.Struct, kw_only=True, omit_defaults=True):
     key: str
     """The object key, percent-encoded."""
     user: str
-    notes: Notes
+    metadata: ObjectMetadata = msgspec.field(name="notes")
     algorithm: str = ""
     """The checksum algorithm for the upload's parts."""
     composite: bool = False
@@ -90,11 +90,11 @@ class Upload(NamedTuple):
         """The key of the object being uploaded."""
         return unquote_to_bytes(self.record.key)
 
-    def is_of(self, visitor: Visitor, user: str = "") -> bool:
+    def is_of(self, principal: Principal, user: str = "") -> bool:
         """Return whether a requester is root or the upload's initiator, by uid or `user` name."""
         if self.record.uid is None and user and user == self.record.user:
             return True
-        return visitor.caller is None or visitor.uid == self.record.uid
+        return principal.caller is None or principal.uid == self.record.uid
 
 
 class Part(NamedTuple):
@@ -102,10 +102,10 @@ class Part(NamedTuple):
 
     number: int
     attr: Attr
-    notes: Notes
+    metadata: ObjectMetadata
 
 
-class Wanted(NamedTuple):
+class RequestedPart(NamedTuple):
     """A part as listed in a `CompleteMultipartUpload` request."""
 
     number: int
@@ -116,18 +116,18 @@ class Wanted(NamedTuple):
 _DECODER = msgspec.json.Decoder(Record)
 
 
-class Join(NamedTuple):
+class Completion(NamedTuple):
     """The plan for completing a multipart upload: parts, object metadata and destination."""
 
     upload: Upload
     parts: list[Part]
-    notes: Notes
-    goal: Goal
+    metadata: ObjectMetadata
+    destination: Destination
 
     @property
     def is_slow(self) -> bool:
         """Whether completing the upload may take longer than a client's timeout."""
-        return len(self.parts) > QUICK_PARTS_MAX or sum(self.notes.parts) > QUICK_BYTES_MAX
+        return len(self.parts) > QUICK_PARTS_MAX or sum(self.metadata.parts) > QUICK_BYTES_MAX
 
 
 class Uploads:
@@ -145,14 +145,14 @@ class Uploads:
         """Start a multipart upload and return its id. Raises AccessDenied."""
         await self._tree.check_writable(bucket, key)
         upload = self._entropy.random_bytes(ID_CHARACTERS // 2).hex()
-        record.uid = bucket.visitor.uid
+        record.uid = bucket.principal.uid
 
         async def make() -> None:
             area = await self._tree.areas.make(bucket, bucket.ino)
             ino = await self._tree.areas.enter(area, [keys.UPLOADS, upload.encode()])
             await self._files.setxattr(ino, XATTR, msgspec.json.encode(record))
 
-        await anew(make)
+        await retry_on_enoent(make)
         await self._files.sync_names()
         return upload
 
@@ -188,18 +188,18 @@ class Uploads:
 
         async for area in self._tree.areas.of(bucket):
             ino = await self._tree.areas.directory(area, [keys.UPLOADS])
-            with unless(errno.ENOENT):
+            with suppress_errno(errno.ENOENT):
                 entries = [] if ino is None else await self._tree.entries(ino)
                 named = [(area, name.decode(), item) for name, item, _ in entries if name.isascii()]
-                await run_all(read, named, at_once=AT_ONCE)
+                await run_all(read, named, at_once=CONCURRENCY)
         return sorted(by_id.values(), key=lambda item: (item.key, item.directory.btime_ns, item.id))
 
     async def _may_see(self, bucket: Bucket, upload: Upload) -> bool:
-        if upload.is_of(bucket.visitor):
+        if upload.is_of(bucket.principal):
             return True
-        with unless(errno.EACCES), suppress(S3Error):
+        with suppress_errno(errno.EACCES), suppress(S3Error):
             guard = (await self._tree.route(bucket, upload.key)).guard
-            access.check(guard, bucket.visitor.caller, access.READ)
+            access.check(guard, bucket.principal.caller, access.READ)
             return True
         return False
 
@@ -207,22 +207,22 @@ class Uploads:
         """Check that the requester could delete an upload's object. Raises AccessDenied."""
         route = await self._tree.route(bucket, upload.key)
         as_file = msgspec.structs.replace(upload.directory, uid=upload.record.uid or 0)
-        route.check_removal(as_file, bucket.visitor.caller)
+        route.check_removal(as_file, bucket.principal.caller)
 
     # --- parts
 
-    def goal(self, bucket: Bucket, upload: Upload, number: int) -> Goal:
+    def destination(self, bucket: Bucket, upload: Upload, number: int) -> Destination:
         """Return the destination for one part of an upload. Raises InvalidArgument."""
         if not 1 <= number <= PARTS_MAX:
             raise S3Error("InvalidArgument", f"the part number must be between 1 and {PARTS_MAX}")
 
-        async def find() -> Spot:
-            now, owner = await self.find(bucket, upload.id), bucket.visitor
+        async def find() -> Location:
+            now, owner = await self.find(bucket, upload.id), bucket.principal
             if now.record.uid not in {None, owner.uid} and owner.caller is None:
-                owner = Visitor(now.record.uid or 0, owner.gid, None)  # its owner must read it
-            return Spot(now.directory.ino, b"%05d" % number, owner, now.area.visitor.caller)
+                owner = Principal(now.record.uid or 0, owner.gid, None)  # its owner must read it
+            return Location(now.directory.ino, b"%05d" % number, owner, now.area.principal.caller)
 
-        return Goal(find)
+        return Destination(find)
 
     async def parts(self, upload: Upload) -> list[Part]:
         """List an upload's stored parts by part number."""
@@ -232,60 +232,62 @@ class Uploads:
             attr = await self._files.getattr(entry[1])
             number = read_decimal(entry[0].decode("latin-1"))
             if stat.S_ISREG(attr.mode) and number is not None:
-                parts.append(Part(number, attr, await read_notes(self._files, attr)))
+                parts.append(Part(number, attr, await read_metadata(self._files, attr)))
 
-        await run_all(read, await self._tree.entries(upload.directory.ino), at_once=AT_ONCE)
+        await run_all(read, await self._tree.entries(upload.directory.ino), at_once=CONCURRENCY)
         return sorted(parts, key=lambda part: part.number)
 
     # --- completing and aborting
 
     async def plan(
-        self, bucket: Bucket, upload: Upload, wanted: list[Wanted], expected: str = ""
-    ) -> Join:
+        self, bucket: Bucket, upload: Upload, wanted: list[RequestedPart], expected: str = ""
+    ) -> Completion:
         """Select and validate the parts for completing an upload. Raises S3Error.
 
         `expected` is the base64 checksum that the complete object must have.
         """
-        parts = chosen(wanted, await self.parts(upload))
-        notes = self._combined_metadata(upload.record, parts)
+        parts = select_parts(wanted, await self.parts(upload))
+        metadata = self._combined_metadata(upload.record, parts)
         name = upload.record.algorithm
-        if expected and name and notes.checksum.get(name, expected) != expected:
+        if expected and name and metadata.checksum.get(name, expected) != expected:
             raise S3Error(
                 "BadDigest",
                 f"the combined {name.upper()} of the parts does not match the expected checksum",
             )
-        goal = await self._versions.begin(bucket, upload.key, notes)
-        notes.upload = upload.id
-        return Join(upload, parts, notes, goal)
+        destination = await self._versions.begin(bucket, upload.key, metadata)
+        metadata.upload = upload.id
+        return Completion(upload, parts, metadata, destination)
 
-    async def complete(self, bucket: Bucket, join: Join, conditions: Mapping[str, str]) -> Stored:
+    async def complete(
+        self, bucket: Bucket, join: Completion, conditions: Mapping[str, str]
+    ) -> Stored:
         """Concatenate an upload's parts into the object and remove the upload. Raises S3Error."""
 
-        async def fill(handle: int) -> Notes:
+        async def fill(handle: int) -> ObjectMetadata:
             at = 0
             for part in join.parts:
-                found = Found(Place(0, b""), part.attr, None, aside=True)
-                await copy_span(self._files, found, bucket, handle, at, Span(0, part.attr.size))
+                file = ObjectFile(DirEntry(0, b""), part.attr, None, hidden=True)
+                await copy_span(self._files, file, bucket, handle, at, Span(0, part.attr.size))
                 at += part.attr.size
-            return join.notes
+            return join.metadata
 
         async with self._locked(join.upload):
             upload = await self.find(bucket, join.upload.id)
             if attr := await self._stored(bucket, upload):  # by a gateway that then died
-                if join.goal.finish is not None:
-                    await join.goal.finish(attr)
+                if join.destination.finish is not None:
+                    await join.destination.finish(attr)
                 raise S3Error("NoSuchUpload", f"upload {upload.id} was completed")
             async with self._counted_once(join.parts):
-                stored = await self._writer.put_filled(join.goal, fill, conditions)
+                stored = await self._writer.put_filled(join.destination, fill, conditions)
             await self.remove(upload)
         return stored
 
     async def _stored(self, bucket: Bucket, upload: Upload) -> Attr | None:
         """Return the object that an upload has become already, if any."""
-        found = await self._tree.look(bucket, upload.key)
-        with unless(errno.ENOENT):
-            if found and (await read_notes(self._files, found.attr)).upload == upload.id:
-                return found.attr
+        file = await self._tree.lookup(bucket, upload.key)
+        with suppress_errno(errno.ENOENT):
+            if file and (await read_metadata(self._files, file.attr)).upload == upload.id:
+                return file.attr
         return None
 
     @asynccontextmanager
@@ -312,37 +314,40 @@ class Uploads:
         annexes = self._files.annexes
         inos = [part.attr.ino for part in parts] if annexes.available else []
         try:
-            await run_all(partial(annexes.set_exempt, exempt=True), inos, at_once=AT_ONCE)
+            await run_all(partial(annexes.set_exempt, exempt=True), inos, at_once=CONCURRENCY)
             yield
         except BaseException:
             with trio.CancelScope(shield=True), suppress(CfsError):
-                await run_all(partial(annexes.set_exempt, exempt=False), inos, at_once=AT_ONCE)
+                await run_all(partial(annexes.set_exempt, exempt=False), inos, at_once=CONCURRENCY)
             raise
 
-    def _combined_metadata(self, record: Record, parts: list[Part]) -> Notes:
+    def _combined_metadata(self, record: Record, parts: list[Part]) -> ObjectMetadata:
         """Compute the metadata of a multipart object from its parts."""
-        notes, name = record.notes, record.algorithm
-        notes.etag = checksum_join.joined_etag([part.notes.etag for part in parts])
-        notes.parts = [part.attr.size for part in parts]
-        notes.checksum, notes.part_sums = {}, {}  # a program on a mount may have written the record
-        sums = [part.notes.checksum.get(name, "") for part in parts]
+        metadata, name = record.metadata, record.algorithm
+        metadata.etag = checksum_join.joined_etag([part.metadata.etag for part in parts])
+        metadata.parts = [part.attr.size for part in parts]
+        metadata.checksum, metadata.part_sums = (
+            {},
+            {},
+        )  # a program on a mount may have written the record
+        sums = [part.metadata.checksum.get(name, "") for part in parts]
         if name and all(sums):
             values = [
                 digests.decode(text, digests.size_of(name), "a part's checksum") for text in sums
             ]
-            notes.composite = record.composite or name not in checksum_join.JOINED
-            if notes.composite:
+            metadata.composite = record.composite or name not in checksum_join.JOINED
+            if metadata.composite:
                 value = checksum_join.composite(name, values)
             else:
-                value = checksum_join.joined(name, zip(values, notes.parts, strict=True))
-            suffix = f"-{len(parts)}" if notes.composite else ""
-            notes.checksum = {name: digests.encode(value) + suffix}
-            notes.part_sums = {name: sums}
-        return notes
+                value = checksum_join.joined(name, zip(values, metadata.parts, strict=True))
+            suffix = f"-{len(parts)}" if metadata.composite else ""
+            metadata.checksum = {name: digests.encode(value) + suffix}
+            metadata.part_sums = {name: sums}
+        return metadata
 
     async def abort(self, bucket: Bucket, upload: Upload, user: str = "") -> None:
         """Abort a multipart upload. Raises AccessDenied, NoSuchUpload."""
-        if not upload.is_of(bucket.visitor, user):
+        if not upload.is_of(bucket.principal, user):
             await self.check_removable(bucket, upload)
         async with self._locked(upload):
             await self.remove(await self.find(bucket, upload.id))
@@ -352,22 +357,24 @@ class Uploads:
         ino, area = upload.directory.ino, upload.area
 
         async def unlink(entry: tuple[bytes, int, bool]) -> None:
-            with unless(errno.ENOENT):
-                await self._files.unlink(ino, entry[0], caller=area.visitor.caller)
+            with suppress_errno(errno.ENOENT):
+                await self._files.unlink(ino, entry[0], caller=area.principal.caller)
 
-        with unless(errno.ENOENT):
-            await run_all(unlink, await self._tree.entries(ino, unfinished=True), at_once=AT_ONCE)
+        with suppress_errno(errno.ENOENT):
+            await run_all(
+                unlink, await self._tree.entries(ino, unfinished=True), at_once=CONCURRENCY
+            )
         names = [keys.UPLOADS, upload.id.encode()]
         await self._tree.areas.clear(area, names)
-        if not area.is_annex and (annex := await self._tree.areas.annex(area.place.parent)):
+        if not area.is_annex and (annex := await self._tree.areas.annex(area.dentry.parent)):
             await self._tree.areas.clear(annex, names)  # it may have been migrated meanwhile
         await self._files.sync_names()
 
-    async def end_if_alone(self, bucket: Bucket) -> bool:
+    async def clear_if_no_objects(self, bucket: Bucket) -> bool:
         """If a bucket has no objects, abort its uploads, empty it and return True."""
         areas = self._tree.areas
         uploads = {await areas.directory(area, [keys.UPLOADS]) async for area in areas.of(bucket)}
-        if await leftovers.find(self._tree, bucket, but=uploads) is None:
+        if await leftovers.find(self._tree, bucket, exclude=uploads) is None:
             return False
         for upload in await self.all(bucket):
             with suppress(S3Error):  # already completed or aborted
@@ -376,7 +383,7 @@ class Uploads:
         return True
 
 
-def chosen(wanted: list[Wanted], stored: list[Part]) -> list[Part]:
+def select_parts(wanted: list[RequestedPart], stored: list[Part]) -> list[Part]:
     """Return the stored parts that a completion request lists. Raises S3Error if invalid."""
     if not wanted:
         raise S3Error("MalformedXML", "the request must list at least one part")
@@ -386,10 +393,10 @@ def chosen(wanted: list[Wanted], stored: list[Part]) -> list[Part]:
     selected = []
     for number, etag, checksum in wanted:
         part = by_number.get(number)
-        if part is None or part.notes.etag != etag.strip('"'):
+        if part is None or part.metadata.etag != etag.strip('"'):
             raise S3Error("InvalidPart", f"part {number} was not uploaded, or has a different ETag")
         for name, value in checksum.items():
-            if part.notes.checksum.get(name, value) != value:
+            if part.metadata.checksum.get(name, value) != value:
                 raise S3Error("InvalidPart", f"part {number} has a different {name.upper()}")
         selected.append(part)
     small = next((part for part in selected[:-1] if part.attr.size < PART_BYTES_MIN), None)
@@ -400,12 +407,14 @@ def chosen(wanted: list[Wanted], stored: list[Part]) -> list[Part]:
             ProposedSize=str(small.attr.size),
             MinSizeAllowed=str(PART_BYTES_MIN),
             PartNumber=str(small.number),
-            ETag=small.notes.etag,
+            ETag=small.metadata.etag,
         )
     return selected
 
 
-def record_of(key: bytes, user: str, notes: Notes, headers: Mapping[str, str]) -> Record:
+def record_of(
+    key: bytes, user: str, metadata: ObjectMetadata, headers: Mapping[str, str]
+) -> Record:
     """Build the record of a new multipart upload from its request. Raises S3Error."""
     name = headers.get("x-amz-checksum-algorithm", "").lower()
     if name:
@@ -418,6 +427,6 @@ def record_of(key: bytes, user: str, notes: Notes, headers: Mapping[str, str]) -
     ):
         raise S3Error("InvalidRequest", f"{name.upper()} does not support the checksum type {kind}")
     return Record(
-        key=quote(key, safe=""), user=user, notes=notes, algorithm=name,
+        key=quote(key, safe=""), user=user, metadata=metadata, algorithm=name,
         composite=kind == "COMPOSITE",
     )  # fmt: skip

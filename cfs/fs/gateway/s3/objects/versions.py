@@ -34,25 +34,25 @@ from cfs.fs.gateway.s3.objects import keys
 from cfs.fs.gateway.s3.objects.metadata import (
     EMPTY,
     XATTR,
-    Notes,
+    ObjectMetadata,
+    decode_metadata,
     is_word,
     key_digest,
-    notes_of,
-    read_notes,
+    read_metadata,
 )
 from cfs.fs.gateway.s3.objects.relocation import Relocation
 from cfs.fs.gateway.s3.objects.settings import read_settings
 from cfs.fs.gateway.s3.objects.tree import (
     TRIES,
     Bucket,
-    Found,
-    Goal,
-    Place,
-    Spot,
+    Destination,
+    DirEntry,
+    Location,
+    ObjectFile,
     Tree,
-    anew,
     busy,
-    unless,
+    retry_on_enoent,
+    suppress_errno,
 )
 from cfs.fs.gateway.s3.objects.unfinished import Unfinished
 from cfs.fs.gateway.s3.objects.writing import Writer
@@ -63,7 +63,7 @@ NULL = "null"
 ENABLED, SUSPENDED = "Enabled", "Suspended"
 _TIME_MAX = (1 << 64) - 1
 
-Condition = Callable[[Found], Awaitable[None]]
+Condition = Callable[[ObjectFile], Awaitable[None]]
 """Callback that raises unless an object's file may be deleted."""
 
 
@@ -73,11 +73,11 @@ class Version(NamedTuple):
     key: bytes
     id: str
     attr: Attr
-    notes: Notes
+    metadata: ObjectMetadata
     latest: bool = False
 
 
-class Kept(NamedTuple):
+class VersionEntry(NamedTuple):
     """The hidden directory entry of an object version; the newest sorts first."""
 
     name: bytes
@@ -109,31 +109,33 @@ class Versions:
         """Return a new version id, which sorts before all earlier ones."""
         return f"{_TIME_MAX - self._clock.time_ns():016x}{self._entropy.random_bytes(4).hex()}"
 
-    async def begin(self, bucket: Bucket, key: bytes, notes: Notes) -> Goal:
+    async def begin(self, bucket: Bucket, key: bytes, metadata: ObjectMetadata) -> Destination:
         """Assign a new object's version id and return its destination.
 
         In a versioned bucket, the destination preserves the replaced object.
         """
         versioning = (await read_settings(self._files, bucket.ino)).versioning
-        notes.id = self.new_id() if versioning == ENABLED else ""
-        notes.key, notes.upload = key_digest(bucket.name, key), ""
+        metadata.id = self.new_id() if versioning == ENABLED else ""
+        metadata.key, metadata.upload = key_digest(bucket.name, key), ""
 
         async def keep(attr: Attr) -> None:
             await self._keep(bucket, key, attr, versioning)
 
-        async def find() -> Spot:
-            spot = await self._tree.place(bucket, key)
-            return spot._replace(keep=keep) if versioning else spot
+        async def find() -> Location:
+            location = await self._tree.prepare_location(bucket, key)
+            return location._replace(keep=keep) if versioning else location
 
         tree = self._tree
-        return Goal(find, partial(tree.near, bucket, key), partial(tree.leave, bucket, key))
+        return Destination(
+            find, partial(tree.near, bucket, key), partial(tree.clean_up, bucket, key)
+        )
 
     async def _keep(self, bucket: Bucket, key: bytes, attr: Attr, versioning: str) -> None:
         """Link an object as a noncurrent version before it is replaced or deleted.
 
         While versioning is suspended, no `null` version is kept.
         """
-        version = (await read_notes(self._files, attr)).id
+        version = (await read_metadata(self._files, attr)).id
         if versioning == SUSPENDED:
             await self._remove_null(bucket, key)
             if not version:
@@ -142,7 +144,7 @@ class Versions:
             return  # already linked, under an earlier mtime
         name = version or f"{_TIME_MAX - attr.mtime_ns:016x}{NULL}"
         directory, _ = await self._enter(bucket, key)
-        with unless(errno.EEXIST):
+        with suppress_errno(errno.EEXIST):
             await self._files.link(attr.ino, directory, name.encode())
 
     async def _enter(self, bucket: Bucket, key: bytes) -> tuple[int, Caller | None]:
@@ -151,99 +153,99 @@ class Versions:
         async def enter() -> tuple[int, Caller | None]:
             areas = self._tree.areas
             area, rest = await areas.home(bucket, await self._tree.route(bucket, key))
-            names = [keys.OLDER, *keys.names_aside(rest)]
-            return await areas.enter(area, names), area.visitor.caller
+            names = [keys.VERSIONS, *keys.encode_hidden(rest)]
+            return await areas.enter(area, names), area.principal.caller
 
-        return await anew(enter)
+        return await retry_on_enoent(enter)
 
     # --- finding
 
-    async def find(self, bucket: Bucket, key: bytes, version: str) -> Found:
+    async def find(self, bucket: Bucket, key: bytes, version: str) -> ObjectFile:
         """Find a version of an object to read it. Raises NoSuchVersion, AccessDenied."""
-        found = await self.locate(bucket, key, version)
-        caller = bucket.visitor.caller
-        if found.older and caller is not None and caller.uid != found.attr.uid:
-            access.check(await self.newest_file(bucket, key) or found.attr, caller, access.READ)
-        return found
+        file = await self.locate(bucket, key, version)
+        caller = bucket.principal.caller
+        if file.older and caller is not None and caller.uid != file.attr.uid:
+            access.check(await self.newest_file(bucket, key) or file.attr, caller, access.READ)
+        return file
 
-    async def locate(self, bucket: Bucket, key: bytes, version: str) -> Found:
+    async def locate(self, bucket: Bucket, key: bytes, version: str) -> ObjectFile:
         """Find an object version without checking read permission. Raises NoSuchVersion."""
-        found = await self._lookup(bucket, key, version)
-        if found is None:
+        file = await self._lookup(bucket, key, version)
+        if file is None:
             raise S3Error("NoSuchVersion", f"there is no version {version} of this object")
-        return found
+        return file
 
     async def newest_file(self, bucket: Bucket, key: bytes) -> Attr | None:
         """Return the newest version of a key that is not a delete marker."""
-        if (current := await self._tree.look(bucket, key)) is not None:
+        if (current := await self._tree.lookup(bucket, key)) is not None:
             return current.attr
         for entry in await self._kept(bucket, key):
-            with unless(errno.ENOENT):
+            with suppress_errno(errno.ENOENT):
                 if not await self._is_marker(entry.ino):
                     return await self._files.getattr(entry.ino)
         return None
 
-    async def _lookup(self, bucket: Bucket, key: bytes, version: str) -> Found | None:
+    async def _lookup(self, bucket: Bucket, key: bytes, version: str) -> ObjectFile | None:
         """Look up a version, current first, so that one becoming noncurrent is not missed."""
         return await self._current(bucket, key, version) or await self._older(bucket, key, version)
 
-    async def _current(self, bucket: Bucket, key: bytes, version: str) -> Found | None:
-        found = await self._tree.look(bucket, key)
-        with unless(errno.ENOENT):
-            if found and ((await read_notes(self._files, found.attr)).id or NULL) == version:
-                return found
+    async def _current(self, bucket: Bucket, key: bytes, version: str) -> ObjectFile | None:
+        file = await self._tree.lookup(bucket, key)
+        with suppress_errno(errno.ENOENT):
+            if file and ((await read_metadata(self._files, file.attr)).id or NULL) == version:
+                return file
         return None
 
-    async def _older(self, bucket: Bucket, key: bytes, version: str) -> Found | None:
+    async def _older(self, bucket: Bucket, key: bytes, version: str) -> ObjectFile | None:
         for entry in await self._kept(bucket, key):
             if entry.id == version:
-                with unless(errno.ENOENT):
-                    attr, place = (
+                with suppress_errno(errno.ENOENT):
+                    attr, dentry = (
                         await self._files.getattr(entry.ino),
-                        Place(entry.parent, entry.name),
+                        DirEntry(entry.parent, entry.name),
                     )
-                    return Found(place, attr, entry.caller, aside=True, older=True)
+                    return ObjectFile(dentry, attr, entry.caller, hidden=True, older=True)
         return None
 
-    async def _kept(self, bucket: Bucket, key: bytes) -> list[Kept]:
+    async def _kept(self, bucket: Bucket, key: bytes) -> list[VersionEntry]:
         """List the hidden directory entries of a key's versions, newest first."""
         tree, entries = self._tree, []
         async for area, rest in tree.areas.on(bucket, await tree.route(bucket, key)):
-            directory = await tree.areas.directory(area, [keys.OLDER, *keys.names_aside(rest)])
+            directory = await tree.areas.directory(area, [keys.VERSIONS, *keys.encode_hidden(rest)])
             if directory is None:
                 continue
-            with unless(errno.ENOENT):  # the directory is removed with its last version
+            with suppress_errno(errno.ENOENT):  # the directory is removed with its last version
                 entries += [
-                    Kept(name, ino, directory, area.visitor.caller)
+                    VersionEntry(name, ino, directory, area.principal.caller)
                     for name, ino, is_directory in await tree.entries(directory)
                     if not is_directory and is_word(name.decode("latin-1"))
                 ]
         return sorted(entries, key=lambda entry: entry.name)
 
-    async def newest(self, bucket: Bucket, key: bytes) -> Notes | None:
+    async def newest(self, bucket: Bucket, key: bytes) -> ObjectMetadata | None:
         """Return the metadata of a key's newest preserved version, if any."""
         kept = await self._kept(bucket, key)
         if not kept:
             return None
-        return await read_notes(self._files, await self._files.getattr(kept[0].ino))
+        return await read_metadata(self._files, await self._files.getattr(kept[0].ino))
 
-    async def of(self, bucket: Bucket, key: bytes, but: int = 0) -> list[Version]:
-        """Return a key's preserved versions, newest first, except the inode `but`."""
-        return await self.described(key, await self.names(bucket, key, but))
+    async def of(self, bucket: Bucket, key: bytes, exclude: int = 0) -> list[Version]:
+        """Return a key's preserved versions, newest first, except the inode `exclude`."""
+        return await self.described(key, await self.names(bucket, key, exclude))
 
-    async def names(self, bucket: Bucket, key: bytes, but: int = 0) -> list[Kept]:
+    async def names(self, bucket: Bucket, key: bytes, exclude: int = 0) -> list[VersionEntry]:
         """List the directory entries of a key's noncurrent versions, newest first.
 
-        `but` is the inode of the current object.
+        `exclude` is the inode of the current object.
         """
         kept = await self._kept(bucket, key)
-        return list({entry.name: entry for entry in kept if entry.ino != but}.values())
+        return list({entry.name: entry for entry in kept if entry.ino != exclude}.values())
 
-    async def described(self, key: bytes, kept: list[Kept]) -> list[Version]:
+    async def described(self, key: bytes, kept: list[VersionEntry]) -> list[Version]:
         """Load the attributes and metadata of versions, omitting any deleted meanwhile."""
         by_inode = await describe(self._files, [entry.ino for entry in kept], XATTR)
         return [
-            Version(key, entry.id, by_inode[entry.ino].attr, notes_of(*by_inode[entry.ino]))
+            Version(key, entry.id, by_inode[entry.ino].attr, decode_metadata(*by_inode[entry.ino]))
             for entry in kept
             if entry.ino in by_inode
         ]
@@ -268,41 +270,41 @@ class Versions:
         version = self.new_id() if versioning == ENABLED else ""
         name = version or f"{self.new_id()[:16]}{NULL}"
 
-        async def find() -> Spot:
+        async def find() -> Location:
             directory, caller = await self._enter(bucket, key)
-            return Spot(directory, name.encode(), bucket.visitor, caller)
+            return Location(directory, name.encode(), bucket.principal, caller)
 
-        marker = Notes(id=version, deleted=True, etag=EMPTY)
-        await self._writer.put_bytes(Goal(find), b"", marker, {})
+        marker = ObjectMetadata(id=version, deleted=True, etag=EMPTY)
+        await self._writer.put_bytes(Destination(find), b"", marker, {})
         return version or NULL
 
     async def _displace(
         self, bucket: Bucket, key: bytes, versioning: str, condition: Condition | None
-    ) -> Found | None:
+    ) -> ObjectFile | None:
         """Unlink the current object, keeping it as a noncurrent version in a versioned bucket."""
         for _ in range(TRIES):
-            found = await self._tree.look(bucket, key)
-            if found is None:
-                await self._tree.leave(bucket, key, deleted=True)  # see `leftovers`
+            file = await self._tree.lookup(bucket, key)
+            if file is None:
+                await self._tree.clean_up(bucket, key, deleted=True)  # see `leftovers`
                 return None
-            with unless(errno.ENOENT):
-                await self._tree.check_removable(bucket, key, found)
+            with suppress_errno(errno.ENOENT):
+                await self._tree.check_removable(bucket, key, file)
                 if condition is not None:
-                    await condition(found)
-                if versioning and stat.S_ISREG(found.attr.mode):
-                    await self._keep(bucket, key, found.attr, versioning)
-                removed = await self._tree.remove_found(bucket, key, found)
-                if removed or not (versioning or condition or found.aside):  # or it was replaced
-                    return found
+                    await condition(file)
+                if versioning and stat.S_ISREG(file.attr.mode):
+                    await self._keep(bucket, key, file.attr, versioning)
+                removed = await self._tree.remove_found(bucket, key, file)
+                if removed or not (versioning or condition or file.hidden):  # or it was replaced
+                    return file
         raise busy()
 
     async def _hide(self, bucket: Bucket, key: bytes, ino: int) -> None:
         """Make a version noncurrent again if it was restored while a delete marker was written."""
-        found = await self._tree.look(bucket, key)
-        if found is not None and found.attr.ino == ino and stat.S_ISREG(found.attr.mode):
-            with unless(errno.ENOENT):
-                await self._keep(bucket, key, found.attr, ENABLED)
-                await self._tree.remove_found(bucket, key, found)
+        file = await self._tree.lookup(bucket, key)
+        if file is not None and file.attr.ino == ino and stat.S_ISREG(file.attr.mode):
+            with suppress_errno(errno.ENOENT):
+                await self._keep(bucket, key, file.attr, ENABLED)
+                await self._tree.remove_found(bucket, key, file)
 
     async def remove_version(
         self, bucket: Bucket, key: bytes, version: str, condition: Condition | None = None
@@ -313,17 +315,17 @@ class Versions:
         """
         await self._tree.check_writable(bucket, key)
         marker = False
-        with unless(errno.ENOENT):
-            if (found := await self._lookup(bucket, key, version)) is not None:
-                await self._tree.check_removable(bucket, key, found)
+        with suppress_errno(errno.ENOENT):
+            if (file := await self._lookup(bucket, key, version)) is not None:
+                await self._tree.check_removable(bucket, key, file)
                 if condition is not None:
-                    await condition(found)
-                await self._check_unlocked(found.attr.ino)
-                marker = (await read_notes(self._files, found.attr)).deleted
-                await self._promote_previous(bucket, key, found)
-                await self._unlink_all(bucket, key, found.attr.ino)
-        await anew(lambda: self._restore(bucket, key))
-        await self._tree.leave(bucket, key)  # see `leftovers`
+                    await condition(file)
+                await self._check_unlocked(file.attr.ino)
+                marker = (await read_metadata(self._files, file.attr)).deleted
+                await self._promote_previous(bucket, key, file)
+                await self._unlink_all(bucket, key, file.attr.ino)
+        await retry_on_enoent(lambda: self._restore(bucket, key))
+        await self._tree.clean_up(bucket, key)  # see `leftovers`
         await self._relocation.unblock(bucket, key)
         return marker
 
@@ -332,40 +334,40 @@ class Versions:
         if self._files.retention.is_locked(await self._files.getattr(ino)):
             raise FsError(errno.EPERM, "the version is protected by Object Lock", protected=True)
 
-    async def _promote_previous(self, bucket: Bucket, key: bytes, found: Found) -> None:
+    async def _promote_previous(self, bucket: Bucket, key: bytes, file: ObjectFile) -> None:
         """Atomically replace a current version with its predecessor, so the key never vanishes.
 
         A concurrent request that moves either version wins; `_restore` handles the remaining cases.
         """
-        if found.older or stat.S_ISDIR(found.attr.mode):
+        if file.older or stat.S_ISDIR(file.attr.mode):
             return
-        older = [entry for entry in await self._kept(bucket, key) if entry.ino != found.attr.ino]
-        with unless(errno.ENOENT, errno.ESTALE):
+        older = [entry for entry in await self._kept(bucket, key) if entry.ino != file.attr.ino]
+        with suppress_errno(errno.ENOENT, errno.ESTALE):
             if not older or await self._is_marker(older[0].ino):
                 return
-            parent, name = found.place
+            parent, name = file.dentry
             # unchecked: the requester may delete the object, and the predecessor may be another
             # user's
             async with self._unfinished.name(parent) as unfinished:
                 await self._files.link(older[0].ino, parent, unfinished)
-                await self._files.rename(parent, unfinished, parent, name, replaces=found.attr.ino)
+                await self._files.rename(parent, unfinished, parent, name, replaces=file.attr.ino)
             await self._confirm(bucket, key, older[0])
 
     async def _unlink_all(self, bucket: Bucket, key: bytes, ino: int) -> None:
         """Remove all links to a version, including those that are added concurrently."""
         for _ in range(TRIES):
             names = [entry for entry in await self._kept(bucket, key) if entry.ino == ino]
-            found = await self._tree.look(bucket, key)
-            if found is not None and found.attr.ino == ino:
-                await self._tree.remove_found(bucket, key, found)
+            file = await self._tree.lookup(bucket, key)
+            if file is not None and file.attr.ino == ino:
+                await self._tree.remove_found(bucket, key, file)
             elif not names:
                 return
             for entry in names:
                 await self._unlink(entry)
         raise busy()
 
-    async def _unlink(self, kept: Kept) -> None:
-        with unless(errno.ENOENT):
+    async def _unlink(self, kept: VersionEntry) -> None:
+        with suppress_errno(errno.ENOENT):
             await self._files.unlink(kept.parent, kept.name, caller=kept.caller)
 
     async def _restore(self, bucket: Bucket, key: bytes) -> None:
@@ -374,14 +376,14 @@ class Versions:
         Raises ENOENT if that version was deleted meanwhile.
         """
         kept = await self._kept(bucket, key)
-        if not kept or await self._tree.look(bucket, key) or await self._is_marker(kept[0].ino):
+        if not kept or await self._tree.lookup(bucket, key) or await self._is_marker(kept[0].ino):
             return
-        spot = await self._tree.place(bucket, key)
-        with unless(errno.EEXIST):
-            await self._files.link(kept[0].ino, spot.parent, spot.name)
+        location = await self._tree.prepare_location(bucket, key)
+        with suppress_errno(errno.EEXIST):
+            await self._files.link(kept[0].ino, location.parent, location.name)
             await self._confirm(bucket, key, kept[0])
 
-    async def _confirm(self, bucket: Bucket, key: bytes, restored: Kept) -> None:
+    async def _confirm(self, bucket: Bucket, key: bytes, restored: VersionEntry) -> None:
         """Undo a version's restoration if it raced with a deletion. Raises ENOENT."""
         kept = await self._kept(bucket, key)
         # a link can also revive a file from the trash
@@ -392,13 +394,15 @@ class Versions:
             await self._hide(bucket, key, restored.ino)
 
     async def _is_marker(self, ino: int) -> bool:
-        return (await read_notes(self._files, await self._files.getattr(ino))).deleted
+        return (await read_metadata(self._files, await self._files.getattr(ino))).deleted
 
     async def _remove_null(self, bucket: Bucket, key: bytes) -> None:
         route = await self._tree.route(bucket, key)
         for entry in await self._kept(bucket, key):
             if entry.id == NULL:
-                with unless(errno.ENOENT):
-                    route.check_removal(await self._files.getattr(entry.ino), bucket.visitor.caller)
+                with suppress_errno(errno.ENOENT):
+                    route.check_removal(
+                        await self._files.getattr(entry.ino), bucket.principal.caller
+                    )
                     await self._check_unlocked(entry.ino)
                     await self._unlink(entry)

@@ -26,7 +26,7 @@ from cfs.core.meta import access
 from cfs.fs.gateway.s3.objects import folders, keys
 from cfs.fs.gateway.s3.objects.areas import Area
 from cfs.fs.gateway.s3.objects.order import Order, Window
-from cfs.fs.gateway.s3.objects.tree import Bucket, Tree, unless
+from cfs.fs.gateway.s3.objects.tree import Bucket, Tree, suppress_errno
 from cfs.net.tasks import run_all
 
 LAST = b"\xff"
@@ -39,15 +39,15 @@ PROBED = 32
 LIST = access.READ | access.SEARCH
 
 
-class Wish(NamedTuple):
+class ListQuery(NamedTuple):
     """The parameters of an object listing."""
 
     prefix: bytes = b""
     delimiter: bytes = b""
     after: bytes = b""
     """Start after this key or, if it is a common prefix, after all keys under it."""
-    most: int = KEYS_MAX
-    going_on: bool = False
+    limit: int = KEYS_MAX
+    continued: bool = False
     """The listing continues an earlier page, which ended at `after`."""
     versions: bool = False
     """Also list the keys that have only noncurrent versions or delete markers."""
@@ -84,7 +84,7 @@ class _Cursor:
     """Prefetched attributes of upcoming subdirectories; None if removed or without keys."""
 
 
-def folded(key: bytes, prefix: bytes, delimiter: bytes) -> bytes:
+def common_prefix(key: bytes, prefix: bytes, delimiter: bytes) -> bytes:
     """Return the common prefix that a key rolls up into, or empty if there is none."""
     if not delimiter or not key.startswith(prefix):
         return b""
@@ -95,16 +95,18 @@ def folded(key: bytes, prefix: bytes, delimiter: bytes) -> bytes:
 class Walk:
     """An iterator over a bucket's sorted keys: call `begin`, then `next` repeatedly."""
 
-    def __init__(self, tree: Tree, order: Order, bucket: Bucket, query: Wish) -> None:
+    def __init__(self, tree: Tree, order: Order, bucket: Bucket, query: ListQuery) -> None:
         self._tree = tree
         self._order = order
         self._bucket = bucket
-        self._caller = bucket.visitor.caller
+        self._caller = bucket.principal.caller
         self._query = query
         self._floor = query.prefix
         """The lower bound for the remaining keys of the listing."""
         if query.after:
-            is_common_prefix = folded(query.after, query.prefix, query.delimiter) == query.after
+            is_common_prefix = (
+                common_prefix(query.after, query.prefix, query.delimiter) == query.after
+            )
             self._floor = max(query.prefix, query.after + (LAST if is_common_prefix else b"\0"))
         self._heap: list[tuple[bytes, int, int, _Cursor]] = []
         self._ranks = itertools.count()
@@ -120,7 +122,7 @@ class Walk:
         route = await self._tree.route(self._bucket, base or b"\0")
         if route.is_complete and not self._may_list(route.guard):
             where = base.decode(errors="replace") or f"bucket {self._bucket.name}"
-            raise FsError(errno.EACCES, f"user {self._bucket.visitor.uid} may not list {where}")
+            raise FsError(errno.EACCES, f"user {self._bucket.principal.uid} may not list {where}")
         has_area = False
         async for area, rest in self._tree.areas.on(self._bucket, route):
             has_area = True
@@ -157,7 +159,7 @@ class Walk:
         if not cursor.section and item.key.endswith(b"/"):
             await self._take_directory(cursor, item)
         elif item.key >= self._floor and (not cursor.section or await self._may_see(item.key)):
-            if cursor.section == keys.OLDER:
+            if cursor.section == keys.VERSIONS:
                 item.has_history = True
             elif not item.is_current:
                 item.is_current = True
@@ -185,30 +187,32 @@ class Walk:
             await self._seek(_Cursor(attr.ino, key, has_area=has_area))
 
     def _folds(self, key: bytes) -> bool:
-        return key >= self._floor and bool(folded(key, self._query.prefix, self._query.delimiter))
+        return key >= self._floor and bool(
+            common_prefix(key, self._query.prefix, self._query.delimiter)
+        )
 
     async def _prefetch(self, cursor: _Cursor) -> None:
         """Prefetch the attributes of a cursor's current and upcoming subdirectories."""
         assert cursor.window is not None
-        near = cursor.window.names[cursor.at : cursor.at + min(AHEAD, self._query.most + 1)]
+        near = cursor.window.names[cursor.at : cursor.at + min(AHEAD, self._query.limit + 1)]
         wanted = [name for name in near if (cursor.base + name).startswith(self._query.prefix)]
         cursor.subdirectories = {name: None for name in wanted if name.endswith(b"/")}
 
-        async def look(name: bytes) -> None:
-            with unless(errno.ENOENT):
-                _, attr = await self._tree.step(cursor.ino, name[:-1], self._bucket.visitor)
+        async def probe(name: bytes) -> None:
+            with suppress_errno(errno.ENOENT):
+                _, attr = await self._tree.step(cursor.ino, name[:-1], self._bucket.principal)
                 if attr is None or not stat.S_ISDIR(attr.mode):
                     return
                 is_entered = attr.size and not self._folds(cursor.base + name)
                 if is_entered or await self._has_key(attr):
                     cursor.subdirectories[name] = attr
 
-        await run_all(look, list(cursor.subdirectories), at_once=AHEAD)
+        await run_all(probe, list(cursor.subdirectories), at_once=AHEAD)
 
     # --- cursors
 
     async def _open_area(self, area: Area, base: bytes) -> None:
-        for section in (keys.KEYS, keys.OLDER) if self._query.versions else (keys.KEYS,):
+        for section in (keys.KEYS, keys.VERSIONS) if self._query.versions else (keys.KEYS,):
             ino = await self._tree.areas.directory(area, [section])
             if ino is not None:
                 await self._seek(_Cursor(ino, base, section))
@@ -227,7 +231,7 @@ class Walk:
         if window is None:
             try:
                 window, cursor.at, is_fresh = await self._order.names(
-                    cursor.ino, first, going_on=self._query.going_on, quoted=bool(cursor.section)
+                    cursor.ino, first, continued=self._query.continued, quoted=bool(cursor.section)
                 )
             except FsError as error:
                 if error.errno != errno.ENOENT:
@@ -261,7 +265,7 @@ class Walk:
         """Return whether a hidden key would be listed if it were a file at its path."""
         if self._caller is None or not 0 < len(key) <= keys.KEY_BYTES_MAX:
             return self._caller is None
-        with unless(errno.EACCES):
+        with suppress_errno(errno.EACCES):
             directories = (await self._tree.route(self._bucket, key)).directories
             listed = directories[self._query.prefix.count(b"/") :] or directories[-1:]
             return all(map(self._may_list, listed))
@@ -276,7 +280,7 @@ class Walk:
         todo = [(directory.ino, 0)]
         while todo:
             ino, cookie = todo.pop()
-            with unless(errno.ENOENT):
+            with suppress_errno(errno.ENOENT):
                 attr = directory if ino == directory.ino else await files.getattr(ino)
                 if not attr.size:
                     if await self._is_object(attr):
@@ -292,12 +296,12 @@ class Walk:
                 if any(entry.name == ANNEX for entry in page) and await self._has_hidden(ino):
                     return True
                 todo += [(ino, page[-1].cookie)] if page else []
-                todo += [(entry.ino, 0) for entry in page if not keys.is_ours(entry.name)]
+                todo += [(entry.ino, 0) for entry in page if not keys.is_reserved(entry.name)]
         return False
 
     async def _has_hidden(self, directory: int) -> bool:
         annex = await self._tree.areas.annex(directory)
-        for section in (keys.KEYS, keys.OLDER) if self._query.versions else (keys.KEYS,):
+        for section in (keys.KEYS, keys.VERSIONS) if self._query.versions else (keys.KEYS,):
             attr = None if annex is None else await self._tree.areas.find(annex, [section])
             if attr is not None and attr.size:
                 return True

@@ -21,11 +21,21 @@ from cfs.core.api.meta import Attr
 from cfs.core.errors import CfsError, FsError
 from cfs.core.meta import access, protection
 from cfs.fs.client.files import Files
-from cfs.fs.client.landing import Landing
 from cfs.fs.client.names import RENAME_NOREPLACE
+from cfs.fs.client.receive_buffer import ReceiveBuffer
 from cfs.fs.gateway.s3.objects import inheritance
-from cfs.fs.gateway.s3.objects.metadata import XATTR, Notes, read_notes
-from cfs.fs.gateway.s3.objects.tree import TRIES, UMASK, Goal, Route, Spot, Tree, anew, busy, unless
+from cfs.fs.gateway.s3.objects.metadata import XATTR, ObjectMetadata, read_metadata
+from cfs.fs.gateway.s3.objects.tree import (
+    TRIES,
+    UMASK,
+    Destination,
+    Location,
+    Route,
+    Tree,
+    busy,
+    retry_on_enoent,
+    suppress_errno,
+)
 from cfs.fs.gateway.s3.objects.unfinished import Unfinished
 from cfs.fs.gateway.s3.protocol import digests
 from cfs.fs.gateway.s3.protocol.checking import DUE_MAX, Checks
@@ -39,7 +49,7 @@ SMALL_BYTES = 1 << 20
 PIECE_BYTES = 1 << 20
 OBJECT_BYTES_MAX = 5 << 40
 
-Fill = Callable[[int], Awaitable[Notes]]
+Fill = Callable[[int], Awaitable[ObjectMetadata]]
 """Callback that writes an object's data to an open file and returns its metadata."""
 
 
@@ -47,7 +57,7 @@ class Stored(NamedTuple):
     """The attributes and metadata of a newly stored object."""
 
     attr: Attr
-    notes: Notes
+    metadata: ObjectMetadata
 
 
 class Writer:
@@ -58,10 +68,14 @@ class Writer:
         self.threads = threads
         self._checks = Checks(threads)
         self._unfinished = Unfinished(tree.files, entropy)
-        self._buffers: list[Landing] = []
+        self._buffers: list[ReceiveBuffer] = []
 
     async def put(
-        self, goal: Goal, payload: Payload, notes: Notes, conditions: Mapping[str, str]
+        self,
+        destination: Destination,
+        payload: Payload,
+        metadata: ObjectMetadata,
+        conditions: Mapping[str, str],
     ) -> Stored:
         """Store a request's body as an object. Raises S3Error or another CfsError."""
         length = payload.length
@@ -69,157 +83,180 @@ class Writer:
             raise _too_large()
         if length is not None and length <= SMALL_BYTES:
             data = await payload.read(SMALL_BYTES)
-            return await self.put_bytes(goal, data, summed(notes, payload), conditions)
+            return await self.put_bytes(destination, data, summed(metadata, payload), conditions)
 
-        async def fill(handle: int) -> Notes:
+        async def fill(handle: int) -> ObjectMetadata:
             await self.receive(payload, handle)
-            return summed(notes, payload)
+            return summed(metadata, payload)
 
-        return await self.put_filled(goal, fill, conditions)
+        return await self.put_filled(destination, fill, conditions)
 
     async def put_bytes(
-        self, goal: Goal, data: bytes, notes: Notes, conditions: Mapping[str, str]
+        self,
+        destination: Destination,
+        data: bytes,
+        metadata: ObjectMetadata,
+        conditions: Mapping[str, str],
     ) -> Stored:
         """Store a small object through a temporary file and a rename."""
 
-        async def store(spot: Spot, existing: Attr | None) -> Stored:
-            async with self._unfinished.name(spot.parent) as name:
-                return await self._put_bytes(goal, spot, name, existing, data, notes, conditions)
+        async def store(location: Location, existing: Attr | None) -> Stored:
+            async with self._unfinished.name(location.parent) as name:
+                return await self._put_bytes(
+                    destination, location, name, existing, data, metadata, conditions
+                )
 
-        return await self._store_retrying(goal, conditions, store)
+        return await self._store_retrying(destination, conditions, store)
 
     async def _store_retrying(
-        self, goal: Goal, conditions: Mapping[str, str],
-        store: Callable[[Spot, Attr | None], Awaitable[Stored]],
+        self, destination: Destination, conditions: Mapping[str, str],
+        store: Callable[[Location, Attr | None], Awaitable[Stored]],
     ) -> Stored:  # fmt: skip
         """Store an object at its destination, retrying if that changes concurrently."""
-        async with _cleanup_on_failure(goal):
+        async with _cleanup_on_failure(destination):
             for _ in range(TRIES):
-                spot = await goal.find()
-                existing = await self._check(spot, conditions)
-                if existing is None and spot.occupied:
+                location = await destination.find()
+                existing = await self._check(location, conditions)
+                if existing is None and location.occupied:
                     continue
                 with suppress(_Moved):
-                    stored = await store(spot, existing)
-                    if goal.finish is not None:
-                        await goal.finish(stored.attr)
+                    stored = await store(location, existing)
+                    if destination.finish is not None:
+                        await destination.finish(stored.attr)
                     return stored
             raise busy()
 
     async def _put_bytes(
-        self, goal: Goal, spot: Spot, name: bytes, existing: Attr | None, data: bytes, notes: Notes,
+        self,
+        destination: Destination,
+        location: Location,
+        name: bytes,
+        existing: Attr | None,
+        data: bytes,
+        metadata: ObjectMetadata,
         conditions: Mapping[str, str],
-    ) -> Stored:  # fmt: skip
-        files, parent = self._files, spot.parent
+    ) -> Stored:
+        files, parent = self._files, location.parent
         try:
             handle, attr = await files.create_file(
-                parent, name, inheritance.first_mode(spot, existing), os.O_WRONLY | os.O_EXCL,
-                uid=spot.owner.uid, gid=spot.owner.gid, umask=UMASK, caller=spot.caller,
+                parent, name, inheritance.first_mode(location, existing), os.O_WRONLY | os.O_EXCL,
+                uid=location.owner.uid, gid=location.owner.gid, umask=UMASK, caller=location.caller,
             )  # fmt: skip
         except FsError as error:
             raise _moved(error) from None
         try:
-            await self._prepare(goal, spot, attr, existing)
+            await self._prepare(destination, location, attr, existing)
             if data:
                 await files.write(handle, 0, data)
-            notes.ino, notes.version = attr.ino, attr.data_version + bool(data)
-            await files.setxattr(attr.ino, XATTR, notes.encoded())
-            await self._rename(spot, name, existing, conditions)
+            metadata.ino, metadata.version = attr.ino, attr.data_version + bool(data)
+            await files.setxattr(attr.ino, XATTR, metadata.encoded())
+            await self._rename(location, name, existing, conditions)
             await files.fsync(handle)
             attr = await files.getattr(attr.ino)
-            if attr.data_version != notes.version:  # the data was committed in several steps
-                notes.version = attr.data_version
-                await files.setxattr(attr.ino, XATTR, notes.encoded())
+            if attr.data_version != metadata.version:  # the data was committed in several steps
+                metadata.version = attr.data_version
+                await files.setxattr(attr.ino, XATTR, metadata.encoded())
                 await files.fsync(handle)
-            return Stored(attr, notes)
+            return Stored(attr, metadata)
         finally:
             with trio.CancelScope(shield=True):
                 await files.release(handle)
 
-    async def put_filled(self, goal: Goal, fill: Fill, conditions: Mapping[str, str]) -> Stored:
+    async def put_filled(
+        self, destination: Destination, fill: Fill, conditions: Mapping[str, str]
+    ) -> Stored:
         """Store a large object: `fill` writes an unnamed file, which is then linked into place."""
         files = self._files
 
         async def begin() -> tuple[int, Attr]:
-            spot = await (goal.near or goal.find)()
-            existing = await self._check(spot, conditions)
+            location = await (destination.near or destination.find)()
+            existing = await self._check(location, conditions)
             return await files.create_unnamed(
-                spot.parent, inheritance.first_mode(spot, existing), os.O_RDWR, uid=spot.owner.uid,
-                gid=spot.owner.gid, umask=UMASK, caller=spot.caller,
-            )  # fmt: skip
+                location.parent,
+                inheritance.first_mode(location, existing),
+                os.O_RDWR,
+                uid=location.owner.uid,
+                gid=location.owner.gid,
+                umask=UMASK,
+                caller=location.caller,
+            )
 
-        handle, attr = await anew(begin)
+        handle, attr = await retry_on_enoent(begin)
         try:
-            notes = await fill(handle)
+            metadata = await fill(handle)
             await files.fsync(handle)
             attr = await files.getattr(attr.ino)
-            notes.ino, notes.version = attr.ino, attr.data_version
-            await files.setxattr(attr.ino, XATTR, notes.encoded())
+            metadata.ino, metadata.version = attr.ino, attr.data_version
+            await files.setxattr(attr.ino, XATTR, metadata.encoded())
 
-            async def name(spot: Spot, existing: Attr | None) -> Stored:
-                await self._prepare(goal, spot, await files.getattr(attr.ino), existing)
-                await self._name(spot, attr.ino, existing, conditions)
+            async def name(location: Location, existing: Attr | None) -> Stored:
+                await self._prepare(destination, location, await files.getattr(attr.ino), existing)
+                await self._name(location, attr.ino, existing, conditions)
                 await files.fsync(handle)
-                return Stored(await files.getattr(attr.ino), notes)
+                return Stored(await files.getattr(attr.ino), metadata)
 
-            return await self._store_retrying(goal, conditions, name)
+            return await self._store_retrying(destination, conditions, name)
         finally:
             with trio.CancelScope(shield=True):
                 await files.release(handle)
 
-    async def _prepare(self, goal: Goal, spot: Spot, attr: Attr, existing: Attr | None) -> None:
-        await inheritance.settle(self._files, attr, spot, existing)
-        if goal.prepare is not None:
-            await goal.prepare(await self._files.getattr(attr.ino), existing)
+    async def _prepare(
+        self, destination: Destination, location: Location, attr: Attr, existing: Attr | None
+    ) -> None:
+        await inheritance.settle(self._files, attr, location, existing)
+        if destination.prepare is not None:
+            await destination.prepare(await self._files.getattr(attr.ino), existing)
 
     async def _name(
-        self, spot: Spot, ino: int, existing: Attr | None, conditions: Mapping[str, str]
+        self, location: Location, ino: int, existing: Attr | None, conditions: Mapping[str, str]
     ) -> None:
         """Link an unnamed file at the object's location. Raises _Moved."""
         if existing is None:
-            await self._link(spot, ino, spot.name)
+            await self._link(location, ino, location.name)
             return
-        async with self._unfinished.name(spot.parent) as name:
-            await self._link(spot, ino, name)
-            await self._rename(spot, name, existing, conditions)
+        async with self._unfinished.name(location.parent) as name:
+            await self._link(location, ino, name)
+            await self._rename(location, name, existing, conditions)
 
-    async def _link(self, spot: Spot, ino: int, name: bytes) -> None:
+    async def _link(self, location: Location, ino: int, name: bytes) -> None:
         try:
-            await self._files.link(ino, spot.parent, name, caller=spot.caller)
+            await self._files.link(ino, location.parent, name, caller=location.caller)
         except FsError as error:
             raise _moved(error) from None
 
     async def _rename(
-        self, spot: Spot, name: bytes, existing: Attr | None, conditions: Mapping[str, str]
+        self, location: Location, name: bytes, existing: Attr | None, conditions: Mapping[str, str]
     ) -> None:
         """Rename a temporary file over the object whose preconditions were checked."""
         conditional = "if-match" in conditions or "if-none-match" in conditions
-        conditional |= spot.keep is not None or _is_hidden(spot)
+        conditional |= location.keep is not None or _is_hidden(location)
         replaces = -1 if not conditional else 0 if existing is None else existing.ino
         flags = RENAME_NOREPLACE if conditional and existing is None else 0
         try:
-            if spot.keep is not None and existing is not None:
-                await spot.keep(existing)
+            if location.keep is not None and existing is not None:
+                await location.keep(existing)
             await self._files.rename(
-                spot.parent, name, spot.parent, spot.name, flags, replaces=replaces,
-                caller=spot.caller,
+                location.parent, name, location.parent, location.name, flags, replaces=replaces,
+                caller=location.caller,
             )  # fmt: skip
         except FsError as error:
             raise _moved(error) from None
 
-    async def _check(self, spot: Spot, conditions: Mapping[str, str]) -> Attr | None:
+    async def _check(self, location: Location, conditions: Mapping[str, str]) -> Attr | None:
         """Check write preconditions and return the file to replace, if any. Raises S3Error."""
-        return await anew(lambda: self._replaced(spot, conditions))
+        return await retry_on_enoent(lambda: self._replaced(location, conditions))
 
-    async def _replaced(self, spot: Spot, conditions: Mapping[str, str]) -> Attr | None:
+    async def _replaced(self, location: Location, conditions: Mapping[str, str]) -> Attr | None:
         existing = None
-        if spot.name:
-            with unless(errno.ENOENT):
-                existing = await self._files.lookup(spot.parent, spot.name, caller=spot.caller)
-        if existing is not None and spot.route is not None:
-            _check_replaceable(spot, spot.route, existing)
+        if location.name:
+            with suppress_errno(errno.ENOENT):
+                existing = await self._files.lookup(
+                    location.parent, location.name, caller=location.caller
+                )
+        if existing is not None and location.route is not None:
+            _check_replaceable(location, location.route, existing)
         if "if-match" in conditions or "if-none-match" in conditions:
-            etag = None if existing is None else (await read_notes(self._files, existing)).etag
+            etag = None if existing is None else (await read_metadata(self._files, existing)).etag
             check_write(conditions, etag)
         return existing
 
@@ -228,37 +265,37 @@ class Writer:
     async def receive(self, payload: Payload, handle: int) -> None:
         """Write a body to an open file; checked and durable on return. Raises S3Error."""
         limits = self._files.client.limits  # the dirty data limit covers all bodies together
-        landing = self._buffers.pop() if self._buffers else Landing(
-            room_bytes=PIECE_BYTES, bytes_max=limits.dirty + limits.landing_spare
+        receive_buffer = self._buffers.pop() if self._buffers else ReceiveBuffer(
+            request_bytes=PIECE_BYTES, bytes_max=limits.dirty + limits.receive_spare
         )  # fmt: skip
         offset = 0
         async with self._checks.of(payload) as check:
-            while count := await _fill(payload, landing.room):
-                buffer = landing.room[:count]
-                kept = landing.keep(count)
+            while count := await _fill(payload, receive_buffer.free_area):
+                buffer = receive_buffer.free_area[:count]
+                kept = receive_buffer.keep(count)
                 await self._files.write(handle, offset, kept or bytes(buffer))
                 if kept is None:
-                    await check.caught_up()  # the next read reuses the buffer
+                    await check.drain()  # the next read reuses the buffer
                 else:
-                    await check.keep_near()
+                    await check.throttle()
                 offset += count
                 if offset > OBJECT_BYTES_MAX:
                     raise _too_large()
-            check.hand_on()
+            check.submit()
             await self._files.fsync(handle)  # until then dirty bytes hold on to the slabs
-        landing.trim()
-        self._buffers.append(landing)
+        receive_buffer.trim()
+        self._buffers.append(receive_buffer)
 
 
 @asynccontextmanager
-async def _cleanup_on_failure(goal: Goal) -> AsyncIterator[None]:
+async def _cleanup_on_failure(destination: Destination) -> AsyncIterator[None]:
     """Remove the directories created for an object if storing it fails."""
     try:
         yield
     except BaseException:
-        if goal.leave is not None:
+        if destination.clean_up is not None:
             with trio.CancelScope(shield=True), suppress(CfsError):
-                await goal.leave()
+                await destination.clean_up()
         raise
 
 
@@ -275,14 +312,14 @@ async def _fill(payload: Payload, buffer: memoryview) -> int:
     return size
 
 
-def summed(notes: Notes, payload: Payload) -> Notes:
+def summed(metadata: ObjectMetadata, payload: Payload) -> ObjectMetadata:
     """Record the ETag and checksum of a fully received body in the object's metadata."""
     assert payload.md5 is not None
-    notes.etag = payload.md5.digest().hex()
+    metadata.etag = payload.md5.digest().hex()
     if payload.checksum is not None:
         name, digest = payload.checksum
-        notes.checksum = {name: digests.encode(digest.digest())}
-    return notes
+        metadata.checksum = {name: digests.encode(digest.digest())}
+    return metadata
 
 
 class _Moved(Exception):
@@ -296,17 +333,17 @@ def _moved(error: FsError) -> Exception:
     return error
 
 
-def _is_hidden(spot: Spot) -> bool:
+def _is_hidden(location: Location) -> bool:
     """Return whether an object is in a hidden area, where the shard checks no permissions."""
-    return spot.route is not None and spot.parent != spot.route.guard.ino
+    return location.route is not None and location.parent != location.route.guard.ino
 
 
-def _check_replaceable(spot: Spot, route: Route, existing: Attr) -> None:
+def _check_replaceable(location: Location, route: Route, existing: Attr) -> None:
     """Check in advance that the user may replace an existing object. Raises FsError."""
-    if _is_hidden(spot):
-        route.check_removal(existing, spot.owner.caller)
+    if _is_hidden(location):
+        route.check_removal(existing, location.owner.caller)
     else:
-        access.may_remove(route.guard, existing, spot.owner.caller)
+        access.may_remove(route.guard, existing, location.owner.caller)
         protection.check_entries(route.guard.ino, route.guard, removes=True)
 
 

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 import trio
 
-from cfs.fs.gateway.s3.protocol.payload import Payload, carry_out
+from cfs.fs.gateway.s3.protocol.payload import Payload, run_hashing
 from cfs.net.ports import Threads
 from cfs.net.tasks import open_tasks
 
@@ -53,7 +53,7 @@ class Checks:
             async with open_tasks() as tasks:
                 check = Check(self, payload, steps, tasks)
                 yield check
-                await check.caught_up()
+                await check.drain()
         finally:
             self.behind_bytes -= sum(step.size for step in steps)
             steps.clear()
@@ -73,16 +73,16 @@ class Check:
         self._handed_to = 0
         self._stepped = trio.Event()
 
-    async def keep_near(self) -> None:
+    async def throttle(self) -> None:
         """Submit received data for hashing once a batch is full; wait if the backlog is large."""
         payload = self._payload
         if payload.received - self._handed_to < STEP_BYTES and len(payload.due) < DUE_MAX:
             return
         while self._steps and self._is_far_behind():
             await self._stepped.wait()
-        self.hand_on()
+        self.submit()
 
-    def hand_on(self) -> None:
+    def submit(self) -> None:
         """Submit all pending data for hashing, even if the batch is small."""
         if not self._payload.due:
             return
@@ -93,9 +93,9 @@ class Check:
         if len(self._steps) == 1:
             self._tasks.start_soon(self._run)
 
-    async def caught_up(self) -> None:
+    async def drain(self) -> None:
         """Wait until all received data is hashed, so that its buffers can be reused."""
-        self.hand_on()
+        self.submit()
         while self._steps:
             await self._stepped.wait()
 
@@ -105,7 +105,7 @@ class Check:
 
     async def _run(self) -> None:
         while self._steps:
-            await self._checks.threads.run(carry_out, self._steps[0].due)
+            await self._checks.threads.run(run_hashing, self._steps[0].due)
             self._checks.behind_bytes -= self._steps.popleft().size
             self._stepped.set()
             self._stepped = trio.Event()

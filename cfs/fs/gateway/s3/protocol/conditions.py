@@ -38,7 +38,7 @@ def check_read(headers: Mapping[str, str], etag: str, mtime_ns: int, prefix: str
         raise S3Error("NotModified", "the object has not been modified")
 
 
-def is_as_known(headers: Mapping[str, str], actual: Mapping[str, str]) -> bool:
+def if_range_matches(headers: Mapping[str, str], actual: Mapping[str, str]) -> bool:
     """Return whether `If-Range` is absent or matches the object (RFC 9110, 13.1.5)."""
     validator = headers.get("if-range", "").strip()
     return not validator or validator in {actual["etag"], actual["last-modified"]}

@@ -51,7 +51,7 @@ class FormFile:
         """Received bytes that have not yet been returned to the reader."""
         self._ended = False
         self._delivered = 0
-        self.least, self.most = 0, 1 << 62
+        self.min_bytes, self.max_bytes = 0, 1 << 62
         """The minimum and maximum file size that the POST policy allows."""
 
     async def receive_into(self, buffer: memoryview) -> int:
@@ -75,9 +75,9 @@ class FormFile:
         buffer[:count] = self._held[:count]
         del self._held[:count]
         self._delivered += count
-        if self._delivered > self.most:
+        if self._delivered > self.max_bytes:
             raise S3Error(
-                "EntityTooLarge", f"the file exceeds the policy's maximum of {self.most} bytes"
+                "EntityTooLarge", f"the file exceeds the policy's maximum of {self.max_bytes} bytes"
             )
         return count
 
@@ -86,16 +86,17 @@ class FormFile:
         rest, buffer = 0, memoryview(bytearray(LINE_BYTES_MAX))
         while rest < REST_BYTES_MAX and (count := await self._body.receive_into(buffer)):
             rest += count
-        if self._delivered < self.least:
+        if self._delivered < self.min_bytes:
             raise S3Error(
-                "EntityTooSmall", f"the file is below the policy's minimum of {self.least} bytes"
+                "EntityTooSmall",
+                f"the file is below the policy's minimum of {self.min_bytes} bytes",
             )
 
-    async def line(self, most: int) -> bytes:
+    async def line(self, max_bytes: int) -> bytes:
         """Raise NotImplementedError: a form's file cannot be read by line."""
         raise NotImplementedError
 
-    async def read(self, most: int) -> bytes:
+    async def read(self, max_bytes: int) -> bytes:
         """Raise NotImplementedError: a form's file can only be streamed."""
         raise NotImplementedError
 
@@ -139,7 +140,7 @@ async def _part(body: Body, left: int) -> tuple[str, str, int]:
     return names["name"].lower(), re.split(r"[/\\]", names.get("filename", ""))[-1], left
 
 
-async def _value(body: Body, delimiter: bytes, most: int) -> bytes:
+async def _value(body: Body, delimiter: bytes, max_bytes: int) -> bytes:
     """Read a form field's value, up to the next boundary."""
     value = b""
     while True:
@@ -149,7 +150,7 @@ async def _value(body: Body, delimiter: bytes, most: int) -> bytes:
         if line.rstrip(b"\r\n -") == delimiter.rstrip(b"-") and value[-1:] in {b"", b"\n"}:
             return value.removesuffix(b"\n").removesuffix(b"\r")
         value += line
-        if len(value) > most:
+        if len(value) > max_bytes:
             raise S3Error(
                 "MaxPostPreDataLengthExceeded",
                 f"the form's fields exceed the limit of {FIELDS_BYTES_MAX} bytes",

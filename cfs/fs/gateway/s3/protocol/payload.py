@@ -153,18 +153,20 @@ class Payload:
             self.due.append(lambda: self._take(taken, chunk))
         return count
 
-    async def read(self, most: int) -> bytes:
+    async def read(self, max_bytes: int) -> bytes:
         """Read and verify the entire body. Raises S3Error, also if it exceeds the size limit."""
-        if (self.length or 0) > most:
-            raise S3Error("EntityTooLarge", f"the request body exceeds the limit of {most} bytes")
-        data = bytearray(most + 1 if self.length is None else self.length + 1)
+        if (self.length or 0) > max_bytes:
+            raise S3Error(
+                "EntityTooLarge", f"the request body exceeds the limit of {max_bytes} bytes"
+            )
+        data = bytearray(max_bytes + 1 if self.length is None else self.length + 1)
         view, size = memoryview(data), 0
         while count := await self.receive_into(view[size:]):
             size += count
-            carry_out(self.take_due())  # or a million short chunks would each queue work
-            if size > most:
+            run_hashing(self.take_due())  # or a million short chunks would each queue work
+            if size > max_bytes:
                 raise S3Error(
-                    "EntityTooLarge", f"the request body exceeds the limit of {most} bytes"
+                    "EntityTooLarge", f"the request body exceeds the limit of {max_bytes} bytes"
                 )
         self.finish()
         return bytes(view[:size])
@@ -176,7 +178,7 @@ class Payload:
 
     def finish(self) -> None:
         """Verify the body's checksums after its last byte has been read. Raises S3Error."""
-        carry_out(self.take_due())
+        run_hashing(self.take_due())
         for digest, wanted, mismatch in self._wanted:
             if digest.digest() != wanted:
                 raise mismatch
@@ -293,7 +295,7 @@ def _is_wrapped(headers: Mapping[str, str]) -> bool:
     return "aws-chunked" in encoding and "x-amz-decoded-content-length" in headers
 
 
-def carry_out(due: list[Callable[[], None]]) -> None:
+def run_hashing(due: list[Callable[[], None]]) -> None:
     """Run queued hashing work in order, in any thread. Raises S3Error."""
     for step in due:
         step()

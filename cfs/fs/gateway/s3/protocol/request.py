@@ -20,10 +20,10 @@ DOCUMENT_BYTES_MAX = 2 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Ask:
+class S3Request:
     """A parsed and authenticated S3 request."""
 
-    request: Request
+    http: Request
     query: Mapping[str, str]
     bucket: str
     key: bytes
@@ -37,14 +37,14 @@ class Ask:
     @property
     def headers(self) -> Mapping[str, str]:
         """The request's headers."""
-        return self.request.headers
+        return self.http.headers
 
     @property
     def user(self) -> Key | None:
         """The requester's access key; None for an anonymous request."""
         return None if self.signed is None else self.signed.key
 
-    def person(self, uid: int) -> Content:
+    def user_elements(self, uid: int) -> Content:
         """Return the ID and DisplayName elements of a user; anonymous callers see only the uid."""
         user = self.user
         if user is not None and user.uid != uid:
@@ -56,7 +56,7 @@ class Ask:
         """Return a query parameter as object key bytes; empty if it is absent."""
         return key_of(self.query.get(name, ""))
 
-    def number(self, name: str, default: int, most: int) -> int:
+    def number(self, name: str, default: int, limit: int) -> int:
         """Return an integer parameter or header, capped at a limit. Raises InvalidArgument."""
         text = self.query.get(name) or self.headers.get(name, "")
         if not text:
@@ -67,7 +67,7 @@ class Ask:
                 "InvalidArgument", f"{name} must be a non-negative integer, not {text}",
                 ArgumentName=name, ArgumentValue=text,
             )  # fmt: skip
-        return min(number, most)
+        return min(number, limit)
 
 
 def key_of(text: str) -> bytes:
@@ -75,7 +75,7 @@ def key_of(text: str) -> bytes:
     return text.encode("utf-8", "surrogateescape")
 
 
-def taken_apart(path: str) -> tuple[str, bytes]:
+def split_path(path: str) -> tuple[str, bytes]:
     """Split a URL path into bucket name and object key; either may be empty."""
     bucket, _, key = unquote_to_bytes(path)[1:].partition(b"/")
     return bucket.decode("utf-8", "replace"), key

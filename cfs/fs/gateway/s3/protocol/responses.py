@@ -17,7 +17,7 @@ from cfs.fs.gateway.s3.protocol.errors import S3Error, translated
 from cfs.fs.gateway.s3.protocol.request import XML
 from cfs.net.http.message import Pieces, Request, Response
 
-BLANK_S = 5.0
+KEEPALIVE_S = 5.0
 """Interval between the keep-alive spaces of a slow response."""
 
 _LOG = structlog.get_logger()
@@ -35,7 +35,7 @@ def failure(error: CfsError, request: Request) -> Response:
     return refusal(_logged(error, request), request.path, request.id)
 
 
-def slow_answer(
+def slow_response(
     request: Request, headers: Mapping[str, str], result: Callable[[], Awaitable[bytes]]
 ) -> Response:
     """Build a response that sends keep-alive spaces until `result` returns its document."""
@@ -54,7 +54,7 @@ def slow_answer(
         yield HEADING.encode()
         while not done.is_set():
             yield b" "
-            with trio.move_on_after(BLANK_S):
+            with trio.move_on_after(KEEPALIVE_S):
                 await done.wait()
         yield document.removeprefix(HEADING.encode())
 

@@ -12,10 +12,10 @@ TAGS_MAX = 10
 BUCKET_TAGS_MAX = 50
 
 
-def check_tags(tags: Mapping[str, str], most: int = TAGS_MAX) -> None:
+def check_tags(tags: Mapping[str, str], limit: int = TAGS_MAX) -> None:
     """Enforce S3's limits on tag count and length. Raises InvalidTag, BadRequest."""
-    if len(tags) > most:
-        raise S3Error("BadRequest", f"at most {most} tags are allowed")
+    if len(tags) > limit:
+        raise S3Error("BadRequest", f"at most {limit} tags are allowed")
     for name, value in tags.items():
         if not 0 < len(name) <= 128 or len(value) > 256:
             raise S3Error(
@@ -23,21 +23,21 @@ def check_tags(tags: Mapping[str, str], most: int = TAGS_MAX) -> None:
             )
 
 
-def read_tags(body: bytes, most: int = TAGS_MAX) -> dict[str, str]:
+def read_tags(body: bytes, limit: int = TAGS_MAX) -> dict[str, str]:
     """Parse a `Tagging` XML document. Raises S3Error."""
     sets = parse(body, "Tagging").all("TagSet")
     if len(sets) != 1:
         raise S3Error("MalformedXML", "<Tagging> must contain exactly one <TagSet>")
-    return tags_in(sets[0], most)
+    return tags_in(sets[0], limit)
 
 
-def tags_in(element: Tree, most: int) -> dict[str, str]:
+def tags_in(element: Tree, limit: int) -> dict[str, str]:
     """Read the `Tag` children of an element. Raises S3Error."""
     pairs = [(tag.get("Key"), tag.get("Value")) for tag in element.all("Tag")]
     tags = dict(pairs)
     if len(tags) < len(pairs):
         raise S3Error("InvalidTag", "tag keys must be unique")
-    check_tags(tags, most)
+    check_tags(tags, limit)
     return tags
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from cfs.fs.gateway.s3.objects.metadata import Notes
+from cfs.fs.gateway.s3.objects.metadata import ObjectMetadata
 from cfs.fs.gateway.s3.protocol import digests
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 
 
-def check_whole(headers: Mapping[str, str], whole: Notes) -> None:
+def check_whole(headers: Mapping[str, str], whole: ObjectMetadata) -> None:
     """Compare the checksum headers with the parts' combined checksum. Raises S3Error."""
     for name in digests.named_in(headers):
         digests.make(name)
@@ -29,9 +29,9 @@ def check_whole(headers: Mapping[str, str], whole: Notes) -> None:
         raise S3Error("BadDigest", f"the upload was begun with the checksum type {kind}")
 
 
-def check_parts(named: Iterable[Mapping[str, str]], stored: Iterable[Notes]) -> None:
+def check_parts(named: Iterable[Mapping[str, str]], stored: Iterable[ObjectMetadata]) -> None:
     """Refuse the checksum of a part that was not uploaded with it. Raises InvalidPart."""
-    for checksums, notes in zip(named, stored, strict=True):
+    for checksums, metadata in zip(named, stored, strict=True):
         for name, value in checksums.items():
-            if value and name not in notes.checksum:
+            if value and name not in metadata.checksum:
                 raise S3Error("InvalidPart", f"a part was not uploaded with its {name.upper()}")

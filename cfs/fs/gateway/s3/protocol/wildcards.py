@@ -11,7 +11,7 @@ import re
 from functools import lru_cache
 
 
-def fits(pattern: str, text: str, *, marks: bool = True) -> bool:
+def matches(pattern: str, text: str, *, marks: bool = True) -> bool:
     """Return whether a whole string matches a pattern. Without `marks`, `?` is literal."""
     find = _find_marked if marks and "?" in pattern else str.find
     first, *pieces = pattern.split("*")

@@ -14,7 +14,6 @@ import trio
 import trio.testing
 
 from cfs.core.errors import FsError
-from cfs.fs.gateway.fuse.kernel.changing import asked_anew
 from cfs.fs.gateway.fuse.kernel.entries import (
     ENTRY_S,
     MARGIN_S,
@@ -25,6 +24,7 @@ from cfs.fs.gateway.fuse.kernel.entries import (
 )
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 from cfs.fs.gateway.fuse.kernel.reopening import Reopening
+from cfs.fs.gateway.fuse.kernel.revalidation import with_revalidation
 
 
 class Kernel:
@@ -55,13 +55,13 @@ def run(scenario: Callable[[Kernel, Entries, trio.testing.MockClock], Awaitable[
 
 
 def give(entries: Entries, name: bytes, *, raced: int | None = None, parent: int = 7) -> float:
-    return entries.give(parent, name, 3.0, raced=raced)
+    return entries.grant_timeout(parent, name, 3.0, raced=raced)
 
 
 def test_a_recall_expires_entries_once_and_suspends_caching_with_backoff() -> None:
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         assert give(entries, b"a") == give(entries, b"b") == ENTRY_S
-        assert entries.give(7, b"c", 0.25, raced=None) == 0.25
+        assert entries.grant_timeout(7, b"c", 0.25, raced=None) == 0.25
         await entries.end(7)
         assert kernel.expired == [(7, [b"a", b"b", b"c"])]
         await entries.end(7)
@@ -146,17 +146,17 @@ def test_a_cached_entry_is_looked_up_again_before_it_changes() -> None:
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         del kernel
         names = [(7, b"a"), (8, b"b")]
-        await entries.ask_anew(names, 5)
+        await entries.begin_change(names, 5)
         assert give(entries, b"a") == 0.0
         entries.changed(names)
         assert give(entries, b"a") == ENTRY_S
         with pytest.raises(FsError) as refused:
-            await entries.ask_anew(names, 5)
+            await entries.begin_change(names, 5)
         assert refused.value.errno == errno.ESTALE
         entries.changed(names)
         assert give(entries, b"a") == 0.0  # looked up again
         began = trio.current_time()
-        await entries.ask_anew(names, 5)
+        await entries.begin_change(names, 5)
         assert trio.current_time() == began
         assert give(entries, b"a") == 0.0
         entries.changed(names)
@@ -184,7 +184,7 @@ def test_a_change_that_completes_immediately_counts_as_the_retry(refused: bytes 
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         del kernel
         clock.autojump_threshold = 0
-        handlers = asked_anew(dict.fromkeys(Opcode, handler), entries, Reopening())
+        handlers = with_revalidation(dict.fromkeys(Opcode, handler), entries, Reopening())
         began = trio.current_time()
         for name in (b"a", b"a", b"b"):
             request: Any = SimpleNamespace(node=7, names=(name,), pid=0, opcode=Opcode.MKDIR)
@@ -212,7 +212,7 @@ def test_a_refused_change_never_starts_and_emits_no_warning() -> None:
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         del kernel, clock
         request: Any = SimpleNamespace(node=7, names=(b"a",), pid=0, opcode=Opcode.MKDIR)
-        handlers = asked_anew(dict.fromkeys(Opcode, handler), entries, Reopening())
+        handlers = with_revalidation(dict.fromkeys(Opcode, handler), entries, Reopening())
         give(entries, b"a")
         with pytest.raises(FsError) as refused:
             await handlers[Opcode.MKDIR](request)
@@ -228,10 +228,10 @@ def test_a_retry_without_a_lookup_waits_for_the_entry_timeout() -> None:
         names = [(7, b"a")]
         give(entries, b"a")
         with pytest.raises(FsError):
-            await entries.ask_anew(names, 5)
+            await entries.begin_change(names, 5)
         entries.changed(names)
         began = trio.current_time()
-        await entries.ask_anew(names, 5)
+        await entries.begin_change(names, 5)
         assert trio.current_time() == began + ENTRY_S + MARGIN_S
 
     run(scenario)
@@ -247,10 +247,10 @@ def test_callers_inside_the_kernel_are_not_refused(inside: bool) -> None:  # noq
         if not inside:
             give(entries, b"#1")
             with pytest.raises(FsError):
-                await entries.ask_anew([(7, b"#1")], 5)
+                await entries.begin_change([(7, b"#1")], 5)
         give(entries, b"#2")
         began = trio.current_time()
-        await entries.ask_anew([(7, b"#2")], 5, retried=lambda _: not inside)
+        await entries.begin_change([(7, b"#2")], 5, retried=lambda _: not inside)
         assert trio.current_time() == began + ENTRY_S + MARGIN_S
 
     run(scenario)
@@ -263,11 +263,11 @@ def test_a_late_retry_is_not_refused_again() -> None:
         names = [(7, b"a")]
         give(entries, b"a")
         with pytest.raises(FsError):
-            await entries.ask_anew(names, 5)
+            await entries.begin_change(names, 5)
         entries.changed(names)
         clock.jump(2 * REFUSED_S)
         assert give(entries, b"a") == ENTRY_S
-        await entries.ask_anew(names, 5)
+        await entries.begin_change(names, 5)
 
     run(scenario)
 
@@ -280,12 +280,12 @@ def test_a_long_wait_for_the_directory_lock_does_not_delay_other_callers() -> No
         names = [(7, b"a")]
         give(entries, b"a")
         with pytest.raises(FsError):
-            await entries.ask_anew(names, 5)
+            await entries.begin_change(names, 5)
         entries.changed(names)
         clock.jump(10 * ENTRY_S)
         assert give(entries, b"a") == 0
         began = trio.current_time()
-        await entries.ask_anew(names, 5)
+        await entries.begin_change(names, 5)
         assert trio.current_time() == began
 
     run(scenario)
@@ -299,7 +299,7 @@ def test_estale_waits_for_another_threads_racing_lookup() -> None:
             give(entries, name, raced=thread)
             began = trio.current_time()
             with pytest.raises(FsError):
-                await entries.ask_anew([(7, name)], pid)
+                await entries.begin_change([(7, name)], pid)
             assert trio.current_time() == began + waited
 
     run(scenario)

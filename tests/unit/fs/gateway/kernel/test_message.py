@@ -84,8 +84,11 @@ def test_requests() -> None:
 
 
 def test_replies() -> None:
-    assert message.answer(77, b"ab") == bytes.fromhex("12000000 00000000 4d00000000000000") + b"ab"
-    assert message.refusal(77, 2) == bytes.fromhex("10000000 feffffff 4d00000000000000")
+    assert (
+        message.success_reply(77, b"ab")
+        == bytes.fromhex("12000000 00000000 4d00000000000000") + b"ab"
+    )
+    assert message.error_reply(77, 2) == bytes.fromhex("10000000 feffffff 4d00000000000000")
     assert (
         message.dirent(9, 12, 0o040000, b"sub")
         == bytes.fromhex("0900000000000000 0c00000000000000 03000000 04000000") + b"sub\0\0\0\0\0"

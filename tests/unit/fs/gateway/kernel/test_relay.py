@@ -19,19 +19,19 @@ from cfs.core.errors import Refused
 from cfs.core.levels import Newer
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.fuse.attachment import MountOptions
-from cfs.fs.gateway.fuse.kernel.door import (
+from cfs.fs.gateway.fuse.kernel.flags import Init
+from cfs.fs.gateway.fuse.kernel.handover import (
     FORMAT,
     SOCKET,
-    Door,
+    HandoverSocket,
     Hello,
     Reply,
     State,
     _receive,
     _send,
 )
-from cfs.fs.gateway.fuse.kernel.door import take as take_mount
-from cfs.fs.gateway.fuse.kernel.flags import Init
-from cfs.fs.gateway.fuse.kernel.mount import Leaving, build
+from cfs.fs.gateway.fuse.kernel.handover import take as take_mount
+from cfs.fs.gateway.fuse.kernel.mount import MountTransfer, build
 from cfs.fs.gateway.fuse.kernel.notify import RESEND
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 from cfs.fs.gateway.unstored import listen, reachable
@@ -63,7 +63,7 @@ class Daemon:
     def __init__(self, files: Files, device: int) -> None:
         self.files = files
         self.operations, self.session, notifier = build(files, device, MountOptions())
-        self.leaving = Leaving(files, self.operations, self.session, notifier)
+        self.transfer = MountTransfer(files, self.operations, self.session, notifier)
         self._paused = trio.Event()
 
     async def serve(self) -> None:
@@ -78,7 +78,7 @@ class Daemon:
     async def leave(self, successor: Hello) -> State:
         self.session.pause()
         await self._paused.wait()
-        return await self.leaving.prepare(successor)
+        return await self.transfer.prepare(successor)
 
 
 @contextlib.asynccontextmanager
@@ -91,17 +91,17 @@ async def blocked_lock(minor: int) -> AsyncIterator[tuple[World, Kernel, Daemon,
             kernel = Kernel(theirs)
             daemon = Daemon(await world.client("a"), ours.fileno())
             world.nursery.start_soon(daemon.serve)
-            await kernel.ask(Opcode.INIT, init(minor, offered(minor)))
-            created = await kernel.ask(
+            await kernel.call(Opcode.INIT, init(minor, offered(minor)))
+            created = await kernel.call(
                 Opcode.CREATE, Struct("=IIII").pack(2, 0o100644, 0, 0) + b"f\0"
             )
             ino = ENTRY.unpack_from(created)[0]
             fh = OPEN.unpack_from(created, 128)[0]
             held = LOCK.pack(fh, HOLDER, 0, 9, EXCLUSIVE, 40, 0, 0)
-            await kernel.ask(Opcode.SETLK, held, node=ino)
+            await kernel.call(Opcode.SETLK, held, node=ino)
             wanted = LOCK.pack(fh, WAITER, 0, 9, EXCLUSIVE, 41, 0, 0)
             waits = kernel.send(Opcode.SETLKW, wanted, node=ino)
-            await kernel.ask(Opcode.GETATTR, bytes(16))  # proves that SETLKW was read
+            await kernel.call(Opcode.GETATTR, bytes(16))  # proves that SETLKW was read
             free = LOCK.pack(fh, HOLDER, 0, 9, UNLOCK, 40, 0, 0)
             yield world, kernel, daemon, ino, free, waits
             world.nursery.cancel_scope.cancel()
@@ -114,14 +114,14 @@ def test_a_lock_waiter_gets_the_lock_from_the_successor_daemon(minor: int) -> No
             daemon = first
             for _ in range(2):
                 state = await daemon.leave(NEW)
-                device = daemon.leaving._notifier._device
+                device = daemon.transfer._notifier._device
                 daemon = Daemon(await take(world, state.files), device)
                 daemon.operations.restore(state)
-                daemon.leaving.take_up(state)
+                daemon.transfer.resume(state)
                 world.nursery.start_soon(daemon.serve)
-                await kernel.ask(Opcode.GETATTR, bytes(16))
+                await kernel.call(Opcode.GETATTR, bytes(16))
                 assert waits not in kernel.answers
-            await kernel.ask(Opcode.SETLK, free, node=ino)
+            await kernel.call(Opcode.SETLK, free, node=ino)
             assert await kernel.answer(waits) == (0, b"")
             assert RESEND not in {-error for error, _ in kernel.answers.values()}
 
@@ -142,9 +142,9 @@ def test_a_lock_waiter_gets_the_lock_after_a_failed_handover(minor: int) -> None
             else:
                 with pytest.raises(Refused, match="wait for locks"):
                     await daemon.leave(OLD)
-            daemon.leaving.stay()
+            daemon.transfer.abort()
             world.nursery.start_soon(daemon.serve)
-            await kernel.ask(Opcode.SETLK, free, node=ino)
+            await kernel.call(Opcode.SETLK, free, node=ino)
             assert await kernel.answer(waits) == (0, b"")
 
     trio.run(scenario)
@@ -156,7 +156,7 @@ def test_a_handover_format_mismatch_is_reported_and_the_mount_stays(tmp_path: Pa
 
     async def scenario() -> None:
         async with trio.open_nursery() as nursery:
-            listener = Door(tmp_path, lambda _leave: None)
+            listener = HandoverSocket(tmp_path, lambda _leave: None)
             await nursery.start(listener.run, lambda: paused.append(None))
             with trio.socket.socket(socket.AF_UNIX) as successor:
                 with reachable(tmp_path, SOCKET) as short:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import threading
 
-from cfs.fs.gateway.fuse.kernel.retries import tries_again
+from cfs.fs.gateway.fuse.kernel.retries import retries_estale
 
 
 def test_programs_retry_and_kernel_threads_do_not() -> None:
@@ -13,8 +13,8 @@ def test_programs_retry_and_kernel_threads_do_not() -> None:
     reading = threading.Thread(target=os.read, args=(ours, 1))
     reading.start()
     assert reading.native_id is not None
-    assert tries_again(reading.native_id)
+    assert retries_estale(reading.native_id)
     os.write(theirs, b"x")
     reading.join()
-    assert tries_again(0)
-    assert not tries_again(2)  # kthreadd
+    assert retries_estale(0)
+    assert not retries_estale(2)  # kthreadd

@@ -60,7 +60,7 @@ class Kernel:
                 self.answers[replied_to] = (-error, data[message.OUT.size :])
         return self.answers.pop(unique)
 
-    async def ask(self, opcode: int, body: bytes = b"", *, node: int = 1) -> bytes:
+    async def call(self, opcode: int, body: bytes = b"", *, node: int = 1) -> bytes:
         error, answer = await self.answer(self.send(opcode, body, node=node))
         assert not error, errno.errorcode[error]
         return answer
@@ -82,7 +82,7 @@ async def serving(
     served = Session(
         ours.fileno(),
         operations.table(),
-        files.client.landing,
+        files.client.receive_buffer,
         wanted=WANTED,
         agreed=operations.agreed,
     )
@@ -127,36 +127,38 @@ def test_init() -> None:
 
 def test_a_file_from_create_to_forget() -> None:
     async def scenario(world: World, kernel: Kernel, operations: Any) -> None:
-        await kernel.ask(Opcode.INIT, init())
-        created = await kernel.ask(Opcode.CREATE, Struct("=IIII").pack(2, 0o100644, 0, 0) + b"f\0")
+        await kernel.call(Opcode.INIT, init())
+        created = await kernel.call(Opcode.CREATE, Struct("=IIII").pack(2, 0o100644, 0, 0) + b"f\0")
         ino = ENTRY.unpack_from(created)[0]
         fh = OPEN.unpack_from(created, message.ENTRY_SIZE)[0]
         span = Struct("=QQIIQII")
         for number in range(4):
             body = span.pack(fh, number * 5, 5, 0, 0, 2, 0) + b"%05d" % number
-            assert await kernel.ask(Opcode.WRITE, body, node=ino) == Struct("=II").pack(5, 0)
+            assert await kernel.call(Opcode.WRITE, body, node=ino) == Struct("=II").pack(5, 0)
         read = span.pack(fh, 0, 4096, 0, 0, 2, 0)
-        assert await kernel.ask(Opcode.READ, read, node=ino) == b"00000000010000200003"
-        await kernel.ask(Opcode.FSYNC, Struct("=QII").pack(fh, 0, 0), node=ino)
+        assert await kernel.call(Opcode.READ, read, node=ino) == b"00000000010000200003"
+        await kernel.call(Opcode.FSYNC, Struct("=QII").pack(fh, 0, 0), node=ino)
         mutations = world.calls("meta.mutate", "a")
-        assert await kernel.ask(Opcode.READ, read, node=ino) == b"00000000010000200003"
+        assert await kernel.call(Opcode.READ, read, node=ino) == b"00000000010000200003"
         handle = Struct("=QIIQ").pack(fh, 0, 0, 0)
-        await kernel.ask(Opcode.FLUSH, handle, node=ino)
-        await kernel.ask(Opcode.RELEASE, handle, node=ino)
-        entry = await kernel.ask(Opcode.LOOKUP, b"f\0")
+        await kernel.call(Opcode.FLUSH, handle, node=ino)
+        await kernel.call(Opcode.RELEASE, handle, node=ino)
+        entry = await kernel.call(Opcode.LOOKUP, b"f\0")
         assert ENTRY.unpack_from(entry)[0] == ino
         assert world.calls("meta.mutate", "a") == mutations
         kernel.send(Opcode.BATCH_FORGET, Struct("=II").pack(1, 0) + Struct("=QQ").pack(ino, 2))
-        absent = await kernel.ask(Opcode.LOOKUP, b"g\0")  # a negative entry, cached under the lease
+        absent = await kernel.call(
+            Opcode.LOOKUP, b"g\0"
+        )  # a negative entry, cached under the lease
         assert ENTRY.unpack_from(absent)[:3] == (0, 0, 1)
-        assert not operations.replies.inodes.known(ino)
+        assert not operations.replies.inodes.is_cached(ino)
 
     run(scenario)
 
 
 def test_an_inode_removed_after_its_lookup_is_stale() -> None:
     async def scenario(_world: World, kernel: Kernel, _operations: Any) -> None:
-        await kernel.ask(Opcode.INIT, init())
+        await kernel.call(Opcode.INIT, init())
         for opcode, error in ((Opcode.OPEN, errno.ESTALE), (Opcode.GETATTR, errno.ENOENT)):
             unique = kernel.send(opcode, bytes(16), node=4711)
             assert (await kernel.answer(unique))[0] == error
@@ -170,10 +172,10 @@ def test_listing_in_small_pages() -> None:
         for name in names:
             await operations.replies.files.mknod(1, name, 0o644)
         for opcode in (Opcode.READDIR, Opcode.READDIRPLUS):
-            fh = OPEN.unpack(await kernel.ask(Opcode.OPENDIR, bytes(8)))[0]
+            fh = OPEN.unpack(await kernel.call(Opcode.OPENDIR, bytes(8)))[0]
             listed: list[bytes] = []
             cookie = 0
-            while page := await kernel.ask(
+            while page := await kernel.call(
                 opcode, Struct("=QQIIQII").pack(fh, cookie, 1000, 0, 0, 0, 0)
             ):
                 assert len(page) <= 1000
@@ -185,7 +187,7 @@ def test_listing_in_small_pages() -> None:
                     at += (24 + length + 7) & ~7
             assert len(listed) == len(set(listed))
             assert set(listed) == names | {b".", b".."}
-            await kernel.ask(Opcode.RELEASEDIR, Struct("=QIIQ").pack(fh, 0, 0, 0))
+            await kernel.call(Opcode.RELEASEDIR, Struct("=QIIQ").pack(fh, 0, 0, 0))
 
     run(scenario)
 
@@ -206,9 +208,9 @@ def test_the_session_survives_arbitrary_requests() -> None:
                 kernel.send_raw(rng.randbytes(rng.randrange(1, 60)))
             if rng.random() < 0.1:
                 await trio.lowlevel.checkpoint()
-                await kernel.ask(Opcode.STATFS)
+                await kernel.call(Opcode.STATFS)
         assert (await kernel.answer(kernel.send(4242)))[0] == errno.ENOSYS
-        assert await kernel.ask(Opcode.GETATTR, bytes(16))
+        assert await kernel.call(Opcode.GETATTR, bytes(16))
 
     run(scenario)
 
@@ -219,7 +221,7 @@ def test_a_request_is_cancelled_when_its_caller_is_killed(monkeypatch: pytest.Mo
     caller = subprocess.Popen(["sleep", "60"])
 
     async def scenario(world: World, kernel: Kernel, _operations: Any) -> None:
-        await kernel.ask(Opcode.GETATTR, bytes(16))
+        await kernel.call(Opcode.GETATTR, bytes(16))
         world.silent |= {1, 2}  # no metadata node answers
         body = Struct("=II").pack(0o755, 0)
         waiting = [
@@ -237,7 +239,7 @@ def test_a_request_is_cancelled_when_its_caller_is_killed(monkeypatch: pytest.Mo
         assert not kernel.answers
         world.silent.clear()
         assert (await kernel.answer(waiting[0]))[0] == 0
-        assert await kernel.ask(Opcode.STATFS)
+        assert await kernel.call(Opcode.STATFS)
 
     try:
         run(scenario)

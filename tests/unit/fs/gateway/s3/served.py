@@ -118,7 +118,7 @@ def serve(level: int = 1, table: Access | None = None) -> Iterator[Served]:
     served._thread.join(20)
 
 
-def ask(url, method="GET", body=None, headers=None):
+def http_request(url, method="GET", body=None, headers=None):
     """Send a plain HTTP request; return the status, body and headers."""
     headers = {"Content-Type": ""} | (headers or {})
     request = urllib.request.Request(url, data=body, method=method, headers=headers)

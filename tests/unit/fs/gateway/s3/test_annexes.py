@@ -15,7 +15,7 @@ from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import commands, quota, trash
 from cfs.core.meta.quota_commands import Cap
-from cfs.fs.client.numbers import seen_in
+from cfs.fs.client.numbers import snapshot_ino
 from cfs.fs.client.tree_copy import TreeCopy
 from cfs.fs.gateway.s3.objects import versions
 from tests.unit.fs.client.test_tree_copy import no_pace
@@ -25,7 +25,7 @@ from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
 from tests.unit.fs.gateway.s3.test_permissions import prefixes_of
 from tests.unit.fs.gateway.s3.test_races import body_of
 from tests.unit.fs.gateway.s3.test_uploads import begin, complete, send
-from tests.unit.fs.gateway.s3.test_versions import keep, versions_of
+from tests.unit.fs.gateway.s3.test_versions import set_versioning, versions_of
 
 pytestmark = pytest.mark.parametrize("served", [4], indirect=True, scope="session", ids=["annexes"])
 KEYS = ["d/", "d//x", "d/f", "d/" + "y" * 300]
@@ -38,7 +38,7 @@ def propose(served: Served, *wanted: commands.Command) -> None:
 
 def fill(s3, bucket: str) -> dict[tuple[str, str], tuple[bytes, str]]:
     """Store two versions of each kind of key; return `contents`."""
-    keep(s3, bucket)
+    set_versioning(s3, bucket)
     for key in KEYS:
         for body in (b"1", b"2"):
             s3.put_object(Bucket=bucket, Key=key, Body=body)
@@ -101,7 +101,7 @@ def test_rmdir_spares_what_the_user_may_not_remove(s3, served, bucket) -> None:
 
 def test_a_locked_version_becomes_noncurrent_and_keeps_its_directory(s3, served, bucket) -> None:
     target, mount = {"Bucket": bucket, "Key": "d/f"}, Mount(served, bucket)
-    keep(s3, bucket)
+    set_versioning(s3, bucket)
     s3.put_object(**target, Body=b"unlocked")
     locked = {**target, "VersionId": s3.put_object(**target, Body=b"locked")["VersionId"]}
     hold = partial(served.files.retention.set, mount.stat("d/f").ino)
@@ -148,7 +148,7 @@ def test_a_key_that_becomes_a_file_stays_anchored(s3, served, bucket) -> None:
 
 
 def test_a_listing_reads_only_the_directories_of_its_prefix(s3, served, bucket, monkeypatch):
-    keep(s3, bucket)
+    set_versioning(s3, bucket)
     for key in ("a/one", "a/one", *(f"t/p={n}/" for n in range(5)), "t/f", "t/f"):
         s3.put_object(Bucket=bucket, Key=key)
     files, read = served.gateway.expiry._files, []
@@ -159,7 +159,7 @@ def test_a_listing_reads_only_the_directories_of_its_prefix(s3, served, bucket, 
 
 
 def test_a_page_of_versions_reads_only_those_that_it_shows(s3, bucket, monkeypatch) -> None:
-    keep(s3, bucket)
+    set_versioning(s3, bucket)
     ids = [s3.put_object(Bucket=bucket, Key=key)["VersionId"] for key in "a" * 9 + "b" * 3]
     read, describe = [], versions.describe
     monkeypatch.setattr(
@@ -197,7 +197,7 @@ def test_parts_count_once_and_stay_out_of_the_trash(s3, served, bucket) -> None:
 
 def test_hidden_files_with_data_go_to_the_trash_of_their_directory(s3, served, bucket) -> None:
     mount, state = Mount(served, bucket), served.world.shared.state
-    keep(s3, bucket)
+    set_versioning(s3, bucket)
     old = s3.put_object(Bucket=bucket, Key="d//x", Body=b"1")["VersionId"]
     s3.put_object(Bucket=bucket, Key="d//x", Body=b"2")
     s3.put_object(Bucket=bucket, Key="d/")
@@ -227,7 +227,7 @@ def test_a_snapshot_restores_versions_keys_and_etags(s3, served, bucket, caller)
     async def restore(ino: int) -> None:
         files = await world.client(f"job{epoch}")
         copy = TreeCopy(files, restore=True, remove=True, caller=caller, mark=b"1", pace=no_pace)
-        await copy.begin(seen_in(epoch, ino), ino, b"")
+        await copy.begin(snapshot_ino(epoch, ino), ino, b"")
         while await copy.step():
             pass
         await files.close()

@@ -10,7 +10,7 @@ import trio.testing
 
 from cfs.core.api.s3 import Access
 from cfs.fs.gateway.s3.auth.access import REFRESH_S, AccessTable
-from tests.unit.fs.gateway.s3.served import ANN, BOB, ask
+from tests.unit.fs.gateway.s3.served import ANN, BOB, http_request
 from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
 from tests.unit.fs.gateway.s3.test_policies import statement
 from tests.unit.fs.gateway.s3.users import Users, may
@@ -156,7 +156,7 @@ def test_a_condition_is_not_met_by_a_member_of_another_operation(users: Users) -
         rule["Condition"] = {"StringEquals": {key: value}}
         users.ann.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Statement": rule}))
         url = f"{users.served.url}/{bucket}/secret?prefix=public/"
-        assert ask(url, headers={"x-amz-acl": "private"})[0] == 403
+        assert http_request(url, headers={"x-amz-acl": "private"})[0] == 403
 
 
 def test_the_expected_owner_is_checked_for_target_and_source(users: Users) -> None:

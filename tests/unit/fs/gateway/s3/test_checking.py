@@ -55,7 +55,7 @@ def payload_of(body: bytes, declared: bytes = BODY) -> Payload:
 async def receive(checks: Checks, payload: Payload) -> None:
     async with checks.of(payload) as check:
         while await payload.receive_into(memoryview(bytearray(STEP))):
-            await check.keep_near()
+            await check.throttle()
 
 
 @pytest.mark.parametrize("count", [1, 5])

@@ -31,7 +31,7 @@ from cfs.fs.gateway.s3.objects import metadata, uploads, writing
 from cfs.fs.gateway.s3.objects.settings import PREFIX, Settings, read_settings
 from cfs.fs.gateway.s3.protocol import checking
 from cfs.fs.gateway.s3.protocol.documents import parse
-from cfs.fs.gateway.s3.protocol.payload import carry_out
+from cfs.fs.gateway.s3.protocol.payload import run_hashing
 from cfs.net.http import head
 from cfs.net.http.body import StreamBody
 from cfs.net.http.message import Request
@@ -332,7 +332,9 @@ def test_short_chunks_of_a_large_object_are_hashed_as_they_arrive(
     taken: list[int] = []
     monkeypatch.setattr(writing, "DUE_MAX", 100)
     monkeypatch.setattr(checking, "DUE_MAX", 100)
-    monkeypatch.setattr(checking, "carry_out", lambda due: (taken.append(len(due)), carry_out(due)))
+    monkeypatch.setattr(
+        checking, "run_hashing", lambda due: (taken.append(len(due)), run_hashing(due))
+    )
     rest = bytes(writing.SMALL_BYTES)
     body = b"1\r\nx\r\n" * 1000 + b"%x\r\n%s\r\n0\r\n\r\n" % (len(rest), rest)
     headers = WRAPPED | {"x-amz-decoded-content-length": str(1000 + len(rest))}
@@ -542,7 +544,7 @@ def test_corrupt_object_metadata(gateway: Served) -> None:
     @few
     @given(
         st.dictionaries(
-            st.sampled_from(metadata.Notes.__struct_fields__), stored_values, max_size=2
+            st.sampled_from(metadata.ObjectMetadata.__struct_fields__), stored_values, max_size=2
         )
     )
     @example({"id": "a\r\nb"})
@@ -552,11 +554,11 @@ def test_corrupt_object_metadata(gateway: Served) -> None:
     @example({"headers": {"transfer-encoding": "chunked"}})
     @example({"parts": [-3, 8]})
     @example({"parts": [99]})
-    def check(said: dict[str, Any]) -> None:
+    def check(fields: dict[str, Any]) -> None:
         client = Client(gateway)
         client.send_request("PUT", "?versioning", body=DOCUMENTS["PUT ?versioning"].encode())
         whole = {"version": client.attr("/k").data_version, "etag": "e"}
-        client.set_xattr("/k", metadata.XATTR, json.dumps(whole | said).encode())
+        client.set_xattr("/k", metadata.XATTR, json.dumps(whole | fields).encode())
         headers = {"x-amz-checksum-mode": "ENABLED", "x-amz-object-attributes": "Checksum"}
         for target in ("/k", "/k?attributes", "/k?tagging", "?versions"):
             assert client.send_request("GET", target, headers).status == 200
@@ -570,16 +572,16 @@ def test_corrupt_upload_records(gateway: Served) -> None:
     @few
     @given(
         st.dictionaries(
-            st.sampled_from(uploads.Record.__struct_fields__), stored_values, max_size=2
+            st.sampled_from(uploads.Record.__struct_encode_fields__), stored_values, max_size=2
         )
     )
     @example({"algorithm": "sha1"})
     @example({"notes": {"checksum": {"<": "a"}}})
-    def check(said: dict[str, Any]) -> None:
+    def check(fields: dict[str, Any]) -> None:
         client = Client(gateway)
         summed = {"x-amz-sdk-checksum-algorithm": "sha1"}
         client.send_request("PUT", "/k?uploadId=UPLOAD&partNumber=1", summed, b"x")
-        record = {"key": "k", "user": "root", "notes": {}} | said
+        record = {"key": "k", "user": "root", "notes": {}} | fields
         client.set_xattr(
             f"/.s3/uploads/{client.upload}", uploads.XATTR, json.dumps(record).encode()
         )
@@ -614,4 +616,4 @@ def test_corrupt_bucket_settings(gateway: Served) -> None:
                 client.send_request("GET", f"?{word}", {"origin": "http://a"})
 
     check()
-    gateway.do(gateway.gateway.expiry.look)
+    gateway.do(gateway.gateway.expiry.run_once)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import trio
 
 from cfs.fs.client.files import Files
-from cfs.fs.gateway.s3.objects.metadata import Notes, read_notes
+from cfs.fs.gateway.s3.objects.metadata import ObjectMetadata, read_metadata
 from cfs.fs.gateway.s3.objects.settings import write_setting
-from cfs.fs.gateway.s3.objects.tree import ITSELF, Bucket, Tree
+from cfs.fs.gateway.s3.objects.tree import GATEWAY, Bucket, Tree
 from cfs.fs.gateway.s3.objects.versions import ENABLED, Versions
 from cfs.fs.gateway.s3.objects.writing import Writer
 from cfs.fs.root.sites.merge_plan import Options
@@ -21,22 +21,22 @@ class Site:
     """The storage half of a gateway, and one bucket."""
 
     def __init__(self, files: Files, ino: int) -> None:
-        self.files, self.bucket, self.tree = files, Bucket("b", ino, ITSELF), Tree(files)
+        self.files, self.bucket, self.tree = files, Bucket("b", ino, GATEWAY), Tree(files)
         self.writer = Writer(self.tree, TrioThreads(), SystemEntropy())
         self.versions = Versions(self.tree, self.writer, files.client.clock, SystemEntropy())
 
     async def put(self, key: bytes, text: str) -> None:
-        notes = Notes(etag=text)
-        goal = await self.versions.begin(self.bucket, key, notes)
-        await self.writer.put_bytes(goal, text.encode(), notes, {})
+        metadata = ObjectMetadata(etag=text)
+        destination = await self.versions.begin(self.bucket, key, metadata)
+        await self.writer.put_bytes(destination, text.encode(), metadata, {})
         await self.files.sync()
 
     async def etags(self, key: bytes) -> list[str]:
         current = (await self.tree.find(self.bucket, key)).attr
         older = await self.versions.of(self.bucket, key, current.ino)
         return [
-            (await read_notes(self.files, current)).etag,
-            *(version.notes.etag for version in older),
+            (await read_metadata(self.files, current)).etag,
+            *(version.metadata.etag for version in older),
         ]
 
 

@@ -5,7 +5,7 @@ from botocore.auth import S3SigV4QueryAuth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-from tests.unit.fs.gateway.s3.served import ROOT, Served, ask
+from tests.unit.fs.gateway.s3.served import ROOT, Served, http_request
 
 
 def test_query_headers_of_a_version_2_url_are_signed(served: Served, bucket: str) -> None:
@@ -17,8 +17,8 @@ def test_query_headers_of_a_version_2_url_are_signed(served: Served, bucket: str
         f"x-amz-copy-source={bucket}/b",
         "X-Amz-Meta-B=2&x-amz-meta-b=1",
     ):
-        assert ask(f"{url}&{more}", "PUT", b"x")[0] == 403, more
-    assert ask(url, "PUT", b"x")[0] == 200
+        assert http_request(f"{url}&{more}", "PUT", b"x")[0] == 403, more
+    assert http_request(url, "PUT", b"x")[0] == 200
     assert served.client().head_object(Bucket=bucket, Key="a")["Metadata"] == parameters["Metadata"]
 
 
@@ -33,7 +33,7 @@ def test_a_presigned_url_can_set_a_non_ascii_download_name(
     url = s3.generate_presigned_url(
         "get_object", target | {"ResponseContentDisposition": disposition}
     )
-    status, _, headers = ask(url)
+    status, _, headers = http_request(url)
     assert status == 200
     assert headers["content-disposition"].encode("latin-1") == disposition.encode(encoding)
 
@@ -44,7 +44,7 @@ def test_utf_8_in_a_header_round_trips(served: Served, bucket: str, name: str) -
     s3, target = served.client(), {"Bucket": bucket, "Key": "a"}
     disposition = f"attachment; filename={name}"
     s3.put_object(**target, ContentDisposition=disposition)
-    headers = ask(s3.generate_presigned_url("get_object", target))[2]
+    headers = http_request(s3.generate_presigned_url("get_object", target))[2]
     assert headers["content-disposition"].encode("latin-1") == disposition.encode()
 
 
@@ -52,7 +52,7 @@ def put_presigned(served: Served, path: str, headers: dict[str, str], body: byte
     """PUT with headers in the query, as the JavaScript SDK does; return the status."""
     request = AWSRequest("PUT", f"{served.url}/{path}", params=headers)
     S3SigV4QueryAuth(Credentials(ROOT.access, ROOT.secret), "s3", "us-east-1").add_auth(request)
-    return ask(request.prepare().url, "PUT", body)[0]
+    return http_request(request.prepare().url, "PUT", body)[0]
 
 
 def test_headers_in_a_presigned_url_take_effect(served: Served, bucket: str) -> None:

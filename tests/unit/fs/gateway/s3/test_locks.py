@@ -173,7 +173,7 @@ def test_lifecycle_rules_leave_locked_versions(users: Users, locked: str, lock: 
     for days in (3, 6):
         with mock.patch.object(expiry, "_clock") as clock:
             clock.time_ns.return_value = time.time_ns() + days * 86_400 * 10**9
-            users.served.do(expiry.look)
+            users.served.do(expiry.run_once)
     assert {
         item["VersionId"] for item in s3.list_object_versions(Bucket=locked)["Versions"]
     } == kept

@@ -10,7 +10,7 @@ import pytest
 from cfs.fs.gateway.s3 import manual
 from cfs.fs.gateway.s3.api import members
 from cfs.fs.gateway.s3.protocol import shapes
-from tests.unit.fs.gateway.s3.served import Served, ask
+from tests.unit.fs.gateway.s3.served import Served, http_request
 from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
 from tests.unit.fs.gateway.s3.test_operations import MODEL, request_for
 from tests.unit.fs.gateway.s3.test_requests import signed
@@ -131,7 +131,7 @@ def test_a_size_greater_than_zero_filter_spares_empty_objects(served, s3, bucket
     for key in ("", "x"):
         s3.put_object(Bucket=bucket, Key=f"size{len(key)}", Body=key)
     s3.put_bucket_lifecycle_configuration(Bucket=bucket, LifecycleConfiguration=rules)
-    served.do(served.gateway.expiry.look)
+    served.do(served.gateway.expiry.run_once)
     assert keys_of(s3, bucket) == ["size0"]
 
 
@@ -163,7 +163,7 @@ def test_an_old_presigned_url_is_not_for_another_operation(served: Served, bucke
     s3 = served.client(signature_version="s3")
     url = s3.generate_presigned_url("delete_bucket", {"Bucket": bucket})
     for word in (word for method, _, word in served.gateway._table if method == "DELETE" and word):
-        assert ask(f"{url}&{word}", "DELETE")[0] in {403, 501}, word
+        assert http_request(f"{url}&{word}", "DELETE")[0] in {403, 501}, word
 
 
 def test_a_tag_in_a_header_is_not_dropped(s3, bucket) -> None:

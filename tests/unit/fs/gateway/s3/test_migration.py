@@ -57,9 +57,13 @@ async def write_old_bucket(served: Served) -> None:
             await files.setxattr(created.ino, b"user.s3.folder", b"1")
         body = path.encode()
         attr = await files.write_file(f"/{BUCKET}/{path}", body, sync=True)
-        notes = {"version": attr.data_version, "etag": hashlib.md5(body).hexdigest(), "id": version}
-        notes["deleted"] = version == "e4"
-        await files.setxattr(attr.ino, b"user.s3", json.dumps(notes).encode())
+        metadata = {
+            "version": attr.data_version,
+            "etag": hashlib.md5(body).hexdigest(),
+            "id": version,
+        }
+        metadata["deleted"] = version == "e4"
+        await files.setxattr(attr.ino, b"user.s3", json.dumps(metadata).encode())
     record = b'{"key":"d%2Fbig","user":"root","notes":{"type":"text/x"}}'
     await files.setxattr(created.ino, b"user.s3.upload", record)
     await files.sync()
@@ -70,10 +74,10 @@ def test_a_legacy_bucket_is_migrated_at_level_4_and_only_protected_before(served
     assert versions_of(s3, BUCKET) == VERSIONS
     before = contents(s3, BUCKET)
     assert all(etag == f'"{hashlib.md5(body).hexdigest()}"' for body, etag in before.values())
-    served.do(served.gateway.migration.look)
+    served.do(served.gateway.migration.run_once)
     assert (mount.names(), mount.stat(".s3").mode & 0o777) == ([".s3", "d"], 0o700)
     served.raise_level(4)
-    served.do(served.gateway.migration.look)
+    served.do(served.gateway.migration.run_once)
     assert (mount.names(), versions_of(s3, BUCKET)) == (["d"], VERSIONS)
     assert contents(s3, BUCKET) == before
     (part,) = s3.list_parts(**UPLOAD)["Parts"]
@@ -106,7 +110,7 @@ def test_requests_succeed_while_migrating_gateways_crash(served: Served, monkeyp
 
         with monkeypatch.context() as patch:
             patch.setattr(files, "rename", once)
-            served.do(served.gateway.migration.look)
+            served.do(served.gateway.migration.run_once)
         assert versions_of(s3, BUCKET) == expected
         assert len(s3.list_multipart_uploads(Bucket=BUCKET)["Uploads"]) == 1
         passes += 1
@@ -124,5 +128,5 @@ def test_a_bucket_that_was_given_to_a_user_with_chown_r_is_migrated(served: Serv
     ann = served.client(ANN)
     assert versions_of(ann, BUCKET) == VERSIONS
     served.raise_level(4)
-    served.do(served.gateway.migration.look)
+    served.do(served.gateway.migration.run_once)
     assert (mount.names(), versions_of(ann, BUCKET)) == (["d"], VERSIONS)

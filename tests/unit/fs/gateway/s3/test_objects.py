@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 from botocore.exceptions import ClientError
 
-from tests.unit.fs.gateway.s3.served import ANN, BOTH_LAYOUTS, ask
+from tests.unit.fs.gateway.s3.served import ANN, BOTH_LAYOUTS, http_request
 
 pytestmark = BOTH_LAYOUTS
 
@@ -112,11 +112,11 @@ def test_if_range_resumes_only_the_same_object(s3, served, bucket):
     before = s3.put_object(**target, Body=b"before")["ETag"]
     url = s3.generate_presigned_url("get_object", target)
     headers = {"Range": "bytes=2-", "If-Range": before}
-    assert ask(url, headers=headers)[:2] == (206, b"fore")
-    modified = ask(url)[2]["last-modified"]
-    assert ask(url, headers={**headers, "If-Range": modified})[:2] == (206, b"fore")
+    assert http_request(url, headers=headers)[:2] == (206, b"fore")
+    modified = http_request(url)[2]["last-modified"]
+    assert http_request(url, headers={**headers, "If-Range": modified})[:2] == (206, b"fore")
     s3.put_object(**target, Body=b"after")
-    assert ask(url, headers=headers)[:2] == (200, b"after")
+    assert http_request(url, headers=headers)[:2] == (200, b"after")
 
 
 def test_listing_and_head_report_the_same_modification_time(s3, bucket):

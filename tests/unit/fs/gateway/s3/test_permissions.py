@@ -20,7 +20,7 @@ from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
 from tests.unit.fs.gateway.s3.test_races import before, body_of
 from tests.unit.fs.gateway.s3.test_settings import sweep
 from tests.unit.fs.gateway.s3.test_uploads import begin, complete, send
-from tests.unit.fs.gateway.s3.test_versions import keep, versions_of
+from tests.unit.fs.gateway.s3.test_versions import set_versioning, versions_of
 
 pytestmark = BOTH_LAYOUTS
 DENIED = "AccessDenied"
@@ -53,7 +53,7 @@ def prefixes_of(s3, bucket: str) -> list[str]:
 
 def test_a_private_directory_protects_its_hidden_state(served, bucket, mount, ann, bob) -> None:
     Mount(served, bucket, ANN).mkdir("priv", 0o700)
-    keep(ann, bucket)
+    set_versioning(ann, bucket)
     ann.put_object(Bucket=bucket, Key="z")
     for key in ("priv/plain", *HIDDEN):
         target = {"Bucket": bucket, "Key": key}
@@ -77,7 +77,7 @@ def test_a_private_directory_protects_its_hidden_state(served, bucket, mount, an
 
 def test_a_private_file_protects_its_versions_and_etag(bucket, mount, ann, bob) -> None:
     target = {"Bucket": bucket, "Key": "f"}
-    keep(ann, bucket)
+    set_versioning(ann, bucket)
     puts = [ann.put_object(**target, Body=body) for body in (b"1", b"2")]
     old = {**target, "VersionId": puts[0]["VersionId"]}
     assert body_of(bob, **old) == b"1"
@@ -98,18 +98,18 @@ def test_a_sticky_bucket_protects_versions_and_uploads(s3, served, bucket, ann, 
     Mount(served, bucket).chmod("", 0o1777)
     null = {**target, "VersionId": "null"}
     ann.put_object(**target, Body=b"null")
-    keep(s3, bucket)
+    set_versioning(s3, bucket)
     ann.put_object(**target, Body=b"1")
     upload = begin(ann, bucket, key)
     before_bob = versions_of(s3, bucket)
-    keep(s3, bucket, "Suspended")
+    set_versioning(s3, bucket, "Suspended")
     for request, where in (
         (bob.put_object, target), (bob.delete_object, target), (bob.delete_object, null),
         (bob.abort_multipart_upload, upload), (bob.upload_part, {**upload, "PartNumber": 1}),
     ):  # fmt: skip
         assert code_of(request, **where) == DENIED, where
     assert versions_of(s3, bucket) == before_bob
-    keep(s3, bucket)
+    set_versioning(s3, bucket)
     ann.delete_object(**target)
     if key == "d/f" and "d" not in Mount(served, bucket).names():
         Mount(served, bucket, BOB).mkdir("d")
@@ -268,7 +268,7 @@ def test_a_download_is_one_version_or_fails(s3, served, bucket, mount, monkeypat
 
 
 def test_an_upload_that_is_completed_twice_at_once_makes_one_version(s3, bucket) -> None:
-    keep(s3, bucket)
+    set_versioning(s3, bucket)
     upload = begin(s3, bucket)
     parts = send(s3, upload, [b"one"])
     with ThreadPoolExecutor(3) as pool:

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from cfs.core.ids import ROOT_INO
-from tests.unit.fs.gateway.s3.served import ANN, Served, ask
+from tests.unit.fs.gateway.s3.served import ANN, Served, http_request
 from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
 
 Rule = dict[str, Any]
@@ -27,7 +27,10 @@ def test_a_policy_can_allow_anonymous_access_and_deny_a_user(s3, served, bucket)
     ]
     s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Statement": rules}))
     assert json.loads(s3.get_bucket_policy(Bucket=bucket)["Policy"]) == {"Statement": rules}
-    assert [ask(f"{served.url}/{bucket}/{k}")[0] for k in ("open/a", "closed/a")] == [200, 403]
+    assert [http_request(f"{served.url}/{bucket}/{k}")[0] for k in ("open/a", "closed/a")] == [
+        200,
+        403,
+    ]
     assert ann.get_object(Bucket=bucket, Key="open/a")["Body"].read() == b"x"
     assert code_of(ann.get_object, Bucket=bucket, Key="closed/a") == "AccessDenied"
     assert code_of(ann.put_bucket_policy, Bucket=bucket, Policy="{}") == "MalformedPolicy"
@@ -37,7 +40,7 @@ def test_a_policy_can_allow_anonymous_access_and_deny_a_user(s3, served, bucket)
     s3.delete_bucket_policy(Bucket=bucket)
     assert s3.get_bucket_policy_status(Bucket=bucket)["PolicyStatus"]["IsPublic"] is False
     assert code_of(s3.get_bucket_policy, Bucket=bucket) == "NoSuchBucketPolicy"
-    assert ask(f"{served.url}/{bucket}/open/a")[0] == 403
+    assert http_request(f"{served.url}/{bucket}/open/a")[0] == 403
 
 
 def test_a_policy_applies_to_each_key_of_delete_objects(served: Served, bucket: str) -> None:
@@ -114,7 +117,7 @@ def test_conditions_of_policies(s3, served, bucket, operator, key, value, listed
     rule = statement(bucket, "Allow", "*", "s3:ListBucket", "")
     rule["Condition"] = {operator: {key: value}}
     s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Statement": rule}))
-    status = ask(f"{served.url}/{bucket}?prefix=a&max-keys=7")[0]
+    status = http_request(f"{served.url}/{bucket}?prefix=a&max-keys=7")[0]
     assert status == (200 if listed else 403)
 
 
@@ -194,7 +197,9 @@ def test_the_username_variable_is_unset_for_anonymous_requests(
     served: Served, bucket: str, variable: str, opened: list[str]
 ) -> None:
     put_policy(served, bucket, statement(bucket, "Allow", "*", "s3:GetObject", f"/{variable}*"))
-    assert [key for key in "ab*" if ask(f"{served.url}/{bucket}/{key}")[0] == 404] == opened
+    assert [
+        key for key in "ab*" if http_request(f"{served.url}/{bucket}/{key}")[0] == 404
+    ] == opened
 
 
 @pytest.mark.parametrize("variable", ["${aws:userid}", "${}", "${aws:username", "${s3:prefix}"])
@@ -220,10 +225,10 @@ def test_anonymous_version_reads_need_get_object_version(served: Served, bucket:
     s3.put_object(Bucket=bucket, Key="a", Body=b"shown")
     url = f"{served.url}/{bucket}/a"
     put_policy(served, bucket, statement(bucket, "Allow", "*", "s3:GetObject"))
-    assert ask(url)[:2] == (200, b"shown")
-    assert ask(f"{url}?versionId=null")[0] == 403
+    assert http_request(url)[:2] == (200, b"shown")
+    assert http_request(f"{url}?versionId=null")[0] == 403
     put_policy(served, bucket, statement(bucket, "Allow", "*", "s3:GetObjectVersion"))
-    assert ask(f"{url}?versionId=null")[:2] == (200, b"withdrawn")
+    assert http_request(f"{url}?versionId=null")[:2] == (200, b"withdrawn")
 
 
 def test_a_deny_also_covers_implied_actions(served: Served, bucket: str) -> None:
@@ -255,7 +260,7 @@ def test_a_renamed_bucket_is_blocked_until_its_policy_is_replaced(
         s3.exceptions.ClientError, match=r"AccessDenied.*replace or delete the policy"
     ):
         s3.get_object(Bucket=new, Key="a")
-    assert ask(f"{served.url}/{new}?policy")[0] == 403
+    assert http_request(f"{served.url}/{new}?policy")[0] == 403
     assert code_of(ann.delete_bucket_policy, Bucket=new) == "AccessDenied"
     policy = s3.get_bucket_policy(Bucket=new)["Policy"]
     s3.put_bucket_policy(Bucket=new, Policy=policy.replace(bucket, new))

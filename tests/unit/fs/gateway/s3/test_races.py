@@ -19,7 +19,7 @@ from cfs.fs.gateway.s3.objects.settings import DAY_MS
 from tests.unit.fs.gateway.s3.served import BOTH_LAYOUTS, Served
 from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
 from tests.unit.fs.gateway.s3.test_settings import next_millisecond, sweep
-from tests.unit.fs.gateway.s3.test_versions import keep, versions_of
+from tests.unit.fs.gateway.s3.test_versions import set_versioning, versions_of
 
 pytestmark = BOTH_LAYOUTS
 STEPS_BACK = pytest.mark.parametrize("step", ["link", "rename"])
@@ -54,7 +54,7 @@ def here(bucket: str) -> dict[str, str]:
 @pytest.fixture
 def three(s3: Any, here: dict[str, str]) -> list[str]:
     """The ids of three versions of one object, whose contents are 0, 1 and 2."""
-    keep(s3, here["Bucket"])
+    set_versioning(s3, here["Bucket"])
     return [s3.put_object(**here, Body=b"%d" % n)["VersionId"] for n in range(3)]
 
 
@@ -78,7 +78,7 @@ def test_deleting_a_version_twice_deletes_no_other(s3, served, here, three, step
 
 @pytest.mark.parametrize("twice", [False, True])
 def test_the_removal_of_the_only_version_spares_a_new_one(s3, served, here, twice) -> None:
-    keep(s3, here["Bucket"])
+    set_versioning(s3, here["Bucket"])
     only, new = s3.put_object(**here, Body=b"old")["VersionId"], []
 
     def other() -> None:
@@ -164,7 +164,7 @@ def test_a_restored_version_is_no_longer_noncurrent(s3, served, here, three) -> 
     )
     later = mock.Mock(time_ns=lambda: time.time_ns() + 2 * DAY_MS * 10**6)
     with mock.patch.object(served.gateway.expiry, "_clock", later):
-        served.do(served.gateway.expiry.look)
+        served.do(served.gateway.expiry.run_once)
     assert versions_of(s3, here["Bucket"]) == [("d/k", three[1], True, False)]
 
 
@@ -228,7 +228,7 @@ def test_a_rule_spares_the_object_that_replaces_an_old_one(s3, served, here) -> 
 
 
 def test_concurrent_deletes_of_all_but_the_first_version(s3, bucket) -> None:
-    keep(s3, bucket)
+    set_versioning(s3, bucket)
     created = [
         {"Key": key, "VersionId": s3.put_object(Bucket=bucket, Key=key, Body=b"")["VersionId"]}
         for _ in range(5)

@@ -14,7 +14,7 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from cfs.core.api.s3 import Key
-from tests.unit.fs.gateway.s3.served import GUEST, ROOT, ask
+from tests.unit.fs.gateway.s3.served import GUEST, ROOT, http_request
 from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
 
 
@@ -51,17 +51,20 @@ def test_presigned_urls(s3, served, bucket, version):
     client = served.client(signature_version=version)
     for key in ("a b+c/ü", "plain"):
         target = {"Bucket": bucket, "Key": key}
-        assert ask(client.generate_presigned_url("put_object", target), "PUT", b"body")[0] == 200
+        assert (
+            http_request(client.generate_presigned_url("put_object", target), "PUT", b"body")[0]
+            == 200
+        )
         url = client.generate_presigned_url(
             "get_object", {**target, "ResponseContentType": "text/x"}
         )
-        status, body, headers = ask(url)
+        status, body, headers = http_request(url)
         assert (status, body, headers["content-type"]) == (200, b"body", "text/x")
-        assert ask(url.replace(bucket, f"{bucket}x"))[0] == 403
-        assert ask(url, "DELETE")[0] == 403
+        assert http_request(url.replace(bucket, f"{bucket}x"))[0] == 403
+        assert http_request(url, "DELETE")[0] == 403
         expired = re.sub(r"Expires=\d{5,}", "Expires=12345", url)
         expired = re.sub(r"Amz-Date=\d{4}", "Amz-Date=2020", expired)
-        assert b"Request has expired" in ask(expired)[1]
+        assert b"Request has expired" in http_request(expired)[1]
 
 
 def test_user_metadata_in_a_presigned_url(s3, served, bucket):
@@ -70,7 +73,7 @@ def test_user_metadata_in_a_presigned_url(s3, served, bucket):
     names = {"x-amz-meta-file-name": "a b.txt", "x-amz-meta-file": "1", "X-Amz-Meta-Note": "x\r\ny"}
     request = AWSRequest("PUT", path, params=names)
     S3SigV4QueryAuth(Credentials(ROOT.access, ROOT.secret), "s3", "us-east-1").add_auth(request)
-    assert ask(request.prepare().url, "PUT", b"")[0] == 200
+    assert http_request(request.prepare().url, "PUT", b"")[0] == 200
     result = s3.get_object(Bucket=bucket, Key="k")["Metadata"]
     assert result == {"file-name": "a b.txt", "file": "1", "note": "x y"}
 
@@ -86,7 +89,7 @@ def test_anonymous_aws_chunked_bodies_are_decoded(s3, served, bucket):
         "x-amz-trailer": "x-amz-checksum-crc32",
     }  # fmt: skip
     body = b"5\r\nhello\r\n0\r\nx-amz-checksum-crc32:NhCmhg==\r\n\r\n"
-    assert ask(f"{served.url}/{bucket}/k", "PUT", body, headers)[0] == 200
+    assert http_request(f"{served.url}/{bucket}/k", "PUT", body, headers)[0] == 200
     result = s3.get_object(Bucket=bucket, Key="k")
     assert (result["Body"].read(), result["ContentEncoding"]) == (b"hello", "gzip")
 
@@ -110,18 +113,20 @@ def test_virtual_hosted_style(s3, served, bucket, version, domain):
             signed = urlsplit(client.generate_presigned_url(call, {"Bucket": bucket, **arguments}))
             assert signed.hostname == f"{bucket}.{domain}"
             target = f"{served.url}{signed.path}?{signed.query}"
-            status, body, _ = ask(target, headers={"Host": signed.netloc})
+            status, body, _ = http_request(target, headers={"Host": signed.netloc})
             assert (status, expected in body) == (200, True)
-            assert ask(target, headers={"Host": f"x{signed.netloc}"})[0] == 403
+            assert http_request(target, headers={"Host": f"x{signed.netloc}"})[0] == 403
 
 
 def test_anonymous_users_read_only_public_buckets(s3, served, bucket):
     s3.create_bucket(Bucket="open")
     s3.put_object(Bucket="open", Key="a", Body=b"for all")
-    assert ask(f"{served.url}/open/a")[:2] == (200, b"for all")
-    assert b"<Key>a</Key>" in ask(f"{served.url}/open")[1]
+    assert http_request(f"{served.url}/open/a")[:2] == (200, b"for all")
+    assert b"<Key>a</Key>" in http_request(f"{served.url}/open")[1]
     for method, path in (("PUT", "open/b"), ("DELETE", "open/a"), ("GET", bucket), ("GET", "")):
-        status, body, _ = ask(f"{served.url}/{path}", method, b"" if method == "PUT" else None)
+        status, body, _ = http_request(
+            f"{served.url}/{path}", method, b"" if method == "PUT" else None
+        )
         assert (status, b"AccessDenied" in body) == (403, True), path
 
 

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from unittest import mock
 
-from tests.unit.fs.gateway.s3.served import BOTH_LAYOUTS, ask
+from tests.unit.fs.gateway.s3.served import BOTH_LAYOUTS, http_request
 from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
 
 
@@ -47,19 +47,19 @@ def test_cors(s3, served, bucket):
     assert s3.get_bucket_cors(Bucket=bucket)["CORSRules"] == [rule]
     page = {"Origin": "https://a.example", "Access-Control-Request-Method": "PUT"}
     url = f"{served.url}/{bucket}/a"
-    status, _, headers = ask(url, "OPTIONS", headers=page)
+    status, _, headers = http_request(url, "OPTIONS", headers=page)
     assert (status, headers["access-control-allow-origin"]) == (200, "https://a.example")
-    assert ask(url, "OPTIONS", headers=page | {"Origin": "https://b.other"})[0] == 403
-    assert ask(url, headers=page)[2]["access-control-allow-origin"] == "https://a.example"
-    assert "access-control-allow-origin" in ask(url, "DELETE", headers=page)[2], (
+    assert http_request(url, "OPTIONS", headers=page | {"Origin": "https://b.other"})[0] == 403
+    assert http_request(url, headers=page)[2]["access-control-allow-origin"] == "https://a.example"
+    assert "access-control-allow-origin" in http_request(url, "DELETE", headers=page)[2], (
         "the request-method header selects the rule"
     )
     for left_out in page:
         half = {name: value for name, value in page.items() if name != left_out}
-        status, body, _ = ask(url, "OPTIONS", headers=half)
+        status, body, _ = http_request(url, "OPTIONS", headers=half)
         assert (status, left_out.lower().encode() in body) == (400, True)
     s3.delete_bucket_cors(Bucket=bucket)
-    assert ask(url, "OPTIONS", headers=page)[0] == 403
+    assert http_request(url, "OPTIONS", headers=page)[0] == 403
 
 
 def next_millisecond() -> int:
@@ -73,7 +73,7 @@ def sweep(served, since_ns: int, days: int) -> None:
     """Apply lifecycle rules with the clock set `days` after `since_ns`."""
     later = mock.Mock(time_ns=lambda: since_ns + days * 86_400 * 10**9)
     with mock.patch.object(served.gateway.expiry, "_clock", later):
-        served.do(served.gateway.expiry.look)
+        served.do(served.gateway.expiry.run_once)
 
 
 @BOTH_LAYOUTS
@@ -137,7 +137,7 @@ def test_lifecycle_rules_expire_noncurrent_versions(s3, served, bucket):
         s3.put_bucket_lifecycle_configuration(**target, LifecycleConfiguration={"Rules": [rule]})
         with mock.patch.object(served.gateway.expiry, "_clock") as clock:
             clock.time_ns = lambda: time.time_ns() + 2 * 86_400 * 10**9
-            served.do(served.gateway.expiry.look)
+            served.do(served.gateway.expiry.run_once)
         listed = s3.list_object_versions(**target)
         keys = [entry["Key"] for entry in listed.get("Versions", ())]
         return keys, [entry["Key"] for entry in listed.get("DeleteMarkers", ())]

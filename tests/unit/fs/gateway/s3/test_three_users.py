@@ -19,13 +19,13 @@ from botocore.exceptions import ClientError
 from cfs.core.api.meta import Attr
 from cfs.core.api.s3 import Key
 from cfs.core.errors import FsError
-from cfs.fs.gateway.s3.objects.tree import ITSELF, Bucket
+from cfs.fs.gateway.s3.objects.tree import GATEWAY, Bucket
 from tests.system.cluster import full
 from tests.unit.fs.gateway.s3.mounted import Mount
 from tests.unit.fs.gateway.s3.served import ANN, BOB, BOTH_LAYOUTS, CYD, Served
 from tests.unit.fs.gateway.s3.test_objects import keys_of
 from tests.unit.fs.gateway.s3.test_uploads import begin, complete, send
-from tests.unit.fs.gateway.s3.test_versions import keep, versions_of
+from tests.unit.fs.gateway.s3.test_versions import set_versioning, versions_of
 
 pytestmark = BOTH_LAYOUTS
 USERS = (ANN, BOB, CYD)
@@ -70,10 +70,10 @@ class History:
 
     def files_of(self, key: str) -> dict[str, Attr]:
         """Return the files of a key by version id; the current one is also under ``."""
-        expiry, bucket = self.served.gateway.expiry, Bucket("", self.root.stat().ino, ITSELF)
+        expiry, bucket = self.served.gateway.expiry, Bucket("", self.root.stat().ino, GATEWAY)
         older = self.served.do(expiry._versions.of, bucket, key.encode())
         by_version = {version.id: version.attr for version in older}
-        if (current := self.served.do(expiry._tree.look, bucket, key.encode())) is not None:
+        if (current := self.served.do(expiry._tree.lookup, bucket, key.encode())) is not None:
             by_version[""] = current.attr
         return by_version
 
@@ -199,7 +199,7 @@ def test_s3_allows_nothing_that_the_mount_denies(s3, served, bucket, seed) -> No
     history.root.chmod("", 0o1777 if seed % 2 else 0o777)
     for step in range(STEPS):
         if step == STEPS // 4:
-            keep(s3, bucket)
+            set_versioning(s3, bucket)
         history.step()
     for outcome in (("put", True), ("put", False), ("get", True), ("get", False)):
         assert history.outcomes[outcome], history.outcomes

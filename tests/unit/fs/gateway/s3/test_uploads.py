@@ -52,7 +52,7 @@ def test_a_slow_completion_keeps_the_connection_alive(
 
     monkeypatch.setattr(uploads, "copy_span", slowly)
     monkeypatch.setattr(uploads, "QUICK_PARTS_MAX", 0)
-    monkeypatch.setattr(responses, "BLANK_S", 0.05)
+    monkeypatch.setattr(responses, "KEEPALIVE_S", 0.05)
     done = complete(hasty, first, parts[0])
     with pytest.raises(ClientError, match="PreconditionFailed"):
         complete(s3, second, parts[1], IfNoneMatch="*")

@@ -10,7 +10,7 @@ from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
 pytestmark = BOTH_LAYOUTS
 
 
-def keep(s3, bucket, status="Enabled"):
+def set_versioning(s3, bucket, status="Enabled"):
     s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": status})
 
 
@@ -36,7 +36,7 @@ def test_noncurrent_versions_are_kept_and_can_become_current_again(s3, served, b
     target = {"Bucket": bucket, "Key": "d/a"}
     assert "Status" not in s3.get_bucket_versioning(Bucket=bucket)
     s3.put_object(**target, Body=b"before")
-    keep(s3, bucket)
+    set_versioning(s3, bucket)
     assert s3.get_bucket_versioning(Bucket=bucket)["Status"] == "Enabled"
     first = s3.put_object(**target, Body=b"first")["VersionId"]
     second = s3.put_object(**target, Body=b"second" * MIB)["VersionId"]
@@ -73,9 +73,9 @@ MIB = 1 << 18
 
 def test_suspended_versioning_replaces_the_null_version(s3, bucket):
     target = {"Bucket": bucket, "Key": "a"}
-    keep(s3, bucket)
+    set_versioning(s3, bucket)
     kept = s3.put_object(**target, Body=b"kept")["VersionId"]
-    keep(s3, bucket, "Suspended")
+    set_versioning(s3, bucket, "Suspended")
     for body in (b"1", b"2"):
         assert "VersionId" not in s3.put_object(**target, Body=body)
     assert versions_of(s3, bucket) == sorted(
@@ -87,7 +87,7 @@ def test_suspended_versioning_replaces_the_null_version(s3, bucket):
 
 @pytest.mark.parametrize("size", [1, 2, 3, 7])
 def test_version_listings_are_paginated(s3, bucket, size):
-    keep(s3, bucket)
+    set_versioning(s3, bucket)
     for key in ("a", "b/1", "b/2", "c", "gone"):
         for body in (b"1", b"2", b"3"):
             s3.put_object(Bucket=bucket, Key=key, Body=body)
@@ -98,7 +98,7 @@ def test_version_listings_are_paginated(s3, bucket, size):
 
 
 def test_an_older_version_is_restored_by_a_copy(s3, bucket):
-    keep(s3, bucket)
+    set_versioning(s3, bucket)
     target = {"Bucket": bucket, "Key": "a"}
     first = s3.put_object(**target, Body=b"first")["VersionId"]
     second = s3.put_object(**target, Body=b"second")["VersionId"]
@@ -110,7 +110,7 @@ def test_an_older_version_is_restored_by_a_copy(s3, bucket):
 
 def test_later_pages_reflect_concurrent_changes(s3, bucket, monkeypatch):
     monkeypatch.setattr(order, "SMALL_NAMES", 2)
-    keep(s3, bucket)
+    set_versioning(s3, bucket)
     for key in "abcde":
         s3.put_object(Bucket=bucket, Key=key, Body=b"old")
     pages = s3.get_paginator("list_objects_v2").paginate(
@@ -126,7 +126,7 @@ def test_later_pages_reflect_concurrent_changes(s3, bucket, monkeypatch):
 
 
 def test_an_empty_directory_can_be_deleted_in_a_versioned_bucket(s3, served, bucket) -> None:
-    keep(s3, bucket)
+    set_versioning(s3, bucket)
     served.do(served.files.mkdir, served.do(served.files.walk, f"/{bucket}").ino, b"d", 0o755)
     assert keys_of(s3, bucket) == ["d/"]
     s3.delete_object(Bucket=bucket, Key="d/")
@@ -135,7 +135,7 @@ def test_an_empty_directory_can_be_deleted_in_a_versioned_bucket(s3, served, buc
 
 def test_a_sticky_directory_guards_the_newest_version_only(s3, served, bucket):
     target, ann = {"Bucket": bucket, "Key": "a"}, served.client(ANN)
-    keep(s3, bucket)
+    set_versioning(s3, bucket)
     s3.put_object(**target, Body=b"1")
     roots = s3.put_object(**target, Body=b"2")["VersionId"]
     ino = served.do(served.files.walk, f"/{bucket}").ino

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cfs.fs.gateway.s3.protocol.wildcards import fits
+from cfs.fs.gateway.s3.protocol.wildcards import matches
 from tests.unit.damage import quickly, seeded
 
 
@@ -16,7 +16,7 @@ def test_matching_agrees_with_a_regular_expression(pattern: str, text: str, mark
     expression = re.escape(pattern).replace(r"\*", ".*").replace(r"\?", mark)
     marks = mark == "."
     for candidate in (text, pattern.replace("*", text), pattern.replace("*", "")[1:]):
-        assert fits(pattern, candidate, marks=marks) == bool(
+        assert matches(pattern, candidate, marks=marks) == bool(
             re.fullmatch(expression, candidate, re.DOTALL)
         )
 
@@ -24,4 +24,4 @@ def test_matching_agrees_with_a_regular_expression(pattern: str, text: str, mark
 @pytest.mark.parametrize("pattern", ["*a" * 1000 + "*b*", "*?a" * 1000 + "*b*", f"*{'a' * 9000}b*"])
 def test_many_stars_match_quickly(pattern: str) -> None:
     with quickly():
-        assert not fits(pattern, "a" * 32_000)
+        assert not matches(pattern, "a" * 32_000)

@@ -19,12 +19,12 @@ from cfs.core.meta import commands
 from cfs.fs.client.files import Files
 from cfs.fs.client.listing import Listed
 from cfs.fs.client.names import RENAME_EXCHANGE, RENAME_NOREPLACE
-from cfs.fs.client.numbers import seen_in
+from cfs.fs.client.numbers import snapshot_ino
 from cfs.fs.root.sites import resolving
 from cfs.fs.root.sites.differences import Tree, is_within
 from cfs.fs.root.sites.install import Installer
 from cfs.fs.root.sites.merge_plan import AREA, Options
-from cfs.fs.root.sites.merging import Keeper, Merging
+from cfs.fs.root.sites.merging import Merging, SnapshotAccess
 from cfs.fs.root.sites.set_aside import Entry, KeptTree, SetAside, snapshot_names
 from tests.unit.fs.client.world import World, open_world
 
@@ -63,8 +63,8 @@ class Sites:
 
     async def merge(self, options: Options | None = None, here: Any = None) -> dict[bytes, Entry]:
         """Merge, and return the entries that are set aside."""
-        keeper = Keeper(SNAPSHOTS, self.find, self.take)
-        await self.merging(here or self.b).run(options or Options(), keeper)
+        snapshot_access = SnapshotAccess(SNAPSHOTS, self.find, self.take)
+        await self.merging(here or self.b).run(options or Options(), snapshot_access)
         return {entry.path: entry for entry in await SetAside(self.b, MARK).entries()}
 
     async def apply(self, path: bytes, *, whole: bool = False) -> set[bytes]:
@@ -76,7 +76,7 @@ class Sites:
             aside, [item for item in await aside.entries() if is_within(item.path, {path})],
             [path] if whole else [], Installer(Tree(self.b), await aside.directory(b"work")),
             base=Tree.of_snapshot(self.b, await self.take("before", 1)), pace=pace,
-            source=KeptTree(self.b, seen_in(kept.epoch, kept.scope), common, SNAPSHOTS.common),
+            source=KeptTree(self.b, snapshot_ino(kept.epoch, kept.scope), common, SNAPSHOTS.common),
         )  # fmt: skip
         await aside.close(done)
         return {item.path for item in done}
@@ -154,7 +154,7 @@ async def apart(left: World, right: World) -> None:
     )
 
 
-class People:
+class RandomWorkload:
     """Makes random changes to a tree; every write uses unique contents."""
 
     def __init__(self, files: Files, name: str, rng: random.Random) -> None:
@@ -262,7 +262,9 @@ def bytes_of(tree: dict[bytes, Any]) -> set[bytes]:
 class Interrupted:
     """A client of the merging site that injects concurrent changes and failed calls."""
 
-    def __init__(self, people: People, rng: random.Random, busy: float, fails: float) -> None:
+    def __init__(
+        self, people: RandomWorkload, rng: random.Random, busy: float, fails: float
+    ) -> None:
         self._people, self._chance = people, rng
         self._busy, self._fails = busy, fails
 

@@ -23,14 +23,14 @@ def fits(*, shards: int = 8, level: int = 2, sealed: int = GIB, moment: int = 0)
         SimpleNamespace(heartbeat=SimpleNamespace(store=SimpleNamespace(sealed_bytes=sealed)))
     ]
 
-    async def ask(_method: str, _request: Any) -> Any:
+    async def call(_method: str, _request: Any) -> Any:
         return SimpleNamespace(nodes=stores)
 
     primary = SimpleNamespace(name="site-a", level=level, shard_count=shards)
-    link = SimpleNamespace(map=primary, ask=ask)
+    link = SimpleNamespace(map=primary, call=call)
     follower = Follower(
-        replica=replica, room=lambda: 10 * GIB, shards=None, all_shards=None, vault=None,
-        connect=None, data=None, worker=None, invite=None, standing=None,
+        replica=replica, capacity=lambda: 10 * GIB, shards=None, all_shards=None, vault=None,
+        connect=None, data=None, worker=None, invite=None, site_state=None,
     )  # type: ignore[arg-type]  # fmt: skip
     trio.run(follower._fits, link, SimpleNamespace(moment=moment))
 

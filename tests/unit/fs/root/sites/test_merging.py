@@ -17,7 +17,7 @@ from cfs.core.api.annex import ANNEX_LEVEL
 from cfs.core.api.protection import PROTECTION_LEVEL, Protection
 from cfs.core.errors import FsError, Refused, Unavailable
 from cfs.core.meta import acl
-from cfs.fs.client.annexes import NOTES
+from cfs.fs.client.annexes import S3_METADATA_XATTR
 from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import identity
 from cfs.fs.root.sites import merging
@@ -30,7 +30,7 @@ from tests.unit.fs.root.sites.diverged import (
     SNAPSHOTS,
     Edits,
     Interrupted,
-    People,
+    RandomWorkload,
     Sites,
     bytes_of,
     contents,
@@ -376,7 +376,7 @@ def test_the_state_of_s3_gateways_comes_with_its_directory(
         await edit(a, {"/bucket/old/f": "a"})
         attr = await a.walk("/bucket/old/f")
         notes = {"ino": attr.ino, "version": attr.data_version}
-        await a.setxattr(attr.ino, NOTES, json.dumps(notes).encode())
+        await a.setxattr(attr.ino, S3_METADATA_XATTR, json.dumps(notes).encode())
         await a.sync()
         listed = await sites.merge(Options(merge=merge))
         assert len(listed) == (0 if merge else 4)
@@ -387,7 +387,7 @@ def test_the_state_of_s3_gateways_comes_with_its_directory(
         for path in (b"/bucket", b"/bucket/old", b"/bucket/new"):
             assert await Tree(b).find(path + b"/" + ANNEX_PART + b"/version")
         attr = await b.walk("/bucket/old/f")
-        notes = json.loads(await b.getxattr(attr.ino, NOTES))
+        notes = json.loads(await b.getxattr(attr.ino, S3_METADATA_XATTR))
         assert (identity(notes["ino"]), notes["version"]) == (identity(attr.ino), attr.data_version)
 
     with_sites(scenario, level=ANNEX_LEVEL)
@@ -400,11 +400,11 @@ def test_random_changes_at_both_sites_lose_no_data(seed: int) -> None:
     fails = rng.choice((0.0, 0.01))
 
     async def scenario(sites: Sites) -> None:
-        first = People(sites.first, "first", rng)
+        first = RandomWorkload(sites.first, "first", rng)
         for _ in range(25):
             await first.act()
         await sites.diverge()
-        a, b = People(sites.a, "a", rng), People(sites.b, "b", rng)
+        a, b = RandomWorkload(sites.a, "a", rng), RandomWorkload(sites.b, "b", rng)
         then = await b.whole()
         for people, count in ((a, at_a), (b, at_b)):
             for _ in range(count):

@@ -19,17 +19,17 @@ import trio
 import trio.testing
 
 from cfs.core.api import admin
-from cfs.core.api.site import Yield
+from cfs.core.api.site import Demote
 from cfs.core.errors import CfsError, Refused, Unavailable
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import commands as shard_commands
 from cfs.core.root import records
 from cfs.core.root.sites import SECRET_FOLLOWS, SetSite, SiteRecord, SiteRole, set_site
 from cfs.fs.root.sites.failback import Failback
+from cfs.fs.root.sites.failover import Failover
 from cfs.fs.root.sites.follower import Follower
 from cfs.fs.root.sites.source import Source
-from cfs.fs.root.sites.standing import Standing
-from cfs.fs.root.sites.takeover import Takeover
+from cfs.fs.root.sites.state import SiteState
 
 
 class Faults:
@@ -80,26 +80,26 @@ class Site:
         self.writes = name == "a"
         self.moments: dict[int, list[str]] = {}
         self.other: Site
-        standing = Standing(replica=self, shards=self, snapshots=self)  # type: ignore[arg-type]
+        site_state = SiteState(replica=self, shards=self, snapshots=self)  # type: ignore[arg-type]
         self.source = Source(
             replica=self, shards=self, snapshots=self, enrol=None, can_call=lambda _: True,
-            connect=self.connect, standing=standing,
+            connect=self.connect, site_state=site_state,
         )  # type: ignore[arg-type]  # fmt: skip
-        self.follower = Copier(self, standing)
+        self.follower = Copier(self, site_state)
         self.kept: list[Any] = []
         conflicts = SimpleNamespace(keep=self.keep, known=lambda: self.kept)
-        self.takeover = Takeover(
-            replica=self, follower=self.follower, connect=self.connect, standing=standing,
+        self.failover = Failover(
+            replica=self, follower=self.follower, connect=self.connect, site_state=site_state,
             forget=None, administer=None, conflicts=conflicts,
             remember_settings=self.remember_settings,
         )  # type: ignore[arg-type]  # fmt: skip
         self.jobs = StartedJobs()
         self.failback = Failback(
             replica=self, connect=self.connect, snapshots=self, jobs=self.jobs, client=None,
-            standing=standing, conflicts=conflicts, settings=None, take_keys=None,
+            site_state=site_state, conflicts=conflicts, settings=None, take_keys=None,
         )  # type: ignore[arg-type]  # fmt: skip
         self.jobs.kind = self.failback.kind
-        self.standing = standing
+        self.site_state = site_state
 
     def write(self, text: str) -> None:
         """Record a write if this site's shard is writable."""
@@ -142,12 +142,12 @@ class Site:
         del timeout_s
         await self.faults.step(lambda: None)
 
-    async def remember(self, number: int) -> None:
+    async def mark_recovery_point(self, number: int) -> None:
         await self.faults.step(lambda: self.moments.update({number: list(self.data)}))
 
-    remember_held = remember
+    mark_while_frozen = mark_recovery_point
 
-    async def hold_still(self, _number: int, act: Callable[[], Awaitable[None]]) -> None:
+    async def while_frozen(self, _number: int, act: Callable[[], Awaitable[None]]) -> None:
         await act()
 
     async def take(self, _name: str, **_about: Any) -> Any:
@@ -157,12 +157,12 @@ class Site:
 
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[Any]:
-        yield SimpleNamespace(ask=self.ask)
+        yield SimpleNamespace(call=self.call)
 
-    async def ask(self, method: str, request: Any, **_: Any) -> Any:
+    async def call(self, method: str, request: Any, **_: Any) -> Any:
         context: Any = SimpleNamespace(peer=SimpleNamespace(name=self.name))
         await self.faults.step(lambda: None)
-        handlers = {**self.other.source.handlers, **self.other.takeover.handlers}
+        handlers = {**self.other.source.handlers, **self.other.failover.handlers}
         answer = await handlers[method](context, request, None)
         return await self.faults.step(lambda: answer)
 
@@ -170,24 +170,24 @@ class Site:
         """Run one replication pass on a secondary, or one split-brain check on a primary."""
         with suppress(CfsError):
             async with self.connect() as link:
-                record = self.standing.known
+                record = self.site_state.record
                 if record is not None and record.role == SiteRole.WRITES:
-                    await self.standing.open()
+                    await self.site_state.open()
                     self.source._shards_open = True
                     with trio.move_on_after(1):
                         await self.source._compare(link, record)
                 else:
-                    await self.follower.pass_over(link, await link.ask("site.state", None))
+                    await self.follower.replicate_once(link, await link.call("site.state", None))
 
 
 class Copier(Follower):
     """A follower that copies the primary's entire data list in one step."""
 
-    def __init__(self, site: Site, standing: Standing) -> None:
+    def __init__(self, site: Site, site_state: SiteState) -> None:
         worker = SimpleNamespace(state="", progress="", last_error="")
         super().__init__(
             replica=site, shards=None, all_shards=None, vault=None, connect=None, data=None,
-            worker=worker, invite=None, standing=standing, room=lambda: None,
+            worker=worker, invite=None, site_state=site_state, capacity=lambda: None,
         )  # type: ignore[arg-type]  # fmt: skip
         self._site = site
         self._staged: dict[int, list[str]] = {}
@@ -220,7 +220,7 @@ async def pair(faults: Faults) -> tuple[Site, Site]:
     a, b = Site("a", faults), Site("b", faults)
     a.other, b.other = b, a
     records.put_secret(b.state, SECRET_FOLLOWS, b"a")
-    await b.standing.change(None, SiteRecord(role=SiteRole.FOLLOWS, peer="a"))
+    await b.site_state.change(None, SiteRecord(role=SiteRole.FOLLOWS, peer="a"))
     for _ in range(2):
         a.write("before")
         await b.poll()
@@ -233,7 +233,7 @@ async def settle(primary: Site, other: Site) -> None:
     for _ in range(4):
         await other.poll()
         await primary.poll()
-    roles = [site.standing.known.role for site in (primary, other)]  # type: ignore[union-attr]
+    roles = [site.site_state.record.role for site in (primary, other)]  # type: ignore[union-attr]
     assert roles == [SiteRole.WRITES, SiteRole.FOLLOWS]
     assert (primary.writes, other.writes) == (True, False)
     primary.write("after")
@@ -243,7 +243,7 @@ async def settle(primary: Site, other: Site) -> None:
 
 async def take_over(site: Site, *, accept_loss: bool = False) -> None:
     request = admin.SiteFailover(site=site.name, accept_loss=accept_loss)
-    await site.takeover.table[admin.SiteFailover](request, "")
+    await site.failover.table[admin.SiteFailover](request, "")
 
 
 async def retry_failover(site: Site, *, accept_loss: bool = False) -> None:
@@ -252,7 +252,7 @@ async def retry_failover(site: Site, *, accept_loss: bool = False) -> None:
             await take_over(site, accept_loss=accept_loss)
             return
         await trio.sleep(1)
-    raise AssertionError(f"{site.name} does not take over: {site.standing.known}")
+    raise AssertionError(f"{site.name} does not take over: {site.site_state.record}")
 
 
 @pytest.mark.parametrize("after", [False, True])
@@ -303,7 +303,7 @@ def test_a_site_whose_handover_was_never_replicated_becomes_diverged() -> None:
             return await bring(*arguments)
 
         b.follower._stage_all = fails  # type: ignore[method-assign]
-        a_ask, b_ask = a.ask, b.ask
+        a_ask, b_ask = a.call, b.call
         a.write("last")
         with pytest.raises(Refused, match="a did not hand over"):
             await take_over(b)
@@ -314,11 +314,11 @@ def test_a_site_whose_handover_was_never_replicated_becomes_diverged() -> None:
         async def unreachable(*_: Any, **__: Any) -> Any:
             raise Unavailable("the link is down")
 
-        a.ask = b.ask = unreachable  # type: ignore[method-assign]
+        a.call = b.call = unreachable  # type: ignore[method-assign]
         await retry_failover(b, accept_loss=True)
-        a.ask, b.ask = a_ask, b_ask  # type: ignore[method-assign]
+        a.call, b.call = a_ask, b_ask  # type: ignore[method-assign]
         await a.poll()
-        assert a.standing.known.role == SiteRole.ASIDE  # type: ignore[union-attr]
+        assert a.site_state.record.role == SiteRole.ASIDE  # type: ignore[union-attr]
         assert a.data[-1] == "only at a"
         with pytest.raises(Refused, match="cfs failback"):
             await take_over(a)
@@ -328,13 +328,13 @@ def test_a_site_whose_handover_was_never_replicated_becomes_diverged() -> None:
 
 async def run_command(target: Site, command: str, /, **arguments: Any) -> str:
     """Run a site command; return its error message, its status line or the primary's name."""
-    table = {**target.takeover.table, **target.failback.table}
+    table = {**target.failover.table, **target.failback.table}
     request = admin.BY_NAME[f"site_{command}"].request
     try:
         result: Any = await table[request](request(**arguments), "")
     except Refused as error:
         return str(error)
-    return result.said if command == "status" else str(getattr(result, "name", result))
+    return result.summary if command == "status" else str(getattr(result, "name", result))
 
 
 def test_inapplicable_commands_explain_why_and_change_nothing() -> None:
@@ -382,7 +382,7 @@ def test_errors_name_the_unreachable_site_and_the_command_to_run_there() -> None
         async def unreachable(*_: Any, **__: Any) -> Any:
             raise Unavailable("the link is down")
 
-        a.ask = b.ask = unreachable  # type: ignore[method-assign]
+        a.call = b.call = unreachable  # type: ignore[method-assign]
         message = await run_command(a, "failover", site="b")
         assert message == "b is unreachable (the link is down): run cfs failover b there"
         message = await run_command(b, "failover", site="b")
@@ -403,11 +403,11 @@ def test_a_half_published_recovery_point_is_completed_before_promotion() -> None
         async def unreachable(*_: Any, **__: Any) -> Any:
             raise Unavailable("the link is down")
 
-        b.ask = unreachable  # type: ignore[method-assign]
-        record = b.standing.known
+        b.call = unreachable  # type: ignore[method-assign]
+        record = b.site_state.record
         assert record is not None
         b.follower._staged[9] = ["all of it"]
-        await b.standing.change(record, msgspec.structs.replace(record, showing=9))
+        await b.site_state.change(record, msgspec.structs.replace(record, showing=9))
         await retry_failover(b, accept_loss=True)
         assert b.data == ["all of it"]
 
@@ -417,12 +417,12 @@ def test_a_half_published_recovery_point_is_completed_before_promotion() -> None
 def test_a_failover_gets_a_higher_term_than_an_earlier_undone_one() -> None:
     async def main() -> None:
         a, b = await pair(Faults())
-        await a.source.handlers["site.yield"](_by(b), Yield(term=2), b"")  # type: ignore[misc]
+        await a.source.handlers["site.yield"](_by(b), Demote(term=2), b"")  # type: ignore[misc]
         await retry_failover(a)
         await settle(a, b)
-        a.ask = b.ask = _down  # type: ignore[method-assign]
+        a.call = b.call = _down  # type: ignore[method-assign]
         await retry_failover(b, accept_loss=True)
-        assert b.standing.known.term > a.standing.known.term  # type: ignore[union-attr]
+        assert b.site_state.record.term > a.site_state.record.term  # type: ignore[union-attr]
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 

@@ -17,9 +17,9 @@ from cfs.core.meta import commands as shard_commands
 from cfs.core.meta.results import Shown
 from cfs.core.root.replication import SetReplication, set_replication
 from cfs.fs.meta.state.exporter import IDLE_S
-from cfs.fs.meta.state.moment import GONE, THERE
+from cfs.fs.meta.state.recovery_point import DELETED, PRESENT
 from cfs.fs.meta.state.snapshot import piece_of
-from cfs.fs.root.health.exposure import Observed
+from cfs.fs.root.health.replication_lag import Observed
 from cfs.fs.root.sites import follower as module
 from cfs.fs.root.sites.follower import Follower, Paused
 
@@ -58,8 +58,8 @@ class Site:
             ),
             shards=self, all_shards=None, vault=None, connect=None,
             data=(None, None, self.ready), worker=SimpleNamespace(last_error=""), invite=None,
-            standing=SimpleNamespace(observed=Observed(), replication=lambda: self),
-            room=lambda: None,
+            site_state=SimpleNamespace(observed=Observed(), replication=lambda: self),
+            capacity=lambda: None,
         )  # type: ignore[arg-type]  # fmt: skip
 
     async def ready(self) -> None:
@@ -68,7 +68,7 @@ class Site:
     async def command(self, group: int, command: Any, *, timeout_s: float) -> Shown:
         del timeout_s
         await trio.lowlevel.checkpoint()
-        if isinstance(command, shard_commands.Unstage) or command.anew:
+        if isinstance(command, shard_commands.Unstage) or command.reset:
             self.staged[group] = {}
         if isinstance(command, shard_commands.Stage):
             self.staged[group].update(command.records)
@@ -106,9 +106,11 @@ def test_a_fully_staged_shard_fetches_only_later_changes(
         site = Site(monkeypatch)
         lost = Corrupt("a node died")
         with pytest.raises(Corrupt):
-            await site.bring(5, [{b"i1": THERE + b"old", b"i2": THERE + b"two"}, lost])
+            await site.bring(5, [{b"i1": PRESENT + b"old", b"i2": PRESENT + b"two"}, lost])
         site.breaks = 3  # the link is down for a while
-        await site.bring(6, [{b"i1": THERE + b"new", b"i2": GONE}, {b"i3": THERE + b"three"}])
+        await site.bring(
+            6, [{b"i1": PRESENT + b"new", b"i2": DELETED}, {b"i3": PRESENT + b"three"}]
+        )
         assert site.requests == [(1, 1), (2, 1), (1, 5), (2, 1)]
         assert site.staged == {1: {b"i1": b"new", b"i2": b""}, 2: {b"i3": b"three"}}
         await site.bring(7, [{}, {}], moment=6)  # recovery point 6 is published by now
@@ -124,13 +126,13 @@ def test_data_collected_during_a_pass_arrives_with_the_next_recovery_point(
     async def main() -> None:
         site = Site(monkeypatch)
         monkeypatch.setattr(Pages, "gone", frozenset({b"old"}))
-        await site.bring(5, [{b"e1": THERE + b"old"}, {}])
+        await site.bring(5, [{b"e1": PRESENT + b"old"}, {}])
         assert site.follower._lacking == {0: {b"e1"}, 1: set()}
-        await site.bring(6, [{b"e1": THERE + b"new"}, {}])
+        await site.bring(6, [{b"e1": PRESENT + b"new"}, {}])
         assert not any(site.follower._lacking.values())
         assert site.staged[1] == {b"e1": b"new"}
 
-        await site.bring(7, [{b"e1": THERE + b"old"}, {}], moment=6)
+        await site.bring(7, [{b"e1": PRESENT + b"old"}, {}], moment=6)
         with pytest.raises(Corrupt, match="a node died"):  # the page stays missing
             await site.bring(8, [Corrupt("a node died"), {}], moment=6)
         with pytest.raises(Corrupt, match="cannot be read at the other site"):  # page unchanged
@@ -147,7 +149,7 @@ def test_the_rate_limit_holds_across_passes_and_a_pause_ends_the_wait(
     async def main() -> None:
         site = Site(monkeypatch)
         set_replication(site.state, SetReplication(rate=1000))
-        pieces = [{b"i1": THERE + bytes(10_000)}] * 2
+        pieces = [{b"i1": PRESENT + bytes(10_000)}] * 2
         for number in (5, 6, 7):
             await site.bring(number, pieces)
         assert 50 <= trio.current_time() < 52  # the last of six pieces is a burst

@@ -1,0 +1,87 @@
+"""Opens the backup destination named on the command line: a directory or an S3 URL."""
+
+from __future__ import annotations
+
+import os
+import re
+from configparser import ConfigParser
+from configparser import Error as ParseError
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from cfs.fs.backup.directory import Directory
+from cfs.fs.backup.port import Objects
+from cfs.fs.node.configuration import ConfigurationError, S3Section
+from cfs.fs.node.saved_text import read_secret
+
+_FOREIGN = re.compile(r"[A-Za-z][\w.+-]*:")
+"""Matches a URL scheme or a `host:` prefix."""
+
+Endpoint = Annotated[
+    str, typer.Option("--s3-endpoint", help="URL of the S3 service. Default: AWS.")
+]
+Region = Annotated[str, typer.Option("--s3-region", help="Region of the bucket.")]
+Credentials = Annotated[
+    Path | None,
+    typer.Option("--s3-credentials", help="AWS credentials file. Default: ~/.aws/credentials."),
+]
+
+
+def open_store(
+    place: str, endpoint: str = "", region: str = "", credentials: Path | None = None,
+    section: S3Section | None = None,
+) -> Objects:  # fmt: skip
+    """Open a backup destination, taking omitted options from the `[s3]` configuration.
+
+    The environment only supplies the endpoint, and only if neither of those sets one.
+    """
+    if not place.startswith("s3://"):
+        if _FOREIGN.match(place) and not Path(place).exists():
+            raise ConfigurationError(
+                f"{place} is neither a directory nor s3://BUCKET/PREFIX; the address of an S3 "
+                "service is given by --s3-endpoint"
+            )
+        return Directory(Path(place))
+    from cfs.fs.backup.s3 import Account, Bucket  # noqa: PLC0415 - 5 MB that few commands need
+
+    configured = section or S3Section()
+    bucket, _, prefix = place.removeprefix("s3://").partition("/")
+    if not bucket:
+        raise ConfigurationError(f"{place} names no bucket; write s3://BUCKET/PREFIX")
+    file = credentials or Path(configured.credentials or "~/.aws/credentials").expanduser()
+    read = _credentials(file)
+    account = Account(
+        endpoint=endpoint or configured.endpoint or _endpoint_from_environment(),
+        region=region or configured.region,
+        key_id=read["aws_access_key_id"],
+        secret=read["aws_secret_access_key"],
+        token=read.get("aws_session_token", ""),
+    )
+    return Bucket(bucket, prefix.strip("/"), account)
+
+
+def _endpoint_from_environment() -> str:
+    """Return the S3 endpoint from the standard AWS variables, and print a notice if set."""
+    for variable in ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"):
+        if endpoint := os.environ.get(variable):
+            typer.echo(f"the S3 service is {endpoint}, set by {variable}", err=True)
+            return endpoint
+    return ""
+
+
+def _credentials(file: Path) -> dict[str, str]:
+    parser = ConfigParser(interpolation=None, default_section="")
+    message = (
+        f"{file} holds no credentials: it needs a section [default] with aws_access_key_id and "
+        "aws_secret_access_key; name another with --s3-credentials"
+    )
+    try:
+        parser.read_string(read_secret(file.read_bytes()))
+        values = dict(parser["default"])
+    except (OSError, KeyError, ParseError):
+        raise ConfigurationError(message) from None  # the original error may quote the secret
+    if not {"aws_access_key_id", "aws_secret_access_key"} <= set(values):
+        raise ConfigurationError(message)
+    return values

@@ -1,0 +1,106 @@
+"""Sends a single request to the root leader, using the identity in a node directory."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
+import typer
+
+from cfs.core.errors import Malformed, Refused
+
+if TYPE_CHECKING:
+    from cfs.core.api import admin
+
+_T = TypeVar("_T")
+
+CALL_TIMEOUT_S = 20.0
+_UNKNOWN = ("there is no command", " takes no ")
+"""Error text with which a root leader of any release rejects a newer command or argument."""
+
+
+def stored_path(path: str) -> str:
+    r"""Return a path as the cluster stores it, with non-UTF-8 bytes escaped as `\xff`."""
+    return os.fsencode(path).decode(errors="backslashreplace")
+
+
+def call_root(
+    directory: Path, method: str, request: Any, *, timeout_s: float = CALL_TIMEOUT_S
+) -> Any:
+    """Connect to the root leader, call one method and return the reply. Raises CfsError."""
+    try:
+        msgspec.msgpack.encode(request)
+    except UnicodeEncodeError as error:
+        raise Refused(
+            f"{error.object}: this name is not valid UTF-8, which cluster requests "
+            "require; specify its parent directory, or rename it"
+        ) from None
+    # These imports take half a second, and shell completion and --help do not need them.
+    from cfs.cli import quorum_probe  # noqa: PLC0415
+    from cfs.fs.node.process import Process  # noqa: PLC0415
+    from cfs.net.tasks import open_tasks  # noqa: PLC0415
+
+    async def run() -> Any:
+        process = Process(directory)
+        async with open_tasks() as nursery:
+            await nursery.start(process.pool.run)
+            try:
+                reply = await quorum_probe.call_leader(
+                    process, method, request, timeout_s=timeout_s
+                )
+            except Refused as error:
+                if method == "root.admin" and "may not call" in str(error):
+                    raise Refused(
+                        f"{directory} belongs to the {process.member.role} "
+                        f"{process.member.name}, which may not do this; specify an "
+                        "administrator's directory with --dir"
+                    ) from error
+                raise
+            except Malformed as error:
+                if method == "root.admin" and any(fragment in str(error) for fragment in _UNKNOWN):
+                    raise Refused(
+                        "the root leader runs older software that does not support "
+                        "this command: upgrade the metadata nodes first (cfs status "
+                        "lists them)"
+                    ) from error
+                raise
+            await process.view.settle()
+            nursery.cancel_scope.cancel()
+            return reply
+
+    return run_once(run)
+
+
+def call_admin(
+    directory: Path, command: admin.Request[admin.A], *, timeout_s: float = CALL_TIMEOUT_S
+) -> admin.A:
+    """Send an administrative command to the root leader and return the typed reply."""
+    from cfs.core.api import admin  # noqa: PLC0415 - slow, and `cfs status` does not need it
+
+    reply = call_root(directory, "root.admin", admin.pack(command), timeout_s=timeout_s)
+    return admin.unpack(command, reply)
+
+
+def run_once(main: Callable[..., Awaitable[_T]], *arguments: Any) -> _T:
+    """Run a trio program, and raise Ctrl-C as a plain KeyboardInterrupt instead of a group."""
+    import trio  # noqa: PLC0415 - slow import
+
+    try:
+        return trio.run(main, *arguments)
+    except BaseExceptionGroup as group:
+        if group.subgroup(KeyboardInterrupt) is None:
+            raise
+        raise KeyboardInterrupt from None
+
+
+@contextmanager
+def until_interrupted() -> Iterator[None]:
+    """Treat Ctrl-C as a successful exit, for commands that run until interrupted."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        raise typer.Exit(0) from None

@@ -1,0 +1,55 @@
+"""Starts and follows the tree copy job of `cfs snapshot restore` and `cfs clone`.
+
+The request goes through the mount, so the caller needs only ordinary file permissions. The job runs
+in the cluster, and the command only watches it.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Annotated
+
+import typer
+
+from cfs.cli.calls import stored_path
+from cfs.cli.commands.jobs import follow_on
+from cfs.cli.mount_control import open_control
+from cfs.cli.mounted import MountedPath
+from cfs.cli.output.report import report
+from cfs.fs.gateway.fuse.orders import ControlRequest
+from cfs.fs.node.quantity import parse_rate
+
+Rate = Annotated[
+    str,
+    typer.Option("--max-rate", help="Limit on metadata written per second; 1M is about 250 files."),
+]
+
+
+def run_copy_job(
+    source: str, target: MountedPath, *, restore: bool, remove: bool, rate: str, as_json: bool,
+    detach: bool,
+) -> None:  # fmt: skip
+    """Start a tree copy job, or attach to the running one, and follow it. Raises Refused.
+
+    `source`: a path from the mount's root.
+    """
+    name = b"" if target.path == target.root else os.fsencode(target.path.name)
+    directory = target.path.parent if name else target.path
+    if not os.access(directory, os.R_OK) and target.path.is_dir():
+        directory, name = target.path, b""
+    request = ControlRequest(
+        source=os.fsencode(source), name=name,
+        path=stored_path(target.inside), restore=restore, remove=remove,
+        rate=parse_rate(rate) if rate else None,
+    )  # fmt: skip
+    with open_control(directory) as mount:
+        mount.flush()
+        number = mount.call(request)["id"]
+        if not detach:
+            follow_on(mount, number, as_json=as_json)
+        else:
+            message = (
+                f"job {number} started; follow it with: cfs admin job attach {number} --on "
+                f"{directory}"
+            )
+            report("started", message, as_json=as_json, id=number)

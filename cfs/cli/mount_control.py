@@ -1,0 +1,80 @@
+"""Sends control requests (`cfs.fs.gateway.fuse.orders`) to a mount, with either FUSE binding."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import fcntl
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from cfs.core.errors import Refused
+from cfs.fs.gateway.fuse.orders import ATTRIBUTE, ControlRequest
+
+
+class MountControl:
+    """An open directory on a mount, through which control requests reach the mount daemon."""
+
+    def __init__(self, directory: Path, descriptor: int) -> None:
+        self.directory = directory
+        self._descriptor = descriptor
+
+    def flush(self) -> None:
+        """Write the kernel's dirty pages to the mount daemon."""
+        ctypes.CDLL(None).syncfs(self._descriptor)
+
+    def sync(self) -> None:
+        """Make all changes on the mount durable. Raises Refused, OSError."""
+        from cfs.fs.gateway.fuse.kernel.controls import SYNC  # noqa: PLC0415 - imports the client
+
+        self.flush()
+        try:
+            fcntl.ioctl(self._descriptor, SYNC)
+        except OSError as error:
+            if error.errno != errno.ENOTTY:
+                raise
+            self.call(ControlRequest(sync=True))
+
+    def call(self, order: ControlRequest) -> dict[str, Any]:
+        """Send a control request to the mount daemon and return the reply. Raises Refused."""
+        from cfs.fs.gateway.fuse.kernel.controls import ORDER, pack, unpack  # noqa: PLC0415 - slow import
+
+        body = msgspec.msgpack.encode(order)
+        buffer = bytearray(pack(body))
+        try:
+            try:
+                fcntl.ioctl(self._descriptor, ORDER, buffer)
+                encoded = unpack(bytes(buffer))
+            except OSError as error:
+                if error.errno != errno.ENOTTY:
+                    raise
+                os.setxattr(self._descriptor, ATTRIBUTE, body)
+                encoded = os.getxattr(self._descriptor, ATTRIBUTE)
+        except OSError as error:
+            if error.errno in {errno.EOPNOTSUPP, errno.ENODATA}:
+                raise Refused(
+                    f"{self.directory} is not on a mount of CFS; see 'cfs mount'"
+                ) from error
+            raise Refused(f"{self.directory}: {error.strerror}") from error
+        reply: dict[str, Any] = msgspec.msgpack.decode(encoded)
+        if "error" in reply:
+            raise Refused(reply["error"])
+        return reply
+
+
+@contextmanager
+def open_control(directory: Path) -> Iterator[MountControl]:
+    """Open a directory on a mount for control requests. Raises Refused."""
+    try:
+        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    except OSError as error:
+        raise Refused(f"{directory}: {error.strerror}") from error
+    try:
+        yield MountControl(directory, descriptor)
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,90 @@
+"""The receive buffer that lets large writes reach storage without being copied.
+
+A gateway reads each request directly into `free_area`. If the write path retains the data (`keep`),
+the next request is received directly after it. Consecutive writes are thus contiguous in memory,
+and a stream is chunked where the kernel put it.
+
+Slabs total at most `bytes_max`, and a slab lives as long as any slice of it. Beyond the limit
+nothing is retained and the writer copies. Unreferenced slabs are reused, because fresh memory costs
+more than a copy. `trim` frees idle slabs.
+"""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import dataclass
+
+SLAB_BYTES = 8 << 20
+ZERO_COPY_BYTES_MIN = 64 << 10
+"""Writes below this size are copied: that is cheap, and they must not pin whole slabs."""
+
+
+@dataclass(frozen=True, slots=True)
+class SlabSlice:
+    """Bytes `[start, stop)` of a receive slab, owned by the holder of this object."""
+
+    slab: memoryview
+    start: int
+    stop: int
+
+    def __len__(self) -> int:
+        return self.stop - self.start
+
+    def first(self, count: int) -> SlabSlice:
+        """Return the first `count` bytes of the slice."""
+        return SlabSlice(self.slab, self.start, self.start + count)
+
+    @property
+    def view(self) -> memoryview:
+        """The slice as a memoryview."""
+        return self.slab[self.start : self.stop]
+
+
+class ReceiveBuffer:
+    """A client's receive slabs; `free_area` is the free area for the next request."""
+
+    def __init__(self, *, request_bytes: int, bytes_max: int) -> None:
+        assert request_bytes <= SLAB_BYTES
+        self._request_bytes = request_bytes
+        self._slabs_max = max(1, bytes_max // SLAB_BYTES)
+        self._slabs = [bytearray(SLAB_BYTES)]
+        self._idle_count = self._count(0)
+        self._at = 0
+        self._slab = memoryview(self._slabs[0])
+        self.free_area = self._slab[:request_bytes]
+
+    def keep(self, count: int) -> SlabSlice | None:
+        """Take ownership of the first `count` received bytes; None if they must be copied."""
+        if count < ZERO_COPY_BYTES_MIN:
+            return None
+        slab, start = self._slab, self._at
+        stop = start + count
+        if stop + self._request_bytes > SLAB_BYTES:
+            next_slab = self._next_slab()
+            if next_slab is None:
+                return None
+            self._slab = next_slab
+            self._at = 0
+        else:
+            self._at = stop
+        self.free_area = self._slab[self._at : self._at + self._request_bytes]
+        return SlabSlice(slab, start, stop)
+
+    def trim(self) -> None:
+        """Free the unreferenced slabs."""
+        for index in range(len(self._slabs) - 1, -1, -1):
+            if self._count(index) == self._idle_count:
+                del self._slabs[index]
+
+    def _next_slab(self) -> memoryview | None:
+        for index in range(len(self._slabs)):
+            if self._count(index) == self._idle_count:
+                return memoryview(self._slabs[index])
+        if len(self._slabs) >= self._slabs_max:
+            return None
+        self._slabs.append(bytearray(SLAB_BYTES))
+        return memoryview(self._slabs[-1])
+
+    def _count(self, index: int) -> int:
+        """Count the references to a slab: every view holds one, through the buffer it shares."""
+        return sys.getrefcount(self._slabs[index])

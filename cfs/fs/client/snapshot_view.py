@@ -1,0 +1,270 @@
+"""Read-only access to the directory entries, attributes and extents in snapshots.
+
+Every directory has an unlisted `.snapshots` entry that contains, by name, each snapshot that
+includes the directory. Snapshots are immutable, so their metadata is cached without leases, up to a
+limit. The list of snapshots is fetched from the root leader on each access to `.snapshots`. Access
+to a deleted snapshot fails with ESTALE.
+"""
+
+from __future__ import annotations
+
+import errno
+import stat
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+import trio
+
+from cfs.core.api import meta
+from cfs.core.api.meta import Attr, Extent, Lookup
+from cfs.core.api.snapshots import FAILBACK_PREFIX, GetSnapshots, GetSnapshotsReply, Snapshot
+from cfs.core.errors import FsError
+from cfs.core.ids import ROOT_GROUP, ROOT_INO, Ino, group_of, shard_of
+from cfs.fs.client.inodes.inode import Inode
+from cfs.fs.client.listing import Listed
+from cfs.fs.client.numbers import live_ino, slot_of, slot_of_epoch, snapshot_ino
+from cfs.fs.client.shards.router import Router
+
+ATTRS_MAX = 32_768
+NAMES_MAX = 65_536
+LAYOUT_BYTES = 64 << 20
+"""Length of the file range covered by one layout request."""
+DEPTH_MAX = 4096
+
+
+class SnapshotFile:
+    """An open file in a snapshot; stands in for `File`."""
+
+    error = None
+    error_count = 0
+    unclean = False
+    opens = 1
+    pinned = False
+
+    def __init__(self, ino: int) -> None:
+        self.ino = ino
+        self.inode = Inode(ino)
+        self.tiles: list[Extent] = []
+        self.start = self.stop = 0
+        self.layout_lock = trio.Lock()
+        self.next_offset = 0
+
+
+class SnapshotView:
+    """Reads and caches snapshot metadata for one client."""
+
+    def __init__(self, router: Router, deadline: Callable[[], float]) -> None:
+        self._router = router
+        self._deadline = deadline
+        self._site = router.site
+        self._epochs: dict[int, int] = {}
+        self._attrs: dict[int, Attr] = {}
+        self._names: dict[tuple[int, bytes], int] = {}
+        self._inside: dict[tuple[int, int], bool] = {}
+
+    # --- snapshots
+
+    async def snapshots(self) -> tuple[Snapshot, ...]:
+        """Fetch the current list of snapshots."""
+        reply: GetSnapshotsReply = await self._router.call(
+            ROOT_GROUP, "root.snapshots", GetSnapshots(), deadline=self._deadline()
+        )
+        epochs = {slot_of_epoch(s.epoch): s.epoch for s in reply.snapshots}
+        if any(epochs.get(slot, epoch) != epoch for slot, epoch in self._epochs.items()):
+            self._attrs.clear()  # a slot was reused
+            self._names.clear()
+            self._inside.clear()
+        self._epochs = epochs
+        return reply.snapshots
+
+    async def epoch(self, number: int) -> int:
+        """Return the epoch of the snapshot that an inode number belongs to. Raises ESTALE."""
+        slot = slot_of(number)
+        if slot not in self._epochs:
+            await self.snapshots()
+        if slot not in self._epochs:
+            raise FsError(errno.ESTALE, "the snapshot has been deleted")
+        return self._epochs[slot]
+
+    # --- names and attributes
+
+    def snapdir_attr(self, directory: Attr) -> Attr:
+        """Return the attributes of a live directory's `.snapshots` entry."""
+        return msgspec.structs.replace(
+            directory,
+            ino=snapshot_ino(0, directory.ino),
+            mode=stat.S_IFDIR | 0o555,
+            nlink=2,
+            size=0,
+            allocated=0,
+            parent=directory.ino,
+        )
+
+    async def attr(self, number: int) -> Attr:
+        """Return the attributes of an inode in a snapshot. Raises ENOENT, ESTALE."""
+        cached = self._attrs.get(number)
+        if cached is not None:
+            return cached
+        request = meta.GetAttr(shard=0, session=0, ino=0)
+        reply: meta.GetAttrReply = await self._call("meta.getattr", number, request)
+        return self._cache_attr(slot_of(number), reply.attr)
+
+    async def lookup(self, parent: int, name: bytes) -> Attr:
+        """Find a name in a snapshot, or a snapshot in `.snapshots`. Raises ENOENT."""
+        if not slot_of(parent):
+            return await self._lookup_snapshot(parent, name)
+        number = self._names.get((parent, name))
+        if number is None:
+            request = Lookup(shard=0, session=0, parent=0, name=name, lease=False)
+            reply: meta.LookupReply = await self._call("meta.lookup", parent, request)
+            if reply.entry is None:
+                raise FsError(errno.ENOENT)
+            slot = slot_of(parent)
+            number = snapshot_ino(slot, reply.entry.ino)
+            self._cache_name(parent, name, number)
+            if reply.entry.attr is not None:
+                return self._cache_attr(slot, reply.entry.attr)
+        return await self.attr(number)
+
+    async def listing(self, number: int, cookie: int, limit: int) -> list[Listed]:
+        """List a directory of a snapshot, or the snapshots in `.snapshots`."""
+        if not slot_of(number):
+            return await self._list_snapshots(number, cookie, limit)
+        request = meta.ReadDir(shard=0, session=0, ino=0, cookie=cookie, limit=limit, lease=False)
+        reply: meta.ReadDirReply = await self._call("meta.readdir", number, request)
+        slot = slot_of(number)
+        page: list[Listed] = []
+        for entry in reply.entries:
+            ino = snapshot_ino(slot, entry.ino)
+            self._cache_name(number, entry.name, ino)
+            attr = self._cache_attr(slot, entry.attr) if entry.attr else await self.attr(ino)
+            page.append(Listed(entry.name, ino, entry.kind, entry.cookie, attr))
+        return page
+
+    async def xattr(self, number: int, name: bytes) -> bytes:
+        """Return an extended attribute of an inode in a snapshot. Raises ENODATA."""
+        if not slot_of(number):
+            raise FsError(errno.ENODATA)
+        request = meta.GetXattr(shard=0, session=0, ino=0, name=name)
+        reply: meta.XattrReply = await self._call("meta.getxattr", number, request)
+        return reply.value
+
+    async def xattr_names(self, number: int) -> frozenset[bytes]:
+        """Return the xattr names of an inode in a snapshot."""
+        if not slot_of(number):
+            return frozenset()
+        request = meta.ListXattr(shard=0, session=0, ino=0)
+        reply: meta.XattrReply = await self._call("meta.listxattr", number, request)
+        return frozenset(reply.names)
+
+    # --- extents
+
+    async def tiles(self, file: SnapshotFile, offset: int, stop: int) -> list[Extent]:
+        """Return the untrimmed extents that overlap a range within the file."""
+        async with file.layout_lock:  # kernel readahead sends concurrent reads of one layout
+            if not file.start <= offset < stop <= file.stop:
+                file.tiles, file.stop = await self._tiles(file.ino, offset, stop)
+                file.start = offset
+        return [t for t in file.tiles if t.offset < stop and t.offset + t.length > offset]
+
+    async def _tiles(self, number: int, offset: int, stop: int) -> tuple[list[Extent], int]:
+        """Fetch extents covering at least `[offset, stop)`; return them and their end offset."""
+        end = offset + max(stop - offset, LAYOUT_BYTES)
+        tiles: list[Extent] = []
+        at = offset
+        while at < stop:
+            request = meta.Layout(shard=0, session=0, ino=0, offset=at, length=end - at)
+            reply: meta.LayoutReply = await self._call("meta.layout", number, request)
+            covered = tiles[-1].offset + tiles[-1].length if tiles else 0
+            tiles += [e for e in reply.extents if e.offset >= covered]
+            at = max(reply.end, at + 1)
+        return tiles, at
+
+    async def layout(self, number: int, request: meta.Layout) -> meta.LayoutReply:
+        """Send a layout request, filling in the shard, inode and snapshot."""
+        reply: meta.LayoutReply = await self._call("meta.layout", number, request)
+        return reply
+
+    def live_ino(self, number: int) -> int:
+        """Return the live inode number that corresponds to a snapshot inode number."""
+        return live_ino(number, self._site())
+
+    # --- internals
+
+    async def _call(self, method: str, number: int, request: Any) -> Any:
+        ino = live_ino(number, self._site())
+        shard = shard_of(Ino(ino))
+        fields = {"shard": shard, "snapshot": await self.epoch(number)}
+        fields["parent" if isinstance(request, Lookup) else "ino"] = ino
+        request = msgspec.structs.replace(request, **fields)
+        return await self._router.call(group_of(shard), method, request, deadline=self._deadline())
+
+    async def _lookup_snapshot(self, snapdir: int, name: bytes) -> Attr:
+        for snapshot in await self.snapshots():
+            if snapshot.name.encode() == name:
+                attr = await self._directory_in(snapdir, snapshot)
+                if attr is not None:
+                    return attr
+        raise FsError(errno.ENOENT)
+
+    async def _list_snapshots(self, snapdir: int, cookie: int, limit: int) -> list[Listed]:
+        page: list[Listed] = []
+        for snapshot in await self.snapshots():
+            at = snapshot.epoch + 2  # above the cookies of `.` and `..`
+            if at <= cookie or len(page) >= limit:
+                continue
+            attr = await self._directory_in(snapdir, snapshot)
+            if attr is not None:
+                page.append(Listed(snapshot.name.encode(), attr.ino, stat.S_IFDIR, at, attr))
+        return page
+
+    async def _directory_in(self, snapdir: int, snapshot: Snapshot) -> Attr | None:
+        """Return a snapshot's version of the parent of `.snapshots`, if the snapshot has it."""
+        ino = live_ino(snapdir, self._site())
+        if ino == ROOT_INO and snapshot.path == "/" and snapshot.name.startswith(FAILBACK_PREFIX):
+            ino = snapshot.scope
+        number = snapshot_ino(slot_of_epoch(snapshot.epoch), ino)
+        try:
+            attr = await self.attr(number)
+            if not await self._within(number, snapshot.scope):
+                return None
+        except FsError as error:
+            if error.errno not in {errno.ENOENT, errno.ESTALE}:
+                raise
+            return None
+        return attr if attr.nlink else None
+
+    async def _within(self, number: int, scope: int) -> bool:
+        """Return whether a directory is below `scope` in its snapshot."""
+        if scope == ROOT_INO:
+            return True
+        cached = self._inside.get((number, scope))
+        if cached is not None:
+            return cached
+        inside, at = False, number
+        for _ in range(DEPTH_MAX):
+            ino = live_ino(at, self._site())
+            inside = ino == scope
+            if inside or ino == ROOT_INO:
+                break
+            at = (await self.attr(at)).parent
+        if len(self._inside) >= NAMES_MAX:
+            self._inside.clear()
+        self._inside[number, scope] = inside
+        return inside
+
+    def _cache_attr(self, slot: int, attr: Attr) -> Attr:
+        number = snapshot_ino(slot, attr.ino)
+        mapped = msgspec.structs.replace(
+            attr, ino=number, parent=snapshot_ino(slot, attr.parent) if attr.parent else 0
+        )
+        if len(self._attrs) >= ATTRS_MAX:
+            self._attrs.pop(next(iter(self._attrs)))
+        self._attrs[number] = mapped
+        return mapped
+
+    def _cache_name(self, parent: int, name: bytes, number: int) -> None:
+        if len(self._names) >= NAMES_MAX:
+            self._names.pop(next(iter(self._names)))
+        self._names[parent, name] = number

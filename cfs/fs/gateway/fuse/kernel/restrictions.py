@@ -1,0 +1,89 @@
+"""Restricted mounts: read-only, or confined to a subdirectory.
+
+Both wrap the dispatch table of `operations`, so unrestricted mounts have no overhead.
+
+A subdirectory mount has that directory as its root, FUSE node 1. It serves only nodes that the
+kernel has looked up by name, so no inode number leads outside. File handles (EXPORT_SUPPORT) are
+inode numbers and are therefore disabled. As with a bind mount, an inode that is moved out of the
+directory while the kernel knows it stays reachable through open descriptors.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+
+from cfs.core.errors import FsError
+from cfs.core.meta.entries import DOTS
+from cfs.fs.gateway.fuse.callers import ROOT_NODE
+from cfs.fs.gateway.fuse.kernel.controls import ORDER
+from cfs.fs.gateway.fuse.kernel.file_flags import SETTERS
+from cfs.fs.gateway.fuse.kernel.message import Request
+from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
+from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult
+from cfs.fs.gateway.fuse.known_inodes import Inodes
+
+_CHANGES = (
+    Opcode.SETATTR, Opcode.SYMLINK, Opcode.MKNOD, Opcode.MKDIR, Opcode.UNLINK, Opcode.RMDIR,
+    Opcode.RENAME, Opcode.RENAME2, Opcode.LINK, Opcode.WRITE, Opcode.SETXATTR, Opcode.REMOVEXATTR,
+    Opcode.CREATE, Opcode.TMPFILE, Opcode.FALLOCATE, Opcode.COPY_FILE_RANGE,
+    Opcode.COPY_FILE_RANGE_64,
+)  # fmt: skip
+_WITH_NODE = frozenset({Opcode.LINK, Opcode.RENAME, Opcode.RENAME2})
+"""FUSE requests whose body begins with a second node id."""
+_FREE = frozenset({Opcode.FORGET, Opcode.BATCH_FORGET})
+
+
+def read_only(table: dict[int, Handler]) -> dict[int, Handler]:
+    """Wrap a dispatch table to fail every change with EROFS, even after a remount."""
+
+    def refuse(request: Request) -> HandlerResult:
+        del request
+        raise FsError(errno.EROFS)
+
+    opens = table[Opcode.OPEN]
+
+    def open_to_read(request: Request) -> HandlerResult:
+        flags = request.fields[0]
+        if flags & os.O_ACCMODE != os.O_RDONLY or flags & os.O_TRUNC:
+            raise FsError(errno.EROFS)
+        return opens(request)
+
+    controls = table[Opcode.IOCTL]
+
+    def control(request: Request) -> HandlerResult:
+        if request.fields[2] == ORDER or request.fields[2] in SETTERS:
+            raise FsError(errno.EROFS)
+        return controls(request)
+
+    return {
+        **table, **dict.fromkeys(_CHANGES, refuse), Opcode.OPEN: open_to_read,
+        Opcode.IOCTL: control,
+    }  # fmt: skip
+
+
+def confined(table: dict[int, Handler], root: int, inodes: Inodes) -> dict[int, Handler]:
+    """Wrap a dispatch table to expose only the subtree under the directory `root`."""
+    return {
+        opcode: handler if opcode in _FREE else _confine(opcode, handler, root, inodes)
+        for opcode, handler in table.items()
+    }
+
+
+def _confine(opcode: int, handler: Handler, root: int, inodes: Inodes) -> Handler:
+    def inner(node: int) -> int:
+        if node == ROOT_NODE:
+            return root
+        if not inodes.is_cached(node):
+            raise FsError(errno.ESTALE)
+        return node
+
+    def confine(request: Request) -> HandlerResult:
+        request.node = inner(request.node)
+        if opcode in _WITH_NODE:
+            request.fields = (inner(request.fields[0]), *request.fields[1:])
+        elif opcode == Opcode.LOOKUP and request.names[0] in DOTS:
+            raise FsError(errno.ESTALE)
+        return handler(request)
+
+    return confine

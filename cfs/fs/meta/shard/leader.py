@@ -1,0 +1,522 @@
+"""The shard leader: lease handling around a replicated state machine.
+
+A mutation goes through five stages, whose order keeps caches coherent:
+
+1. *latch* the directory entries it touches, then the inodes (`latch`);
+2. mark those inodes *pending*, so that no other session is granted a lease on them;
+3. *recall* other sessions' conflicting leases (`recalls`), and wait until each has replied, or its
+   lease has run out and the session is expired in the log;
+4. *propose*, and wait until applied;
+5. clear the marks, release the latches, reply.
+
+A read never waits for stage 3 of another session's mutation: it is served from the earlier state,
+without a lease. It does wait for another session's WRITE lease to be recalled, and for a
+cross-shard transaction that locks the records it reads.
+
+A new leader does not know the READ leases. Mutations wait until every session in the replicated
+state has reasserted its leases, or a lease term has passed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from typing import Any, TypeVar
+
+import structlog
+import trio
+
+from cfs.core import levels
+from cfs.core.api import meta
+from cfs.core.api.cluster import Role
+from cfs.core.api.meta import Held, Lease
+from cfs.core.errors import (
+    CfsError,
+    Corrupt,
+    NotLeader,
+    Refused,
+    Retryable,
+    SessionExpired,
+    Unavailable,
+)
+from cfs.core.meta import commands, mirror, quota, read
+from cfs.core.meta.intents import Phase
+from cfs.core.meta.trash import is_enabled
+from cfs.fs.meta.journal.replayer import Replayer, ended_by
+from cfs.fs.meta.leases.latch import Latches
+from cfs.fs.meta.leases.leases import FORGET_S, TERM_MS, LeaseTable, Session, not_owned
+from cfs.fs.meta.leases.lock_graph import DeadlockDetector
+from cfs.fs.meta.leases.lock_queue import LockQueue
+from cfs.fs.meta.leases.recalls import Recalls
+from cfs.fs.meta.replicas.host import Group
+from cfs.fs.meta.shard.freezer import Freezer
+from cfs.fs.meta.shard.quota_share import QuotaShares
+from cfs.fs.meta.shard.read_barrier import ReadBarrier
+from cfs.net.accounts import BOUNDS
+from cfs.net.ports import WallClock
+from cfs.net.tasks import try_start
+
+_LOG = structlog.get_logger()
+_T = TypeVar("_T")
+
+ORPHANS_MAX = 1 << 20
+LINGER_S = 3.0
+"""How long an unlinked inode is kept: longer than a busy client takes from lookup to use."""
+LINGERING_MAX = 4096
+FREE_S = 0.05
+"""How long a request waits for speculative recalls before using the inodes that are free."""
+
+Resolve = Callable[[bytes, int, int], Awaitable[None]]
+Belongs = Callable[[int, str, str], bool]
+"""Checks whether a session number may belong to the member with this role and name."""
+
+
+class MustWaitError(Exception):
+    """A read cannot be answered yet: recall WRITE leases, wait for a transaction or an event."""
+
+    def __init__(
+        self,
+        inos: Sequence[int] = (),
+        lock: tuple[bytes, int] | None = None,
+        event: trio.Event | None = None,
+    ) -> None:
+        super().__init__()
+        self.inos = inos
+        self.lock = lock
+        self.event = event
+
+
+class ShardLeader:
+    """Serves a shard for one term of this node's leadership."""
+
+    def __init__(
+        self, *, shard: int, group: Group, clock: WallClock, resolve: Resolve,
+        belongs: Belongs = lambda _session, _role, _name: True,
+        level: Callable[[], int] = lambda: levels.OLDEST,
+    ) -> None:  # fmt: skip
+        """`level` returns the cluster's feature level, as far as this node knows."""
+        self._belongs = belongs
+        self.shard = shard
+        self.group = group
+        self.term = group.term
+        self.table = LeaseTable()
+        self.latches = Latches()
+        self.recalls = Recalls(
+            shard=shard,
+            group=group,
+            table=self.table,
+            propose=self.propose,
+            outliving=self.outliving,
+            on_unpinned=self.wake_reaper,
+        )
+        self.locks = LockQueue(group=group, table=self.table, recalls=self.recalls)
+        self.freezer = Freezer(group=group, recalls=self.recalls, propose=self.propose)
+        self.replayer = Replayer(group, self._propose)
+        self.quota_shares = QuotaShares(shard=shard, group=group)
+        self.barrier = ReadBarrier(closed=mirror.showing(group.state))
+        self.deadlock_detector = DeadlockDetector()
+        """The cross-shard deadlock detector; used only on shard 0."""
+        self.orphans: set[int] = set()
+        """Unlinked inodes, to be reclaimed once no session pins them."""
+        self.lingering: dict[int, float] = {}
+        """Recently unlinked inodes, and when each becomes one of `orphans`."""
+        self.reap = trio.Event()
+        self._reaping: dict[int, trio.Event] = {}
+        self.open_parts: dict[bytes, tuple[int, ...]] = {}
+        """Prepared transactions: the inodes that are pending until they are finished."""
+        self.driving: dict[bytes, trio.Event] = {}
+        """The transactions that this leader is currently coordinating."""
+        self.driven = 0
+        """The count of transactions started in this term, which makes their ids unique."""
+        self.unlocked: dict[bytes, trio.Event] = {}
+        self._clock = clock
+        self._level = level
+        self._resolve = resolve
+        self._nursery: trio.Nursery | None = None
+        group.stopped = self.recalls.extend_deadlines
+        group.replayed = self.replayer.replayed
+        self._adopt()
+
+    def _adopt(self) -> None:
+        """Load orphans, sessions and prepared transactions from the replicated state."""
+        state = self.group.state
+        self.orphans.update(read.orphans(state, 0, ORPHANS_MAX))
+        self.table.unasserted = {s for s, record in read.sessions(state).items() if record.open}
+        for part in read.open_transactions(state):
+            if part.phase is Phase.PREPARED:
+                self.open_parts[part.txid] = part.inos
+                self.table.mark_pending(0, part.inos)
+
+    def end_lingering(self) -> None:
+        """Move the inodes that have lingered long enough, or are too many, to `orphans`."""
+        now = trio.current_time()
+        while self.lingering:
+            ino, until = next(iter(self.lingering.items()))
+            if until > now and len(self.lingering) <= LINGERING_MAX:
+                return
+            del self.lingering[ino]
+            self.orphans.add(ino)
+
+    async def run(self, *workers: Callable[[ShardLeader], Awaitable[None]]) -> None:
+        """Run this term's workers until cancelled."""
+        try:
+            async with trio.open_nursery() as nursery:
+                self._nursery = nursery
+                nursery.start_soon(self._expire_silent)
+                for worker in workers:
+                    nursery.start_soon(worker, self)
+        finally:
+            self._nursery = None
+
+    def background(self, function: Callable[..., Awaitable[None]], *args: Any) -> bool:
+        """Start a background task for this term; return False if the term has ended."""
+        return try_start(self._nursery, function, *args)
+
+    async def outliving(self, function: Callable[..., Awaitable[Any]], *args: Any) -> Any:
+        """Run a function to completion within this term, even if the caller is cancelled.
+
+        Returns its result or raises its error. Raises Unavailable if the term ends first.
+        """
+        done = trio.Event()
+        results: list[Any] = []
+        errors: list[Exception] = []
+
+        async def run() -> None:
+            try:
+                results.append(await function(*args))
+            except Exception as error:  # noqa: BLE001 - re-raised in the caller
+                errors.append(error)
+                if not isinstance(error, CfsError):
+                    _LOG.exception("background_failed", shard=self.shard)
+            finally:
+                done.set()
+
+        if self.background(run):
+            await done.wait()
+        for error in errors:
+            raise error
+        for result in results:
+            return result
+        raise Unavailable(f"this node no longer leads shard {self.shard}")
+
+    # --- proposing
+
+    async def propose(self, *batch: commands.Command) -> tuple[int, list[Any]]:
+        """Replicate commands as one entry; return (index, their results) once applied.
+
+        Journals that they could end are replayed first. Raises NotLeader, Unavailable (the outcome
+        is unknown).
+        """
+        session = ended_by(batch)
+        if session is None:
+            return await self._propose(*batch)
+        async with self.replayer.replayed(session):
+            return await self._propose(*batch)
+
+    async def _propose(self, *batch: commands.Command) -> tuple[int, list[Any]]:
+        entry = commands.Batch(self._clock.time_ns(), batch)
+        if self.group.level < levels.newest():
+            await self._ensure_level(levels.needed(entry))
+        if self.group.term != self.term:
+            raise NotLeader(f"the leader of shard {self.shard} changed", leader=self.group.leader)
+        result = await self.group.propose(commands.encode_batch(entry))
+        if any(type(command) is commands.ExpireSession for command in batch):
+            self.locks.changed()
+        return result
+
+    async def work(self, *batch: commands.Command) -> tuple[int, list[Any]]:
+        """Propose a background worker's file changes. Raises like `propose` and `working`."""
+        async with self.working():
+            return await self.propose(*batch)
+
+    @asynccontextmanager
+    async def working(self) -> AsyncIterator[None]:
+        """Let a background worker propose file changes; waits while the shard is frozen.
+
+        Raises Unavailable on a secondary site, because the primary does that work.
+        """
+        async with self.freezer.passing():
+            if mirror.is_secondary(self.group.state):
+                raise Unavailable(f"shard {self.shard} is on a secondary site", taken=False)
+            yield
+
+    async def _ensure_level(self, level: int) -> None:
+        """Raise the shard's feature level. Raises Unavailable until the cluster has it too.
+
+        Clients use a feature as soon as they see its level in the map. They are never refused
+        permanently, because they may already have acknowledged the operation.
+        """
+        if level <= self.group.level:
+            return
+        if level > self._level():
+            raise Unavailable(
+                (
+                    f"a request to shard {self.shard} needs feature level {level}, but this "
+                    f"node still sees the cluster at level {self._level()}"
+                ),
+                taken=False,
+            )
+        await self.group.raise_level(level)
+
+    # --- reads
+
+    def serve_read(self, now: Callable[[], _T]) -> Any:
+        """Return `now()` immediately if the read need not wait, else an awaitable of it."""
+        if self.group.readable() and not self.barrier.closed:
+            try:
+                return now()
+            except MustWaitError as wait:
+                return self._read_later(now, wait)
+            except Corrupt as error:
+                return self._diagnose(error)
+        return self._read_later(now, None)
+
+    async def _diagnose(self, error: Corrupt) -> Any:
+        """Determine whether inconsistent state is local damage or common to all replicas.
+
+        Local damage stops the node with a diagnosis, and the client retries elsewhere. Otherwise
+        raises `error`.
+        """
+        _LOG.error("state_contradicts_itself", shard=self.shard, error=str(error))
+        await self.group.recount()
+        raise error
+
+    async def _read_later(self, now: Callable[[], _T], wait: MustWaitError | None) -> _T:
+        while True:
+            if wait is not None:
+                if wait.lock:
+                    await self.wait_unlocked(*wait.lock)
+                if wait.event is not None:
+                    await wait.event.wait()
+                if wait.inos:
+                    await self.recalls.recall(wait.inos, but=0, keep=Lease.READ)
+            await self.group.read_barrier()
+            if self.barrier.closed:
+                await self.barrier.wait(self)
+            try:
+                return now()
+            except MustWaitError as again:
+                wait = again
+            except Corrupt as error:
+                return await self._diagnose(error)  # type: ignore[no-any-return]
+
+    def check_readable(self, session: int, inos: Iterable[int], *, in_doubt: bool = True) -> None:
+        """Raise `MustWaitError` when another session may have newer data, or a lock is held.
+
+        Not `in_doubt`: locks do not matter.
+        """
+        state = self.group.state
+        foreign: list[int] = []
+        for ino in inos:
+            holder = read.write_lease(state, ino)
+            if holder is not None and holder != session:
+                foreign.append(ino)
+            if in_doubt and (lock := self.locked(ino)):
+                raise MustWaitError(lock=lock)
+        if foreign:
+            raise MustWaitError(foreign)
+
+    def locked(self, target: int | tuple[int, bytes]) -> tuple[bytes, int] | None:
+        """Return the transaction lock on an inode or entry; cheap if none is prepared."""
+        return read.locked(self.group.state, target) if self.open_parts else None
+
+    async def wait_unlocked(self, txid: bytes, coordinator: int) -> None:
+        """Wait for a transaction's locks to be released, resolving it if necessary."""
+        await self._resolve(txid, coordinator, self.shard)
+
+    def owns(self, session: int, ino: int) -> bool:
+        """Return whether a session holds the exclusive WRITE lease on an inode."""
+        return read.write_lease(self.group.state, ino) == session
+
+    def grant(self, session: Session | None, ino: int, modes: int) -> int:
+        """Grant volatile lease modes; return all modes the session holds, including WRITE."""
+        if session is None:
+            return 0
+        if self.recalls.running(session.session, ino):
+            modes &= Lease.OPEN
+            return self.table.grant(session, ino, modes) & Lease.OPEN
+        held = self.table.grant(session, ino, modes)
+        if read.write_lease(self.group.state, ino) == session.session:
+            held |= Lease.WRITE | Lease.READ
+        return held
+
+    async def free_soon(self, session: int, inos: Iterable[int], *, of_readers: bool) -> None:
+        """Speculatively recall others' WRITE leases, and READ leases with `of_readers`.
+
+        Returns when that is done, or after `FREE_S`: then some may not be free yet.
+        """
+        held = [i for i in inos if self.recalls.others(i, session, readers=of_readers)]
+        done = trio.Event()
+
+        async def recall() -> None:
+            await self.recalls.recall_speculatively(held, but=session, readers=of_readers)
+            done.set()
+
+        if held and self.background(recall):
+            with trio.move_on_after(FREE_S):
+                await done.wait()
+
+    # --- orphans
+
+    @contextmanager
+    def reaping_now(self, inos: Sequence[int]) -> Iterator[list[int]]:
+        """Yield those of `inos` that may be reclaimed now, and hold back new pins on them.
+
+        Every `Reclaim` is proposed inside this block: a pin granted between the proposal and its
+        application would protect nothing. None may be reclaimed while sessions of the previous
+        leader can still reassert their pins.
+        """
+        table = self.table
+        if table.unasserted and trio.current_time() < self.recalls.term_over_at:
+            inos = ()
+        free = [i for i in dict.fromkeys(inos) if not table.opened(i) and i not in self._reaping]
+        done = trio.Event()
+        for ino in free:
+            self._reaping[ino] = done
+        try:
+            yield free
+        except BaseException:
+            if not (free and self.background(self._end_reaping_later, free, done)):
+                self._end_reaping(free, done)
+            raise
+        self._end_reaping(free, done)
+
+    async def _end_reaping_later(self, inos: list[int], done: trio.Event) -> None:
+        """Allow pins again once an entry whose proposer gave up can no longer be pending."""
+        try:
+            with suppress(CfsError):
+                await self._propose()  # entries are applied in order
+        finally:
+            self._end_reaping(inos, done)
+
+    def _end_reaping(self, inos: list[int], done: trio.Event) -> None:
+        for ino in inos:
+            del self._reaping[ino]
+        done.set()
+
+    def check_pinnable(self, ino: int, modes: int) -> None:
+        """Raise `MustWaitError` when the inode is just being removed and `modes` would pin it."""
+        if modes & Lease.OPEN and ino in self._reaping:
+            raise MustWaitError(event=self._reaping[ino])
+
+    def orphaned(self, ino: int, *, lingers: bool = False) -> None:
+        """Record that an inode lost its last link.
+
+        With `lingers` it is kept for `LINGER_S`: a program that looked its name up just before
+        the removal, and uses the inode next, finds it, as on a local file system.
+        """
+        if not lingers:
+            self.orphans.add(ino)
+            self.wake_reaper()
+            return
+        self.lingering[ino] = trio.current_time() + LINGER_S
+        if not 1 < len(self.lingering) <= LINGERING_MAX:  # else the reaper's timer is running
+            self.wake_reaper()
+
+    def may_linger(self, attr: meta.Attr) -> bool:
+        """Return whether an unlinked inode may be kept for a while: not at a quota's cost."""
+        if not self.quota_shares.version:
+            return True
+        state = self.group.state
+        return not any(quota.is_limited(quota.usage(state, d)) for d in quota.domains(attr))
+
+    def wake_reaper(self) -> None:
+        """Wake the reaper, because an orphan may have become reclaimable."""
+        self.reap.set()
+
+    # --- sessions
+
+    async def open_session(self, peer: Any, request: meta.OpenSession) -> meta.OpenSessionReply:
+        """Open or reassert a session; see `meta.OpenSession`. Raises SessionExpired, Refused."""
+        await self.group.read_barrier()
+        table, session = self.table, request.session
+        self.check_owner(session, peer)
+        entry = table.sessions.get(session)
+        if entry is not None and entry.doomed:
+            await trio.sleep_until(entry.trusted_until())
+            await self.recalls.expire(session)
+        status = read.session(self.group.state, session)
+        is_open = status is not None and status.open
+        registered = session in table.sessions
+        if (
+            request.held
+            and not request.renewed
+            and not (is_open and (registered or session in table.unasserted))
+        ):
+            # expired, or this leader's grace is over: conflicting changes may have happened
+            raise SessionExpired(f"session {session} lost its leases on shard {self.shard}")
+        if not registered:
+            self._check_count(peer)
+        if not is_open:
+            await self.propose(commands.OpenSession(session=session, name=peer.name))
+        if registered and request.renewed:
+            table.forget(session)
+        entry = table.open(session, peer, () if request.renewed else request.held)
+        state = self.group.state
+        lost: list[int] = []
+        for held in request.held:
+            if registered:
+                table.grant(entry, held.ino, held.modes & Lease.OPEN)
+            if read.write_lease(state, held.ino) == session:
+                continue
+            if held.modes & Lease.WRITE or (held.modes & Lease.READ and held.ino not in entry.read):
+                lost.append(held.ino)
+        status = read.session(state, session)
+        applied, opened = (status.applied, status.opened_hlc) if status else (0, 0)
+        return meta.OpenSessionReply(
+            term_ms=TERM_MS, applied_seq=applied, lost=tuple(lost), opened=opened,
+            trash=is_enabled(state),
+        )  # fmt: skip
+
+    def check_owner(self, session: int, peer: Any) -> None:
+        """Raise Refused if a session is known to belong to another member."""
+        entry = self.table.sessions.get(session)
+        if entry is not None:
+            entry.bind(peer)
+            return
+        record = read.session(self.group.state, session)
+        opened_by_another = record is not None and record.name != peer.name
+        if opened_by_another or not self._belongs(session, str(peer.role), peer.name):
+            raise not_owned(session, peer)
+
+    def _check_count(self, peer: Any) -> None:
+        owner = peer.role, peer.name
+        count = sum(entry.owner == owner for entry in self.table.sessions.values())
+        if count >= BOUNDS.sessions and peer.role != Role.META:
+            raise Refused(f"{peer.role} {peer.name} has {count} sessions open: stop some of its "
+            "mounts and programs, or wait a minute")  # fmt: skip
+
+    def renew(self, session: int, peer: Any, drop: Iterable[Held]) -> bool:
+        """Renew a session; return False if it is unknown or expiring. Raises Refused."""
+        entry = self.table.sessions.get(session)
+        if entry is None or entry.doomed:
+            return False
+        entry.bind(peer)
+        entry.renewed_at = trio.current_time()
+        for lease in drop:
+            self.table.drop(entry, lease.ino, lease.modes & (Lease.READ | Lease.OPEN))
+            if lease.modes & Lease.OPEN and lease.ino in self.orphans:
+                self.wake_reaper()
+        return True
+
+    async def _expire_silent(self) -> None:
+        """Periodically expire sessions that have been silent for `FORGET_S`."""
+        while True:
+            await trio.sleep(FORGET_S / 4)
+            self.locks.sweep()
+            horizon = trio.current_time() - FORGET_S
+            active = {s for s, e in self.table.sessions.items() if e.renewed_at > horizon}
+            tenure_s = trio.current_time() - self.recalls.term_over_at
+            for session, record in read.sessions(self.group.state).items():
+                if not record.open or session in active or tenure_s < FORGET_S:
+                    continue
+                try:
+                    await self.recalls.expire(session)
+                except Retryable as error:
+                    _LOG.info("session_expire_failed", session=session, error=str(error))
+
+
+def not_leader(shard: int, group: Group | None) -> NotLeader:
+    """Return the NotLeader error for a shard, with a leader hint."""
+    leader = group.leader if group else None
+    return NotLeader(f"the leader of shard {shard} is node {leader}", leader=leader)

@@ -1,0 +1,64 @@
+"""Requests a larger quota share for a shard before an operation would exceed it.
+
+Each shard has a share of every limit, and the root leader moves shares to where they are needed. It
+is called only when the local share is too small, by one operation at a time. If it is unreachable,
+the operation gets a retryable error instead of a refusal.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+import trio
+
+from cfs.core.api.quota import GetLimitsReply, RequestQuota
+from cfs.core.errors import CfsError, DeadlineExceeded, Unavailable
+from cfs.core.ids import ROOT_GROUP
+from cfs.core.meta import needs, quota, read
+from cfs.core.meta.commands import Step
+from cfs.fs.meta.replicas.host import Group
+
+CALL_TIMEOUT_S = 10.0
+
+Call = Callable[..., Awaitable[Any]]
+"""The type of `cfs.fs.meta.transactions.leaders.Leaders.call`."""
+
+
+class QuotaShares:
+    """One shard's shares of the quota limits."""
+
+    def __init__(self, *, shard: int, group: Group) -> None:
+        self._shard = shard
+        self._group = group
+        self._request_lock = trio.Lock()
+
+    @property
+    def version(self) -> int:
+        """The version of the set of limited quota domains; 0 if there never was a limit."""
+        return read.totals(self._group.state).limits
+
+    def limited(self) -> GetLimitsReply:
+        """Return the quota domains that have a limit."""
+        usages = quota.usages(self._group.state)
+        domains = tuple(domain for domain, usage in usages if quota.is_limited(usage))
+        return GetLimitsReply(version=self.version, domains=domains)
+
+    async def ensure(self, call: Call, ops: Sequence[Any], steps: Sequence[Step] = ()) -> None:
+        """Obtain enough quota share for the operations, if possible. Raises Retryable."""
+        state = self._group.state
+        if not self.version or not needs.lacking(state, ops, steps):
+            return
+        async with self._request_lock:
+            wants = needs.lacking(state, ops, steps)
+            if not wants:
+                return
+            request = RequestQuota(shard=self._shard, wants=wants)
+            try:
+                await call(ROOT_GROUP, "root.room", request, timeout_s=CALL_TIMEOUT_S)
+            except DeadlineExceeded as error:
+                raise Unavailable(
+                    "the root leader, which distributes quotas, is unreachable"
+                ) from error
+            except CfsError as error:
+                raise Unavailable(f"quotas could not be redistributed: {error}") from error

@@ -1,0 +1,71 @@
+"""Blocks reads on a secondary site while a shard switches to the next recovery point.
+
+The barrier is closed in every shard before any shard changes, and opened after the last has
+changed, so readers always see one recovery point of the whole tree. Leases on changing records are
+recalled first. A leader elected in between, which may have served reads, closes the barrier before
+it exposes any change.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+import trio
+
+from cfs.core.meta import mirror
+from cfs.fs.meta.leases.leases import LeaseTable
+from cfs.fs.meta.leases.recalls import Recalls
+from cfs.fs.meta.replicas.group import Group
+
+CLOSED_S_MAX = 60.0
+"""Barrier timeout in case the root leader dies; its successor closes or opens it again."""
+POLL_S = 0.1
+NO_SESSION = 0
+INOS_AT_ONCE = 4096
+STAGED_MAX = 20_000
+
+
+class BarrierOwner(Protocol):
+    """The part of the shard leader that the read barrier uses."""
+
+    group: Group
+    table: LeaseTable
+    recalls: Recalls
+
+
+class ReadBarrier:
+    """Blocks one shard's reads during a recovery point switch."""
+
+    def __init__(self, *, closed: bool) -> None:
+        """Start closed if the leader found its shard between two recovery points."""
+        self.closed = closed
+        """Whether reads must wait."""
+        self._until = trio.current_time() + CLOSED_S_MAX if closed else 0.0
+        self._opened = trio.Event()
+
+    async def wait(self, leader: BarrierOwner) -> None:
+        """Wait until the barrier is open."""
+        while self.closed:
+            with trio.move_on_after(POLL_S):
+                await self._opened.wait()
+            if trio.current_time() > self._until and not mirror.showing(leader.group.state):
+                self.open()
+
+    async def close(self, leader: BarrierOwner) -> None:
+        """Block reads and recall the leases on inodes that are about to change."""
+        self.closed, self._opened = True, trio.Event()
+        self._until = trio.current_time() + CLOSED_S_MAX
+        state = leader.group.state
+        changing = mirror.staged_inos(state, STAGED_MAX)
+        if changing is None:  # scanning them all would take longer than an election
+            changing = set(leader.table.read_inos())
+        elif mirror.replaces_all(state):  # inodes that are not staged will be removed
+            changing.update(leader.table.read_inos())
+        inos = sorted(changing)
+        for at in range(0, len(inos), INOS_AT_ONCE):
+            await leader.recalls.clear(NO_SESSION, inos[at : at + INOS_AT_ONCE])
+
+    def open(self) -> None:
+        """Unblock reads."""
+        self.closed = False
+        self._opened.set()

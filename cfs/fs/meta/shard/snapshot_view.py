@@ -1,0 +1,52 @@
+"""Reads from snapshots, which are immutable and need no leases.
+
+Raises ESTALE if the snapshot does not exist.
+"""
+
+from __future__ import annotations
+
+from cfs.core.api import meta
+from cfs.core.kv import Reader
+from cfs.core.meta import history, read
+from cfs.fs.meta.replicas.host import Group
+
+LAYOUT_BYTES_MAX = 1 << 20
+"""Limit on the extent and inline bytes of a layout reply, also for live files."""
+ENTRIES_MAX = 1024
+"""Limit on the entries of a readdir reply, also for live directories."""
+
+
+def state_of(group: Group, epoch: int) -> Reader:
+    """Return the records of a snapshot, or the live records for epoch 0."""
+    return history.snapshot_view(group.state, epoch) if epoch else group.state
+
+
+def lookup(group: Group, request: meta.Lookup) -> meta.LookupReply:
+    """Look up a directory entry in a snapshot."""
+    state = history.snapshot_view(group.state, request.snapshot)
+    entry = read.lookup(state, request.parent, request.name)
+    return meta.LookupReply(at=group.applied, entry=entry, directory_lease=0, lease=0)
+
+
+def attributes(group: Group, request: meta.GetAttr) -> meta.GetAttrReply:
+    """Read an inode's attributes from a snapshot."""
+    attr = read.attr(history.snapshot_view(group.state, request.snapshot), request.ino)
+    return meta.GetAttrReply(at=group.applied, attr=attr, lease=0)
+
+
+def listing(group: Group, request: meta.ReadDir) -> meta.ReadDirReply:
+    """List a directory in a snapshot."""
+    state = history.snapshot_view(group.state, request.snapshot)
+    limit = min(request.limit, ENTRIES_MAX)
+    entries, end = read.listing(state, request.ino, request.cookie, limit)
+    return meta.ReadDirReply(
+        at=group.applied, entries=entries, end=end, lease=0, leased=(0,) * len(entries)
+    )
+
+
+def layout(group: Group, request: meta.Layout) -> meta.LayoutReply:
+    """Read a file's extents from a snapshot."""
+    state = history.snapshot_view(group.state, request.snapshot)
+    attr = read.attr(state, request.ino)
+    extents, end = read.layout(state, request.ino, request.offset, request.length, LAYOUT_BYTES_MAX)
+    return meta.LayoutReply(at=group.applied, attr=attr, extents=extents, end=end, lease=0)

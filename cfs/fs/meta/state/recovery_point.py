@@ -1,0 +1,69 @@
+"""Reads a shard's records at a recovery point, in full or as a delta, for another site.
+
+An LMDB view is opened soon after the mark, and changes in between are undone with the tracker's old
+values. Pieces use the format of `snapshot`, with one byte before each value: 1, or 0 without a
+value for a deleted record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from cfs.core.kv import ViewableStore
+from cfs.core.meta.mirror import SHARED
+from cfs.fs.meta.state.group_record import decode_group, meta_key, slot_range
+from cfs.fs.meta.state.overlay import Changes
+from cfs.fs.meta.state.snapshot import PIECE_BYTES, piece_of
+
+PRESENT = b"\1"
+DELETED = b"\0"
+
+
+class Outgoing:
+    """An outgoing stream of a recovery point's records; `next_piece` and `close` block."""
+
+    def __init__(
+        self, store: ViewableStore, group: int, before: Changes, keys: Iterable[bytes] | None
+    ) -> None:
+        """Open a view; `keys` lists the keys to send in order, or is None for all."""
+        self._view = store.view()
+        data = self._view.get(meta_key(group))
+        assert data is not None
+        self._slot = decode_group(data).slot
+        self._before = before
+        self._records = self._all() if keys is None else self._some(keys)
+
+    def next_piece(self) -> bytes:
+        """Return the next piece of records; empty at the end."""
+        records: list[tuple[bytes, bytes]] = []
+        size = 0
+        for key, value in self._records:
+            if key[0] not in SHARED:
+                continue
+            records.append((key, DELETED if value is None else PRESENT + value))
+            size += len(records[-1][0]) + len(records[-1][1])
+            if size >= PIECE_BYTES // 2:
+                break
+        return piece_of(records)
+
+    def close(self) -> None:
+        """Release the LMDB view."""
+        self._view.close()
+
+    def _some(self, keys: Iterable[bytes]) -> Iterator[tuple[bytes, bytes | None]]:
+        prefix = slot_range(self._slot)[0]
+        for key in keys:
+            yield key, self._before[key] if key in self._before else self._view.get(prefix + key)
+
+    def _all(self) -> Iterator[tuple[bytes, bytes | None]]:
+        waiting = sorted(self._before.items(), reverse=True)
+        for stored_key, value in self._view.scan(*slot_range(self._slot)):
+            key = stored_key[2:]
+            while waiting and waiting[-1][0] < key:
+                yield waiting.pop()
+            if waiting and waiting[-1][0] == key:
+                yield waiting.pop()
+            else:
+                yield key, value
+        while waiting:
+            yield waiting.pop()

@@ -1,0 +1,443 @@
+"""Assembles the root group's services on a metadata node into one object and handler table.
+
+A metadata node starts in this order: `bootstrap.start_groups` (first node only), the Raft host, the
+pool, the RPC server with `handlers`, then `run`. Everything that outside callers need is an
+attribute.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from types import MappingProxyType
+from typing import Protocol
+
+import trio
+
+from cfs.core.api.cluster import NodeState, Role
+from cfs.core.api.root import WorkerStatus
+from cfs.core.root.nodes import read_settings
+from cfs.fs.membership.directory import Membership, NodeDirectory
+from cfs.fs.membership.view import ClusterView
+from cfs.fs.root.all_shards import AllShards
+from cfs.fs.root.checks.comparer import Comparer
+from cfs.fs.root.checks.fsck import FsckJob
+from cfs.fs.root.checks.replicas import Replicas
+from cfs.fs.root.checks.scrub import ScrubJob
+from cfs.fs.root.checks.stripes import Stripes
+from cfs.fs.root.commands.admin import AdminCommands
+from cfs.fs.root.commands.explain import Explainer
+from cfs.fs.root.commands.insight import Insight
+from cfs.fs.root.commands.jobs import JobCommands
+from cfs.fs.root.commands.nodes import NodeCommands
+from cfs.fs.root.commands.quotas import QuotaCommands
+from cfs.fs.root.commands.s3 import S3Commands
+from cfs.fs.root.commands.snapshots import SnapshotCommands
+from cfs.fs.root.commands.usage import ClusterUsage
+from cfs.fs.root.health import detector, status
+from cfs.fs.root.health.detector import Detector
+from cfs.fs.root.health.status import StatusBuilder
+from cfs.fs.root.jobs.quota import QuotaJob
+from cfs.fs.root.jobs.repair_scheduler import RepairScheduler
+from cfs.fs.root.jobs.runner import Jobs
+from cfs.fs.root.jobs.trees import Connect, TreeJobs
+from cfs.fs.root.keys.master import MasterKey
+from cfs.fs.root.keys.vault import Vault
+from cfs.fs.root.leadership import RootLeadership
+from cfs.fs.root.members import Members
+from cfs.fs.root.paths import Paths
+from cfs.fs.root.placement.balancer import Balancer
+from cfs.fs.root.placement.fragments import Fragments
+from cfs.fs.root.placement.mover import Mover
+from cfs.fs.root.placement.placer import Placer
+from cfs.fs.root.placement.plans import Plans
+from cfs.fs.root.placement.redundancy import Redundancy
+from cfs.fs.root.placement.shortener import Shortener
+from cfs.fs.root.ports import Host
+from cfs.fs.root.quotas import Quotas
+from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.segments import relinker, sweep
+from cfs.fs.root.segments.collector import Collector
+from cfs.fs.root.segments.compactor import Compactor
+from cfs.fs.root.segments.rechunker import Rechunker
+from cfs.fs.root.segments.reencryptor import Reencryptor
+from cfs.fs.root.segments.relinker import Relinker
+from cfs.fs.root.segments.relocator import Relocator
+from cfs.fs.root.segments.rewriter import DataPath, Rewriter
+from cfs.fs.root.segments.survey import SegmentUsage, Survey
+from cfs.fs.root.segments.sweep import Sweep
+from cfs.fs.root.service import Number, RootService, plain_session_number
+from cfs.fs.root.sites.link import Links
+from cfs.fs.root.sites.replication import SiteReplication
+from cfs.fs.root.snapshots import Snapshots
+from cfs.fs.root.upgrade import Upgrade
+from cfs.fs.root.workers import Worker
+from cfs.net.ports import Calls, Entropy, Threads, WallClock
+from cfs.net.rpc import Handler
+
+WORKERS = (
+    "nodes",
+    "placement",
+    "members",
+    "collector",
+    "snapshots",
+    "quotas",
+    "replicas",
+    "compactor",
+    "site",
+)
+
+
+class Shards(status.Shards, sweep.Shards, Protocol):
+    """Calls to shard leaders: `cfs.fs.meta.transactions.leaders.Leaders`."""
+
+
+class RootServer:
+    """The root service, leader workers and membership reconciler of one metadata node."""
+
+    def __init__(
+        self,
+        *,
+        home: NodeDirectory,
+        member: Membership,
+        host: Host,
+        view: ClusterView,
+        calls: Calls,
+        shards: Shards,
+        clock: WallClock,
+        entropy: Entropy,
+        threads: Threads,
+        limits: detector.Limits | None = None,
+        data: DataPath | None = None,
+        connect: Connect | None = None,
+        scrub_days: float = 14.0,
+        links: Links | None = None,
+        number: Number = plain_session_number,
+        outgrown: Mapping[tuple[str, str], str] = MappingProxyType({}),
+    ) -> None:
+        node_id, name = member.node_id, member.name
+        self.workers = {n: Worker(n, name) for n in WORKERS}
+        """The workers shown in the status while this node leads; callers may add more."""
+        self.replica = RootReplica(host, view, now_ms=lambda: clock.time_ns() // 1_000_000)
+        self.detector = Detector(limits)
+        self.vault = Vault(home.master_key(), entropy)
+        sweep_of_shards = Sweep(view=view, shards=shards, calls=calls)
+        self.collector = self._collector(view, calls, shards, sweep_of_shards)
+        self.jobs = Jobs(
+            node=name, replica=self.replica, clock=clock, busy=self.detector.clients_queue
+        )
+        """The job runner. Register kinds before `run`; see `cfs.fs.root.jobs.jobs`."""
+        insight = self._build_checks(view, calls, shards, clock, scrub_days)
+        fragments = Fragments(view=view, calls=calls, unreferred=sweep_of_shards.unreferred)
+        mover = Mover(replica=self.replica, fragments=fragments)
+        scheduler = self._build_scheduler(mover, clock)
+        plans = Plans(replica=self.replica, mover=mover, detector=self.detector, threads=threads)
+        redundancy = self._redundancy(mover, fragments, scheduler, plans, threads)
+        if data is not None:
+            self._register_rewriter(mover, fragments, shards, data)
+            self._register_relinker(view, calls, shards, data)
+        all_shards = AllShards(shards, lambda: view.map.shard_count)
+        self.snapshots = Snapshots(
+            replica=self.replica, shards=all_shards, worker=self.workers["snapshots"],
+        )  # fmt: skip
+        quotas = self._build_quotas(view, shards, clock)
+        self._trees = self._build_tree_jobs(connect)
+        compactor = self._compactor(shards, data, sweep_of_shards)
+        resolve = Paths(view=view, shards=shards).resolve
+        self.status = self._status(node_id, view, shards, outgrown)
+        self._replication = self._build_replication(links, shards, all_shards, data, resolve)
+        self._upgrade = Upgrade(self.replica, self.status.nodes)
+        self._leadership = RootLeadership(
+            replica=self.replica,
+            detector=self.detector,
+            collector=self.collector,
+            placer=Placer(self.replica, self.workers["placement"], threads),
+            jobs=self.jobs,
+            scheduler=scheduler,
+            balancer=Balancer(replica=self.replica, plans=plans, scheduler=scheduler),
+            comparer=self._comparer,
+            compactor=compactor,
+            snapshots=self.snapshots,
+            quotas=quotas,
+            upgrade=self._upgrade,
+            replication=self._replication,
+            directory=home,
+            threads=threads,
+            worker=self.workers["nodes"],
+        )
+        self._members = Members(node_id=node_id, host=host, view=view,
+                                worker=self.workers["members"])  # fmt: skip
+        self._master = self._build_master_key(home, node_id, calls, entropy, threads)
+        if data is not None:
+            self._register_reencryptor(shards, data, threads)
+        self.admin = self._admin(clock, entropy, redundancy, plans, insight)
+        service = RootService(
+            replica=self.replica, view=view, vault=self.vault, detector=self.detector,
+            status=self.status, admin=self.admin,
+            clock=clock, repairer=self._stripes.repairer, number=number,
+            session_key=home.session_key(),
+        )  # fmt: skip
+        self.handlers = self._all_handlers(service)
+
+    def _all_handlers(self, service: RootService) -> Mapping[str, Handler]:
+        return {
+            **service.handlers,
+            **self._master.handlers,
+            **self._quota_commands.handlers,
+            **(self._trees.handlers if self._trees is not None else {}),
+            **(self._replication.handlers if self._replication is not None else {}),
+        }
+
+    def _build_master_key(
+        self, home: NodeDirectory, node_id: int, calls: Calls, entropy: Entropy, threads: Threads
+    ) -> MasterKey:
+        master = MasterKey(
+            home=home, node_id=node_id, replica=self.replica, vault=self.vault, calls=calls,
+            entropy=entropy, threads=threads,
+        )  # fmt: skip
+        self.jobs.register(master.kind)
+        return master
+
+    def _build_replication(
+        self, links: Links | None, shards: Shards, all_shards: AllShards, data: DataPath | None,
+        resolve: Callable[[str], Awaitable[int]],
+    ) -> SiteReplication | None:  # fmt: skip
+        if links is None or data is None or self._trees is None:
+            return None
+        return SiteReplication(
+            replica=self.replica, shards=shards, all_shards=all_shards, snapshots=self.snapshots,
+            vault=self.vault, data=data, links=links, worker=self.workers["site"],
+            client=self._trees.client, capacity=self._capacity, jobs=self.jobs, resolve=resolve,
+            observed=self.status.observed,
+        )  # fmt: skip
+
+    def _capacity(self) -> int | None:
+        """Return this site's data capacity in bytes; None until all storage nodes report.
+
+        Stored data counts as capacity too, because it is normally a copy of the other site's data.
+        """
+        nodes = [record.node for record in self.replica.nodes()]
+        stores = [n.node_id for n in nodes if (n.role, n.state) == (Role.STORAGE, NodeState.IN)]
+        free, profile = self.detector.free_bytes(stores), self.replica.cluster().profile
+        held = self.detector.sealed_bytes(stores)
+        return None if free is None else free * profile.data // profile.total + held
+
+    def _status(
+        self, node_id: int, view: ClusterView, shards: Shards,
+        outgrown: Mapping[tuple[str, str], str],
+    ) -> StatusBuilder:  # fmt: skip
+        return StatusBuilder(
+            node_id=node_id,
+            replica=self.replica,
+            view=view,
+            detector=self.detector,
+            shards=shards,
+            workers=self._worker_states,
+            outgrown=outgrown,
+        )
+
+    def _build_checks(
+        self, view: ClusterView, calls: Calls, shards: Shards, clock: WallClock, scrub_days: float
+    ) -> Insight:
+        """Register scrub and fsck, and return the handler of read-only admin queries."""
+        replicas = Replicas(view=view, calls=calls)
+        self._comparer = Comparer(
+            replica=self.replica, view=view, replicas=replicas, clock=clock,
+            worker=self.workers["replicas"], days=scrub_days,
+        )  # fmt: skip
+        sweep_ = Sweep(view=view, shards=shards, calls=calls)
+        self._stripes = Stripes(view=view, calls=calls, shards=shards, sweep=sweep_)
+        scrub = ScrubJob(
+            replica=self.replica,
+            view=view,
+            calls=calls,
+            detector=self.detector,
+            clock=clock,
+            stripes=self._stripes,
+            replicas=replicas,
+        )
+        self.jobs.register(scrub.kind)
+        paths = Paths(view=view, shards=shards)
+        fsck = FsckJob(replica=self.replica, view=view, shards=shards, paths=paths, clock=clock,
+                        miscounted=self._miscounted)  # fmt: skip
+        self.jobs.register(fsck.kind)
+        return Insight(
+            replica=self.replica,
+            paths=paths,
+            explainer=Explainer(view=view, calls=calls, shards=shards, paths=paths),
+            usage=ClusterUsage(view=view, calls=calls, paths=paths),
+        )
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Run the root group's services until cancelled."""
+        async with trio.open_nursery() as nursery:
+            if self._trees is not None:
+                self._trees.begin(nursery)
+            await nursery.start(self.replica.run)
+            await nursery.start(self._leadership.run)
+            await nursery.start(self._members.run)
+            nursery.start_soon(self._master.run)
+            task_status.started()
+
+    async def hand_over(self) -> None:
+        """Transfer all leaderships before a planned stop, so that no election delays clients."""
+        await self._members.hand_over()
+
+    def _admin(
+        self,
+        clock: WallClock,
+        entropy: Entropy,
+        redundancy: Redundancy,
+        plans: Plans,
+        insight: Insight,
+    ) -> AdminCommands:
+        admin = AdminCommands(
+            replica=self.replica,
+            vault=self.vault,
+            clock=clock,
+            entropy=entropy,
+            collect=self.collector.wake,
+            others={
+                **JobCommands(self.jobs).table,
+                **NodeCommands(self.replica, redundancy, plans, self.jobs).table,
+                **insight.table,
+                **self._quota_commands.table,
+                **self._upgrade.table,
+                **SnapshotCommands(self.replica, self.snapshots).table,
+                **S3Commands(
+                    replica=self.replica, vault=self.vault, clock=clock, entropy=entropy
+                ).table,
+                **(self._replication.table if self._replication is not None else {}),
+            },
+        )
+        if self._replication is not None:
+            self._replication.admin = admin
+        return admin
+
+    def _build_scheduler(self, mover: Mover, clock: WallClock) -> RepairScheduler:
+        return RepairScheduler(
+            replica=self.replica,
+            jobs=self.jobs,
+            mover=mover,
+            detector=self.detector,
+            clock=clock,
+        )
+
+    def _redundancy(
+        self,
+        mover: Mover,
+        fragments: Fragments,
+        scheduler: RepairScheduler,
+        plans: Plans,
+        threads: Threads,
+    ) -> Redundancy:
+        redundancy = Redundancy(
+            replica=self.replica,
+            mover=mover,
+            fragments=fragments,
+            plans=plans,
+            detector=self.detector,
+            threads=threads,
+            store_of=scheduler.store_of,
+        )
+        shortener = Shortener(
+            replica=self.replica, mover=mover, fragments=fragments, free=self.collector.free
+        )
+        for kind in (*redundancy.kinds, shortener.kind):
+            self.jobs.register(kind)
+        return redundancy
+
+    def _register_rewriter(
+        self, mover: Mover, fragments: Fragments, shards: Shards, data: DataPath
+    ) -> None:
+        rewriter = Rewriter(
+            replica=self.replica, mover=mover, fragments=fragments, shards=shards, data=data,
+            free=self.collector.free,
+        )  # fmt: skip
+        self.jobs.register(rewriter.kind)
+
+    def _register_reencryptor(self, shards: Shards, data: DataPath, threads: Threads) -> None:
+        reencryptor = Reencryptor(
+            replica=self.replica, vault=self.vault, shards=shards, data=data, threads=threads
+        )
+        self.jobs.register(reencryptor.kind)
+
+    def _register_relinker(
+        self, view: ClusterView, calls: Calls, shards: Shards, data: DataPath
+    ) -> None:
+        relink = Relinker(replica=self.replica, view=view, calls=calls, shards=shards, data=data)
+        self.jobs.register(relink.kind)
+
+    def _collector(
+        self, view: ClusterView, calls: Calls, shards: Shards, sweep_of_shards: Sweep
+    ) -> Collector:
+        return Collector(
+            replica=self.replica,
+            view=view,
+            shards=shards,
+            calls=calls,
+            sweep=sweep_of_shards,
+            worker=self.workers["collector"],
+            nearly_full=self._nearly_full,
+            held=self._collection_suspended,
+        )
+
+    def _collection_suspended(self) -> bool:
+        arriving = self._replication is not None and self._replication.arriving
+        return arriving or relinker.in_progress(self.jobs.active)
+
+    def _compactor(
+        self, shards: Shards, data: DataPath | None, sweep_of_shards: Sweep
+    ) -> Compactor | None:
+        if data is None:
+            return None
+        return Compactor(
+            replica=self.replica,
+            shards=shards,
+            relocator=Relocator(shards=shards, data=data),
+            rechunker=self._rechunker(shards),
+            sweep=sweep_of_shards,
+            free=self.collector.free,
+            worker=self.workers["compactor"],
+            busy=self.detector.clients_queue,
+            nearly_full=self._nearly_full,
+            held=lambda: self._collection_suspended() or bool(self.jobs.active("reencode")),
+        )
+
+    def _rechunker(self, shards: Shards) -> Rechunker | None:
+        if self._trees is None:
+            return None
+
+        async def measure(segments: Iterable[bytes]) -> dict[bytes, SegmentUsage]:
+            return await Survey(shards, self.replica.cluster().shard_count).measure(segments)
+
+        return Rechunker(client=self._trees.client, shards=shards, measure=measure)
+
+    def _build_quotas(self, view: ClusterView, shards: Shards, clock: WallClock) -> Quotas:
+        quotas = Quotas(
+            replica=self.replica, view=view, shards=shards, clock=clock,
+            while_frozen=self.snapshots.while_frozen, worker=self.workers["quotas"],
+        )  # fmt: skip
+        self.jobs.register(QuotaJob(replica=self.replica, shards=shards, worker=quotas).kind)
+        self._quota_commands = QuotaCommands(
+            replica=self.replica, view=view, jobs=self.jobs, worker=quotas,
+            paths=Paths(view=view, shards=shards),
+        )  # fmt: skip
+        return quotas
+
+    def _build_tree_jobs(self, connect: Connect | None) -> TreeJobs | None:
+        if connect is None:
+            return None
+        trees = TreeJobs(
+            replica=self.replica, jobs=self.jobs, connect=connect, quotas=self._quota_commands
+        )
+        self.snapshots.read_by = trees.reads
+        return trees
+
+    def _nearly_full(self) -> bool:
+        return self.detector.fullest() >= read_settings(self.replica.state).warn_share
+
+    async def _miscounted(self, shard: int) -> str | None:
+        return await self._quota_commands.miscounted(shard)
+
+    def _worker_states(self) -> list[WorkerStatus]:
+        return [w.status() for w in self.workers.values()] + self.jobs.worker_states()

@@ -1,0 +1,146 @@
+"""Owns the site record (this site's replication role) and keeps the shards in step with it.
+
+Every change is a compare-and-swap, so a caller that decided on a stale record is refused and must
+decide again.
+
+A promotion has several steps, which any leader can finish (`open`). First it is *decided*, after
+which no further recovery point is fetched. Then the recovery point that both sites share is marked
+for the new secondary, and kept as a snapshot if the other site did not hand over. Finally the
+shards are *opened* for writing, one after another.
+
+A demotion runs in the opposite order: first the shards, then the record. A leader that finds the
+record of a primary opens the shards again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, suppress
+
+import msgspec
+import structlog
+import trio
+
+from cfs.core.errors import CfsError, Retryable
+from cfs.core.ids import ROOT_INO
+from cfs.core.meta import commands as shard_commands
+from cfs.core.root import commands, snapshots
+from cfs.core.root.sites import ABSENT, SITE_KEY, PromotionPhase, SiteRecord, SiteRole, read_site
+from cfs.fs.root.all_shards import AllShards
+from cfs.fs.root.health import replication_lag
+from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.snapshots import Snapshots
+
+_LOG = structlog.get_logger()
+
+COMMAND_S = 15.0
+
+
+class SiteState:
+    """Reads and changes this site's replication role on the root leader."""
+
+    def __init__(
+        self, *, replica: RootReplica, shards: AllShards, snapshots: Snapshots,
+        observed: replication_lag.Observed | None = None,
+        announce: Callable[[str], Awaitable[object]] | None = None,
+    ) -> None:  # fmt: skip
+        """`announce` records a change of roles as an event."""
+        self.observed = observed or replication_lag.Observed()
+        self._announce = announce
+        self._replica = replica
+        self._shards = shards
+        self._snapshots = snapshots
+        self.role_lock = trio.Lock()
+        """The lock held while the shards are made writable or read-only."""
+
+    @property
+    def record(self) -> SiteRecord | None:
+        """The applied site record; None if there is no other site."""
+        return read_site(self._replica.state)
+
+    def replication(self) -> replication_lag.Replication | None:
+        """Return the state of replication; None if there is no other site."""
+        replica = self._replica
+        name = replica.cluster().name
+        return replication_lag.assess(replica.state, name, replica.now_ms(), self.observed)
+
+    def switching(self) -> AbstractAsyncContextManager[None]:
+        """Keep snapshots from being taken while the shards switch to a new recovery point."""
+        return self._snapshots.excluded()
+
+    async def change(self, was: SiteRecord | None, record: SiteRecord) -> SiteRecord:
+        """Replace the site record. Raises Retryable if it no longer equals `was`."""
+        stored = self._replica.state.get(SITE_KEY)
+        if self.record != was:
+            raise Retryable("this site's replication state has changed meanwhile")
+        await self._replica.propose(commands.SetSite(record=record, was=stored or ABSENT))
+        event = _event(self._replica.cluster().name, was, record)
+        if event:
+            self.observed.peer = None  # it was reported for the old roles
+        if event and self._announce is not None:
+            with suppress(CfsError):  # the change is committed, so the caller must continue
+                await self._announce(event)
+        return record
+
+    async def promote(self, was: SiteRecord, term: int, *, alone: bool) -> SiteRecord:
+        """Promote this site to primary. `alone` means that the other site did not hand over."""
+        diverged = was.role == SiteRole.ASIDE  # its state is no recovery point of the other site
+        record = msgspec.structs.replace(
+            was, role=SiteRole.WRITES, term=term, showing=0, handed=0, common=0,
+            moment=0 if diverged else was.moment,
+            opening=PromotionPhase.ALONE if alone and not diverged else PromotionPhase.DECIDED,
+        )  # fmt: skip
+        await self.change(was, record)
+        _LOG.warning("site_took_over", term=term, from_=was.peer)
+        return await self.open()
+
+    async def open(self) -> SiteRecord:
+        """Finish a promotion and make every shard of the primary writable; idempotent."""
+        async with self.role_lock:
+            site = self.record
+            if site is None or site.role != SiteRole.WRITES:
+                raise Retryable("this site is no longer the primary")
+            if site.opening in (PromotionPhase.DECIDED, PromotionPhase.ALONE):
+                common = (
+                    await self._snapshot_common(site) if site.opening == PromotionPhase.ALONE else 0
+                )
+                if site.moment:
+                    await self._snapshots.mark_recovery_point(site.moment)
+                marked = msgspec.structs.replace(site, common=common, opening=PromotionPhase.MARKED)
+                site = await self.change(site, marked)
+            await self._shards.repeat(shard_commands.Unstage(), timeout_s=COMMAND_S)
+            await self._shards.command(shard_commands.Lead(), timeout_s=COMMAND_S)
+            if site.opening:
+                site = await self.change(site, msgspec.structs.replace(site, opening=0))
+            return site
+
+    async def _snapshot_common(self, site: SiteRecord) -> int:
+        """Keep the last common recovery point as a snapshot, and return its epoch."""
+        name = f"last-common-{site.term}"
+        for snapshot in snapshots.ready(self._replica.state):
+            if snapshot.name == name:
+                return snapshot.epoch
+        return (await self._snapshots.take(name, scope=ROOT_INO, path="/")).epoch
+
+
+def _event(name: str, was: SiteRecord | None, now: SiteRecord) -> str:
+    """Describe a change of the record for the event log; empty if the roles stay the same."""
+    peer = now.peer
+    if was is None:
+        primary, secondary = (name, peer) if now.role == SiteRole.WRITES else (peer, name)
+        return f"replication from {primary} to {secondary} begins"
+    if not peer:
+        return f"{was.peer} was forgotten: {name} is the only site"
+    if now.role == was.role:
+        merged = was.common and not now.common
+        return f"failback: {peer} replicates from {name} again" if merged else ""
+    if now.role == SiteRole.WRITES:
+        how = f"with all changes of {peer}"
+        if now.opening == PromotionPhase.ALONE or was.role == SiteRole.ASIDE:
+            how = f"without the last changes of {peer}, which wait for cfs failback"
+        return f"failover: {name} is the primary (term {now.term}), {how}"
+    if now.role == SiteRole.ASIDE:
+        return f"failover: {peer} has taken over; the last changes of {name} wait for cfs failback"
+    if was.role == SiteRole.ASIDE:
+        return f"failback: {name} replicates from {peer} again"
+    return f"failover: {name} has handed over to {peer} and is the secondary"

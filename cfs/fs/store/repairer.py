@@ -1,0 +1,87 @@
+"""Repairs a damaged fragment from its own payload, if intact, or from other nodes.
+
+The new payload must match the fragment's checksums in the index. Those are themselves verified on
+every index read, so bytes rebuilt from a faulty peer are never stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from cfs.core.api.cluster import Profile
+from cfs.core.api.scrub import Finding
+from cfs.core.errors import CfsError, Corrupt, NotFound
+from cfs.core.ids import SegmentId
+from cfs.core.segment.record import checksum_blocks
+from cfs.fs.store.committer import Committer
+from cfs.fs.store.entry import Entry
+from cfs.fs.store.jobs import Put
+from cfs.fs.store.peers import Peers
+from cfs.net.ports import Threads
+
+
+class FragmentRepairer:
+    """Repairs the damaged fragments of one node."""
+
+    def __init__(self, *, peers: Peers, threads: Threads, counted: Callable[[], None]) -> None:
+        self._peers = peers
+        self._threads = threads
+        self._counted = counted
+
+    async def repair(
+        self, committer: Committer, segment: bytes, index: int, entry: Entry, detail: str,
+        *, repair: bool,
+    ) -> Finding:  # fmt: skip
+        """Return a finding for a damaged fragment, first repairing it if `repair` is set."""
+        disk = committer.disk
+        repaired = False
+        if repair:
+            try:
+                payload = await self._good_bytes(committer, segment, index, entry)
+                await committer.submit(
+                    Put(
+                        segment=SegmentId(segment),
+                        index=index,
+                        data=entry.data,
+                        parity=entry.parity,
+                        segment_length=entry.segment_length,
+                        raw_bytes=entry.raw_bytes,
+                        sealed_bytes=entry.sealed_bytes,
+                        repair=True,
+                        payload=payload,
+                        replace=True,
+                    )
+                )
+                _, damage = await self._threads.run(disk.damage_of, segment, index)
+                repaired = not damage
+                detail += "; rewritten" if repaired else f"; rewritten, but still damaged: {damage}"
+                self._counted()
+            except CfsError as error:
+                detail += f"; cannot be repaired now: {error}"
+        return Finding(
+            kind="fragment",
+            key=f"fragment {segment.hex()}.{index} {self._peers.node_id}",
+            where=f"{self._peers.name_of(self._peers.node_id)} {disk.name}",
+            detail=detail,
+            repaired=repaired,
+            segment=segment,
+            index=index,
+        )
+
+    async def _good_bytes(
+        self, committer: Committer, segment: bytes, index: int, entry: Entry
+    ) -> bytes:
+        try:
+            length = entry.payload_length
+            _, own = await self._threads.run(committer.disk.read, segment, index, 0, length)
+            return bytes(own)
+        except (Corrupt, NotFound):
+            pass
+        profile = Profile(entry.data, entry.parity)
+        rebuilt = await self._peers.rebuild(segment, index, profile, entry.segment_length)
+        if checksum_blocks(rebuilt) != entry.block_crcs:
+            raise Corrupt(
+                "the fragment rebuilt from the other nodes differs from the one stored "
+                "here: run cfs admin scrub --deep"
+            )
+        return rebuilt

@@ -1,0 +1,258 @@
+"""Deep scrub: reads all fragments of a segment and reports inconsistencies.
+
+Fragments with valid checksums can still be inconsistent with each other. The segment's table and
+chunks have their own checksums (`core.segment.container`). So the `k` fragments that decode to an
+intact segment are correct, and any fragment that differs from that segment's encoding is wrong.
+Extents and dedupe entries are then compared with the segment's table.
+
+Only one segment's fragments are in memory at a time.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable, Mapping
+
+import msgspec
+import structlog
+
+from cfs.core.api.cluster import Profile
+from cfs.core.api.scrub import Chunk, Finding, Stripe
+from cfs.core.api.store import PutFragment
+from cfs.core.code import erasure
+from cfs.core.errors import CfsError, Corrupt, NotFound
+from cfs.core.segment import container
+from cfs.fs.store.peers import Peers
+from cfs.net.ports import Threads
+
+_LOG = structlog.get_logger()
+
+Location = tuple[int, int]
+"""A fragment location: (node, fragment index)."""
+
+
+class StripeResult(msgspec.Struct, kw_only=True):
+    """The result of verifying one segment."""
+
+    bytes_read: int = 0
+    findings: list[Finding] = msgspec.field(default_factory=list)
+
+
+class _Choice(msgspec.Struct, frozen=True, kw_only=True):
+    rows: list[container.Row]
+    fragments: list[erasure.Bytes]
+
+
+class StripeVerifier:
+    """Verifies and repairs stripes; can run on any storage node."""
+
+    def __init__(self, *, peers: Peers, threads: Threads) -> None:
+        self._peers = peers
+        self._threads = threads
+
+    async def verify(self, stripe: Stripe, *, repair: bool) -> StripeResult:
+        """Verify one segment. Damage becomes a finding; only retryable errors are raised."""
+        result = StripeResult()
+        profile = Profile(stripe.data, stripe.parity)
+        length = erasure.fragment_length(stripe.segment_length, profile)
+        good: dict[Location, bytes] = {}
+        bad: dict[Location, str] = {}
+        unknown: set[Location] = set()
+        for location in self._locations(stripe, profile):
+            await self._read(stripe, location, length, good, bad, unknown)
+        result.bytes_read = sum(map(len, good.values()))
+        columns: dict[int, bytes] = {}
+        for (_, index), fragment in good.items():
+            columns.setdefault(index, fragment)
+        if len(columns) < (1 if profile.data == 1 else profile.data):
+            await self._report_loss(stripe, profile, columns, bad, unknown, result)
+            return result
+        choice = await self._threads.run(choose, stripe, profile, good)
+        if choice is None:
+            result.findings.append(
+                self._finding(
+                    stripe,
+                    "stripe",
+                    -1,
+                    "",
+                    (
+                        "no combination of its fragments decodes to an intact segment: its "
+                        "bytes are lost"
+                    ),
+                )
+            )
+            return result
+        for location, fragment in good.items():
+            if bytes(choice.fragments[location[1]]) != fragment:
+                bad[location] = "its bytes disagree with the other fragments of its stripe"
+        await self._repair(stripe, profile, choice, good, bad, unknown, result, repair=repair)
+        await self._compare(stripe, choice.rows, result, repair=repair)
+        return result
+
+    async def _read(
+        self, stripe: Stripe, location: Location, length: int,
+        good: dict[Location, bytes], bad: dict[Location, str], unknown: set[Location],
+    ) -> None:  # fmt: skip
+        try:
+            fragment = await self._peers.get(location[0], stripe.segment, location[1])
+        except NotFound:
+            return
+        except Corrupt as error:
+            bad[location] = str(error)
+        except CfsError:
+            unknown.add(location)
+        else:
+            if len(fragment) == length:
+                good[location] = fragment
+            else:
+                bad[location] = f"it has {len(fragment)} bytes, not {length}"
+
+    def _locations(self, stripe: Stripe, profile: Profile) -> list[Location]:
+        """Return the distinct locations where a stripe's fragments are or should be."""
+        locations = dict.fromkeys(stripe.holders)
+        if profile.data > 1:
+            members = self._peers.members(stripe.segment)
+            for index, node in enumerate(members[: profile.total]):
+                if not any(held == index for _, held in locations):
+                    locations[node, index] = None
+        return list(locations)
+
+    async def _report_loss(
+        self, stripe: Stripe, profile: Profile, columns: Mapping[int, bytes],
+        bad: Mapping[Location, str], unknown: set[Location], result: StripeResult,
+    ) -> None:  # fmt: skip
+        if unknown:
+            return  # nodes that do not answer may hold the rest
+        detail = "; ".join(f"fragment {p[1]} on {self._peers.name_of(p[0])}: {w}"
+                         for p, w in bad.items())  # fmt: skip
+        result.findings.append(
+            self._finding(
+                stripe, "stripe", -1, "",
+                f"{len(columns)} good fragments are left where {profile.data} are needed: its bytes"
+                f" are lost {detail}",
+            )
+        )  # fmt: skip
+
+    async def _repair(
+        self, stripe: Stripe, profile: Profile, choice: _Choice, good: Mapping[Location, bytes],
+        bad: Mapping[Location, str], unknown: set[Location], result: StripeResult, *, repair: bool,
+    ) -> None:  # fmt: skip
+        for location, detail in bad.items():
+            await self._write(stripe, choice, location, detail, result, repair=repair)
+        present = {index for _, index in (*good, *bad)}
+        serving = self._peers.serving()
+        members = self._peers.members(stripe.segment)
+        taken = {node for node, _ in (*good, *bad, *unknown)}
+        for index in range(profile.total):
+            if index in present or any(index == i for _, i in unknown):
+                continue
+            if profile.data > 1:
+                node = members[index] if index < len(members) else 0
+            else:
+                node = next((n for n in members if n in serving and n not in taken), 0)
+            if node not in serving:
+                continue  # its node is offline: a matter for repair, not a scrub finding
+            taken.add(node)
+            detail = "it is missing from its stripe"
+            await self._write(stripe, choice, (node, index), detail, result, repair=repair)
+
+    async def _write(
+        self,
+        stripe: Stripe,
+        choice: _Choice,
+        location: Location,
+        detail: str,
+        result: StripeResult,
+        *,
+        repair: bool,
+    ) -> None:
+        node, index = location
+        repaired = False
+        if repair:
+            request = PutFragment(
+                segment=stripe.segment,
+                index=index,
+                data=stripe.data,
+                parity=stripe.parity,
+                segment_length=stripe.segment_length,
+                raw_bytes=sum(row.raw for row in choice.rows),
+                sealed_bytes=sum(row.stored for row in choice.rows),
+                repair=True,
+                replace=True,
+            )
+            try:
+                await self._peers.put(node, request, choice.fragments[index])
+                repaired = True
+                detail += "; rewritten"
+            except CfsError as error:
+                detail += f"; cannot be repaired now: {error}"
+        where = self._peers.name_of(node)
+        key = f"fragment {stripe.segment.hex()}.{index} {node}"
+        result.findings.append(
+            Finding(kind="fragment", key=key, where=where, detail=detail, repaired=repaired,
+                    segment=stripe.segment, index=index)
+        )  # fmt: skip
+
+    async def _compare(
+        self, stripe: Stripe, rows: list[container.Row], result: StripeResult, *, repair: bool
+    ) -> None:
+        held = {(r.chunk_id, r.at, r.stored, r.raw, r.key_version) for r in rows}
+        for chunk in stripe.extents:
+            if _as_row(chunk) not in held:
+                detail = (
+                    f"an extent names chunk {chunk.chunk_id.hex()[:16]} at {chunk.at}, and the"
+                    " segment does not hold it there"
+                )
+                result.findings.append(self._finding(stripe, "extent", chunk.at, "", detail))
+        if all(_as_row(chunk) in held for chunk in stripe.entries):
+            return
+        if repair:
+            await self._peers.forget_entries(stripe.segment)
+        result.findings.append(
+            msgspec.structs.replace(
+                self._finding(stripe, "dedupe", -1, "", "dedupe entries name chunks that the"
+                              " segment does not hold there" + "; dropped" * repair),
+                repaired=repair,
+            )
+        )  # fmt: skip
+
+    def _finding(self, stripe: Stripe, kind: str, number: int, where: str, detail: str) -> Finding:
+        name = f"{kind} {stripe.segment.hex()}" + (f" {number}" if number >= 0 else "")
+        return Finding(kind=kind, key=name, where=where, detail=detail, segment=stripe.segment)
+
+
+def choose(stripe: Stripe, profile: Profile, good: Mapping[Location, bytes]) -> _Choice | None:
+    """Find fragments that decode to an intact segment; return its table and encoding."""
+    if profile.data == 1:
+        candidates: Iterable[bytes] = dict.fromkeys(good.values())
+    else:
+        columns: dict[int, list[bytes]] = {}
+        for (_, index), fragment in good.items():
+            if fragment not in columns.setdefault(index, []):
+                columns[index].append(fragment)
+        candidates = (
+            erasure.decode(dict(zip(indexes, parts, strict=True)), profile, stripe.segment_length)
+            for indexes in itertools.combinations(sorted(columns), profile.data)
+            for parts in itertools.product(*(columns[i] for i in indexes))
+        )
+    for segment in candidates:
+        rows = verified_table(segment, stripe.segment_length)
+        if rows is not None:
+            return _Choice(rows=rows, fragments=erasure.encode(segment, profile))
+    return None
+
+
+def verified_table(segment: bytes, length: int) -> list[container.Row] | None:
+    """Return a segment's table if the whole segment matches its checksums."""
+    try:
+        rows = container.parse_table(segment)
+        for row in rows:
+            container.extract(segment, row)
+    except Corrupt:
+        return None
+    end = rows[-1].at + rows[-1].stored
+    return rows if end == len(segment) == length else None
+
+
+def _as_row(chunk: Chunk) -> tuple[bytes, int, int, int, int]:
+    return chunk.chunk_id, chunk.at, chunk.stored, chunk.raw, chunk.key_version

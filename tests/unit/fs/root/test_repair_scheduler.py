@@ -1,0 +1,58 @@
+"""A repair that could not place some groups is retried as soon as placement changes."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+import trio
+
+from cfs.core.root import commands, records
+from cfs.core.root.records import JobRecord, JobState
+from cfs.fs.root.jobs.repair_scheduler import RETRY_S, RepairScheduler
+from tests.unit.core.root.test_moves import placed
+from tests.unit.fs.root.fakes import FixedClock
+
+
+@pytest.mark.parametrize(
+    ("kind", "state", "after"),
+    [
+        ("repair", JobState.DONE, ["held", "started", "started"]),
+        ("shorten", JobState.DONE, ["held", "held", "started"]),
+        ("repair", JobState.CANCELLED, ["held", "held", "held"]),
+    ],
+)
+def test_a_job_that_skipped_groups_is_restarted_only_when_due(
+    kind: str, state: JobState, after: list[str]
+) -> None:
+    root, nodes = placed(4)
+    clock = FixedClock()
+    now_ms = clock.time_ns() // 1_000_000
+    job = JobRecord(
+        number=1, kind=kind, spec={}, key=kind, state=state, started_by="cluster",
+        started_ms=now_ms, updated_ms=now_ms, result={"groups_left": 2},
+    )  # fmt: skip
+    root.kv.put(records.number_key(records.JOB_PREFIX, 1), records.encode(job))
+    started: list[str] = []
+
+    async def start(kind: str, _spec: Any, **_how: Any) -> None:
+        await trio.lowlevel.checkpoint()
+        started.append(kind)
+
+    scheduler = RepairScheduler(
+        replica=cast("Any", SimpleNamespace(state=root.kv)), mover=cast("Any", None),
+        jobs=cast("Any", SimpleNamespace(start=start)), detector=cast("Any", None), clock=clock,
+    )  # fmt: skip
+
+    def poll() -> str:
+        started.clear()
+        trio.run(scheduler.start, kind, {})
+        return "started" if started else "held"
+
+    seen = [poll()]
+    root.do(commands.BeginMoves(moves=(commands.Replacement(1, nodes[0], nodes[3]),)))
+    seen.append(poll())
+    clock.now_ns += RETRY_S * 1_000_000_000 + 1
+    seen.append(poll())
+    assert seen == after
