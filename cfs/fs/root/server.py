@@ -147,23 +147,13 @@ class RootServer:
         self._replication = self._build_replication(links, shards, all_shards, data, resolve)
         self._upgrade = Upgrade(self.replica, self.status.nodes)
         self._leadership = RootLeadership(
-            replica=self.replica,
-            detector=self.detector,
-            collector=self.collector,
-            placer=Placer(self.replica, self.workers["placement"], threads),
-            jobs=self.jobs,
-            scheduler=scheduler,
+            replica=self.replica, detector=self.detector, collector=self.collector,
+            placer=Placer(self.replica, self.workers["placement"], threads), jobs=self.jobs,
             balancer=Balancer(replica=self.replica, plans=plans, scheduler=scheduler),
-            comparer=self._comparer,
-            compactor=compactor,
-            snapshots=self.snapshots,
-            quotas=quotas,
-            upgrade=self._upgrade,
-            replication=self._replication,
-            directory=home,
-            threads=threads,
-            worker=self.workers["nodes"],
-        )
+            comparer=self._comparer, compactor=compactor, snapshots=self.snapshots, quotas=quotas,
+            upgrade=self._upgrade, replication=self._replication, directory=home, threads=threads,
+            scheduler=scheduler, worker=self.workers["nodes"],
+        )  # fmt: skip
         self._members = Members(node_id=node_id, host=host, view=view,
                                 worker=self.workers["members"])  # fmt: skip
         self._master = self._build_master_key(home, node_id, calls, entropy, threads)
