@@ -175,7 +175,7 @@ def test_a_handover_format_mismatch_is_reported_and_the_mount_stays(tmp_path: Pa
                     assert await successor.recv(99) == b""  # and no confirmation
 
             nursery.start_soon(later)
-            with pytest.raises(Newer, match=r"the state of a mount holds .*install the release"):
+            with pytest.raises(Newer, match=r"the state of a mount contains .*install the release"):
                 await take_mount(tmp_path)
 
     trio.run(scenario)
