@@ -26,7 +26,7 @@ LEGACY_AREA = b".s3"
 """The name of a bucket's single hidden directory below feature level 4."""
 KEYS = b"keys"
 UPLOADS = annex.UPLOADS
-VERSIONS = b"versions"
+NONCURRENT = b"versions"
 UNFINISHED = b".s3~"
 KEY_BYTES_MAX = 1024
 MORE = b"+"

@@ -76,7 +76,7 @@ class Relocation:
         await self._files.rename(*source, location.parent, location.name, RENAME_NOREPLACE)
         await self._areas.clear(area, [keys.KEYS, *keys.encode_hidden(rest)[:-1]])
         if route.dentries and route.guard.ino != area.dentry.parent:
-            await self._move(area, keys.VERSIONS, rest, bucket, route)
+            await self._move(area, keys.NONCURRENT, rest, bucket, route)
 
     # --- `.s3`
 
@@ -95,7 +95,7 @@ class Relocation:
             owner = Principal(uid, legacy.attr.gid, Caller(uid, legacy.attr.gid))
             bucket, legacy = replace(bucket, principal=owner), legacy._replace(principal=owner)
         await self._migrate_uploads(bucket, legacy)
-        for section in (keys.VERSIONS, keys.KEYS):
+        for section in (keys.NONCURRENT, keys.KEYS):
             batch: list[bytes] = []
             async for key in self._relative_keys(legacy, section, b""):
                 batch.append(key)

@@ -252,7 +252,7 @@ class Tree(Routes):
         async for area, rest in self.areas.on(bucket, route):
             names = keys.encode_hidden(rest)
             await self.areas.clear(area, [keys.KEYS, *names[:-1]])
-            await self.areas.clear(area, [keys.VERSIONS, *names])
+            await self.areas.clear(area, [keys.NONCURRENT, *names])
         named = deleted and _is_folder(route)
         with suppress_errno(errno.ENOENT):
             for depth in range(len(route.dentries), 0, -1):

@@ -153,7 +153,7 @@ class Versions:
         async def enter() -> tuple[int, Caller | None]:
             areas = self._tree.areas
             area, rest = await areas.home(bucket, await self._tree.route(bucket, key))
-            names = [keys.VERSIONS, *keys.encode_hidden(rest)]
+            names = [keys.NONCURRENT, *keys.encode_hidden(rest)]
             return await areas.enter(area, names), area.principal.caller
 
         return await retry_on_enoent(enter)
@@ -211,7 +211,9 @@ class Versions:
         """List the hidden directory entries of a key's versions, newest first."""
         tree, entries = self._tree, []
         async for area, rest in tree.areas.on(bucket, await tree.route(bucket, key)):
-            directory = await tree.areas.directory(area, [keys.VERSIONS, *keys.encode_hidden(rest)])
+            directory = await tree.areas.directory(
+                area, [keys.NONCURRENT, *keys.encode_hidden(rest)]
+            )
             if directory is None:
                 continue
             with suppress_errno(errno.ENOENT):  # the directory is removed with its last version

@@ -159,7 +159,7 @@ class Walk:
         if not cursor.section and item.key.endswith(b"/"):
             await self._take_directory(cursor, item)
         elif item.key >= self._floor and (not cursor.section or await self._may_see(item.key)):
-            if cursor.section == keys.VERSIONS:
+            if cursor.section == keys.NONCURRENT:
                 item.has_history = True
             elif not item.is_current:
                 item.is_current = True
@@ -212,7 +212,7 @@ class Walk:
     # --- cursors
 
     async def _open_area(self, area: Area, base: bytes) -> None:
-        for section in (keys.KEYS, keys.VERSIONS) if self._query.versions else (keys.KEYS,):
+        for section in (keys.KEYS, keys.NONCURRENT) if self._query.versions else (keys.KEYS,):
             ino = await self._tree.areas.directory(area, [section])
             if ino is not None:
                 await self._seek(_Cursor(ino, base, section))
@@ -301,7 +301,7 @@ class Walk:
 
     async def _has_hidden(self, directory: int) -> bool:
         annex = await self._tree.areas.annex(directory)
-        for section in (keys.KEYS, keys.VERSIONS) if self._query.versions else (keys.KEYS,):
+        for section in (keys.KEYS, keys.NONCURRENT) if self._query.versions else (keys.KEYS,):
             attr = None if annex is None else await self._tree.areas.find(annex, [section])
             if attr is not None and attr.size:
                 return True
