@@ -1,4 +1,4 @@
-"""The data path over real storage services (disks in memory): what the twin promises holds."""
+"""The client data path against real storage services with in-memory disks."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from typing import Any
 import trio
 
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role
-from cfs.core.data.pipeline import Sealer
+from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import Unavailable
 from cfs.core.kv import MemoryStore
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.data.uploader import Run, Uploader
 from cfs.fs.disk.memory import MemoryDirectory
-from cfs.fs.store.service import DiskPlace, StorageService
+from cfs.fs.store.service import DiskHandle, StorageService
 
 
-class _Outside:
-    """Clock, entropy and threads."""
+class _FakePorts:
+    """A deterministic stand-in for the clock, entropy source and thread pool."""
 
     def __init__(self) -> None:
         self._rng = random.Random(4)
@@ -35,7 +35,7 @@ class _Outside:
 
 
 class _Storage:
-    """Three storage services behind the pool's one call."""
+    """A fake connection pool that calls three storage services directly."""
 
     def __init__(self) -> None:
         self.map = ClusterMap(
@@ -62,13 +62,13 @@ class _Storage:
             placement=((1, 2, 3), (2, 3, 1), (3, 1, 2)),
         )
         self.down: set[int] = set()
-        outside = _Outside()
+        outside = _FakePorts()
         self.services = {
             n: StorageService(
                 node_id=n,
                 cluster_id=self.map.cluster_id,
                 disks=[
-                    DiskPlace(
+                    DiskHandle(
                         name="d0",
                         directory=MemoryDirectory(capacity=1 << 28),
                         open_store=lambda _fresh: MemoryStore(),
@@ -98,8 +98,8 @@ class _Storage:
 def test_write_dedupe_and_read_through_the_loss_of_each_node() -> None:
     storage = _Storage()
     data = random.Random(1).randbytes(700_000)
-    sealer = Sealer({1: bytes(32)}, 1)
-    threads = _Outside()
+    cipher = ChunkCipher({1: bytes(32)}, 1)
+    threads = _FakePorts()
 
     async def refresh() -> None:
         await trio.lowlevel.checkpoint()
@@ -108,7 +108,7 @@ def test_write_dedupe_and_read_through_the_loss_of_each_node() -> None:
         return Uploader(
             pool=storage,
             cluster_map=lambda: storage.map,
-            sealer=sealer,
+            cipher=cipher,
             threads=threads,
             session=lambda: session,
             refresh=refresh,
@@ -129,7 +129,7 @@ def test_write_dedupe_and_read_through_the_loss_of_each_node() -> None:
                 fetcher = Fetcher(
                     pool=storage,
                     cluster_map=lambda: storage.map,
-                    sealer=sealer,
+                    cipher=cipher,
                     threads=threads,
                     cache_bytes=1 << 20,
                 )

@@ -25,10 +25,10 @@ from cfs.core.meta.commands import (
     Unstage,
 )
 from cfs.core.meta.records import INLINE, INODE
-from cfs.core.meta.resealing import Old, old_pages
+from cfs.core.meta.reencryption import OldKeyQuery, old_pages
 from tests.model.shard_world import World, check
 from tests.model.test_history import Frozen, _small_steps  # noqa: F401 - a fixture
-from tests.model.test_mirror import Followed, settled, shared
+from tests.model.test_mirror import ReplicatedModel, relocated, shared
 
 NAMES = {"create": 6, "unlink": 3, "rmdir": 3, "link": 4, "rename": 8, "attributes": 2, "xattr": 3,
          "reclaim": 2, "unnamed": 1, "snapshot": 1, "drop": 1}  # fmt: skip
@@ -44,7 +44,7 @@ def _small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def scan(world: World, step: Callable[[bytes], Command]) -> int:
-    """Run a command to the end of its scan; give how many records it changed."""
+    """Repeat a paged shard command until it ends; return the number of changed records."""
     done = world.one(0, step(b""))
     changed = done.changed
     while done.after:
@@ -57,7 +57,7 @@ def under(kv: MemoryStore, prefix: bytes) -> dict[bytes, bytes]:
     return dict(kv.scan(prefix, prefix_end(prefix)))
 
 
-class Keeper(Followed):
+class LocalSnapshotModel(ReplicatedModel):
     """A primary and a secondary; the secondary keeps local snapshots, also once it is promoted."""
 
     def __init__(self, seed: int, *, dirs: int) -> None:
@@ -67,7 +67,7 @@ class Keeper(Followed):
 
     def take_local(self) -> None:
         if self.world is not self.follower:
-            self.moment()
+            self.replicate()
         self.local_epoch += 1
         self.follower.one(0, TakeLocalSnapshot(epoch=self.local_epoch))
         frozen = Frozen(self, self.local_epoch)
@@ -81,7 +81,7 @@ class Keeper(Followed):
         self.follower.one(0, DropLocalSnapshot(epoch=gone.epoch))
         with pytest.raises(FsError):
             read.attr(gone.kv, ROOT_INO)
-        if self.world is self.follower:  # clients go on while the versions are trimmed
+        if self.world is self.follower:  # clients keep writing while the versions are trimmed
             self.write()
             self.create()
         scan(self.follower, lambda after: DropLocalSnapshot(epoch=gone.epoch, after=after))
@@ -96,9 +96,9 @@ class Keeper(Followed):
 
     def resynchronize(self, source: World) -> None:
         """Replace everything at the promoted site by the records of another history."""
-        records = sorted((k, settled(k, v)) for k, v in shared(source.kvs[0]).items())
+        records = sorted((k, relocated(k, v)) for k, v in shared(source.kvs[0]).items())
         self.follower.one(0, Follow())
-        self.follower.one(0, Stage(records=tuple(records), anew=True, whole=True))
+        self.follower.one(0, Stage(records=tuple(records), reset=True, whole=True))
         while self.follower.one(0, Show(count=7)).left:
             pass
 
@@ -109,66 +109,66 @@ class Keeper(Followed):
     ids=["names", "bytes"],
 )
 @pytest.mark.parametrize("seed", range(4))
-def test_they_outlast_replication_failover_and_resynchronization(
+def test_local_snapshots_survive_replication_failover_and_resynchronization(
     seed: int, weights: dict[str, int], dirs: int, promoted: dict[str, int]
 ) -> None:
-    keeper = Keeper(seed, dirs=dirs)
-    old_primary = keeper.world
-    keeper._go(100, weights | LOCALLY | {"moment": 2})
-    keeper.take_local()
-    keeper.take_over()
-    keeper.compare()
-    keeper.run(100, weights | LOCALLY | promoted)
-    keeper.take_local()
-    keeper.resynchronize(old_primary)
-    keeper.compare_local()
-    check(keeper.follower)
+    model = LocalSnapshotModel(seed, dirs=dirs)
+    old_primary = model.world
+    model._go(100, weights | LOCALLY | {"replicate": 2})
+    model.take_local()
+    model.take_over()
+    model.compare()
+    model.run(100, weights | LOCALLY | promoted)
+    model.take_local()
+    model.resynchronize(old_primary)
+    model.compare_local()
+    check(model.follower)
 
-    keeper.world = old_primary
-    while keeper.local:
-        keeper.drop_local()
-        keeper.compare_local()
-        check(keeper.follower)
-    assert not under(keeper.follower.kvs[0], b"v")
+    model.world = old_primary
+    while model.local:
+        model.drop_local()
+        model.compare_local()
+        check(model.follower)
+    assert not under(model.follower.kvs[0], b"v")
 
 
-def test_retiring_a_key_leaves_nothing_that_is_sealed_with_it() -> None:
-    keeper = Keeper(1, dirs=2)
-    keeper.take_over()
-    keeper._go(150, {"create": 1, "write": 10, "resize": 2, "take_local": 2})
-    saved = [value for value in under(keeper.kv, b"vb").values() if value]
+def test_retiring_a_key_leaves_no_data_encrypted_with_it() -> None:
+    model = LocalSnapshotModel(1, dirs=2)
+    model.take_over()
+    model._go(150, {"create": 1, "write": 10, "resize": 2, "take_local": 2})
+    saved = [value for value in under(model.kv, b"vb").values() if value]
     assert {INLINE.decode(value).key_version for value in saved} == {1}
-    found = old_pages(keeper.kv, Old(below=2, after=b"v")).pages
-    inline = [e for page in found for e in page.extents if e.kind is ExtentKind.INLINE]
+    old = old_pages(model.kv, OldKeyQuery(below=2, after=b"v")).pages
+    inline = [e for page in old for e in page.extents if e.kind is ExtentKind.INLINE]
     assert inline
     assert all(extent.inline for extent in inline)
 
-    keeper.reseal()
-    keeper.world.one(0, RetireKeys(below=2))
-    scan(keeper.world, lambda after: PurgeRetired(after=after))
-    assert old_pages(keeper.kv, Old(below=2)).pages == ()
-    assert not any(under(keeper.kv, b"vb").values())
-    keeper.compare()
-    check(keeper.world)
+    model.reseal()
+    model.world.one(0, RetireKeys(below=2))
+    scan(model.world, lambda after: PurgeRetired(after=after))
+    assert old_pages(model.kv, OldKeyQuery(below=2)).pages == ()
+    assert not any(under(model.kv, b"vb").values())
+    model.compare()
+    check(model.world)
 
 
-def test_files_that_come_and_go_cost_nothing() -> None:
-    keeper = Keeper(2, dirs=1)
-    keeper.take_over()
-    keeper.take_local()
-    before = under(keeper.kv, b"i").keys()
-    keeper._go(200, {"create": 2, "write": 2, "unlink": 2, "reclaim": 2})
-    absent = [keys.of_version(k)[0] for k, value in under(keeper.kv, b"v").items() if not value]
-    assert read.totals(keeper.kv).inodes - len(before) < len(absent)
-    assert all(keeper.kv.get(key) is not None for key in absent)
+def test_short_lived_files_leave_no_saved_versions() -> None:
+    model = LocalSnapshotModel(2, dirs=1)
+    model.take_over()
+    model.take_local()
+    before = under(model.kv, b"i").keys()
+    model._go(200, {"create": 2, "write": 2, "unlink": 2, "reclaim": 2})
+    absent = [keys.of_version(k)[0] for k, value in under(model.kv, b"v").items() if not value]
+    assert read.totals(model.kv).inodes - len(before) < len(absent)
+    assert all(model.kv.get(key) is not None for key in absent)
 
 
-def test_none_is_taken_between_two_recovery_points_or_after_it_was_given_up() -> None:
+def test_a_local_snapshot_is_refused_during_a_switch_or_after_it_was_abandoned() -> None:
     world = World()
     world.one(0, DropLocalSnapshot(epoch=LOCAL + 1))
     with pytest.raises(Refused, match="too late"):
         world.one(0, TakeLocalSnapshot(epoch=LOCAL + 1))
-    world.one(0, Stage(records=((keys.inode(7), b"a"), (keys.inode(8), b"b")), anew=True))
+    world.one(0, Stage(records=((keys.inode(7), b"a"), (keys.inode(8), b"b")), reset=True))
     world.one(0, Show(count=1))
     with pytest.raises(Refused, match="switching"):
         world.one(0, TakeLocalSnapshot(epoch=LOCAL + 2))
@@ -179,24 +179,24 @@ def test_the_primary_cannot_send_records_of_local_snapshots() -> None:
     world.one(0, TakeLocalSnapshot(epoch=LOCAL + 1))
     root = keys.inode(ROOT_INO)
     forged = (keys.LOCAL_SNAPSHOTS, b""), (keys.local_version(root, 1), b""), (root, b"")
-    world.one(0, Stage(records=forged, anew=True, whole=True))
+    world.one(0, Stage(records=forged, reset=True, whole=True))
     while world.one(0, Show()).left:
         pass
     assert world.kvs[0].get(root) is None
-    assert read.attr(history.past(world.kvs[0], LOCAL + 1), ROOT_INO).ino == ROOT_INO
+    assert read.attr(history.snapshot_view(world.kvs[0], LOCAL + 1), ROOT_INO).ino == ROOT_INO
 
 
 @pytest.mark.parametrize("whole", [False, True])
 def test_eviction_releases_only_what_the_primary_deleted(*, whole: bool) -> None:
     evictions = 0
     for seed in range(6):
-        keeper = Keeper(seed, dirs=2)
-        keeper._go(80, BYTES | {"create": 4})
-        keeper.moment()
-        keeper._go(30, BYTES | {"unlink": 8, "reclaim": 8})
-        world, kv, now = keeper.follower, keeper.follower.kvs[0], shared(keeper.kv)
-        gone = {} if whole else dict.fromkeys(keeper.there.keys() - now.keys(), b"")
-        world.one(0, Stage(records=tuple((now | gone).items()), anew=True, whole=whole))
+        model = LocalSnapshotModel(seed, dirs=2)
+        model._go(80, BYTES | {"create": 4})
+        model.replicate()
+        model._go(30, BYTES | {"unlink": 8, "reclaim": 8})
+        world, kv, now = model.follower, model.follower.kvs[0], shared(model.kv)
+        gone = {} if whole else dict.fromkeys(model.replicated.keys() - now.keys(), b"")
+        world.one(0, Stage(records=tuple((now | gone).items()), reset=True, whole=whole))
         before = shared(kv)
         evictions += scan(world, lambda after: Evict(number=1, after=after))
         assert scan(world, lambda after: Evict(number=2, after=after)) == 0
@@ -205,8 +205,8 @@ def test_eviction_releases_only_what_the_primary_deleted(*, whole: bool) -> None
         for key in (key for key, value in shared(kv).items() if before[key] != value):
             if key != keys.STATE:
                 assert key not in now
-                _assert_deleted(keeper.kv, key)
-        keeper.moment()  # compares all records
+                _assert_deleted(model.kv, key)
+        model.replicate()  # compares all records
         assert not under(kv, b"r\xff")
     assert evictions
 

@@ -1,4 +1,4 @@
-"""Calls to the root leader, and to those of shards: whoever it is, through changes of it."""
+"""Calls the leaders of the root group and the shards, following leader changes."""
 
 from __future__ import annotations
 
@@ -24,32 +24,32 @@ class RootLeader:
         self._view = view
         self._leaders = Leaders(self._call, self._voters, attempt_s=ATTEMPT_S)
 
-    async def ask(
+    async def call(
         self, method: str, request: Any, *, timeout_s: float = 15.0, attempt_s: float = ATTEMPT_S
     ) -> Any:
-        """Call the leader; give the reply. One silent node costs `attempt_s` at most.
+        """Call the root leader and return its reply.
 
-        Raises as `Leaders.ask` does.
+        An unresponsive node delays the call by at most `attempt_s`. Raises the errors of `Leaders`.
         """
         tried = self._view.root_leader
-        if tried is not None:  # of which others hear, too
+        if tried is not None:  # other callers update this hint too
             self._leaders.known[ROOT_GROUP] = tried
         deadline = trio.current_time() + timeout_s
         try:
-            return await self._leaders.ask(
+            return await self._leaders.call(
                 ROOT_GROUP, method, request, deadline=deadline, attempt_s=attempt_s
             )
         finally:
-            found = self._leaders.known.get(ROOT_GROUP)
-            if found is not None or self._view.root_leader == tried:
-                self._view.root_leader = found
+            leader = self._leaders.known.get(ROOT_GROUP)
+            if leader is not None or self._view.root_leader == tried:
+                self._view.root_leader = leader
 
     async def begin(
         self, group: int, method: str, request: Any, *, timeout_s: float, attempt_s: float
     ) -> tuple[int, Any]:
-        """Call the leader of a group; give the node, too: it has what comes next."""
+        """Call a group's leader. Return its node id, for follow-up calls, and the reply."""
         deadline = trio.current_time() + timeout_s
-        reply = await self._leaders.ask(
+        reply = await self._leaders.call(
             group, method, request, deadline=deadline, attempt_s=attempt_s
         )
         return self._leaders.known[group], reply
@@ -63,8 +63,8 @@ class RootLeader:
         reply, _ = await self._calls.call(node, method, request, timeout_s=timeout_s)
         return reply
 
-    async def ask_any(self, method: str, request: Any) -> Any:
-        """Call every meta node in turn until one has an answer. Raises the last one's error."""
+    async def call_any(self, method: str, request: Any) -> Any:
+        """Call each metadata node in turn and return the first reply. Raises the last error."""
         error: CfsError = Unavailable("the cluster map names no metadata node")
         for node in self._view.meta_nodes():
             try:

@@ -1,4 +1,4 @@
-"""Wires a client: `Files` over a cluster, for a mount or for a program.
+"""Assembles a client (`Files`) for a mount, a gateway or a Python program.
 
 async with open_files(Path("/var/lib/cfs/client")) as files:
     await files.write_file("/hello", b"world")
@@ -19,7 +19,7 @@ from cfs.core.api.methods import BY_NAME
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError, Unavailable
 from cfs.fs.client.claim import Claim
 from cfs.fs.client.files import Files
-from cfs.fs.client.handover import Handed
+from cfs.fs.client.handover import ClientState
 from cfs.fs.client.limits import Limits
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.data.nodes import Nodes
@@ -42,18 +42,18 @@ class ClientNode:
 
     def __init__(self, directory: Path, *, ports: Ports | None = None) -> None:
         self.files: Files
-        self.is_known = False
-        """`files` is there."""
+        self.has_files = False
+        """Whether `files` has been set."""
         self._others: list[Files] = []
-        self.also_show: list[Callable[[Page], None]] = []
+        self.collectors: list[Callable[[Page], None]] = []
         """Services that start later in this process add their metrics here."""
         self.process = Process(directory, handlers={"client.recall": self._recall}, ports=ports)
 
     async def start(
-        self, nursery: trio.Nursery, adopt: Callable[[], Awaitable[Handed]] | None = None,
+        self, nursery: trio.Nursery, adopt: Callable[[], Awaitable[ClientState]] | None = None,
         *, exclusive: bool = False, wait_s: float = 0.0,
     ) -> Files:  # fmt: skip
-        """Connect, then as `connect`; `wait_s` is how long the cluster may take to come up."""
+        """Start the process and return its client, waiting up to `wait_s` for the cluster."""
         process = self.process
         await nursery.start(process.pool.run)
         await nursery.start(process.view.run)
@@ -62,35 +62,35 @@ class ClientNode:
             await wait_for_cluster(self._reach_leader, wait_s)
         else:
             await process.view.refresh()
-        return await connect(process, nursery, self._known, adopt, exclusive=exclusive)
+        return await connect(process, nursery, self._register, adopt, exclusive=exclusive)
 
     async def _reach_leader(self) -> None:
         await self.process.view.refresh()
-        await self.process.leader.ask("root.keys", root.GetVolumeKeys(), timeout_s=PROBE_S)
+        await self.process.leader.call("root.keys", root.GetVolumeKeys(), timeout_s=PROBE_S)
 
-    async def another(self, nursery: trio.Nursery) -> Files:
-        """Make a second client in this process, with leases of its own, once `start` is done."""
+    async def add_client(self, nursery: trio.Nursery) -> Files:
+        """Create another client in this process, with its own leases; call after `start`."""
         return await connect(self.process, nursery, self._others.append, beside=True)
 
-    def _known(self, files: Files) -> None:
+    def _register(self, files: Files) -> None:
         self.files = files
-        self.is_known = True
+        self.has_files = True
 
     async def observe(
-        self, nursery: trio.Nursery, show: Callable[[Page], None], *, patience_s: float = 0.0
+        self, nursery: trio.Nursery, show: Callable[[Page], None], *, timeout_s: float = 0.0
     ) -> None:
-        """Answer `/metrics`, with what `show` adds, and `/health`, if that is wanted."""
+        """Serve `/metrics` and `/health` if configured; `show` adds further metrics."""
 
         def show_all(page: Page) -> None:
-            if self.is_known:
+            if self.has_files:
                 clients.client(page, self.files, self._others)
-            for each in (show, *self.also_show):
-                each(page)
+            for collector in (show, *self.collectors):
+                collector(page)
 
-        def ailment() -> str:
-            return clients.ailment(self.files if self.is_known else None, self._others)
+        def health_error() -> str:
+            return clients.health_error(self.files if self.has_files else None, self._others)
 
-        await self.process.observe(nursery, show_all, ailment, patience_s=patience_s)
+        await self.process.observe(nursery, show_all, health_error, timeout_s=timeout_s)
 
     async def _recall(self, context: object, request: Recall, payload: object) -> object:
         for files in self._others:
@@ -120,30 +120,30 @@ async def wait_for_cluster(probe: Callable[[], Awaitable[None]], wait_s: float) 
 
 
 async def connect(
-    process: Process, nursery: trio.Nursery, known: Callable[[Files], None],
-    adopt: Callable[[], Awaitable[Handed]] | None = None, *, exclusive: bool = False,
+    process: Process, nursery: trio.Nursery, register: Callable[[Files], None],
+    adopt: Callable[[], Awaitable[ClientState]] | None = None, *, exclusive: bool = False,
     beside: bool = False,
 ) -> Files:  # fmt: skip
-    """Make a client of a process that runs: volume keys, a session; its work goes on in `nursery`.
+    """Create a client with volume keys and a session, running its tasks in `nursery`.
 
-    `known` is told of it before any leader may ask for a lease: `client.recall` is to lead there.
-
-    `exclusive`: no other client may use the file system. Raises EBUSY, naming who does.
-    `beside`: start even where another has it alone, and heed `Files.beside_exclusive`.
-    With `adopt`, called when all else is ready, go on with the session of another process.
+    `register` receives the client before any lease can be recalled, so that the caller can route
+    `client.recall` to it. With `exclusive`, no other client may use the file system; EBUSY names
+    the conflicting one. With `beside`, the client starts even while another is exclusive, and the
+    caller must respect `Files.beside_exclusive`. `adopt` is called when everything else is ready,
+    to take over the session of another process.
     """
     section = process.configuration.client
 
     keys = VolumeKeys(process)
-    sealer = await keys.sealer()
-    session = await process.leader.ask(
+    cipher = await keys.cipher()
+    session = await process.leader.call(
         "root.session", root.NewSession(client=process.member.name), timeout_s=60
     )
     nodes = Nodes(lambda: process.view.map)
     fetcher = Fetcher(
         pool=process.pool,
         cluster_map=lambda: process.view.map,
-        sealer=sealer,
+        cipher=cipher,
         threads=process.threads,
         cache_bytes=section.cache_bytes,
         refresh=process.view.refresh,
@@ -154,7 +154,7 @@ async def connect(
     uploader = Uploader(
         pool=process.pool,
         cluster_map=lambda: process.view.map,
-        sealer=sealer,
+        cipher=cipher,
         threads=process.threads,
         session=lambda: session.session,
         refresh=process.view.refresh,
@@ -171,11 +171,11 @@ async def connect(
         name=process.member.name,
         limits=Limits(dirty=section.dirty_bytes, flush_age_s=section.flush_s / 2),
     )
-    # a call that a role may not make ends its connection
-    may_tell = process.member.role in BY_NAME["meta.accessed"].callers
-    files.client.access_times.kept = may_tell
+    # Calling a method that the role may not use closes the connection.
+    may_report = process.member.role in BY_NAME["meta.accessed"].callers
+    files.client.access_times.enabled = may_report
     nursery.start_soon(keys.follow, uploader, fetcher)
-    known(files)
+    register(files)
     handed = await adopt() if adopt is not None else None
     own = session.session if handed is None else handed.session
     await files.start(nursery, session=own)
@@ -196,7 +196,7 @@ async def connect(
 
 @asynccontextmanager
 async def open_files(directory: Path) -> AsyncIterator[Files]:
-    """Give `Files` of the client enrolled in `directory`; commits everything at the end."""
+    """Yield the `Files` of the client enrolled in `directory`, and commit all data on exit."""
     node = ClientNode(directory)
     async with trio.open_nursery() as nursery:
         files = await node.start(nursery)

@@ -1,7 +1,7 @@
-"""What a process asks of the machine it runs on, in one value: the real one here, or a simulator's.
+"""The interface between a process and its machine: disks, network, clock and threads.
 
-The role modules reach the machine through nothing else, so that the whole of their wiring runs
-unchanged under the simulator (`tests/sim`).
+The role modules reach the machine only through `Ports`, so they run unchanged under the simulator
+(`tests/sim`).
 """
 
 from __future__ import annotations
@@ -11,17 +11,17 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Protocol
 
-from cfs.core.kv import InstantStore
+from cfs.core.kv import ViewableStore
 from cfs.fs.disk.port import Directory
 from cfs.fs.disk.real import RealDirectory
-from cfs.fs.disk.whole import FileNote, Note
+from cfs.fs.disk.whole import RealStateFile, StateFile
 from cfs.fs.kv.lmdb_store import LmdbStore, largest_map_bytes
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.membership.heartbeat import rss_anon_bytes
 from cfs.fs.meta.log.log_owner import STATE_NAME, require_own_state
 from cfs.fs.node.address import NodeTransport
 from cfs.fs.node.configuration import FILE_NAME, Configuration, load
-from cfs.fs.store.place import DiskPath, DiskPlace, path_of
+from cfs.fs.store.layout import DiskHandle, DiskPath, path_of
 from cfs.net.counters import Counters
 from cfs.net.identity import Identity
 from cfs.net.ports import Entropy, Threads, Transport, WallClock
@@ -32,12 +32,12 @@ class Network(Transport, Protocol):
     """A transport whose identity can be replaced while it is in use."""
 
     def reload(self, identity: Identity) -> None:
-        """Show another certificate from now on."""
+        """Present a new certificate on future connections."""
         ...
 
 
 class Ports(Protocol):
-    """The machine, as one process sees it."""
+    """The machine resources available to one process, real or simulated."""
 
     home: NodeDirectory
     configuration: Configuration
@@ -48,35 +48,35 @@ class Ports(Protocol):
     inline_log: bool
     """Write a metadata node's log in the event loop: for the simulator."""
     meta_reserve_bytes: int
-    """Preallocated for a metadata node's log, and again for its state, against a full disk."""
+    """Space preallocated for each of the metadata log and state, for use on a full disk."""
 
     def network(self, counters: Counters) -> Network:
-        """Give the transport that shows this node's identity."""
+        """Return a transport that authenticates with this node's identity."""
         ...
 
     def log_directory(self) -> Directory:
         """Lock the directory of the metadata log."""
         ...
 
-    def state_store(self) -> InstantStore:
+    def state_store(self) -> ViewableStore:
         """Open the store of the metadata state."""
         ...
 
-    def disks(self) -> Sequence[DiskPlace | DiskPath]:
-        """Say where a storage node's disks should be."""
+    def disks(self) -> Sequence[DiskHandle | DiskPath]:
+        """Return the configured locations of a storage node's disks."""
         ...
 
-    def note(self, name: str) -> Note:
-        """Give a small file of the node's directory."""
+    def note(self, name: str) -> StateFile:
+        """Return a handle for a small state file in the node's directory."""
         ...
 
     def memory_bytes(self) -> int:
-        """Give this process's anonymous memory."""
+        """Returnthis process's anonymous memory."""
         ...
 
 
 class SystemPorts:
-    """The machine itself; the process lives in `directory`."""
+    """The real machine's resources, for the process whose node directory is `directory`."""
 
     inline_log = False
     meta_reserve_bytes = 32 << 20
@@ -98,13 +98,13 @@ class SystemPorts:
         """See `Ports.log_directory`."""
         return RealDirectory(self.directory / "wal")
 
-    def state_store(self) -> InstantStore:
+    def state_store(self) -> ViewableStore:
         """See `Ports.state_store`."""
         path = self.directory / "state"
         member = self.home.membership()
         path.mkdir(parents=True, exist_ok=True)
         require_own_state(
-            FileNote(path / STATE_NAME),
+            RealStateFile(path / STATE_NAME),
             owner=(member.cluster_id, member.node_id),
             name=str(path),
         )
@@ -116,9 +116,9 @@ class SystemPorts:
         paths = [self.directory / d for d in configured] or [self.directory / "disk"]
         return [path_of(path) for path in paths]
 
-    def note(self, name: str) -> Note:
+    def note(self, name: str) -> StateFile:
         """See `Ports.note`."""
-        return FileNote(self.directory / name)
+        return RealStateFile(self.directory / name)
 
     def memory_bytes(self) -> int:
         """See `Ports.memory_bytes`."""

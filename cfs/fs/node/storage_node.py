@@ -1,4 +1,4 @@
-"""Wires a storage node: its disks and their service."""
+"""Assembles a storage node: its disks, RPC service and scrubber."""
 
 from __future__ import annotations
 
@@ -80,15 +80,15 @@ class StorageNode:
             started_ms=process.started_ms,
             version=VERSION,
             clock=process.clock,
-            store_stat=lambda: self.scrubber.shown(self.service.stat()),
+            store_stat=lambda: self.scrubber.with_counters(self.service.stat()),
             counters=process.counters.snapshot,
             memory=process.ports.memory_bytes,
         )
 
     async def run(self, nursery: trio.Nursery) -> None:
-        """Serve until cancelled."""
+        """Run the storage node until cancelled."""
         process = self.process
-        await process.observe(nursery, self._show, lambda: nodes.ailment(self._heartbeat))
+        await process.observe(nursery, self._show, lambda: nodes.health_error(self._heartbeat))
         server = await process.listen(
             {**self.service.handlers, **self.scrubber.handlers, **self.transfers.handlers}
         )

@@ -1,8 +1,8 @@
-"""What leaves a machine in a bundle tells no secret."""
+"""A debug bundle contains no secrets."""
 
 import pytest
 
-from cfs.cli.commands.debug import censored
+from cfs.cli.commands.debug import redact
 
 LINE = b"MIGHAgEAMBMGByqGSM49AgEGCCqGSM49"
 
@@ -17,7 +17,7 @@ LINE = b"MIGHAgEAMBMGByqGSM49AgEGCCqGSM49"
         LINE * 7,
     ],
 )
-def test_secrets_are_taken_out(secret):
-    said = censored(b"before " + secret)
-    assert said.startswith(b"before ")
-    assert LINE not in said
+def test_secrets_are_redacted(secret):
+    redacted = redact(b"before " + secret)
+    assert redacted.startswith(b"before ")
+    assert LINE not in redacted

@@ -1,4 +1,4 @@
-"""Memory that only Python's collector would free is looked for when a process has grown."""
+"""Reference cycles are collected when a process's memory use has grown."""
 
 import gc
 import weakref
@@ -8,7 +8,7 @@ import trio
 import trio.testing
 
 from cfs.fs.node import malloc
-from cfs.fs.node.malloc import DATA, GROWN_BYTES, TRIM_S, give_back
+from cfs.fs.node.malloc import DATA, GROWN_BYTES, TRIM_S, trim_periodically
 
 
 class Ring:
@@ -16,23 +16,23 @@ class Ring:
         self.itself = self
 
 
-def test_cycles_are_looked_for_when_memory_has_grown(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cycles_are_collected_when_memory_has_grown(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(malloc, "_trim", lambda _kept_bytes: None)
     used = [100 << 20]
 
     async def main() -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(give_back, DATA, lambda: used[0])
+            nursery.start_soon(trim_periodically, DATA, lambda: used[0])
             await trio.sleep(TRIM_S / 2)
             ring = weakref.ref(Ring())
             await trio.sleep(TRIM_S)
-            assert ring() is not None, "nothing has grown: the look would be for nothing"
+            assert ring() is not None, "no collection without growth"
             used[0] += GROWN_BYTES + 1
             await trio.sleep(TRIM_S)
             assert ring() is None
             ring = weakref.ref(Ring())
             await trio.sleep(TRIM_S)
-            assert ring() is not None, "what is left is what growth counts from"
+            assert ring() is not None, "growth counts from the last collection"
             nursery.cancel_scope.cancel()
 
     gc.disable()

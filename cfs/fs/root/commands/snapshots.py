@@ -1,4 +1,4 @@
-"""Carries out an administrator's commands on snapshots and trash (`cfs.core.api.admin`)."""
+"""Administrative commands for snapshots and the trash (`cfs.core.api.admin`)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cfs.fs.root.snapshots import Snapshots
 
 
 class SnapshotCommands:
-    """Carries them out on the root leader."""
+    """Handles the snapshot and trash commands on the root leader."""
 
     def __init__(self, replica: RootReplica, worker: Snapshots) -> None:
         self._replica = replica
@@ -25,7 +25,7 @@ class SnapshotCommands:
             admin.TrashKeep: self._trash_keep,
         }
 
-    async def _create(self, request: admin.SnapshotCreate, _by: str) -> admin.Taken:
+    async def _create(self, request: admin.SnapshotCreate, _by: str) -> admin.SnapshotCreated:
         _check_scope(request.scope)
         local = request.local or bool(sites.follows(self._replica.state))
         if any(s.name == request.name for s in snapshots.visible(self._replica.state)):
@@ -33,7 +33,7 @@ class SnapshotCommands:
         taken = await self._worker.take(
             request.name, scope=request.scope, path=request.path, local=local
         )
-        return admin.Taken(epoch=taken.epoch, created_ms=taken.created_ms, local=local)
+        return admin.SnapshotCreated(epoch=taken.epoch, created_ms=taken.created_ms, local=local)
 
     async def _delete(self, request: admin.SnapshotDelete, _by: str) -> admin.Done:
         state = self._replica.state
@@ -44,7 +44,7 @@ class SnapshotCommands:
         await self._worker.delete(stored, local=is_local(epoch))
         return admin.Done()
 
-    async def _schedule(self, request: admin.SnapshotSchedule, _by: str) -> admin.Kept:
+    async def _schedule(self, request: admin.SnapshotSchedule, _by: str) -> admin.ScheduleReply:
         _check_scope(request.scope)
         state = self._replica.state
         local = request.local or bool(sites.follows(state))
@@ -57,24 +57,24 @@ class SnapshotCommands:
             command(scope=request.scope, path=request.path, keep=request.keep)
         )
         remains = not local and self._has_local_schedule(request.scope)
-        return admin.Kept(keep=request.keep, local=local, local_remains=remains)
+        return admin.ScheduleReply(keep=request.keep, local=local, local_remains=remains)
 
     def _has_local_schedule(self, scope: int) -> bool:
-        known = snapshots.read_schedules(self._replica.state, local=True)
-        return any(one.scope == scope for one in known)
+        schedules = snapshots.read_schedules(self._replica.state, local=True)
+        return any(schedule.scope == scope for schedule in schedules)
 
     def _refuse_at_secondary(self, fact: str) -> None:
         if primary := sites.follows(self._replica.state):
             raise Refused(
-                f"{self._replica.cluster().name} follows {primary}, and {fact}: for a replicated "
-                f"one, run this at {primary}"
+                f"{self._replica.cluster().name} is a secondary of {primary}, and "
+                f"{fact}: for a replicated one, run this at {primary}"
             )
 
-    async def _trash_keep(self, request: admin.TrashKeep, _by: str) -> admin.TrashKept:
+    async def _trash_keep(self, request: admin.TrashKeep, _by: str) -> admin.TrashRetention:
         if request.keep_s is not None:
             await self._replica.propose(commands.KeepTrash(keep_s=request.keep_s))
-            await self._worker.tell_trash()
-        return admin.TrashKept(keep_s=snapshots.trash(self._replica.state).keep_s)
+            await self._worker.propagate_trash()
+        return admin.TrashRetention(keep_s=snapshots.trash(self._replica.state).keep_s)
 
     async def _schedules(self, _request: admin.ScheduleList, _by: str) -> admin.Schedules:
         return admin.Schedules(

@@ -1,11 +1,11 @@
-"""A segment names its own chunks; damage to it is noticed without keys."""
+"""A segment lists its own chunks, and damage to it is detected without keys."""
 
 import random
 
 import crc32c
 import pytest
 
-from cfs.core.data.pipeline import Sealed
+from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import Corrupt
 from cfs.core.ids import ChunkId
 from cfs.core.segment import container
@@ -16,10 +16,12 @@ GOLDEN_SEGMENT = (
 )
 
 
-def _chunks(count: int) -> list[Sealed]:
+def _chunks(count: int) -> list[EncryptedChunk]:
     rng = random.Random(count)
     return [
-        Sealed(ChunkId(rng.randbytes(32)), 3, 5000 + i, rng.randbytes(rng.randrange(1, 300)))
+        EncryptedChunk(
+            ChunkId(rng.randbytes(32)), 3, 5000 + i, rng.randbytes(rng.randrange(1, 300))
+        )
         for i in range(count)
     ]
 
@@ -36,7 +38,7 @@ def test_round_trip(count: int) -> None:
 
 
 def test_golden_bytes() -> None:
-    segment, _ = container.build([Sealed(ChunkId(bytes(range(32))), 2, 9, b"blob")])
+    segment, _ = container.build([EncryptedChunk(ChunkId(bytes(range(32))), 2, 9, b"blob")])
     assert segment.hex() == GOLDEN_SEGMENT
 
 
@@ -49,7 +51,7 @@ def test_every_flipped_bit_is_noticed() -> None:
             [container.extract(bad, row) for row in container.parse_table(bad)]
 
 
-def test_a_cut_segment_is_noticed() -> None:
+def test_a_truncated_segment_is_detected() -> None:
     segment, rows = container.build(_chunks(2))
     for end in range(len(segment)):
         with pytest.raises(Corrupt):

@@ -1,4 +1,4 @@
-"""What happens to a store whose file was damaged below it."""
+"""Tests how the LMDB store detects and reports a damaged file."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ import pytest
 from cfs.core.errors import Corrupt
 from cfs.fs.kv import examine, lmdb_store
 from cfs.fs.kv.lmdb_store import LmdbStore
-from cfs.fs.kv.pages import cut_of, miscount_of
+from cfs.fs.kv.pages import miscount_of, truncation_of
 
 
 @pytest.mark.parametrize("scanned", [False, True])
-def test_a_store_that_met_damage_is_looked_through_at_the_next_start(
+def test_a_store_that_hit_damage_is_checked_at_the_next_start(
     tmp_path: Path, *, scanned: bool
 ) -> None:
     store = LmdbStore(tmp_path)
@@ -28,17 +28,17 @@ def test_a_store_that_met_damage_is_looked_through_at_the_next_start(
     store = LmdbStore(tmp_path)
     with pytest.raises(Corrupt):
         list(store.scan(b"", b"z")) if scanned else store.get(b"key")
-    store.close()  # in order: that the file is damaged must not be forgotten with it
+    store.close()  # a clean close must not forget the damage
     with pytest.raises(Corrupt, match="rebuild it"):
         LmdbStore(tmp_path)
 
 
 SHORT_SEEDS = (3, 72)
-"""Whose files end before the last page that their meta page names."""
+"""Seeds that produce a file that ends before the last page in its meta page."""
 
 
 def change_at_random(path: Path, chance: random.Random) -> int:
-    """Write and delete; after each commit the file must be whole. Give how often it was short."""
+    """Make random commits, checking the file after each; return how often it was short."""
     file, short = path / "data.mdb", 0
     span, size = chance.choice((300, 3000)), chance.choice((20, 500, 6000))
     with lmdb.open(str(path), map_size=1 << 28, sync=False, readahead=False) as env:
@@ -50,12 +50,12 @@ def change_at_random(path: Path, chance: random.Random) -> int:
                         txn.put(key, chance.randbytes(chance.randrange(size)))
                     else:
                         txn.delete(key)
-            assert (cut_of(file), miscount_of(file)) == ("", "")
+            assert (truncation_of(file), miscount_of(file)) == ("", "")
             short += file.stat().st_size < (env.info()["last_pgno"] + 1) * env.stat()["psize"]
     return short
 
 
-def test_a_healthy_file_that_ends_early_is_told_from_a_cut_one(tmp_path: Path) -> None:
+def test_a_valid_short_file_is_distinguished_from_a_truncated_one(tmp_path: Path) -> None:
     short = 0
     for seed in SHORT_SEEDS:
         (tmp_path / str(seed)).mkdir()
@@ -66,12 +66,12 @@ def test_a_healthy_file_that_ends_early_is_told_from_a_cut_one(tmp_path: Path) -
     store.close()
     file = tmp_path / "store" / "data.mdb"
     os.truncate(file, file.stat().st_size // 2)
-    with pytest.raises(Corrupt, match="cut"):
+    with pytest.raises(Corrupt, match="it is truncated"):
         LmdbStore(tmp_path / "store")
 
 
 @pytest.mark.parametrize("damaged", [False, True])
-def test_a_large_store_is_used_while_it_is_examined(
+def test_a_large_store_is_usable_during_its_integrity_check(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, damaged: bool
 ) -> None:
     store = LmdbStore(tmp_path)
@@ -81,7 +81,7 @@ def test_a_large_store_is_used_while_it_is_examined(
         file = tmp_path / "data.mdb"
         file.write_bytes(file.read_bytes().replace(b"value 19990", b"other 19990"))
     (tmp_path / "in-use").touch()  # as after a crash
-    monkeypatch.setattr(lmdb_store, "FIRST_S", 0.001)
+    monkeypatch.setattr(lmdb_store, "STARTUP_WAIT_S", 0.001)
     store = LmdbStore(tmp_path)
     deadline = time.monotonic() + 60
     with pytest.raises(Corrupt, match="is damaged") if damaged else pytest.MonkeyPatch.context():
@@ -94,7 +94,7 @@ def test_a_large_store_is_used_while_it_is_examined(
     assert (tmp_path / "in-use").exists() == damaged
 
 
-def test_an_examination_goes_on_where_the_last_one_ended(
+def test_an_integrity_check_resumes_from_saved_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = LmdbStore(tmp_path)
@@ -122,17 +122,19 @@ def test_an_examination_goes_on_where_the_last_one_ended(
     assert seen == again
 
 
-def test_an_examination_that_was_killed_found_nothing(tmp_path: Path) -> None:
+def test_a_killed_integrity_check_has_no_result(tmp_path: Path) -> None:
     store = LmdbStore(tmp_path)
     store.write([(b"key", b"value")], sync=True)
     store.close()
-    examination = examine.Examination(tmp_path)
+    examination = examine.IntegrityCheck(tmp_path)
     examination.stop()
     assert examination.wait() is None
     assert examine.examine(tmp_path) == ""
 
 
-def test_an_error_of_the_disk_is_no_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_io_error_is_not_reported_as_corruption(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     store = LmdbStore(tmp_path)
 
     def fail(_batch: object) -> None:

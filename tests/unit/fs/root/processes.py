@@ -1,4 +1,4 @@
-"""Processes of a cluster over real TLS, as far as the root group goes, with clocks of their own."""
+"""Root group services of cluster processes over real TLS, each with its own clock."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from cfs.fs.meta.replicas.peers import PoolSender
 from cfs.fs.meta.state.state import State
 from cfs.fs.root import bootstrap
 from cfs.fs.root.health.detector import Limits
-from cfs.fs.root.office import RootOffice
+from cfs.fs.root.server import RootServer
 from cfs.net.counters import Counters
 from cfs.net.pool import Pool
 from cfs.net.ports import WallClock
@@ -35,7 +35,7 @@ from cfs.net.system import SystemClock, SystemEntropy, TrioThreads
 FAST = Settings(
     heartbeat_ms=200, election_ms_min=1000, election_ms_max=1500, log_bytes_max=64 << 10
 )
-"""Shorter elections end before a busy machine has run the tasks of all these processes once."""
+"""The shortest Raft timeouts that let a busy machine run all these processes in time."""
 
 
 class NoShards:
@@ -46,22 +46,22 @@ class NoShards:
 
 
 class Process:
-    """What `cfs serve meta` or `cfs serve storage` wires for the root group."""
+    """The root group components that `cfs serve meta` or `cfs serve storage` assembles."""
 
     def __init__(
         self, path: Path, *, meta: bool, clock: WallClock | None = None,
         disk: MemoryDirectory | None = None, **more: Any,
     ) -> None:  # fmt: skip
-        """`more`: what else the root group's office is given."""
+        """Assemble the process; `more` holds extra arguments for the root server."""
         self.clock = clock or SystemClock()
         self.home = NodeDirectory(path)
         self.member = self.home.membership()
-        known = self.home.load_map()
-        assert known is not None
+        cluster_map = self.home.load_map()
+        assert cluster_map is not None
         threads = TrioThreads()
         transport = MemberTransport(self.home, Counters(), clock=self.clock, threads=threads)
         self.view = ClusterView(
-            known, node_id=self.member.node_id, save=self.home.save_map, threads=threads
+            cluster_map, node_id=self.member.node_id, save=self.home.save_map, threads=threads
         )
         self.pool = Pool(
             transport=transport, resolve=self.view.resolve, epoch=lambda: self.view.epoch,
@@ -71,7 +71,7 @@ class Process:
         self.leader = RootLeader(self.pool, self.view)
         self.transport = transport
         self.host: Host | None = None
-        self.office: RootOffice | None = None
+        self.root_server: RootServer | None = None
         self.handlers: dict[str, Any] = {}
         if meta:
             self.store = LmdbStore(path / "state")
@@ -81,14 +81,14 @@ class Process:
                 seed=1, settings=FAST,
                 send=PoolSender(node=self.member.node_id, pool=self.pool),
             )  # fmt: skip
-            self.office = RootOffice(
+            self.root_server = RootServer(
                 home=self.home, member=self.member, host=self.host, view=self.view,
                 calls=self.pool, shards=NoShards(), clock=self.clock,
                 entropy=SystemEntropy(), threads=threads, limits=Limits(silence_s=1.0),
                 **more,
             )  # fmt: skip
             self.handlers = {
-                **self.office.handlers,
+                **self.root_server.handlers,
                 "raft.messages": self.host.on_raft_messages,
                 "raft.snapshot": self.host.on_snapshot_chunk,
             }
@@ -99,11 +99,11 @@ class Process:
             async with trio.open_nursery() as nursery:
                 await nursery.start(self.pool.run)
                 await nursery.start(self.view.run)
-                keeper = Renewal(
+                renewal = Renewal(
                     home=self.home, view=self.view, leader=self.leader,
                     reload=self.transport.reload, clock=self.clock, threads=TrioThreads(),
                 )  # fmt: skip
-                await nursery.start(keeper.run)
+                await nursery.start(renewal.run)
                 if self.host is not None:
                     bootstrap.start_groups(self.host, self.home)
                     await nursery.start(self.host.run)
@@ -120,12 +120,12 @@ class Process:
                         started_ms=0, version="test", host=self.host, clock=self.clock,
                     )  # fmt: skip
                     await nursery.start(sender.run)
-                if self.office is not None:
-                    await nursery.start(self.office.run)
+                if self.root_server is not None:
+                    await nursery.start(self.root_server.run)
                 task_status.started()
 
     async def admin(self, command: str, **arguments: Any) -> dict[str, Any]:
-        reply = await self.leader.ask(
+        reply = await self.leader.call(
             "root.admin", root.Admin(command=command, arguments=arguments), timeout_s=10
         )
         value: dict[str, Any] = reply.value

@@ -1,4 +1,4 @@
-"""Real meta nodes over mutual TLS: made, joined, grown to three replicas, led evenly, renewed."""
+"""Real metadata nodes over mutual TLS: creation, joining, replication and renewal."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_three_meta_nodes_and_storage_come_together(
             assert sorted(wanted.values()) == [1, 2, 3]
             await until(lambda: {n: g.leader for n, g in host.groups.items()} == wanted)
 
-            status = await admin.leader.ask("root.status", root.GetStatus(), timeout_s=10)
+            status = await admin.leader.call("root.status", root.GetStatus(), timeout_s=10)
             assert {n.name for n in status.nodes if n.heartbeat} == {
                 "m1", "m2", "m3", "s1", "s2", "s3",
             }  # fmt: skip
@@ -92,12 +92,12 @@ def test_three_meta_nodes_and_storage_come_together(
 
 
 async def _lose_the_root_leader(admin: Process, metas: list[Process]) -> None:
-    """Stop it: another leads, calls it down, hands out sessions never given, and hands back."""
-    before = (await admin.leader.ask("root.session", root.NewSession(client="a"))).session
-    (lost,) = [p for p in metas if p.office is not None and p.office.replica.leads]
+    """Stop the root leader; its successor must mark it down and issue fresh sessions."""
+    before = (await admin.leader.call("root.session", root.NewSession(client="a"))).session
+    (lost,) = [p for p in metas if p.root_server is not None and p.root_server.replica.leads]
     others = [p for p in metas if p is not lost]
     lost.scope.cancel()
-    after = (await admin.leader.ask("root.session", root.NewSession(client="a"))).session
+    after = (await admin.leader.call("root.session", root.NewSession(client="a"))).session
     assert after > before
     me = lost.member.node_id
 
@@ -107,15 +107,15 @@ async def _lose_the_root_leader(admin: Process, metas: list[Process]) -> None:
 
     for process in others:
         await until(lambda p=process: state(p) == NodeState.DOWN)
-    status = await admin.leader.ask("root.status", root.GetStatus(), timeout_s=10)
+    status = await admin.leader.call("root.status", root.GetStatus(), timeout_s=10)
     assert any(f"node {lost.member.name} " in text for text in status.problems)
 
 
 @pytest.mark.slow
-def test_the_authority_is_changed_while_everybody_works(
+def test_the_ca_is_rotated_while_the_cluster_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(renewal, "LOOK_S", 0.05)
+    monkeypatch.setattr(renewal, "POLL_S", 0.05)
 
     async def main() -> None:
         async with first_node(tmp_path) as (nursery, admin, _first):
@@ -137,7 +137,7 @@ def test_the_authority_is_changed_while_everybody_works(
             after = storage.transport.identity
             assert after.ca_bundle.count(b"BEGIN") == 1
             assert after.ca_bundle not in before.ca_bundle
-            # A new connection, with nothing of the old authority.
+            # A new connection, which uses only the new CA.
             admin.pool.disconnect(1, "test")
             await trio.sleep(0.2)
             assert len((await admin.admin("node_list"))["nodes"]) == 2
@@ -163,7 +163,7 @@ def test_joining_needs_a_good_token_and_an_empty_directory(tmp_path: Path) -> No
             client = Process(tmp_path / "c", meta=False)
             async with trio.open_nursery() as nursery:
                 await nursery.start(client.run)
-                reply = await client.leader.ask("root.session", root.NewSession(client="c"))
+                reply = await client.leader.call("root.session", root.NewSession(client="c"))
                 assert reply.session == 1
                 with pytest.raises(Refused):
                     await client.admin("node_list")
@@ -189,7 +189,7 @@ def test_an_interrupted_enrolment_continues_with_its_key(tmp_path: Path) -> None
     trio.run(main)
 
 
-def test_an_empty_directory_says_so(tmp_path: Path) -> None:
+def test_an_empty_directory_raises_not_found(tmp_path: Path) -> None:
     home = NodeDirectory(tmp_path)
     with pytest.raises(NotFound):
         home.membership()

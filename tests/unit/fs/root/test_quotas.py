@@ -1,4 +1,4 @@
-"""Sharing a quota out among shards: the real worker over real shards in memory."""
+"""Dividing a quota among shards, with the real worker and real in-memory shards."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from trio.testing import MockClock
 
 from cfs.core.api.meta import Acquire, Create, SetAttr
 from cfs.core.api.methods import InternalReply
-from cfs.core.api.quota import USER, Domain, MakeRoom, Want
+from cfs.core.api.quota import USER, Domain, QuotaNeed, RequestQuota
 from cfs.core.errors import FsError, Refused, Unavailable, from_wire
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import needs, queries, quota
@@ -20,7 +20,7 @@ from cfs.core.meta.commands import MakeInode, TxnFinish, TxnPrepare
 from cfs.core.meta.results import Failed
 from cfs.core.root import quotas
 from cfs.core.root.quotas import QuotaPhase, QuotaRecord
-from cfs.fs.root.quotas import LOOK_S, Quotas
+from cfs.fs.root.quotas import POLL_S, Quotas
 from cfs.fs.root.workers import Worker
 from tests.model.shard_world import DIR, REG, World, check
 
@@ -30,7 +30,7 @@ ALICE = Domain(USER, 1000)
 
 
 class Replica:
-    """The root group's part in quotas."""
+    """A fake root replica that applies quota commands."""
 
     def __init__(self) -> None:
         self.state = MemoryStore()
@@ -49,18 +49,18 @@ class Replica:
 
 
 class Shards:
-    """Leaders of shards, at once."""
+    """Fake shard leaders that apply commands immediately."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.fails_after = -1
-        """The command after so many gets no answer."""
+        """The number of commands that succeed before one fails."""
 
     async def command(self, group: int, command: Any, *, timeout_s: float) -> Any:
         await trio.lowlevel.checkpoint()
         self.fails_after -= 1
         if self.fails_after == -1:
-            raise Unavailable("nobody answers")
+            raise Unavailable("no leader responds")
         result = self.world.apply(group - 1, command)[0]
         if isinstance(result, Failed):
             raise from_wire(result.error)
@@ -82,20 +82,20 @@ class Site:
         self.files = [self._file(shard) for shard in range(SHARDS)]
 
     def leader(self) -> Quotas:
-        async def hold_still(_epoch: int, act: Any) -> None:
+        async def while_frozen(_epoch: int, act: Any) -> None:
             await act()
 
         return Quotas(
             replica=self.replica, view=SimpleNamespace(map=SimpleNamespace(shard_count=SHARDS)),
             shards=self.shards, clock=SimpleNamespace(time_ns=lambda: 10**18),
-            hold_still=hold_still, worker=Worker("quotas", "m1"),
+            while_frozen=while_frozen, worker=Worker("quotas", "m1"),
         )  # type: ignore[arg-type]  # fmt: skip
 
     def _file(self, shard: int) -> int:
         step = MakeInode(parent=1, mode=DIR | 0o755, uid=0, gid=0)
-        made = self.world.one(shard, TxnPrepare(txid=b"make", coordinator=0, steps=(step,)))
+        prepared = self.world.one(shard, TxnPrepare(txid=b"make", coordinator=0, steps=(step,)))
         self.world.one(shard, TxnFinish(txid=b"make", commit=True))
-        op = Create(parent=made.inos[0], name=b"f", mode=REG, uid=1000, gid=0, lease=2)
+        op = Create(parent=prepared.inos[0], name=b"f", mode=REG, uid=1000, gid=0, lease=2)
         ino = self.world.op(op, shard=shard)[0].ino
         self.world.op(Acquire(ino=ino), shard=shard)
         return ino
@@ -105,11 +105,11 @@ class Site:
         await self.worker.enforce(await self.worker.put(record))
 
     async def resize(self, shard: int, size: int) -> bool:
-        """Do as a shard's leader does; tell whether it was allowed."""
+        """Resize a file as a shard leader would; return whether the quota allowed it."""
         op = SetAttr(ino=self.files[shard], size=size)
         wants = needs.lacking(self.world.kvs[shard], [op])
         if wants:
-            await self.worker.make_room(MakeRoom(shard=shard, wants=wants))
+            await self.worker.grant_capacity(RequestQuota(shard=shard, wants=wants))
         try:
             self.world.op(op, shard=shard)
         except FsError:
@@ -138,14 +138,14 @@ def test_a_quota_is_used_to_the_last_byte_wherever_it_is_wanted():
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_what_fits_is_allowed_and_what_does_not_is_refused(seed: int) -> None:
+def test_exactly_the_writes_within_the_limit_are_allowed(seed: int) -> None:
     async def main() -> None:
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         site = Site()
         await site.limit()
         sizes = [0] * SHARDS
         for _ in range(150):
-            shard, size = chance.randrange(SHARDS), chance.randrange(LIMIT // 2)
+            shard, size = rng.randrange(SHARDS), rng.randrange(LIMIT // 2)
             fits = size <= sizes[shard] or sum(sizes) - sizes[shard] + size <= LIMIT
             assert await site.resize(shard, size) == fits
             if fits:
@@ -157,7 +157,7 @@ def test_what_fits_is_allowed_and_what_does_not_is_refused(seed: int) -> None:
     trio.run(main)
 
 
-def test_a_limit_below_what_is_used_lets_nothing_in_and_a_removed_one_everything():
+def test_a_limit_below_current_usage_blocks_growth_until_raised_or_removed():
     async def main() -> None:
         site = Site()
         assert await site.resize(2, 500)
@@ -173,18 +173,18 @@ def test_a_limit_below_what_is_used_lets_nothing_in_and_a_removed_one_everything
     trio.run(main)
 
 
-def test_a_leader_of_before_gives_nothing_out_and_one_after_a_restore_does():
+def test_a_deposed_leader_cannot_move_caps_but_a_restored_one_can():
     async def main() -> None:
         site = Site()
         await site.limit()
-        want = Want(domain=ALICE, bytes=5000, inodes=0)
+        want = QuotaNeed(domain=ALICE, bytes=5000, inodes=0)
         site.replica.term = 4
-        assert await site.worker.make_room(MakeRoom(shard=0, wants=(want,)))
+        assert await site.worker.grant_capacity(RequestQuota(shard=0, wants=(want,)))
         # restored: the root group begins with an earlier term than the shards know of
         site.replica.term = 2
         with pytest.raises(Unavailable):
-            await site.worker.make_room(MakeRoom(shard=1, wants=(want,)))
-        assert await site.worker.make_room(MakeRoom(shard=1, wants=(want,)))
+            await site.worker.grant_capacity(RequestQuota(shard=1, wants=(want,)))
+        assert await site.worker.grant_capacity(RequestQuota(shard=1, wants=(want,)))
         # a leader that was deposed cannot propose, so it stays out
 
         async def deposed(_command: Any) -> int:
@@ -194,12 +194,12 @@ def test_a_leader_of_before_gives_nothing_out_and_one_after_a_restore_does():
         site.replica.propose = deposed  # type: ignore[method-assign]
         site.replica.term = 1
         with pytest.raises(Refused):
-            await site.worker.make_room(MakeRoom(shard=2, wants=(want,)))
+            await site.worker.grant_capacity(RequestQuota(shard=2, wants=(want,)))
 
     trio.run(main)
 
 
-def test_a_soft_limit_alone_is_known_to_shards_before_it_holds():
+def test_shards_know_of_a_soft_limit_before_it_is_enforced():
     async def main() -> None:
         site = Site()
         record = QuotaRecord(
@@ -231,7 +231,7 @@ def test_a_soft_limit_holds_though_a_shard_was_silent_when_its_grace_ended(answe
         site.shards.fails_after = answered
         async with trio.open_nursery() as nursery:
             nursery.start_soon(site.worker.run)
-            await trio.sleep(5 * LOOK_S)
+            await trio.sleep(5 * POLL_S)
             assert not await site.resize(1, 1)
             nursery.cancel_scope.cancel()
 

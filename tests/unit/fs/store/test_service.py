@@ -34,7 +34,7 @@ from cfs.core.errors import (
     Unavailable,
 )
 from cfs.core.place.group import placement_group_of
-from cfs.fs.store.place import DiskPlace, place_on
+from cfs.fs.store.layout import DiskHandle, lock_disk
 from cfs.fs.store.service import StorageService
 
 from .rig import Rig, segment_of
@@ -43,7 +43,7 @@ CLUSTER = b"cluster-id-16byt"
 
 
 class World:
-    """Ports of a storage node."""
+    """The fake threads, clock, entropy and cluster map of a storage node."""
 
     def __init__(self, *, real: bool = False, members: tuple[int, ...] = (1,)) -> None:
         self.real = real
@@ -73,7 +73,7 @@ class World:
     def random_bytes(self, count: int) -> bytes:
         return self.random.randbytes(count)
 
-    def service(self, *places: DiskPlace, node_id: int = 1, reserve: int = 0) -> StorageService:
+    def service(self, *places: DiskHandle, node_id: int = 1, reserve: int = 0) -> StorageService:
         return StorageService(
             node_id=node_id,
             cluster_id=CLUSTER,
@@ -86,8 +86,8 @@ class World:
         )
 
 
-def memory_place(rig: Rig, name: str = "m0") -> DiskPlace:
-    return DiskPlace(name=name, directory=rig.directory, open_store=rig.open_store)
+def memory_place(rig: Rig, name: str = "m0") -> DiskHandle:
+    return DiskHandle(name=name, directory=rig.directory, open_store=rig.open_store)
 
 
 def serve(service: StorageService, body: Callable[[Any], Awaitable[None]]) -> None:
@@ -210,7 +210,7 @@ def test_impossible_requests_are_malformed():
     serve(service, body)
 
 
-def test_a_failing_disk_is_named_and_the_other_goes_on():
+def test_a_failing_disk_is_reported_and_the_other_keeps_serving():
     rigs = [Rig(), Rig()]
     service = World().service(memory_place(rigs[0], "bad"), memory_place(rigs[1], "good"))
 
@@ -245,7 +245,7 @@ def test_a_disk_that_does_not_open_is_left_out():
     serve(service, body)
 
 
-def test_a_full_node_says_so_at_once_and_recovers_by_deleting():
+def test_a_full_node_reports_it_immediately_and_recovers_by_deleting():
     rig = Rig(capacity=16 << 20)
     service = World().service(memory_place(rig), reserve=2 << 20)
 
@@ -280,7 +280,8 @@ def test_concurrent_puts_share_syncs():
             for number in range(1, 101):
                 nursery.start_soon(call, "put", fragment(number), b"x" * 100)
         assert service.stat().fragments == 100
-        assert rig.directory.calls - before < 100 * 2 + 60  # room is asked for each, no sync is
+        # a free space check per put, but no sync
+        assert rig.directory.calls - before < 100 * 2 + 60
 
     serve(service, body)
 
@@ -291,11 +292,11 @@ def test_dedupe_entries_are_found_and_die_with_their_segment():
     async def body(call):
         await call("publish", PublishChunks(refs=tuple(ref(c, 1 + c % 2) for c in range(20))))
         ids = tuple(ref(c, 1).chunk_id for c in range(21))
-        found = (await call("find", FindChunks(chunk_ids=ids))).refs
-        assert found == (*(ref(c, 1 + c % 2) for c in range(20)), None)
+        refs = (await call("find", FindChunks(chunk_ids=ids))).refs
+        assert refs == (*(ref(c, 1 + c % 2) for c in range(20)), None)
         await call("delete", DeleteSegments(segments=(segment_of(1),), round_number=1))
-        found = (await call("find", FindChunks(chunk_ids=ids))).refs
-        assert [r is not None for r in found] == [c % 2 == 1 for c in range(20)] + [False]
+        refs = (await call("find", FindChunks(chunk_ids=ids))).refs
+        assert [r is not None for r in refs] == [c % 2 == 1 for c in range(20)] + [False]
 
     serve(service, body)
 
@@ -306,7 +307,7 @@ def test_a_directory_of_another_cluster_or_node_is_refused(tmp_path: Path):
     async def body(call):
         await call("put", fragment(1), b"x")
 
-    place = place_on(tmp_path)
+    place = lock_disk(tmp_path)
     serve(world.service(place), body)
     with pytest.raises(BaseException) as caught:
         serve(world.service(place, node_id=2), body)
@@ -350,7 +351,7 @@ def test_real_files_survive_a_restart_with_any_index(tmp_path: Path, damage: str
                     await trio.sleep(0.05)
             assert bytes(data) == payload
 
-    place = place_on(tmp_path)
+    place = lock_disk(tmp_path)
     serve(world.service(place), fill)
     file = tmp_path / "index" / "data.mdb"
     if damage == "missing":
@@ -373,7 +374,7 @@ def test_real_files_survive_a_restart_with_any_index(tmp_path: Path, damage: str
 
 def test_a_flipped_byte_in_a_real_volume_is_corrupt(tmp_path: Path):
     world = World(real=True)
-    place = place_on(tmp_path)
+    place = lock_disk(tmp_path)
     service = world.service(place)
 
     async def body(call):

@@ -1,11 +1,11 @@
-"""Handlers of attributes, extended attributes and the figures of the file system.
+"""FUSE handlers for attributes, extended attributes and file system statistics.
 
-The kernel leaves to us to take set-user-id, set-group-id and file capabilities away from a file
-that is written, truncated or given to somebody else (HANDLE_KILLPRIV_V2): it would otherwise ask
-for `security.capability` before every write. Write and truncate tell whether the caller may keep
-the two bits; a change of owner never may. A SETATTR of nothing is a change to the owner it has.
+With HANDLE_KILLPRIV_V2 the daemon must clear set-user-id, set-group-id and file capabilities on
+write, truncate and chown. Without it, the kernel would request `security.capability` before every
+write. Write and truncate requests state whether the caller may keep the two bits; a chown never
+keeps them. A SETATTR with no fields is a chown to the current owner.
 
-Access lists are extended attributes to the kernel, which keeps them as long as the attributes.
+The kernel treats ACLs as extended attributes and caches them as long as the inode's attributes.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from cfs.fs.gateway.fuse.invalidate import PAGE
 from cfs.fs.gateway.fuse.kernel import message
 from cfs.fs.gateway.fuse.kernel.flags import GETATTR_FH, SETXATTR_ACL_KILL_SGID, Fattr
 from cfs.fs.gateway.fuse.kernel.message import Request
-from cfs.fs.gateway.fuse.kernel.replies import DONE, Answer, Handlers, done
+from cfs.fs.gateway.fuse.kernel.replies import DONE, HandlerResult, Handlers, done
 from cfs.fs.gateway.fuse.permissions import Origin
 
 BLOCK = 4096
@@ -56,18 +56,18 @@ class _Values(TypedDict):
 
 
 class Attributes(Handlers):
-    """Attribute handlers."""
+    """FUSE handlers for inode attributes, extended attributes and statfs."""
 
     extended_setxattr = False
     """The kernel sends SETXATTR in the layout of `Init.SETXATTR_EXT`."""
 
-    def getattr(self, request: Request) -> Answer:
-        """GETATTR."""
+    def getattr(self, request: Request) -> HandlerResult:
+        """Handle the FUSE GETATTR request."""
         ino = request.node
         if not self.invalidator.pending(ino):
             attr = self.files.try_getattr(ino)
-            if attr is not None and not self.invalidator.hides(ino, attr.size):
-                self.inodes.shown(attr)
+            if attr is not None and not self.invalidator.padding_hides(ino, attr.size):
+                self.inodes.reported(attr)
                 return message.attributes(attr, self.files.trust_left_s(ino))
         flags, _, fh = request.fields
         return self._getattr(ino, fh if flags & GETATTR_FH else None)
@@ -75,25 +75,25 @@ class Attributes(Handlers):
     async def _getattr(self, ino: int, fh: int | None) -> bytes:
         began, dropped = trio.current_time(), self.invalidator.pending(ino)
         attr = await self._settled(ino)
-        dropped = dropped or self.invalidator.hides(ino, attr.size)
-        await self.invalidator.grown(ino, attr.size)
-        doubtful = dropped or self.replies.overtaken(ino, began)
-        if fh is not None and stat.S_ISREG(attr.mode) and doubtful:
-            await self._lengthen(ino, fh, attr.size)
+        dropped = dropped or self.invalidator.padding_hides(ino, attr.size)
+        await self.invalidator.before_size(ino, attr.size)
+        discarded = dropped or self.replies.overtaken(ino, began)
+        if fh is not None and stat.S_ISREG(attr.mode) and discarded:
+            await self._force_size(ino, fh, attr.size)
         return self.attributes(attr)
 
     async def _settled(self, ino: int) -> Attr:
-        """Give attributes once the kernel has no pages of before them."""
+        """Return an inode's attributes once the kernel has dropped its stale pages."""
         if self.invalidator.pending(ino):
             await self.invalidator.settled(ino)
         return await self.files.getattr(ino)
 
-    async def _lengthen(self, ino: int, fh: int, size: int) -> None:
-        """Have the kernel know how long a file is, where it will not believe the answer.
+    async def _force_size(self, ino: int, fh: int, size: int) -> None:
+        """Force the kernel to learn a file's size when it would discard the GETATTR reply.
 
-        It leaves attributes out of account that it asked for before pages were dropped or others
-        were taken in, and a read(2) that asked would end where the file ended before. The last
-        page, given to it, says the size too.
+        The kernel discards attributes that it requested before an invalidation or before it
+        accepted other attributes. The read(2) that requested them would then stop at the old end of
+        file. Storing the last page also updates the size.
         """
         start = max(0, size - 1) // PAGE * PAGE
         data = await self.files.read(fh, start, size - start)
@@ -102,27 +102,27 @@ class Attributes(Handlers):
                 self.inodes.tainted.add(ino)
             await self.invalidator.store(ino, start, data)
 
-    def statx(self, request: Request) -> Answer:
-        """STATX: what GETATTR gives, and the time of birth."""
+    def statx(self, request: Request) -> HandlerResult:
+        """Handle the FUSE STATX request: the GETATTR fields plus the birth time."""
         return self._statx(request.node)
 
     async def _statx(self, ino: int) -> bytes:
         attr = await self._settled(ino)
-        await self.invalidator.grown(ino, attr.size)
-        self.inodes.shown(attr)
+        await self.invalidator.before_size(ino, attr.size)
+        self.inodes.reported(attr)
         return message.statx(attr, self.attr_s(ino))
 
-    def setattr(self, request: Request) -> Answer:
-        """SETATTR."""
+    def setattr(self, request: Request) -> HandlerResult:
+        """Handle the FUSE SETATTR request."""
         ino, valid = request.node, request.fields[0]
         values = self._values(request.fields)
         plain = valid & _SETTABLE and not valid & _SIZE
-        if valid & _OWNER:  # which takes privileges away, where there are any
+        if valid & _OWNER:  # chown clears set-id bits and capabilities
             plain = plain and not valid & _MODE and not self.privileged(ino, ids=True)
         if plain and self.permissions.is_decided(ino, values["mode"]):
             changed = self.files.try_setattr(ino, **values, caller=self.caller(request))
             if changed is not None:
-                return self.told(
+                return self.sized_reply(
                     changed, functools.partial(self.attributes, changed, set_here=True)
                 )
         return self._setattr(request, values)
@@ -136,7 +136,7 @@ class Attributes(Handlers):
             "gid": gid if valid & _GID else None,
             "atime_ns": _stamp(valid, _ATIME, _ATIME_NOW, atime * _NS + atime_ns, now),
             "mtime_ns": _stamp(valid, _MTIME, _MTIME_NOW, mtime * _NS + mtime_ns, now),
-            "now": _of_now(valid),
+            "now": _sets_current_time(valid),
         }
 
     async def _setattr(self, request: Request, values: _Values) -> bytes:
@@ -160,33 +160,36 @@ class Attributes(Handlers):
         if drop_ids and not squash:
             await permissions.drop_group_id(request, ino)
         if valid & _SIZE:
-            opened = valid & _FH and self.files.handle(fh).writes  # and so decided then
+            opened = valid & _FH and self.files.handle(fh).writes  # permission was checked at open
             changed = await change(None if opened else self.caller(request))
         else:
             changed = await permissions.as_owner(
                 request, ino, change, mode=values["mode"], uid=values["uid"], gid=values["gid"]
             )
         if valid & _SIZE:
-            await self.around.over(ino)
-            self.inodes.cut(ino, size)
+            await self.prefetcher.wait_idle(ino)
+            self.inodes.truncated(ino, size)
         if owner or valid & _SIZE:
             await self._strip_capability(changed)
-        await self.invalidator.grown(ino, changed.size)
+        await self.invalidator.before_size(ino, changed.size)
         return self.attributes(changed, set_here=True)
 
     # --- privileges
 
     def privileged(self, ino: int, *, ids: bool) -> bool:
-        """Tell whether a write may have to take privileges away first; False is certain."""
+        """Return whether a write may need to clear set-id bits or capabilities first.
+
+        True may be a false positive; False is certain.
+        """
         node = self.files.client.inodes.get(ino)
         if node is None or node.attr is None or node.xattr_names is None:
             return True
         return (ids and bool(node.attr.mode & _SET_IDS)) or access.CAPABILITY in node.xattr_names
 
     async def strip(self, ino: int, writer: Origin | None = None) -> None:
-        """Take a file's capabilities away and, for an unprivileged `writer`, its set-id bits.
+        """Clear a file's capabilities and, for an unprivileged `writer`, its set-id bits.
 
-        Set-group-id of what its group may not execute stays if the writer is in that group.
+        A file without group execute permission keeps set-group-id if the writer is in its group.
         """
         attr = await self.files.getattr(ino)
         await self._strip_capability(attr)
@@ -206,8 +209,8 @@ class Attributes(Handlers):
 
     # --- extended attributes
 
-    def getxattr(self, request: Request) -> Answer:
-        """GETXATTR: size 0 asks how long it is."""
+    def getxattr(self, request: Request) -> HandlerResult:
+        """Handle the FUSE GETXATTR request; a size of 0 queries the value's length."""
         size, ino, name = request.fields[0], request.node, request.names[0]
         caller = self.caller(request)
         value = self.files.try_getxattr(ino, name, caller=caller)
@@ -216,8 +219,8 @@ class Attributes(Handlers):
     async def _getxattr(self, ino: int, name: bytes, size: int, caller: Caller | None) -> bytes:
         return _sized(await self.files.getxattr(ino, name, caller=caller), size)
 
-    def listxattr(self, request: Request) -> Answer:
-        """LISTXATTR."""
+    def listxattr(self, request: Request) -> HandlerResult:
+        """Handle the FUSE LISTXATTR request."""
         names = self.files.try_listxattr(request.node)
         return self._listxattr(request) if names is None else self._listed(request, names)
 
@@ -227,8 +230,8 @@ class Attributes(Handlers):
     def _listed(self, request: Request, names: frozenset[bytes]) -> bytes:
         return _sized(_joined(self.permissions.visible(request, names)), request.fields[0])
 
-    def setxattr(self, request: Request) -> Answer:
-        """SETXATTR."""
+    def setxattr(self, request: Request) -> HandlerResult:
+        """Handle the FUSE SETXATTR request."""
         (size, flags), name, data = request.fields, request.names[0], bytes(request.data)
         drops = None
         if self.extended_setxattr:
@@ -245,8 +248,8 @@ class Attributes(Handlers):
 
         return done(self.permissions.change_xattr(request, ino, name, change, drops_group_id=drops))
 
-    def removexattr(self, request: Request) -> Answer:
-        """REMOVEXATTR."""
+    def removexattr(self, request: Request) -> HandlerResult:
+        """Handle the FUSE REMOVEXATTR request."""
         ino, name = request.node, request.names[0]
 
         async def change(caller: Caller | None) -> None:
@@ -256,8 +259,8 @@ class Attributes(Handlers):
 
     # --- the file system
 
-    def statfs(self, request: Request) -> Answer:
-        """STATFS."""
+    def statfs(self, request: Request) -> HandlerResult:
+        """Handle the FUSE STATFS request."""
         return self._statfs(request.node)
 
     async def _statfs(self, node: int) -> bytes:
@@ -268,8 +271,8 @@ class Attributes(Handlers):
             BLOCK, NAME_BYTES_MAX, BLOCK, 0,
         )  # fmt: skip
 
-    def syncfs(self, request: Request) -> Answer:
-        """SYNCFS: commit everything."""
+    def syncfs(self, request: Request) -> HandlerResult:
+        """Handle the FUSE SYNCFS request by committing all changes."""
         del request
         return self._syncfs()
 
@@ -284,8 +287,8 @@ def _stamp(valid: int, given: int, now: int, value: int, clock: int) -> int | No
     return value if valid & given else None
 
 
-def _of_now(valid: int) -> bool:
-    """Tell whether every time that is given is the present one."""
+def _sets_current_time(valid: int) -> bool:
+    """Return whether a SETATTR sets timestamps, and all of them to the current time."""
     times = valid & (_ATIME | _MTIME)
     nows = (_ATIME if valid & _ATIME_NOW else 0) | (_MTIME if valid & _MTIME_NOW else 0)
     return bool(times) and not times & ~nows

@@ -4,7 +4,7 @@ An open is a LOOKUP followed by an OPEN or a CREATE, and the file can be removed
 answer is then ESTALE, at which the kernel resolves the path again, but only once: a second ESTALE
 reaches the program. So the threads whose open was refused are remembered here. The file that such
 a thread looks up is pinned until its OPEN has had time to arrive, and its CREATE is not refused
-(`changing`).
+(`revalidation`).
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ class Reopening:
 
     def __init__(self) -> None:
         self._refused: dict[int, tuple[int, float]] = {}
-        """By thread, the inode that was gone (0 for a CREATE), and until when it is expected."""
+        """By thread: the removed inode (0 for a CREATE), and the deadline for the retry."""
 
     def refused(self, thread: int, ino: int = 0) -> None:
-        """Note that a thread is answered ESTALE."""
+        """Record that a thread's open is refused with ESTALE."""
         self._refused[thread] = ino, trio.current_time() + RETRY_S
         if len(self._refused) > THREADS_MAX:
             del self._refused[next(iter(self._refused))]

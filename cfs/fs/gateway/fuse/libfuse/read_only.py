@@ -1,6 +1,6 @@
-"""The handlers of a read-only pyfuse3 mount: EROFS to every change, whatever the kernel lets pass.
+"""The handlers of a read-only pyfuse3 mount, which fail every change with EROFS.
 
-The kernel refuses changes first; a remount may lift that, and it does not lift this.
+The kernel normally refuses changes first, but a remount can lift the kernel's restriction.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Any
 
 import pyfuse3
 
-from cfs.fs.gateway.fuse.libfuse.handlers import Gate
+from cfs.fs.gateway.fuse.libfuse.handlers import FuseHandlers
 
 CHANGES = (
     "setattr", "mknod", "mkdir", "symlink", "link", "unlink", "rmdir", "rename", "create", "write",
@@ -19,19 +19,19 @@ CHANGES = (
 )  # fmt: skip
 
 
-async def _refuse(_gate: Gate, *_arguments: Any) -> None:
+async def _refuse(_gate: FuseHandlers, *_arguments: Any) -> None:
     raise pyfuse3.FUSEError(errno.EROFS)
 
 
-class ReadOnlyGate(Gate):
-    """The request handlers that change nothing."""
+class ReadOnlyHandlers(FuseHandlers):
+    """The pyfuse3 request handlers of a read-only mount."""
 
     async def open(self, inode: int, flags: int, ctx: Any) -> pyfuse3.FileInfo:
-        """Open a file to read it."""
+        """Open a file for reading; any other mode fails with EROFS."""
         if flags & os.O_ACCMODE != os.O_RDONLY or flags & os.O_TRUNC:
             raise pyfuse3.FUSEError(errno.EROFS)
         return await super().open(inode, flags, ctx)
 
 
 for _name in CHANGES:
-    setattr(ReadOnlyGate, _name, _refuse)
+    setattr(ReadOnlyHandlers, _name, _refuse)

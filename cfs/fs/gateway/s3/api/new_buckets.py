@@ -1,4 +1,4 @@
-"""What `CreateBucket` asks for: an ACL, object ownership, Object Lock, a region and tags."""
+"""The options of `CreateBucket`: ACL, object ownership, Object Lock, region and tags."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from cfs.fs.gateway.s3.objects.tree import Bucket, busy
 from cfs.fs.gateway.s3.objects.versions import ENABLED
 from cfs.fs.gateway.s3.protocol.documents import parse
 from cfs.fs.gateway.s3.protocol.errors import S3Error
-from cfs.fs.gateway.s3.protocol.request import Ask
+from cfs.fs.gateway.s3.protocol.request import S3Request
 from cfs.fs.gateway.s3.protocol.tagging import BUCKET_TAGS_MAX, tags_in
 
 DEFAULT_REGION = "us-east-1"
@@ -25,46 +25,50 @@ _REGION = re.compile(r"[A-Za-z0-9._:-]{0,64}")
 
 
 class NewBucket(NamedTuple):
-    """The options of one request."""
+    """The parsed options of a `CreateBucket` request."""
 
     acl: Grants | None
-    """None leaves the permissions to the umask."""
+    """The new bucket's ACL; None leaves the permissions to the umask."""
     explicit: bool
     """The request names the ACL; otherwise it is the cluster's default."""
     settings: dict[str, Any]
     """Fields of `Settings`, in the order in which they are written."""
 
     @classmethod
-    def of(cls, files: Files, ask: Ask, user: Key, body: bytes) -> NewBucket:
-        """Read a request. Raises S3Error."""
-        ownership = ask.headers.get("x-amz-object-ownership", "")
-        legacy = not (ask.access.private or ownership)
-        if legacy and canned.shares(ask.headers):
+    def of(cls, files: Files, request: S3Request, user: Key, body: bytes) -> NewBucket:
+        """Parse the options of a `CreateBucket` request. Raises S3Error."""
+        ownership = request.headers.get("x-amz-object-ownership", "")
+        legacy = not (request.access.private or ownership)
+        if legacy and canned.shares(request.headers):
             raise canned.not_supported()
-        acl = None if legacy else canned.from_headers(ask.headers, ask.access, user.uid, user.uid)
+        acl = (
+            None
+            if legacy
+            else canned.from_headers(request.headers, request.access, user.uid, user.uid)
+        )
         if ownership:
             check_ownership(ownership, acl or ())
         if user.grants and _shares(acl or ()):
             raise limited_key(user, "grant access to others")
         settings = {"ownership": ownership, **(_configuration(body) if body else {})}
-        if ask.headers.get("x-amz-bucket-object-lock-enabled", "").lower() == "true":
+        if request.headers.get("x-amz-bucket-object-lock-enabled", "").lower() == "true":
             locks.check_available(files)
             settings |= {"versioning": ENABLED, "lock": LockConfiguration()}
-        default = PRIVATE if ask.access.private else None
+        default = PRIVATE if request.access.private else None
         return cls(acl or default, acl is not None, {n: v for n, v in settings.items() if v})
 
     @property
     def mode(self) -> int:
-        """Of the new directory, so that a private bucket is never open for a moment."""
+        """The initial mode of the bucket's directory, which never exposes a private bucket."""
         return 0o777 if self.acl is None else 0o700
 
     async def apply(self, files: Files, bucket: Bucket) -> None:
-        """Configure a bucket that was just made; durable on return."""
+        """Apply the options to a newly created bucket; durable on return."""
         for name, value in self.settings.items():
             await write_setting(files, bucket, name, value)
         if self.acl is not None:
             attr = await files.getattr(bucket.ino)
-            if not await grants.apply(files, attr, self.acl, bucket.visitor.caller):
+            if not await grants.apply(files, attr, self.acl, bucket.principal.caller):
                 raise busy()
             await files.sync_names()
 
@@ -109,5 +113,5 @@ def _configuration(body: bytes) -> dict[str, Any]:
     region = document.get("LocationConstraint", "").strip()
     if not _REGION.fullmatch(region):
         raise S3Error("InvalidLocationConstraint", "a region has up to 64 letters, digits and -")
-    tags = [tags_in(one, BUCKET_TAGS_MAX) for one in document.all("Tags")]
+    tags = [tags_in(element, BUCKET_TAGS_MAX) for element in document.all("Tags")]
     return {"region": "" if region == DEFAULT_REGION else region, "tags": tags[0] if tags else {}}

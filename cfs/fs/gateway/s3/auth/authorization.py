@@ -30,9 +30,9 @@ from cfs.fs.gateway.s3.auth.policy import Verdict
 from cfs.fs.gateway.s3.auth.policy_conditions import Values
 from cfs.fs.gateway.s3.auth.publication import is_published
 from cfs.fs.gateway.s3.auth.users import key_of_user, names_of, uid_of
-from cfs.fs.gateway.s3.objects.buckets import Buckets, visitor_of
+from cfs.fs.gateway.s3.objects.buckets import Buckets, principal_of
 from cfs.fs.gateway.s3.objects.settings import PREFIX, read_settings
-from cfs.fs.gateway.s3.objects.tree import ITSELF, Found, Tree, Visitor, anew
+from cfs.fs.gateway.s3.objects.tree import GATEWAY, ObjectFile, Principal, Tree, retry_on_enoent
 from cfs.fs.gateway.s3.objects.versions import Versions
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 
@@ -40,7 +40,7 @@ _ON_OBJECT = actions.READS | actions.TAGGINGS | actions.OWNED
 _PUBLISHED = {
     "GetObject", "GetObjectAttributes", "GetObjectTagging", "ListBucket", "GetBucketLocation",
 }  # fmt: skip
-"""What `--public` opens: current objects and their listing."""
+"""The actions that `--public` allows: reading and listing current objects."""
 _PERMISSIONS = {
     "GetObject": grants.READ, "GetObjectAttributes": grants.READ,
     "GetObjectAcl": grants.READ_ACP, "PutObjectAcl": grants.WRITE_ACP,
@@ -53,21 +53,21 @@ Refresh = Callable[[s3.Key], Awaitable[s3.Key]]
 """Returns a key with its user's current groups."""
 
 
-class Visit(NamedTuple):
-    """What a request wants in a bucket."""
+class AccessRequest(NamedTuple):
+    """The user, action and key of an S3 request, as input to authorization."""
 
     user: s3.Key | None
-    """None: the request is anonymous."""
+    """The requester's access key; None for an anonymous request."""
     key: bytes
     action: str
-    """Empty: each key that the body names is authorized later."""
+    """The policy action; empty if each key in the request body is authorized later."""
     values: Values
-    """What the conditions of policies ask for."""
+    """Looks up the request's value for a policy condition key."""
     writes: bool = False
     version: str = ""
-    """Of the object, if one is named."""
+    """The requested object version id, if any."""
     implied: tuple[str, ...] = ()
-    """Actions that it performs beside its own."""
+    """Additional policy actions that the request performs."""
     expected_owner: str | None = None
 
     @property
@@ -78,7 +78,7 @@ class Visit(NamedTuple):
 
     @property
     def actions(self) -> set[str]:
-        """The actions of which a policy must deny none."""
+        """All policy actions of the request; a Deny on any of them refuses it."""
         plain = {self.action, *self.implied}
         return plain | {self._of_version(action) for action in plain}
 
@@ -96,80 +96,90 @@ class Authorization:
         self.refresh = refresh
         self._buckets = buckets
 
-    async def open(self, name: str, access: s3.Access, visit: Visit) -> Admitted:
+    async def open(self, name: str, access: s3.Access, intent: AccessRequest) -> Admitted:
         """Admit a request to a bucket. Raises NoSuchBucket, AccessDenied."""
-        _check_key(name, visit)
-        found = await self._buckets.open(name, access, ITSELF)
-        attr = await self.files.getattr(found.ino)
-        settings = await read_settings(self.files, found.ino)
-        private = grants.XATTR in await self.files.listxattr(found.ino)
+        _check_key(name, intent)
+        directory = await self._buckets.open(name, access, GATEWAY)
+        attr = await self.files.getattr(directory.ino)
+        settings = await read_settings(self.files, directory.ino)
+        private = grants.XATTR in await self.files.listxattr(directory.ino)
         bucket = Admitted(
-            name, found.ino, visitor_of(visit.user), attr=attr, settings=settings, private=private,
+            name,
+            directory.ino,
+            principal_of(intent.user),
+            attr=attr,
+            settings=settings,
+            private=private,
             legacy=not (access.private or private or settings.ownership),
-        )  # fmt: skip
-        if visit.expected_owner is not None and uid_of(visit.expected_owner, access) != attr.uid:
+        )
+        if intent.expected_owner is not None and uid_of(intent.expected_owner, access) != attr.uid:
             raise S3Error("AccessDenied", f"bucket {name} does not belong to the expected owner")
-        if not visit.action:
+        if not intent.action:
             return bucket
-        admitted = await self._admit(bucket, access, visit)
-        if any(one.path and one.name == name for one in access.buckets):
+        admitted = await self._admit(bucket, access, intent)
+        if any(definition.path and definition.name == name for definition in access.buckets):
             # Only a named user passes the directories above the bucket on another's behalf.
-            named = _verdict(bucket, access, visit) is Verdict.NAMED
-            await self._buckets.open(name, access, (admitted if named else bucket).visitor)
+            named = _verdict(bucket, access, intent) is Verdict.NAMED
+            await self._buckets.open(name, access, (admitted if named else bucket).principal)
         else:
-            may_enter(await self.files.getattr(ROOT_INO), bucket.visitor.caller)
+            may_enter(await self.files.getattr(ROOT_INO), bucket.principal.caller)
         return admitted
 
-    async def _admit(self, bucket: Admitted, access: s3.Access, visit: Visit) -> Admitted:
-        verdict = _verdict(bucket, access, visit)
-        caller = bucket.visitor.caller
-        is_owner = visit.user is not None and visit.user.uid == bucket.attr.uid
+    async def _admit(self, bucket: Admitted, access: s3.Access, intent: AccessRequest) -> Admitted:
+        verdict = _verdict(bucket, access, intent)
+        caller = bucket.principal.caller
+        is_owner = intent.user is not None and intent.user.uid == bucket.attr.uid
         if caller is None or (is_owner and verdict is not Verdict.NAMED):
             return bucket
-        return await anew(_Decision(self, bucket, access, visit, caller, verdict).make)
+        return await retry_on_enoent(_Decision(self, bucket, access, intent, caller, verdict).make)
 
 
 class _Decision:
     """Chooses the credentials of one request by a caller who is neither root nor the owner."""
 
     def __init__(
-        self, authorization: Authorization, bucket: Admitted, access: s3.Access, visit: Visit,
-        caller: Caller, verdict: Verdict,
-    ) -> None:  # fmt: skip
+        self,
+        authorization: Authorization,
+        bucket: Admitted,
+        access: s3.Access,
+        intent: AccessRequest,
+        caller: Caller,
+        verdict: Verdict,
+    ) -> None:
         self._authorization = authorization
         self._files = authorization.files
         self._tree = authorization.tree
         self._bucket = bucket
         self._access = access
-        self._visit = visit
+        self._intent = intent
         self._caller = caller
         self._verdict = verdict
-        self._uid = None if visit.user is None else visit.user.uid
+        self._uid = None if intent.user is None else intent.user.uid
 
     async def make(self) -> Admitted:
         """Return the bucket with the credentials to use. Raises AccessDenied."""
-        bucket, visit = self._bucket, self._visit
+        bucket, intent = self._bucket, self._intent
         published = await self._is_published()
-        may_try = visit.user is not None or published or self._verdict is Verdict.EVERYBODY
+        may_try = intent.user is not None or published or self._verdict is Verdict.EVERYBODY
         # A grantee writes as the owner, so that the directories made for keys are the owner's.
-        if visit.action in actions.WRITES and (granted := await self._by_acl()):
+        if intent.action in actions.WRITES and (granted := await self._by_acl()):
             return granted
         if may_try and await self._suffices():
             return bucket
         if sponsored := await self._sponsored(published=published):
             return sponsored
-        if may_try and await self._may_fail_by_itself():
+        if may_try and await self._file_system_decides():
             return bucket
-        if visit.user is None:
-            message = f"sign the request: bucket {bucket.name} is not for everybody"
+        if intent.user is None:
+            message = f"bucket {bucket.name} is not public; sign the request"
         else:
-            message = f"user {visit.user.user} may not {visit.action} in bucket {bucket.name}"
+            message = f"user {intent.user.user} may not {intent.action} in bucket {bucket.name}"
         raise S3Error("AccessDenied", message)
 
     async def _sponsored(self, *, published: bool) -> Admitted | None:
         author = await self._author()
         if author is not None and self._verdict is Verdict.NAMED:
-            return replace(self._bucket, visitor=author, by_policy=True)
+            return replace(self._bucket, principal=author, by_policy=True)
         if author is not None and (guest := await self._as_guest(author)):
             return replace(guest, by_policy=True)
         if published and (guest := await self._as_guest(await self._owner())):
@@ -179,15 +189,15 @@ class _Decision:
     # --- the caller's own access
 
     async def _suffices(self) -> bool:
-        """Tell whether the caller's own credentials allow the request."""
-        bucket, action = self._bucket, self._visit.action
+        """Return whether the caller's own credentials allow the request."""
+        bucket, action = self._bucket, self._intent.action
         try:
             if action in actions.WRITES:
                 await self._check_writable()
                 return not await self._is_ignored(bucket.attr)
             if action in _ON_OBJECT:
-                found = await self._look(bucket)
-                return found is None or await self._suffices_for(found.attr)
+                file = await self._lookup(bucket)
+                return file is None or await self._suffices_for(file.attr)
         except FsError as error:
             if error.errno not in {errno.EACCES, errno.EPERM}:
                 raise
@@ -198,7 +208,7 @@ class _Decision:
         return self._uid == bucket.attr.uid
 
     async def _suffices_for(self, attr: Attr) -> bool:
-        action = self._visit.action
+        action = self._intent.action
         if self._uid == attr.uid:
             return True
         if action in actions.OWNED or await self._is_ignored(attr):
@@ -208,14 +218,14 @@ class _Decision:
         return permits(attr, self._caller, WRITE if action in actions.TAGGINGS else READ)
 
     async def _check_writable(self) -> None:
-        await self._tree.check_writable(self._bucket, self._visit.key or b"key")
-        found = await self._look(self._bucket) if self._visit.key else None
-        if found is not None:
-            await self._tree.check_removable(self._bucket, self._visit.key, found)
+        await self._tree.check_writable(self._bucket, self._intent.key or b"key")
+        file = await self._lookup(self._bucket) if self._intent.key else None
+        if file is not None:
+            await self._tree.check_removable(self._bucket, self._intent.key, file)
 
-    async def _may_fail_by_itself(self) -> bool:
-        """Tell whether the file system's own checks are enough to decide the request."""
-        bucket, action = self._bucket, self._visit.action
+    async def _file_system_decides(self) -> bool:
+        """Return whether the file system's own permission checks can decide the request."""
+        bucket, action = self._bucket, self._intent.action
         if action in _ON_OBJECT or not permits(bucket.attr, self._caller, SEARCH):
             return False
         if action in actions.LISTINGS or action in actions.WRITES:
@@ -223,7 +233,7 @@ class _Decision:
         return not bucket.private and action != actions.BYPASS
 
     async def _is_ignored(self, attr: Attr) -> bool:
-        """Tell whether the caller owes the permissions of an inode to a grant that is ignored."""
+        """Return whether the caller's access to an inode rests on an ignored public grant."""
         if self._bucket.has_acls and not self._bucket.settings.block.ignore_acls:
             return False
         public = grants.is_public(await grants.recorded(self._files, attr) or ())
@@ -231,157 +241,163 @@ class _Decision:
 
     # --- borrowed access
 
-    async def _as_guest(self, sponsor: Visitor) -> Admitted | None:
-        """Admit the caller to what a public policy or `--public` opens."""
-        visit, guest = self._visit, self._caller
-        bucket = replace(self._bucket, visitor=sponsor)
-        want = READ | SEARCH if visit.action in actions.LISTINGS else SEARCH
+    async def _as_guest(self, sponsor: Principal) -> Admitted | None:
+        """Authorize the request through a public policy or `--public`; None if not allowed."""
+        intent, guest = self._intent, self._caller
+        bucket = replace(self._bucket, principal=sponsor)
+        want = READ | SEARCH if intent.action in actions.LISTINGS else SEARCH
         if not await self._is_open(bucket.attr, want):
             return None
-        if visit.action in {"ListBucket", "GetBucketLocation"}:
+        if intent.action in {"ListBucket", "GetBucketLocation"}:
             return replace(bucket, guest=guest)
-        if visit.action in actions.WRITES:
-            return bucket if await guests.may_write(self._tree, bucket, visit.key, guest) else None
-        if visit.action not in actions.READS | actions.TAGGINGS:
+        if intent.action in actions.WRITES:
+            return bucket if await guests.may_write(self._tree, bucket, intent.key, guest) else None
+        if intent.action not in actions.READS | actions.TAGGINGS:
             return None
-        if not await guests.may_reach(self._tree, bucket, visit.key, guest):
+        if not await guests.may_reach(self._tree, bucket, intent.key, guest):
             return None
-        found = await self._look(bucket)
-        if found is None:
+        file = await self._lookup(bucket)
+        if file is None:
             return replace(bucket, only=ABSENT)
-        is_open = await self._is_open(found.attr, READ)
-        return replace(bucket, only=found.attr.ino) if is_open else None
+        is_open = await self._is_open(file.attr, READ)
+        return replace(bucket, only=file.attr.ino) if is_open else None
 
     async def _is_open(self, attr: Attr, want: int) -> bool:
-        """Tell whether nothing but an ACL set through S3 keeps a guest from an inode."""
+        """Return whether a guest may access an inode, or is blocked only by an S3 ACL."""
         if permits(attr, self._caller, want):
             return True
         return await grants.recorded(self._files, attr) is not None
 
     async def _by_acl(self) -> Admitted | None:
-        """Admit the caller to what the ACL of the bucket or of the object grants."""
-        visit = self._visit
-        if not self._bucket.has_acls or visit.action not in _PERMISSIONS:
+        """Authorize the request through the bucket or object ACL; None if not allowed."""
+        intent = self._intent
+        if not self._bucket.has_acls or intent.action not in _PERMISSIONS:
             return None
-        if visit.action in _ON_OBJECT:
+        if intent.action in _ON_OBJECT:
             return await self._by_object_acl()
-        locks = {"PutObjectRetention", "PutObjectLegalHold"}.intersection(visit.implied)
+        locks = {"PutObjectRetention", "PutObjectLegalHold"}.intersection(intent.implied)
         if locks or not await self._is_granted(self._bucket.attr):
             return None
-        if visit.action in actions.LISTINGS:
+        if intent.action in actions.LISTINGS:
             return self._bucket
-        bucket = replace(self._bucket, visitor=await self._owner())
-        if visit.action in actions.WRITES and (
-            visit.version or not await guests.may_write(self._tree, bucket, visit.key, self._caller)
+        bucket = replace(self._bucket, principal=await self._owner())
+        if intent.action in actions.WRITES and (
+            intent.version
+            or not await guests.may_write(self._tree, bucket, intent.key, self._caller)
         ):
             return None
         return bucket
 
     async def _by_object_acl(self) -> Admitted | None:
-        bucket = replace(self._bucket, visitor=await self._owner())
+        bucket = replace(self._bucket, principal=await self._owner())
         if not await self._is_open(bucket.attr, SEARCH):
             return None
-        if not await guests.may_reach(self._tree, bucket, self._visit.key, self._caller):
+        if not await guests.may_reach(self._tree, bucket, self._intent.key, self._caller):
             return None
-        found = await self._look(bucket)
-        if found is None:  # only a caller who may list the bucket learns that a key is missing
+        file = await self._lookup(bucket)
+        if file is None:  # only a caller who may list the bucket learns that a key is missing
             lists = grants.allows(await self._grants(bucket.attr), self._uid, grants.READ)
             return replace(bucket, only=ABSENT) if lists else None
-        if not await self._is_granted(found.attr):
+        if not await self._is_granted(file.attr):
             return None
-        return replace(bucket, only=found.attr.ino)
+        return replace(bucket, only=file.attr.ino)
 
     async def _is_granted(self, attr: Attr) -> bool:
-        permission = _PERMISSIONS.get(self._visit.action, grants.FULL)
+        permission = _PERMISSIONS.get(self._intent.action, grants.FULL)
         return grants.allows(await self._grants(attr), self._uid, permission)
 
     async def _grants(self, attr: Attr) -> Grants:
-        """Return the recorded grants of an inode that the bucket's settings let count."""
-        found = await grants.recorded(self._files, attr) if self._bucket.has_acls else None
+        """Return an inode's recorded S3 grants, except those that the bucket ignores."""
+        recorded = await grants.recorded(self._files, attr) if self._bucket.has_acls else None
         ignored = grants.GROUPS if self._bucket.settings.block.ignore_acls else ()
-        return tuple(grant for grant in found or () if grant.grantee not in ignored)
+        return tuple(grant for grant in recorded or () if grant.grantee not in ignored)
 
     async def _is_published(self) -> bool:
-        bucket, visit = self._bucket, self._visit
-        if visit.action not in _PUBLISHED or visit.version or bucket.settings.block.restrict:
+        bucket, intent = self._bucket, self._intent
+        if intent.action not in _PUBLISHED or intent.version or bucket.settings.block.restrict:
             return False
         return await is_published(self._files, self._access, bucket.name, bucket.ino)
 
-    async def _author(self) -> Visitor | None:
+    async def _author(self) -> Principal | None:
         """Return the author of a policy that allows the request, while that user has a key."""
         if self._verdict is Verdict.SILENT:
             return None
         uid = policy.author_of(self._bucket.settings)
         key = None if uid is None else key_of_user(uid, self._access)
-        return None if key is None else visitor_of(await self._authorization.refresh(key))
+        return None if key is None else principal_of(await self._authorization.refresh(key))
 
-    async def _owner(self) -> Visitor:
+    async def _owner(self) -> Principal:
         attr = self._bucket.attr
         key = key_of_user(attr.uid, self._access)
         if key is not None:
-            return visitor_of(await self._authorization.refresh(key))
-        return Visitor(attr.uid, attr.gid, Caller(attr.uid, attr.gid))
+            return principal_of(await self._authorization.refresh(key))
+        return Principal(attr.uid, attr.gid, Caller(attr.uid, attr.gid))
 
-    async def _look(self, bucket: Admitted) -> Found | None:
-        visit = self._visit
-        if not visit.version:
-            return await self._tree.look(bucket, visit.key)
+    async def _lookup(self, bucket: Admitted) -> ObjectFile | None:
+        intent = self._intent
+        if not intent.version:
+            return await self._tree.lookup(bucket, intent.key)
         try:
-            return await self._authorization.versions.locate(bucket, visit.key, visit.version)
+            return await self._authorization.versions.locate(bucket, intent.key, intent.version)
         except S3Error as error:
             if error.name != "NoSuchVersion":
                 raise
             return None
 
 
-def _check_key(name: str, visit: Visit) -> None:
-    """Hold a key to the buckets that it was granted. Raises AccessDenied."""
-    key = visit.user
+def _check_key(name: str, intent: AccessRequest) -> None:
+    """Enforce an access key's bucket restrictions. Raises AccessDenied."""
+    key = intent.user
     if key is None or not key.grants:
         return
     granted = key.grants.get(name)
-    if granted is None or (visit.writes and granted != s3.WRITE):
-        what = "write to" if visit.writes else "read"
-        raise S3Error("AccessDenied", f"key {key.access} may not {what} bucket {name}")
-    if visit.action in actions.ADMINISTRATIVE:
-        raise limited_key(key, visit.action)
+    if granted is None or (intent.writes and granted != s3.WRITE):
+        operation = "write to" if intent.writes else "read"
+        raise S3Error("AccessDenied", f"key {key.access} may not {operation} bucket {name}")
+    if intent.action in actions.ADMINISTRATIVE:
+        raise limited_key(key, intent.action)
 
 
-def limited_key(key: s3.Key, what: str) -> S3Error:
+def limited_key(key: s3.Key, operation: str) -> S3Error:
     """Return the error for a limited key that tries to widen access or weaken a protection."""
     return S3Error(
         "AccessDenied",
-        f"key {key.access} is limited to some buckets and may not {what}; use a key that was "
+        f"key {key.access} is limited to some buckets and may not {operation}; use a key that was "
         "made without --read and --write",
     )
 
 
-def _verdict(bucket: Admitted, access: s3.Access, visit: Visit) -> Verdict:
-    """Return how far the bucket's policy allows a request. Raises AccessDenied on a Deny.
+def _verdict(bucket: Admitted, access: s3.Access, intent: AccessRequest) -> Verdict:
+    """Return the bucket policy's verdict on a request. Raises AccessDenied on a Deny.
 
-    The policy of a directory that was renamed or copied speaks of another bucket. What it would
-    deny is not known, so all is denied but mending it.
+    The policy of a renamed or copied directory names another bucket. Its intended denials are
+    unknown, so every request is denied except those that read, replace or delete the policy.
     """
     text, name = bucket.settings.policy, bucket.name
     if not text:
         return Verdict.SILENT
-    who = set() if visit.user is None else names_of(visit.user, access)
+    names = set() if intent.user is None else names_of(intent.user, access)
     try:
         verdicts = {
-            action: policy.judge(text, name, visit.key, action, who, visit.values)
-            for action in visit.actions
+            action: policy.evaluate(text, name, intent.key, action, names, intent.values)
+            for action in intent.actions
         }
     except S3Error as error:
-        if visit.action in actions.ON_POLICY and visit.user is not None:
+        if intent.action in actions.ON_POLICY and intent.user is not None:
             return Verdict.SILENT
-        message = f"bucket {name} is shut by its policy ({error}): put another, or delete it"
+        message = (
+            f"bucket {name} is blocked by an invalid policy ({error}); replace or delete the policy"
+        )
         raise S3Error("AccessDenied", message) from None
     denied = sorted(action for action, verdict in verdicts.items() if verdict is Verdict.DENIED)
     if denied:
         message = f"the policy of bucket {name} denies {denied[0]}"
-        if visit.action in actions.ON_POLICY:
-            message += f"; root on a mount removes it: setfattr -x {PREFIX.decode()}policy BUCKET"
+        if intent.action in actions.ON_POLICY:
+            message += (
+                "; to remove the policy, run as root on a mount: setfattr -x "
+                f"{PREFIX.decode()}policy BUCKET"
+            )
         raise S3Error("AccessDenied", message)
-    verdict = min(verdicts[action] for action in visit.needed)
+    verdict = min(verdicts[action] for action in intent.needed)
     restricted = bucket.settings.block.restrict and policy.is_public(text, name)
     return Verdict.SILENT if restricted and verdict is Verdict.EVERYBODY else verdict

@@ -1,7 +1,8 @@
-"""What keeps a bucket's directory from being empty although S3 lists nothing in it.
+"""Finds and removes directory entries that remain in a bucket with no objects.
 
-These are names of `unfinished` that a dead gateway left, empty areas, and directories that are only
-prefixes (`folders`). None is an object, so none keeps a bucket from being removed.
+These are temporary names (`unfinished`) left by a crashed gateway, empty hidden areas, and
+directories that are only prefixes (`folders`). None is an object, so none may prevent a bucket's
+deletion.
 """
 
 from __future__ import annotations
@@ -17,38 +18,39 @@ from cfs.core.api.meta import Caller
 from cfs.core.errors import FsError
 from cfs.core.meta import access
 from cfs.fs.gateway.s3.objects import folders, keys
-from cfs.fs.gateway.s3.objects.tree import Bucket, Place, Tree, unless
+from cfs.fs.gateway.s3.objects.tree import Bucket, DirEntry, Tree, suppress_errno
 
 
 class Leftover(NamedTuple):
-    """A name that stands for no object."""
+    """A directory entry in a bucket that represents no S3 object."""
 
-    place: Place
+    dentry: DirEntry
     is_directory: bool
     caller: Caller | None
-    """On whose behalf it is removed."""
+    """The credentials used to remove the entry."""
 
 
 class _Directory(NamedTuple):
     ino: int
     caller: Caller | None
     is_ours: bool
-    """It is no object even when it is empty."""
+    """The directory belongs to the gateway, so it is not an object even when empty."""
 
 
 async def find(
-    tree: Tree, bucket: Bucket, *, but: Container[int | None] = ()
+    tree: Tree, bucket: Bucket, *, exclude: Container[int | None] = ()
 ) -> list[Leftover] | None:
-    """List all in a bucket, outermost first; None as soon as something is no leftover.
+    """List a bucket's non-object entries, outermost first; None if it holds anything else.
 
-    `but`: directories that are not looked into. One that the visitor may not list is no leftover.
+    Directories in `exclude` are not entered. A directory that the requester may not list is not a
+    leftover.
     """
-    found: list[Leftover] = []
+    leftovers: list[Leftover] = []
     legacy = await tree.areas.legacy(bucket)
-    directories = [_Directory(bucket.ino, bucket.visitor.caller, is_ours=True)]
+    directories = [_Directory(bucket.ino, bucket.principal.caller, is_ours=True)]
     while directories:
         parent, caller, is_ours = directories.pop()
-        with unless(errno.ENOENT):
+        with suppress_errno(errno.ENOENT):
             attr = await tree.files.getattr(parent)
             if attr.size and caller is not None and not access.permits(attr, caller, access.READ):
                 return None
@@ -57,22 +59,22 @@ async def find(
                 return None
             async with aclosing(tree.files.pages(parent, plain=True)) as pages:
                 async for entry in (entry async for page in pages for entry in page):
-                    is_directory, ours = stat.S_ISDIR(entry.kind), keys.is_ours(entry.name)
+                    is_directory, ours = stat.S_ISDIR(entry.kind), keys.is_reserved(entry.name)
                     if not is_directory and not entry.name.startswith(keys.UNFINISHED):
                         return None
                     inner = None if entry.name == ANNEX else caller
                     if legacy is not None and entry.ino == legacy.attr.ino:
-                        inner = legacy.visitor.caller
-                    found.append(Leftover(Place(parent, entry.name), is_directory, inner))
-                    if is_directory and entry.ino not in but:
+                        inner = legacy.principal.caller
+                    leftovers.append(Leftover(DirEntry(parent, entry.name), is_directory, inner))
+                    if is_directory and entry.ino not in exclude:
                         inherited = is_ours and parent != bucket.ino
                         directories.append(_Directory(entry.ino, inner, ours or inherited))
-    return found
+    return leftovers
 
 
 async def remove(tree: Tree, bucket: Bucket) -> None:
-    """Empty a bucket if it has nothing but leftovers. A request at work there begins anew."""
-    for place, is_directory, caller in reversed(await find(tree, bucket) or ()):
-        take = tree.files.rmdir if is_directory else tree.files.unlink
-        with suppress(FsError):  # somebody uses it, or was quicker
-            await take(*place, caller=caller)
+    """Empty a bucket that holds no objects. Concurrent requests in it will retry."""
+    for dentry, is_directory, caller in reversed(await find(tree, bucket) or ()):
+        delete = tree.files.rmdir if is_directory else tree.files.unlink
+        with suppress(FsError):  # in use, or already removed
+            await delete(*dentry, caller=caller)

@@ -1,4 +1,4 @@
-"""Giving objects out: whole, or a range, piece by piece as the reader takes them.
+"""Reads S3 objects and byte ranges, streaming at the client's pace.
 
 A file that a program changes in place while it is read fails the download: every piece that is
 sent belongs to the version that the response's headers describe.
@@ -18,7 +18,7 @@ from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.objects.metadata import size_of
-from cfs.fs.gateway.s3.objects.tree import Found, Visitor
+from cfs.fs.gateway.s3.objects.tree import ObjectFile, Principal
 from cfs.fs.gateway.s3.protocol import digests
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.net.http.message import Buffer, Pieces
@@ -26,33 +26,33 @@ from cfs.net.ports import Threads
 
 PIECE_BYTES = 1 << 20
 SUMMED_BYTES_MAX = 5 << 30
-"""Of an object that is read while its client waits; AWS copies no larger one at once."""
+"""The largest object checksummed during a copy; also AWS's limit for `CopyObject`."""
 _RANGE = re.compile(r"bytes\s*=\s*(?:([0-9]{1,30})\s*)?-\s*([0-9]{0,30})")
 _EXACT = re.compile(r"bytes=([0-9]{1,18})-([0-9]{1,18})")
 
 
 class Span(NamedTuple):
-    """Bytes `[start, stop)`."""
+    """The byte range `[start, stop)`."""
 
     start: int
     stop: int
 
 
 def parse_range(header: str | None, size: int) -> Span | None:
-    """Read the header `range`; None: the whole is meant. Raises InvalidRange.
+    """Parse a `range` header; None means the entire object. Raises InvalidRange.
 
-    Several ranges, and what is none, count as none: RFC 9110 leaves that to the server.
+    Multiple or malformed ranges are ignored, as RFC 9110 allows.
     """
-    found = _RANGE.fullmatch(header.strip()) if header else None
-    if found is None or not (found[1] or found[2]):
+    match = _RANGE.fullmatch(header.strip()) if header else None
+    if match is None or not (match[1] or match[2]):
         return None
-    if not found[1]:
-        start, stop = max(0, size - int(found[2])), size
-        bad = not int(found[2]) or not size
+    if not match[1]:
+        start, stop = max(0, size - int(match[2])), size
+        bad = not int(match[2]) or not size
     else:
-        start = int(found[1])
-        stop = min(size, int(found[2]) + 1) if found[2] else size
-        if found[2] and int(found[2]) < start:
+        start = int(match[1])
+        stop = min(size, int(match[2]) + 1) if match[2] else size
+        if match[2] and int(match[2]) < start:
             return None
         bad = start >= size
     if bad:
@@ -64,22 +64,24 @@ def parse_range(header: str | None, size: int) -> Span | None:
 
 
 def exact_range(text: str, size: int) -> Span:
-    """Read `x-amz-copy-source-range`: unlike `range` it is all there, or refused."""
-    found = _EXACT.fullmatch(text.strip())
-    if found is None or int(found[2]) < int(found[1]):
-        raise S3Error("InvalidArgument", f"a range to copy is bytes=FIRST-LAST, not {text}")
-    if int(found[2]) >= size:
+    """Parse `x-amz-copy-source-range`, which must lie entirely within the object."""
+    match = _EXACT.fullmatch(text.strip())
+    if match is None or int(match[2]) < int(match[1]):
+        raise S3Error(
+            "InvalidArgument", f"x-amz-copy-source-range must be bytes=FIRST-LAST, not {text}"
+        )
+    if int(match[2]) >= size:
         raise S3Error(
             "InvalidRange", f"the source has {size} bytes", ActualObjectSize=str(size),
             RangeRequested=text,
         )  # fmt: skip
-    return Span(int(found[1]), int(found[2]) + 1)
+    return Span(int(match[1]), int(match[2]) + 1)
 
 
-async def read(files: Files, found: Found, visitor: Visitor, span: Span) -> Buffer | Pieces:
-    """Give bytes of an object: at once when they are few, else as they are wanted."""
-    pieces = _pieces(files, found.attr, visitor, span)
-    await anext(pieces)  # it is open now, and closes what it opened whatever becomes of it
+async def read(files: Files, file: ObjectFile, principal: Principal, span: Span) -> Buffer | Pieces:
+    """Read a byte range of an object: as a buffer if it is small, otherwise as a stream."""
+    pieces = _pieces(files, file.attr, principal, span)
+    await anext(pieces)  # opens the file; from here on the generator always closes it
     if span.stop - span.start > PIECE_BYTES:
         return pieces
     async with aclosing(pieces):
@@ -87,16 +89,20 @@ async def read(files: Files, found: Found, visitor: Visitor, span: Span) -> Buff
 
 
 async def checksum(
-    files: Files, found: Found, visitor: Visitor, name: str, threads: Threads
+    files: Files, file: ObjectFile, principal: Principal, name: str, threads: Threads
 ) -> str:
-    """Read an object for its checksum, in base64. Raises InvalidRequest."""
-    digest, size = digests.make(name), size_of(found.attr)
+    """Read an object and return its base64 checksum. Raises InvalidRequest."""
+    digest, size = digests.make(name), size_of(file.attr)
     if size > SUMMED_BYTES_MAX:
         raise S3Error(
-            "InvalidRequest", "a copy of more than 5 GiB gets no new checksum: ask for none"
+            "InvalidRequest",
+            (
+                "cannot compute a new checksum for a copy larger than 5 GiB; omit "
+                "x-amz-checksum-algorithm"
+            ),
         )
     if size:
-        async with aclosing(_pieces(files, found.attr, visitor, Span(0, size))) as pieces:
+        async with aclosing(_pieces(files, file.attr, principal, Span(0, size))) as pieces:
             async for piece in pieces:
                 await threads.run(digest.update, piece)
     return digests.encode(digest.digest())
@@ -108,8 +114,8 @@ async def check_unchanged(files: Files, attr: Attr) -> None:
         raise FsError(errno.ENOENT, "a program changed the file while it was read")
 
 
-async def _pieces(files: Files, attr: Attr, visitor: Visitor, span: Span) -> Pieces:
-    handle = await files.open(attr.ino, os.O_RDONLY, caller=visitor.caller)
+async def _pieces(files: Files, attr: Attr, principal: Principal, span: Span) -> Pieces:
+    handle = await files.open(attr.ino, os.O_RDONLY, caller=principal.caller)
     try:
         yield b""
         at = span.start
@@ -117,7 +123,7 @@ async def _pieces(files: Files, attr: Attr, visitor: Visitor, span: Span) -> Pie
             data = await files.read(handle, at, min(PIECE_BYTES, span.stop - at))
             await check_unchanged(files, attr)
             if not data:
-                raise FsError(errno.EIO, "the file was cut while it was read")
+                raise FsError(errno.EIO, "the file was truncated while it was read")
             yield data
             at += len(data)
     finally:

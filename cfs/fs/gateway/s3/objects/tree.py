@@ -19,69 +19,75 @@ from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.objects import folders, keys
 from cfs.fs.gateway.s3.objects.areas import Areas
 
-# ruff: noqa: PLC0414 - these names are given on
-from cfs.fs.gateway.s3.objects.routes import ITSELF as ITSELF
+# ruff: noqa: PLC0414 - these names are re-exported
+from cfs.fs.gateway.s3.objects.routes import GATEWAY as GATEWAY
 from cfs.fs.gateway.s3.objects.routes import LEFT_MAX, Routes
 from cfs.fs.gateway.s3.objects.routes import TRIES as TRIES
 from cfs.fs.gateway.s3.objects.routes import UMASK as UMASK
 from cfs.fs.gateway.s3.objects.routes import Bucket as Bucket
-from cfs.fs.gateway.s3.objects.routes import Place as Place
+from cfs.fs.gateway.s3.objects.routes import DirEntry as DirEntry
+from cfs.fs.gateway.s3.objects.routes import Principal as Principal
 from cfs.fs.gateway.s3.objects.routes import Route as Route
-from cfs.fs.gateway.s3.objects.routes import Visitor as Visitor
-from cfs.fs.gateway.s3.objects.routes import anew as anew
 from cfs.fs.gateway.s3.objects.routes import busy as busy
-from cfs.fs.gateway.s3.objects.routes import unless as unless
+from cfs.fs.gateway.s3.objects.routes import retry_on_enoent as retry_on_enoent
+from cfs.fs.gateway.s3.objects.routes import suppress_errno as suppress_errno
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.net.ports import Entropy, WallClock
 
 
-class Spot(NamedTuple):
-    """Where an object is to be."""
+class Location(NamedTuple):
+    """The directory entry under which an object will be stored."""
 
     parent: int
     name: bytes
-    owner: Visitor
-    """Whose the file is to be."""
+    owner: Principal
+    """The owner of the new file."""
     caller: Caller | None
-    """On whose behalf the directory is changed."""
+    """The credentials used to modify the parent directory."""
     keep: Callable[[Attr], Awaitable[None]] | None = None
-    """Sees to what is replaced, before that loses its name."""
+    """Callback that preserves the replaced object as a version before it is unlinked."""
     route: Route | None = None
-    """Of the key. None: the file is a part or a delete marker, which only its owner may read."""
+    """The key's resolved path; None for a part or delete marker, private to its owner."""
     occupied: bool = False
-    """The spot is right only while a file has the name: new files belong elsewhere."""
+    """The location is valid only for replacing an existing file; new files go elsewhere."""
 
 
-class Goal(NamedTuple):
-    """How to get to the spot of an object; asked again when others have changed the way."""
+class Destination(NamedTuple):
+    """Callbacks that locate and set up a new object; called again after concurrent changes."""
 
-    find: Callable[[], Awaitable[Spot]]
-    """Gives the spot, and makes the directories that lead there."""
-    near: Callable[[], Awaitable[Spot]] | None = None
-    """Gives it without making any; see `Tree.near`. None: `find` makes none that shows."""
-    leave: Callable[[], Awaitable[None]] | None = None
-    """Removes what `find` has made, if no object came."""
+    find: Callable[[], Awaitable[Location]]
+    """Callback that returns the object's location, creating its parent directories."""
+    near: Callable[[], Awaitable[Location]] | None = None
+    """Callback that returns a provisional location without creating directories.
+
+    See `Tree.near`. None if `find` creates no visible directories.
+    """
+    clean_up: Callable[[], Awaitable[None]] | None = None
+    """Callback that removes the newly created directories if storing the object fails."""
     prepare: Callable[[Attr, Attr | None], Awaitable[None]] | None = None
-    """Changes the new file after `inheritance`, before it has its name; also gets the old one."""
+    """Callback that adjusts the new file before it is named; also receives the replaced one.
+
+    It runs after `inheritance`.
+    """
     finish: Callable[[Attr], Awaitable[None]] | None = None
-    """Locks the file once it is durable under its name."""
+    """Callback that applies Object Lock once the file is durable under its name."""
 
 
-class Found(NamedTuple):
-    """An object, or a version of it."""
+class ObjectFile(NamedTuple):
+    """The file that stores an S3 object or version, with its directory entry."""
 
-    place: Place
+    dentry: DirEntry
     attr: Attr
     caller: Caller | None
-    """On whose behalf the directory of `place` is changed."""
-    aside: bool = False
-    """It is in a hidden area."""
+    """The credentials used to modify the file's parent directory."""
+    hidden: bool = False
+    """The object's file is stored in a hidden directory."""
     older: bool = False
-    """It is not the current version."""
+    """The file is a noncurrent version."""
 
 
 class Tree(Routes):
-    """The files below buckets."""
+    """Finds, places and removes the files that store S3 objects."""
 
     def __init__(
         self, files: Files, clock: WallClock | None = None, entropy: Entropy | None = None
@@ -91,170 +97,178 @@ class Tree(Routes):
 
     # --- finding
 
-    async def find(self, bucket: Bucket, key: bytes) -> Found:
+    async def find(self, bucket: Bucket, key: bytes) -> ObjectFile:
         """Find an object. Raises NoSuchKey, AccessDenied."""
-        found = await self.look(bucket, key)
-        if found is None:
+        file = await self.lookup(bucket, key)
+        if file is None:
             text = key.decode("utf-8", "replace")
             raise S3Error("NoSuchKey", f"there is no object {text}", Key=text)
-        return found
+        return file
 
-    async def look(self, bucket: Bucket, key: bytes) -> Found | None:
+    async def lookup(self, bucket: Bucket, key: bytes) -> ObjectFile | None:
         """Find an object; None when there is none. Raises AccessDenied.
 
         An empty directory may be an object, too (`folders`): of no bytes, its key ending with `/`.
         """
         route = await self.route(bucket, key)
-        found = await self._look(bucket, route)
-        if found is None and await self._has_changed(route.guard):  # it may have left an area
-            found = await self._look(bucket, await self.route(bucket, key))
-        return found
+        file = await self._lookup(bucket, route)
+        if file is None and await self._has_changed(route.guard):  # it may have left an area
+            file = await self._lookup(bucket, await self.route(bucket, key))
+        return file
 
     async def _has_changed(self, directory: Attr) -> bool:
-        with unless(errno.ENOENT):
+        with suppress_errno(errno.ENOENT):
             return (await self.files.getattr(directory.ino)).data_version != directory.data_version
         return True
 
-    async def _look(self, bucket: Bucket, route: Route) -> Found | None:
-        visitor, guard = bucket.visitor, route.guard
+    async def _lookup(self, bucket: Bucket, route: Route) -> ObjectFile | None:
+        principal, guard = bucket.principal, route.guard
         if route.is_complete:
-            name, attr = await self.step(guard.ino, route.parts[-1], visitor)
+            name, attr = await self.step(guard.ino, route.parts[-1], principal)
             if attr is not None and stat.S_ISREG(attr.mode):
-                return Found(Place(guard.ino, name), attr, visitor.caller)
+                return ObjectFile(DirEntry(guard.ino, name), attr, principal.caller)
         if hidden := await self._hidden(bucket, route):
             return hidden[0]
         if _is_folder(route) and not guard.size:
-            with unless(errno.ENOENT):
+            with suppress_errno(errno.ENOENT):
                 if not await folders.is_prefix(self.files, guard.ino):
-                    return Found(route.way[-1], guard, visitor.caller)
+                    return ObjectFile(route.dentries[-1], guard, principal.caller)
         return None
 
-    async def _hidden(self, bucket: Bucket, route: Route) -> list[Found]:
-        """Find the files of a key in areas. Only races and renames leave more than one."""
-        found = []
+    async def _hidden(self, bucket: Bucket, route: Route) -> list[ObjectFile]:
+        """Find a key's files in hidden areas. Only races and renames leave more than one."""
+        matches = []
         async for area, rest in self.areas.on(bucket, route):
-            *names, last = keys.names_aside(rest)
+            *names, last = keys.encode_hidden(rest)
             parent = await self.areas.directory(area, [keys.KEYS, *names])
-            attr = None if parent is None else await self.child(parent, last, area.visitor)
+            attr = None if parent is None else await self.child(parent, last, area.principal)
             if parent is not None and attr is not None and stat.S_ISREG(attr.mode):
-                found.append(Found(Place(parent, last), attr, area.visitor.caller, aside=True))
-        return found
+                matches.append(
+                    ObjectFile(DirEntry(parent, last), attr, area.principal.caller, hidden=True)
+                )
+        return matches
 
-    # --- making
+    # --- creating
 
     async def check_writable(self, bucket: Bucket, key: bytes) -> Route:
-        """Refuse a key whose object the visitor may not make or remove. Raises AccessDenied."""
-        route = await anew(partial(self.route, bucket, key))
-        route.check_addition(bucket.visitor.caller)
+        """Check that the requester may create or delete a key's object. Raises AccessDenied."""
+        route = await retry_on_enoent(partial(self.route, bucket, key))
+        route.check_addition(bucket.principal.caller)
         return route
 
-    async def near(self, bucket: Bucket, key: bytes) -> Spot:
-        """Give where an object is; of a new one a directory to inherit from, and no name.
+    async def near(self, bucket: Bucket, key: bytes) -> Location:
+        """Return an existing object's location, or the directory that a new one inherits from.
 
-        Makes nothing. Raises AccessDenied; ENOENT when something went meanwhile.
+        In the second case the name is empty. Creates nothing. Raises AccessDenied, or ENOENT after
+        a concurrent removal.
         """
-        visitor = bucket.visitor
+        principal = bucket.principal
         route = await self.check_writable(bucket, key)
-        found = await self._look(bucket, route)
-        if found is not None and stat.S_ISREG(found.attr.mode):
-            return Spot(*found.place, visitor, found.caller, route=route)
+        file = await self._lookup(bucket, route)
+        if file is not None and stat.S_ISREG(file.attr.mode):
+            return Location(*file.dentry, principal, file.caller, route=route)
         if not self.files.annexes.available and not all(map(keys.is_part, route.parts)):
-            return Spot(bucket.ino, b"", visitor, None, route=route)  # the quota tree of `.s3`
-        return Spot(route.guard.ino, b"", visitor, visitor.caller, route=route)
+            return Location(
+                bucket.ino, b"", principal, None, route=route
+            )  # the quota tree of `.s3`
+        return Location(route.guard.ino, b"", principal, principal.caller, route=route)
 
-    async def place(self, bucket: Bucket, key: bytes) -> Spot:
-        """Give where an object is to be; its directories are there on return."""
-        return await anew(partial(self._place, bucket, key))
+    async def prepare_location(self, bucket: Bucket, key: bytes) -> Location:
+        """Return the location for storing an object, creating its parent directories."""
+        return await retry_on_enoent(partial(self._prepare_location, bucket, key))
 
-    async def _place(self, bucket: Bucket, key: bytes) -> Spot:
+    async def _prepare_location(self, bucket: Bucket, key: bytes) -> Location:
         route = await self.route(bucket, key, make=True)
-        found = await self._look(bucket, route)
-        if found is None or stat.S_ISDIR(found.attr.mode):
-            return await self.new_spot(bucket, route)
-        return Spot(*found.place, bucket.visitor, found.caller, route=route, occupied=found.aside)
+        file = await self._lookup(bucket, route)
+        if file is None or stat.S_ISDIR(file.attr.mode):
+            return await self.new_location(bucket, route)
+        return Location(
+            *file.dentry, bucket.principal, file.caller, route=route, occupied=file.hidden
+        )
 
-    async def new_spot(self, bucket: Bucket, route: Route) -> Spot:
-        """Return the place that a new object gets. The caller has checked permissions."""
-        visitor, parent, last = bucket.visitor, route.guard.ino, route.parts[-1]
+    async def new_location(self, bucket: Bucket, route: Route) -> Location:
+        """Return the location for a new object. The caller has checked permissions."""
+        principal, parent, last = bucket.principal, route.guard.ino, route.parts[-1]
         if route.is_complete and keys.is_part(last):
-            there = await self.child(parent, last, visitor)
-            if there is None or stat.S_ISREG(there.mode):
-                return Spot(parent, last, visitor, visitor.caller, route=route)
+            existing = await self.child(parent, last, principal)
+            if existing is None or stat.S_ISREG(existing.mode):
+                return Location(parent, last, principal, principal.caller, route=route)
         area, rest = await self.areas.home(bucket, route)
-        *names, last = keys.names_aside(rest)
+        *names, last = keys.encode_hidden(rest)
         parent = await self.areas.enter(area, [keys.KEYS, *names])
-        return Spot(parent, last, visitor, area.visitor.caller, route=route)
+        return Location(parent, last, principal, area.principal.caller, route=route)
 
     # --- removing
 
-    async def check_removable(self, bucket: Bucket, key: bytes, found: Found) -> Route:
-        """Refuse to remove an object or a version. Raises AccessDenied."""
-        route, caller = await self.route(bucket, key), bucket.visitor.caller
-        if found.aside:
-            route.check_removal(found.attr, caller)
+    async def check_removable(self, bucket: Bucket, key: bytes, file: ObjectFile) -> Route:
+        """Check that the requester may delete an object or version. Raises AccessDenied."""
+        route, caller = await self.route(bucket, key), bucket.principal.caller
+        if file.hidden:
+            route.check_removal(file.attr, caller)
         else:
-            parent = await self.files.getattr(found.place.parent)
-            access.may_remove(parent, found.attr, caller)
+            parent = await self.files.getattr(file.dentry.parent)
+            access.may_remove(parent, file.attr, caller)
             protection.check_entries(parent.ino, parent, removes=True)
         return route
 
-    async def remove_found(self, bucket: Bucket, key: bytes, found: Found) -> bool:
-        """Remove this file of a key and no other; False: it does not have the name any more.
+    async def remove_found(self, bucket: Bucket, key: bytes, file: ObjectFile) -> bool:
+        """Delete exactly this file of a key; return False if it was already replaced or removed.
 
-        Directories made for keys go with it if they are empty then.
+        Directories that the gateway created for the key are removed if they become empty.
         """
-        route = await self.check_removable(bucket, key, found)
+        route = await self.check_removable(bucket, key, file)
         for hidden in await self._hidden(bucket, route):
-            if hidden.place != found.place:  # it would take the place of the object
-                with unless(errno.EPERM):
-                    route.check_removal(hidden.attr, bucket.visitor.caller)
+            if hidden.dentry != file.dentry:  # it would take the place of the object
+                with suppress_errno(errno.EPERM):
+                    route.check_removal(hidden.attr, bucket.principal.caller)
                     await self._remove(hidden)
-        if not await self._remove(found):
+        if not await self._remove(file):
             return False
-        await self.leave(bucket, key, deleted=True, emptied=True)
+        await self.clean_up(bucket, key, deleted=True, emptied=True)
         return True
 
-    async def _remove(self, found: Found) -> bool:
+    async def _remove(self, file: ObjectFile) -> bool:
         try:
-            if stat.S_ISDIR(found.attr.mode):
-                await self.files.rmdir(*found.place, caller=found.caller)
+            if stat.S_ISDIR(file.attr.mode):
+                await self.files.rmdir(*file.dentry, caller=file.caller)
             else:
-                await self.files.unlink(*found.place, ino=found.attr.ino, caller=found.caller)
+                await self.files.unlink(*file.dentry, ino=file.attr.ino, caller=file.caller)
         except FsError as error:
             if error.errno not in {errno.ENOENT, errno.ENOTEMPTY, errno.ESTALE, errno.EISDIR}:
                 raise
             return False
         return True
 
-    async def leave(
+    async def clean_up(
         self, bucket: Bucket, key: bytes, *, deleted: bool = False, emptied: bool = False
     ) -> None:
-        """Remove the directories of a key that hold nothing any more, hidden and visible.
+        """Remove the empty directories on a key's path, both hidden and visible.
 
-        `deleted`: the request deletes the key, so a directory that the key names goes whoever made
-        it. `emptied`: a file was removed, which must not turn its directory into an object.
+        `deleted` means that the request deletes the key, so a directory that the key names is
+        removed regardless of its creator. `emptied` means that a file was removed, which must not
+        turn its directory into an object.
         """
         route = await self.route(bucket, key)
         async for area, rest in self.areas.on(bucket, route):
-            names = keys.names_aside(rest)
+            names = keys.encode_hidden(rest)
             await self.areas.clear(area, [keys.KEYS, *names[:-1]])
-            await self.areas.clear(area, [keys.OLDER, *names])
+            await self.areas.clear(area, [keys.NONCURRENT, *names])
         named = deleted and _is_folder(route)
-        with unless(errno.ENOENT):
-            for depth in range(len(route.way), 0, -1):
-                place = route.way[depth - 1]
-                attr = await self.files.lookup(*place)
+        with suppress_errno(errno.ENOENT):
+            for depth in range(len(route.dentries), 0, -1):
+                dentry = route.dentries[depth - 1]
+                attr = await self.files.lookup(*dentry)
                 own_key = b"/".join([*route.parts[:depth], b""])
-                if not await self._clear(bucket, own_key, place, attr, named=named):
+                if not await self._clear(bucket, own_key, dentry, attr, named=named):
                     if emptied and await self._shows_nothing(attr):
                         await folders.mark_emptied(self.files, attr)
                     return
                 named, emptied = False, True
 
     async def _clear(
-        self, bucket: Bucket, key: bytes, place: Place, attr: Attr, *, named: bool
+        self, bucket: Bucket, key: bytes, dentry: DirEntry, attr: Attr, *, named: bool
     ) -> bool:
-        """Remove a directory that is empty and has no key of its own; tell whether it went."""
+        """Remove an empty directory that has no key of its own; return whether it was removed."""
         if not stat.S_ISDIR(attr.mode) or attr.size > LEFT_MAX:
             return False
         if not named and not await folders.is_disposable(self.files, attr):
@@ -263,7 +277,7 @@ class Tree(Routes):
             bucket, await self.route(bucket, key)
         ):
             return False
-        return await self.try_rmdir(place, bucket.visitor)
+        return await self.try_rmdir(dentry, bucket.principal)
 
     async def _shows_nothing(self, directory: Attr) -> bool:
         if not stat.S_ISDIR(directory.mode) or directory.size > 1:
@@ -272,5 +286,5 @@ class Tree(Routes):
 
 
 def _is_folder(route: Route) -> bool:
-    """Tell whether a key ends with `/` and names a directory that exists."""
+    """Return whether a key ends with `/` and names an existing directory."""
     return route.is_complete and not route.parts[-1]

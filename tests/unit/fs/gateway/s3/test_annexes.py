@@ -15,7 +15,7 @@ from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import commands, quota, trash
 from cfs.core.meta.quota_commands import Cap
-from cfs.fs.client.numbers import seen_in
+from cfs.fs.client.numbers import snapshot_ino
 from cfs.fs.client.tree_copy import TreeCopy
 from cfs.fs.gateway.s3.objects import versions
 from tests.unit.fs.client.test_tree_copy import no_pace
@@ -25,7 +25,7 @@ from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
 from tests.unit.fs.gateway.s3.test_permissions import prefixes_of
 from tests.unit.fs.gateway.s3.test_races import body_of
 from tests.unit.fs.gateway.s3.test_uploads import begin, complete, send
-from tests.unit.fs.gateway.s3.test_versions import keep, versions_of
+from tests.unit.fs.gateway.s3.test_versions import set_versioning, versions_of
 
 pytestmark = pytest.mark.parametrize("served", [4], indirect=True, scope="session", ids=["annexes"])
 KEYS = ["d/", "d//x", "d/f", "d/" + "y" * 300]
@@ -38,7 +38,7 @@ def propose(served: Served, *wanted: commands.Command) -> None:
 
 def fill(s3, bucket: str) -> dict[tuple[str, str], tuple[bytes, str]]:
     """Store two versions of each kind of key; return `contents`."""
-    keep(s3, bucket)
+    set_versioning(s3, bucket)
     for key in KEYS:
         for body in (b"1", b"2"):
             s3.put_object(Bucket=bucket, Key=key, Body=body)
@@ -47,12 +47,12 @@ def fill(s3, bucket: str) -> dict[tuple[str, str], tuple[bytes, str]]:
 
 def contents(s3, bucket: str) -> dict[tuple[str, str], tuple[bytes, str]]:
     """Return bytes and ETag by key and version."""
-    found = {}
+    by_version = {}
     for key, version, _, is_marker in versions_of(s3, bucket):
         if not is_marker:
             got = s3.get_object(Bucket=bucket, Key=key, VersionId=version)
-            found[key, version] = got["Body"].read(), got["ETag"]
-    return found
+            by_version[key, version] = got["Body"].read(), got["ETag"]
+    return by_version
 
 
 def test_a_mount_sees_only_the_files(s3, served, bucket) -> None:
@@ -78,7 +78,7 @@ def test_hidden_state_moves_and_disappears_with_its_directory(s3, served, bucket
     before = fill(ann, bucket)
     assert len(before) == 2 * len(KEYS)
     mount.rename("d", "e")
-    assert contents(s3, bucket) == {("e" + k[1:], v): one for (k, v), one in before.items()}
+    assert contents(s3, bucket) == {("e" + k[1:], v): item for (k, v), item in before.items()}
     mount.remove("e")
     assert (versions_of(s3, bucket), mount.stat().size) == ([], 0)
 
@@ -100,16 +100,16 @@ def test_rmdir_spares_what_the_user_may_not_remove(s3, served, bucket) -> None:
 
 
 def test_a_locked_version_becomes_noncurrent_and_keeps_its_directory(s3, served, bucket) -> None:
-    here, mount = {"Bucket": bucket, "Key": "d/f"}, Mount(served, bucket)
-    keep(s3, bucket)
-    s3.put_object(**here, Body=b"unlocked")
-    locked = {**here, "VersionId": s3.put_object(**here, Body=b"locked")["VersionId"]}
+    target, mount = {"Bucket": bucket, "Key": "d/f"}, Mount(served, bucket)
+    set_versioning(s3, bucket)
+    s3.put_object(**target, Body=b"unlocked")
+    locked = {**target, "VersionId": s3.put_object(**target, Body=b"locked")["VersionId"]}
     hold = partial(served.files.retention.set, mount.stat("d/f").ino)
     served.do(partial(hold, legal_hold=True))
-    s3.delete_object(**here, VersionId=s3.put_object(**here, Body=b"newer")["VersionId"])
+    s3.delete_object(**target, VersionId=s3.put_object(**target, Body=b"newer")["VersionId"])
     assert code_of(s3.delete_object, **locked) == "AccessDenied"
     assert mount.read("d/f") == b"locked", "it has two names now, and loses neither"
-    s3.delete_object(**here)
+    s3.delete_object(**target)
     with pytest.raises(FsError):
         mount.remove("d")
     assert (len(contents(s3, bucket)), prefixes_of(s3, bucket)) == (2, [])
@@ -127,7 +127,7 @@ def test_an_immutable_directory_takes_no_hidden_key(s3, served, bucket) -> None:
 
 
 @pytest.mark.parametrize("keys", [("out", "out/a/part"), ("out/a/part", "out")])
-def test_a_key_becomes_a_file_when_nothing_is_in_its_way(s3, served, bucket, keys) -> None:
+def test_a_hidden_key_becomes_a_file_when_its_blocker_is_deleted(s3, served, bucket, keys) -> None:
     mount = Mount(served, bucket)
     mount.chmod("", 0o777)
     s3.put_object(Bucket=bucket, Key=keys[0])
@@ -148,7 +148,7 @@ def test_a_key_that_becomes_a_file_stays_anchored(s3, served, bucket) -> None:
 
 
 def test_a_listing_reads_only_the_directories_of_its_prefix(s3, served, bucket, monkeypatch):
-    keep(s3, bucket)
+    set_versioning(s3, bucket)
     for key in ("a/one", "a/one", *(f"t/p={n}/" for n in range(5)), "t/f", "t/f"):
         s3.put_object(Bucket=bucket, Key=key)
     files, read = served.gateway.expiry._files, []
@@ -159,17 +159,17 @@ def test_a_listing_reads_only_the_directories_of_its_prefix(s3, served, bucket, 
 
 
 def test_a_page_of_versions_reads_only_those_that_it_shows(s3, bucket, monkeypatch) -> None:
-    keep(s3, bucket)
+    set_versioning(s3, bucket)
     ids = [s3.put_object(Bucket=bucket, Key=key)["VersionId"] for key in "a" * 9 + "b" * 3]
     read, describe = [], versions.describe
     monkeypatch.setattr(
-        versions, "describe", lambda *asked: read.extend(asked[1]) or describe(*asked)
+        versions, "describe", lambda *arguments: read.extend(arguments[1]) or describe(*arguments)
     )
     first = s3.list_object_versions(Bucket=bucket, MaxKeys=2)
     second = s3.list_object_versions(
         Bucket=bucket, MaxKeys=2, KeyMarker="a", VersionIdMarker=first["NextVersionIdMarker"]
     )
-    assert [one["VersionId"] for one in first["Versions"] + second["Versions"]] == ids[8:4:-1]
+    assert [item["VersionId"] for item in first["Versions"] + second["Versions"]] == ids[8:4:-1]
     assert len(read) == 6
 
 
@@ -197,7 +197,7 @@ def test_parts_count_once_and_stay_out_of_the_trash(s3, served, bucket) -> None:
 
 def test_hidden_files_with_data_go_to_the_trash_of_their_directory(s3, served, bucket) -> None:
     mount, state = Mount(served, bucket), served.world.shared.state
-    keep(s3, bucket)
+    set_versioning(s3, bucket)
     old = s3.put_object(Bucket=bucket, Key="d//x", Body=b"1")["VersionId"]
     s3.put_object(Bucket=bucket, Key="d//x", Body=b"2")
     s3.put_object(Bucket=bucket, Key="d/")
@@ -206,7 +206,7 @@ def test_hidden_files_with_data_go_to_the_trash_of_their_directory(s3, served, b
     try:
         mount.remove("d")
         served.do(served.files.sync)
-        assert {(one.parent, one.name) for one in trash.listing(state, b"", 9)} == {
+        assert {(item.parent, item.name) for item in trash.listing(state, b"", 9)} == {
             (top, b"d"), (directory, b".s3-=%2Fx"), (directory, b".s3-" + old.encode()),
         }  # fmt: skip
     finally:
@@ -227,7 +227,7 @@ def test_a_snapshot_restores_versions_keys_and_etags(s3, served, bucket, caller)
     async def restore(ino: int) -> None:
         files = await world.client(f"job{epoch}")
         copy = TreeCopy(files, restore=True, remove=True, caller=caller, mark=b"1", pace=no_pace)
-        await copy.begin(seen_in(epoch, ino), ino, b"")
+        await copy.begin(snapshot_ino(epoch, ino), ino, b"")
         while await copy.step():
             pass
         await files.close()

@@ -1,4 +1,4 @@
-"""What policies and `--public` lend, what they do not, and which policies are refused."""
+"""Tests of the access that bucket policies and `--public` grant, and of policy validation."""
 
 import json
 from functools import partial
@@ -10,7 +10,7 @@ import trio.testing
 
 from cfs.core.api.s3 import Access
 from cfs.fs.gateway.s3.auth.access import REFRESH_S, AccessTable
-from tests.unit.fs.gateway.s3.served import ANN, BOB, ask
+from tests.unit.fs.gateway.s3.served import ANN, BOB, http_request
 from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
 from tests.unit.fs.gateway.s3.test_policies import statement
 from tests.unit.fs.gateway.s3.users import Users, may
@@ -83,7 +83,7 @@ def test_a_public_bucket_respects_permissions_set_on_a_mount(users: Users, name:
     pages = users.anonymous.get_paginator("list_objects_v2").paginate(
         Bucket=bucket, PaginationConfig={"PageSize": 1}
     )
-    assert [[one["Key"] for one in page["Contents"]] for page in pages] == [
+    assert [[entry["Key"] for entry in page["Contents"]] for page in pages] == [
         ["a"],
         ["chmod"],
         ["d/k"],
@@ -156,7 +156,7 @@ def test_a_condition_is_not_met_by_a_member_of_another_operation(users: Users) -
         rule["Condition"] = {"StringEquals": {key: value}}
         users.ann.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Statement": rule}))
         url = f"{users.served.url}/{bucket}/secret?prefix=public/"
-        assert ask(url, headers={"x-amz-acl": "private"})[0] == 403
+        assert http_request(url, headers={"x-amz-acl": "private"})[0] == 403
 
 
 def test_the_expected_owner_is_checked_for_target_and_source(users: Users) -> None:
@@ -167,13 +167,13 @@ def test_the_expected_owner_is_checked_for_target_and_source(users: Users) -> No
 
 
 def test_a_key_follows_its_users_groups() -> None:
-    known = {ANN.user: (7,)}
+    memberships = {ANN.user: (7,)}
 
     async def table() -> Access:
         return Access(keys=(ANN, BOB))
 
     async def groups(key):
-        return known.get(key.user)
+        return memberships.get(key.user)
 
     async def main() -> None:
         access = AccessTable(table, groups)
@@ -181,7 +181,7 @@ def test_a_key_follows_its_users_groups() -> None:
             await nursery.start(access.run)
             assert (await access.current(ANN)).groups == (7,)
             assert await access.current(BOB) is BOB
-            known[ANN.user] = ()
+            memberships[ANN.user] = ()
             await trio.sleep(REFRESH_S + 1)
             assert (await access.current(ANN)).groups == ()
             nursery.cancel_scope.cancel()

@@ -1,4 +1,4 @@
-"""What a pass brings is not brought again, and nothing is shown that is not whole."""
+"""Replication does not transfer staged records again, and never publishes incomplete data."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from cfs.core.meta import commands as shard_commands
 from cfs.core.meta.results import Shown
 from cfs.core.root.replication import SetReplication, set_replication
 from cfs.fs.meta.state.exporter import IDLE_S
-from cfs.fs.meta.state.moment import GONE, THERE
+from cfs.fs.meta.state.recovery_point import DELETED, PRESENT
 from cfs.fs.meta.state.snapshot import piece_of
-from cfs.fs.root.health.exposure import Observed
+from cfs.fs.root.health.replication_lag import Observed
 from cfs.fs.root.sites import follower as module
 from cfs.fs.root.sites.follower import Follower, Paused
 
@@ -27,7 +27,7 @@ Answers = dict[tuple[int, int], Any]
 
 
 class Pages:
-    """In the place of `Chunks`: the data of some pages is gone at the other site."""
+    """A fake `Chunks` for which the data of some pages no longer exists at the primary."""
 
     gone: frozenset[bytes] = frozenset()
 
@@ -42,14 +42,14 @@ class Pages:
 
 
 class Site:
-    """A site that follows: of its shards there is what was staged."""
+    """A fake secondary site whose shards only record the staged records."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, "Chunks", Pages)
         self.staged: dict[int, dict[bytes, bytes]] = {}
-        self.asked: list[tuple[int, int]] = []
+        self.requests: list[tuple[int, int]] = []
         self.breaks = 0
-        """So many answers are lost."""
+        """The number of upcoming replies that are lost."""
         self.state = MemoryStore()
         self.paused_at: tuple[str, ...] = ()
         self.follower = Follower(
@@ -58,8 +58,8 @@ class Site:
             ),
             shards=self, all_shards=None, vault=None, connect=None,
             data=(None, None, self.ready), worker=SimpleNamespace(last_error=""), invite=None,
-            standing=SimpleNamespace(observed=Observed(), replication=lambda: self),
-            room=lambda: None,
+            site_state=SimpleNamespace(observed=Observed(), replication=lambda: self),
+            capacity=lambda: None,
         )  # type: ignore[arg-type]  # fmt: skip
 
     async def ready(self) -> None:
@@ -68,21 +68,21 @@ class Site:
     async def command(self, group: int, command: Any, *, timeout_s: float) -> Shown:
         del timeout_s
         await trio.lowlevel.checkpoint()
-        if isinstance(command, shard_commands.Unstage) or command.anew:
+        if isinstance(command, shard_commands.Unstage) or command.reset:
             self.staged[group] = {}
         if isinstance(command, shard_commands.Stage):
             self.staged[group].update(command.records)
         return Shown(left=False)
 
     async def bring(self, number: int, pieces: Sequence[Any], *, moment: int = 1) -> None:
-        """Bring a moment; of each shard the other site gives a piece, or an error."""
+        """Stage a recovery point; the primary returns one piece or one error for each shard."""
 
         async def export(group: int, _mark: int, since: int) -> Any:
             await trio.lowlevel.checkpoint()
-            self.asked.append((group, since))
+            self.requests.append((group, since))
             left = [pieces[group - 1]]
 
-            async def give() -> bytes | None:
+            async def next_piece() -> bytes | None:
                 await trio.lowlevel.checkpoint()
                 if self.breaks:
                     self.breaks -= 1
@@ -92,51 +92,53 @@ class Site:
                     raise piece
                 return None if piece is None else piece_of(list(piece.items()))
 
-            return SimpleNamespace(whole=since == 0, next=give)
+            return SimpleNamespace(whole=since == 0, next=next_piece)
 
         link: Any = SimpleNamespace(export=export, fragments=None)
-        known: Any = SimpleNamespace(term=1, moment=moment)
-        await self.follower._stage_all(link, SimpleNamespace(number=number), known)  # type: ignore[arg-type]
+        record: Any = SimpleNamespace(term=1, moment=moment)
+        await self.follower._stage_all(link, SimpleNamespace(number=number), record)  # type: ignore[arg-type]
 
 
-def test_a_shard_that_was_through_brings_only_what_changed_since(
+def test_a_fully_staged_shard_fetches_only_later_changes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def main() -> None:
         site = Site(monkeypatch)
         lost = Corrupt("a node died")
         with pytest.raises(Corrupt):
-            await site.bring(5, [{b"i1": THERE + b"old", b"i2": THERE + b"two"}, lost])
+            await site.bring(5, [{b"i1": PRESENT + b"old", b"i2": PRESENT + b"two"}, lost])
         site.breaks = 3  # the link is down for a while
-        await site.bring(6, [{b"i1": THERE + b"new", b"i2": GONE}, {b"i3": THERE + b"three"}])
-        assert site.asked == [(1, 1), (2, 1), (1, 5), (2, 1)]
+        await site.bring(
+            6, [{b"i1": PRESENT + b"new", b"i2": DELETED}, {b"i3": PRESENT + b"three"}]
+        )
+        assert site.requests == [(1, 1), (2, 1), (1, 5), (2, 1)]
         assert site.staged == {1: {b"i1": b"new", b"i2": b""}, 2: {b"i3": b"three"}}
-        await site.bring(7, [{}, {}], moment=6)  # which is shown by now
-        assert site.asked[-2:] == [(1, 6), (2, 6)]
+        await site.bring(7, [{}, {}], moment=6)  # recovery point 6 is published by now
+        assert site.requests[-2:] == [(1, 6), (2, 6)]
         assert site.staged == {1: {}, 2: {}}
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_data_that_was_collected_meanwhile_comes_with_the_next_moment(
+def test_data_collected_during_a_pass_arrives_with_the_next_recovery_point(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def main() -> None:
         site = Site(monkeypatch)
         monkeypatch.setattr(Pages, "gone", frozenset({b"old"}))
-        await site.bring(5, [{b"e1": THERE + b"old"}, {}])
+        await site.bring(5, [{b"e1": PRESENT + b"old"}, {}])
         assert site.follower._lacking == {0: {b"e1"}, 1: set()}
-        await site.bring(6, [{b"e1": THERE + b"new"}, {}])
+        await site.bring(6, [{b"e1": PRESENT + b"new"}, {}])
         assert not any(site.follower._lacking.values())
         assert site.staged[1] == {b"e1": b"new"}
 
-        await site.bring(7, [{b"e1": THERE + b"old"}, {}], moment=6)
-        with pytest.raises(Corrupt, match="a node died"):  # and what is lacking stays so
+        await site.bring(7, [{b"e1": PRESENT + b"old"}, {}], moment=6)
+        with pytest.raises(Corrupt, match="a node died"):  # the page stays missing
             await site.bring(8, [Corrupt("a node died"), {}], moment=6)
-        with pytest.raises(Corrupt, match="cannot be read at the other site"):  # nobody changed it
+        with pytest.raises(Corrupt, match="cannot be read at the other site"):  # page unchanged
             await site.bring(8, [{}, {}], moment=6)
         assert 0 not in site.follower._staged
-        assert site.follower._unreadable[0] == {b"e1"}  # the next pass brings the rest of it
+        assert site.follower._unreadable[0] == {b"e1"}  # the next pass copies its readable part
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
@@ -147,7 +149,7 @@ def test_the_rate_limit_holds_across_passes_and_a_pause_ends_the_wait(
     async def main() -> None:
         site = Site(monkeypatch)
         set_replication(site.state, SetReplication(rate=1000))
-        pieces = [{b"i1": THERE + bytes(10_000)}] * 2
+        pieces = [{b"i1": PRESENT + bytes(10_000)}] * 2
         for number in (5, 6, 7):
             await site.bring(number, pieces)
         assert 50 <= trio.current_time() < 52  # the last of six pieces is a burst

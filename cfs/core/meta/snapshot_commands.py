@@ -1,0 +1,63 @@
+"""Shard commands for snapshots and the trash; re-exported by `commands`."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+import msgspec
+
+from cfs.core.levels import SITE_CONTROLS
+
+
+class TakeSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="snapshot"):
+    """Take the snapshot `epoch` of the current state. Refused if the shard is past that epoch."""
+
+    epoch: int
+
+
+class DropSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="unsnapshot"):
+    """Delete a snapshot or, if it was not taken here, prevent it from ever being taken."""
+
+    epoch: int
+
+
+class TakeLocalSnapshot(
+    msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="local_snapshot"
+):
+    """Take the local snapshot `epoch`. Refused when a later one was taken or dropped."""
+
+    LEVEL: ClassVar[int] = SITE_CONTROLS
+
+    epoch: int
+
+
+class DropLocalSnapshot(
+    msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="drop_local_snapshot"
+):
+    """Delete a local snapshot, and the next batch of versions that only it needed."""
+
+    LEVEL: ClassVar[int] = SITE_CONTROLS
+
+    epoch: int
+    after: bytes = b""
+
+
+class PurgeRetired(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="purge_retired"):
+    """Erase the next batch of inline data that local snapshots saved under retired keys."""
+
+    LEVEL: ClassVar[int] = SITE_CONTROLS
+
+    after: bytes = b""
+
+
+class SetTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="trash"):
+    """Set the trash retention time in seconds; 0 disables the trash."""
+
+    keep_s: int
+
+
+class EmptyTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="empty_trash"):
+    """Purge `inos` from the trash, and a batch of inodes deleted before `before_ns` if set."""
+
+    before_ns: int = 0
+    inos: tuple[int, ...] = ()
