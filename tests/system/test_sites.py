@@ -256,7 +256,7 @@ def test_one_follows_and_takes_over_and_back(sites):
     cfs("sync", b.mount)
     until_same(a, b)
     cfs("failover", "site-a", "--dir", a.state / "admin")
-    (a.mount / "home").write_text("again")
+    (a.mount / "returned").write_text("again")
     assert site_status(b)["role"] == "follows"
 
 

@@ -61,7 +61,8 @@ def test_what_a_cluster_that_exists_does_not_heed_is_said(wishes, says):
 def test_a_cluster_that_could_not_work_is_refused_before_anything_is_made(words, says, tmp_path):
     app = typer.Typer()
     app.command()(up.up)
-    done = CliRunner().invoke(app, ["--state", str(tmp_path / "s"), *words])
+    places = ["--state", str(tmp_path / "s"), "--mount", str(tmp_path / "m")]
+    done = CliRunner().invoke(app, [*places, *words])
     assert says in str(done.exception)
     assert not list(tmp_path.iterdir())
 
