@@ -15,6 +15,8 @@ import shutil
 import subprocess
 from pathlib import Path
 
+from tests.system.cluster import RELEASE_MOUNTS
+
 PACKAGES = (
     "dbus", "fuse3", "iproute2", "mount", "procps", "psmisc", "python3", "systemd", "systemd-sysv",
 )  # fmt: skip
@@ -41,7 +43,8 @@ def _build(image: Path, release: str, packages: str) -> None:
         shutil.rmtree(partial)
     # The private mount namespace takes the build's /proc and /dev with it, however the build ends.
     command = [
-        "unshare", "--mount", "mmdebstrap", "--quiet", "--mode=root", "--variant=apt",
+        "unshare", "--mount", "sh", "-c", f'{RELEASE_MOUNTS}; exec "$@"', "sh",
+        "mmdebstrap", "--quiet", "--mode=root", "--variant=apt",
         f"--include={packages}", '--aptopt=Acquire::Check-Valid-Until "false"',
         release, partial, *_sources(release),
     ]  # fmt: skip

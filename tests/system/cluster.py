@@ -32,6 +32,9 @@ def full(size, cut):
 FEW_GROUPS = full(1024, 128)
 """Placement groups where they are moved: each costs some time."""
 
+RELEASE_MOUNTS = "umount --all --types fuse.cfs --lazy --internal-only --no-canonicalize --no-mtab"
+"""Run first in a new private mount namespace, whose copies of mounts keep their daemons alive."""
+
 
 def run(*words, check=True, timeout=120, **options):
     """Run a program; give its completed process with text output."""

@@ -18,7 +18,7 @@ import pytest
 
 from tests.chaos.guard import Guard
 from tests.chaos.wires import Wires, sh
-from tests.system.cluster import until
+from tests.system.cluster import RELEASE_MOUNTS, until
 
 TOP = Path(__file__).parents[2]
 GUIDE = TOP / "docs/install.md"
@@ -44,7 +44,8 @@ for unit in "$@"; do
   setsid sh -c "until $command; do sleep 1; done" </dev/null >"/var/log/$unit.log" 2>&1 &
 done
 """
-BEGIN = """
+BEGIN = f"""
+{RELEASE_MOUNTS}
 set -e
 cd "$1"
 mount -t overlay overlay -o "lowerdir=$2,upperdir=$1/upper,workdir=$1/work" root
