@@ -224,14 +224,15 @@ class Pool:
 
     async def _connected(self, node: int, bulk: bool, timeout_s: float) -> Peer:  # noqa: FBT001
         link = self._link(node, bulk)
-        with trio.move_on_after(min(timeout_s, GRACE_S) if link.failed else timeout_s):
+        had_failed = link.failed  # the attempt may succeed just as the grace period ends
+        with trio.move_on_after(min(timeout_s, GRACE_S) if had_failed else timeout_s):
             self._start(node, bulk, link)
             while link.connecting:
                 await link.changed.wait()
             if link.peer is not None and link.peer.alive:
                 return link.peer
             raise link.unavailable(node)
-        if link.failed:
+        if had_failed or link.failed:
             raise link.unavailable(node)
         raise DeadlineExceeded(f"node {node}: no connection in time")
 

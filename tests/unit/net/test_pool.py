@@ -1,5 +1,6 @@
 """The pool: on demand, shared, failing fast, back again."""
 
+import random
 from contextlib import suppress
 
 import pytest
@@ -10,7 +11,7 @@ from networld import HOST, World, getxattr, memory_make, running, statfs, tls_ma
 from cfs.core import levels
 from cfs.core.api.store import PutFragment
 from cfs.core.errors import DeadlineExceeded, Refused, Unavailable
-from cfs.net.pool import BACKOFF_S_MAX, CONNECT_LIMIT_S_MAX, Pool
+from cfs.net.pool import BACKOFF_S_MAX, CONNECT_LIMIT_S_MAX, GRACE_S, Pool
 
 PUT = PutFragment(segment=b"s", index=0, data=1, parity=1, segment_length=1)
 
@@ -141,6 +142,34 @@ def test_a_node_that_moved_is_tried_at_once():
         await pool.call(1, "meta.statfs", statfs(), timeout_s=5)
 
     play(memory_make(), story, resolve=lambda node: (HOST, port[node]))
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_connection_made_as_the_grace_period_ends_is_no_missed_deadline(seed, monkeypatch):
+    monkeypatch.setattr("trio._core._run._r", random.Random(seed))  # the order of runnable tasks
+    clock = virtual()
+
+    async def story(_world, _server, pool, transport):
+        transport.down = True
+        with pytest.raises(Unavailable):
+            await pool.call(1, "meta.statfs", statfs(), timeout_s=20)
+        await trio.sleep(BACKOFF_S_MAX)
+        transport.down = False
+        connect = pool._open
+
+        async def stalled(*arguments):
+            peer = await connect(*arguments)
+            clock.jump(2 * GRACE_S)
+            await trio.lowlevel.checkpoint()  # the caller's timeout fires before either task runs
+            return peer
+
+        pool._open = stalled
+        with suppress(Unavailable):  # callers retry after this, but not after DeadlineExceeded
+            await pool.call(1, "meta.statfs", statfs(), timeout_s=20)
+        reply, _ = await pool.call(1, "meta.statfs", statfs(5), timeout_s=20)
+        assert reply.inodes == 5
+
+    play(memory_make(), story, clock=clock)
 
 
 def test_a_hanging_connect_ends_with_the_callers_deadline_or_its_own():
