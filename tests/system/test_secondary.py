@@ -11,10 +11,12 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from botocore.exceptions import ClientError
 
 from cfs.cli.up_metrics import TARGETS
 from tests.system.cluster import Cluster, cfs, run, until
 from tests.system.test_metrics import figure
+from tests.system.test_s3 import client
 
 TINY = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--groups", 16)
 MIB = 1 << 20
@@ -137,6 +139,45 @@ def test_the_secondary_keeps_its_snapshots_and_controls_replication(sites):
     b.assert_keeps_files()
     assert [s["local"] for s in b.ask("snapshot", "list")["schedules"]] == [True]
     assert "mine" not in [s["name"] for s in a.ask("snapshot", "list")["snapshots"]]
+
+
+def test_object_locks_hold_after_failover_and_failback(sites):
+    a, b = sites
+    key = json.loads((a.state / "admin/s3-key.json").read_text())
+    s3 = client(key)
+    s3.create_bucket(Bucket="vault", ObjectLockEnabledForBucket=True)
+    locks = {
+        "retained": {"ObjectLockMode": "COMPLIANCE", "ObjectLockRetainUntilDate": "2100-01-01"},
+        "held": {"ObjectLockLegalHoldStatus": "ON"},
+    }
+    versions = [
+        (name, body, s3.put_object(Bucket="vault", Key=name, Body=body, **lock)["VersionId"])
+        for name, lock in locks.items()
+        for body in (b"noncurrent", b"current")
+    ]
+
+    def assert_locked(site: Site) -> None:
+        (site.mount / site.name).write_text("this site accepts writes")
+        for name in locks:
+            with pytest.raises(PermissionError):
+                (site.mount / "vault" / name).write_text("encrypted")
+            with pytest.raises(PermissionError):
+                (site.mount / "vault" / name).unlink()
+        site.up()
+        s3 = client(json.loads((site.state / "admin/s3-key.json").read_text()))
+        for name, body, version in versions:
+            target = {"Bucket": "vault", "Key": name, "VersionId": version}
+            with pytest.raises(ClientError, match="AccessDenied"):
+                s3.delete_object(**target, BypassGovernanceRetention=True)
+            assert s3.get_object(**target)["Body"].read() == body
+
+    b.catch_up(a)
+    b.admin("site", "pause")
+    b.admin("failover", "site-b", "--accept-loss")
+    assert_locked(b)
+    a.until_problem("run cfs failback")
+    b.admin("failback")
+    assert_locked(a)
 
 
 @pytest.mark.acceptance

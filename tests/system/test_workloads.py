@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.cluster import FULL, full, run
+from tests.system.cluster import FULL, cfs, full, run
 
 STDLIB = Path(sysconfig.get_paths()["stdlib"])
 GIT = ("git", "-c", "user.name=t", "-c", "user.email=t@example.org", "-c", "gc.auto=0")
@@ -130,6 +130,30 @@ def test_make_builds_a_c_program(cluster, tmp_path):
         assert run("./program", cwd=project).stdout == "15\n"
     again = run("make", program, cwd=project).stdout
     assert " -c" not in again, f"times on the mount make everything look old: {again}"
+
+
+def test_parallel_builds_share_a_ccache_on_the_mount(cluster):
+    """The compilers race on the cache's lock and statistics files while objects are written."""
+    if not shutil.which("ccache"):
+        pytest.skip("ccache is not installed")
+    modules, builds = full((100, 5), (12, 2))
+    environment = os.environ | {
+        "PATH": f"/usr/lib/ccache:{os.environ['PATH']}",
+        "CCACHE_DIR": str(cluster.mount / "ccache"),
+        "CCACHE_TEMPDIR": str(cluster.mount / "ccache/tmp"),
+    }
+    projects = [cluster.mount / f"cached-{number}" for number in range(builds)]
+    for project in projects:
+        _write_project(project, modules)
+        run("make", "-j4", cwd=project, env=environment, timeout=SOURCE_MAX_S)
+    cfs("sync", cluster.mount)
+    for project in projects:
+        assert len(list(project.glob("*.o"))) == modules + 1
+        assert run("./program", cwd=project).stdout == f"{sum(range(modules))}\n"
+    lines = run("ccache", "--print-stats", env=environment).stdout.splitlines()
+    counts = {name: int(count) for name, count in map(str.split, lines)}
+    hits = counts["direct_cache_hit"] + counts["preprocessed_cache_hit"]
+    assert hits == (builds - 1) * (modules + 1)
 
 
 def _fetch_zopfli(project, tmp_path):
