@@ -7,7 +7,9 @@ MOUNT ?= mnt
 UP_OPTIONS ?=
 HOURS ?= 1
 BESIDE := tests/contract tests/crash tests/model tests/scenario tests/sim tests/unit
-THEN := $(foreach name,repair scrub trash,tests/system/test_$(name).py)
+THEN := $(patsubst %,tests/system/test_%.py,backup damaged_meta fsck keys posix profile quota \
+  rebalance repair restores scrub snapshots trash)
+PYTEST := $(BIN)/pytest -m "not acceptance" --durations=10
 SCENARIOS ?=
 SECONDS_EACH ?= 60
 # Else each pytest spends seven seconds on compiling what the one before it compiled.
@@ -46,27 +48,30 @@ check: $(VENV)/.installed
 	$(BIN)/ruff format --check cfs tests bench
 	$(BIN)/ruff check cfs tests bench
 	$(BIN)/mypy
-	$(BIN)/pytest -q -n auto tests/unit tests/contract tests/scenario -m "not slow"
+	$(BIN)/pytest -q -n auto tests/unit tests/contract tests/scenario -m "not slow and not acceptance"
 
-# Tests on mounts wait more than they compute: types and all other tests are checked beside them, the
-# tests at a lower priority, and then some of those on mounts. What failed is printed last. They have
-# their own place for files: pytest closes a shared one to other users again whenever it starts.
+# Two lanes run at once, because system tests mostly wait. The background lane runs mypy, BESIDE and
+# THEN, and prints its result last. It has its own temporary directory: every pytest that starts
+# would close a shared one to other users. Choose THEN so that both lanes end at about the same time.
 test: setup $(VENV)/clients/.installed
 	@sh packaging/packages.sh test
 	$(BIN)/ruff check cfs tests bench
 	@{ export PYTEST_DEBUG_TEMPROOT=$$(mktemp -dt b.XXXX); $(BIN)/mypy; others=$$?; \
-	  nice -n 15 $(BIN)/pytest -p no:cacheprovider $(BESIDE); others=$$((others | $$?)); \
-	  $(BIN)/pytest -p no:cacheprovider $(THEN); others=$$((others | $$?)); \
+	  nice -n 15 $(PYTEST) -p no:cacheprovider $(BESIDE); others=$$((others | $$?)); \
+	  $(PYTEST) -p no:cacheprovider $(THEN); others=$$((others | $$?)); \
 	  rm -rf "$$PYTEST_DEBUG_TEMPROOT"; exit $$others; } \
 	  >$(VENV)/beside.log 2>&1 & beside=$$!; \
-	$(BIN)/pytest tests $(addprefix --ignore=,$(BESIDE) $(THEN)); mounts=$$?; \
+	$(PYTEST) tests $(addprefix --ignore=,$(BESIDE) $(THEN)); mounts=$$?; \
 	wait $$beside; others=$$?; echo "types $(BESIDE) $(THEN):"; \
-	if [ $$others = 0 ]; then grep ' passed' $(VENV)/beside.log; else cat $(VENV)/beside.log; fi; \
+	grep -v '^\.* *\[ *[0-9]*%\]$$' $(VENV)/beside.log; \
 	exit $$((mounts | others))
 
+# Every test that `make test` leaves out, and all system and upgrade tests at full size: hours.
 acceptance: setup $(VENV)/clients/.installed
 	@sh packaging/packages.sh test
-	CFS_FULL_SIZE=1 $(BIN)/pytest tests/system tests/upgrade
+	@sh packaging/packages.sh guests
+	export CFS_FULL_SIZE=1; $(BIN)/pytest -m acceptance $(BESIDE); others=$$?; \
+	$(BIN)/pytest tests $(addprefix --ignore=,$(BESIDE)); exit $$((others | $$?))
 
 # The systemd units, fstab and upgrades under real systemd, in containers: see tests/README.md.
 guests: setup

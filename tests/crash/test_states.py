@@ -1,4 +1,4 @@
-"""Crash consistency in CI: all sequences of one operation, a seeded part of those of two.
+"""Crash consistency: all sequences of one operation, a seeded part of those of two.
 
 Every persistence point of the first gets one kind of crash, drawn anew with each commit; those of
 two are the same cases and points always. `make crash` runs every kind at every point, of both
@@ -37,10 +37,16 @@ def crash(*arguments, finds=False):
     return done.stdout
 
 
+def test_a_sample_of_the_sequences_of_one_operation():
+    print(crash("--length", "1", "--cases", "0.25", "--share", "0.25", "--one-kind"))
+
+
+@pytest.mark.acceptance
 def test_all_sequences_of_one_operation():
     print(crash("--length", "1", "--one-kind"))
 
 
+@pytest.mark.acceptance
 def test_a_part_of_the_sequences_of_two_operations():
     print(crash("--length", "2", "--cases", "0.02", "--share", "0.5", "--one-kind", "--seed", "11"))
 

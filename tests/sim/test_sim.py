@@ -14,6 +14,8 @@ import sys
 import warnings
 from pathlib import Path
 
+import pytest
+
 MINUTES = float(os.environ.get("CFS_SIM_MINUTES", "1"))
 BITES = (
     "readers_not_recalled",
@@ -53,6 +55,7 @@ def failed_seeds(said):
     return [] if found[1] == "none" else ast.literal_eval(found[1])
 
 
+@pytest.mark.acceptance
 def test_seeds():
     first = first_seed()
     batches = (
@@ -75,6 +78,16 @@ def test_seeds():
     assert len(failed) <= FAILED_MAX, told
 
 
+def test_a_few_fresh_seeds():
+    first = first_seed()
+    code, output = sim("--seeds", f"{first}..{first + 7}", "--jobs", "2")
+    seeds = failed_seeds(output)
+    assert seeds is not None, (code, output)
+    if seeds:
+        warnings.warn(f"SIMULATOR: seeds {seeds} FAILED: {output}", stacklevel=1)
+    assert len(seeds) < 2, output
+
+
 def test_same_seed_same_trace():
     code, said = sim("--seed", "3", "--repeat", "4", "--jobs", "2")
     assert "4 runs" in said
@@ -91,6 +104,7 @@ def test_two_sites():
     assert len(seeds) < 2, said
 
 
+@pytest.mark.acceptance
 def test_seeded_bugs_are_found():
     code, said = sim("--bugs", *BITES, "--seeds", "1..10", "--jobs", "2")
     assert code == 0, said

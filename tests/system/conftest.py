@@ -15,7 +15,7 @@ elif not Path("/dev/fuse").exists():
     REASON = "needs /dev/fuse"
 
 TOGETHER = (
-    "bindings", "locks", "permissions", "posix", "programs", "races", "remount", "two_mounts",
+    "bindings", "locks", "permissions", "programs", "races", "remount", "two_mounts",
     "workloads", "s3", "signals", "umount", "chattr", "credentials",
 )  # fmt: skip
 """Modules that leave a cluster as they found it, except for files: they come last and share one.

@@ -87,6 +87,7 @@ def test_nothing_plain_lies_on_a_storage_node(cluster, tree):
         assert find_bytes(cluster.state / name, needles) == []
 
 
+@pytest.mark.acceptance
 def test_a_damaged_index_never_gives_a_wrong_byte(cluster, tree):
     index = cluster.state / VICTIM / "disk" / "index" / "data.mdb"
     remount(cluster)
@@ -121,6 +122,7 @@ def test_damaged_volume_logs_never_give_a_wrong_byte(cluster, tree):
     assert runs(cluster, VICTIM)
 
 
+@pytest.mark.acceptance
 def test_deleted_trees_give_their_space_back_while_others_write(cluster, tree):
     names = sorted(p.name for p in cluster.mount.iterdir())
     done = threading.Event()

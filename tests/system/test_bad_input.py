@@ -240,6 +240,7 @@ def test_a_second_process_on_a_node_directory_is_refused(cluster):
         assert runs(cluster, f"{role}1")
 
 
+@pytest.mark.acceptance
 def test_a_port_in_use_is_refused(cluster):
     for name, role in (("storage2", "storage"), ("meta2", "meta")):
         host, port = address_of(cluster, name)

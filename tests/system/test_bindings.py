@@ -317,6 +317,7 @@ def test_names_the_kernel_keeps_end_when_others_change_them(place, cluster):
         os.chdir(old)
 
 
+@pytest.mark.acceptance
 def test_two_mounts_at_work_in_one_directory_do_not_wait_for_each_other(place, cluster):
     script = (
         "import os,sys\n"

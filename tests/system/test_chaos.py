@@ -13,6 +13,8 @@ import sys
 import warnings
 from pathlib import Path
 
+import pytest
+
 from tests.system.cluster import full
 
 SECONDS = full(60, 14)
@@ -39,6 +41,7 @@ def chaos(seed):
     return process.returncode == 0 and answered is not None and int(answered[1]) > 100, said
 
 
+@pytest.mark.acceptance
 def test_histories_are_explained_while_machines_fail():
     told = ""
     for seed in (5, 6):

@@ -55,6 +55,7 @@ class Recorders:
         return sum(log.read_text().count("done") for _, log in self._places if log.exists())
 
 
+@pytest.mark.acceptance
 def test_what_was_synced_survives_the_death_of_every_process(cluster, tmp_path):
     chance = random.Random(6)
     rounds = []

@@ -54,6 +54,7 @@ def remount_without(cluster):
     cfs("mount", "--dir", cluster.state / "client", cluster.mount)
 
 
+@pytest.mark.acceptance
 def test_bytes_flipped_in_the_state_of_a_replica(cluster, tree):
     replaced(cluster)
     state = cluster.state / VICTIM / "state" / "data.mdb"

@@ -172,6 +172,7 @@ def test_it_makes_a_cluster_in_fifteen_commands(installed, tmp_path):
         assert_usable(machines)
 
 
+@pytest.mark.acceptance
 def test_two_sites_change_roles(installed, tmp_path):
     with running(("a", "b"), installed, tmp_path / "machines") as machines:
         said = ""

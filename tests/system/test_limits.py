@@ -104,6 +104,7 @@ def test_as_many_links_as_there_may_be(cluster):
     base.rmdir()
 
 
+@pytest.mark.acceptance
 def test_a_directory_of_very_many_entries(cluster):
     """Made, listed in bounded memory of client and metadata nodes, removed."""
     base = cluster.mount / "many"
@@ -148,6 +149,7 @@ print("read", flush=True)
 """
 
 
+@pytest.mark.acceptance
 def test_very_many_open_files(cluster):
     """Held by several processes: a process may have fewer, and not every root may change that."""
     base = cluster.mount / "open"

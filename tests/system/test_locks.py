@@ -152,6 +152,7 @@ def test_a_circle_of_two_mounts_is_refused(files):
     assert sorted(said) == sorted([str(errno.EDEADLK), "got"])
 
 
+@pytest.mark.acceptance
 def test_sqlite_counts_right_from_two_mounts(pair):
     path = [point / "counted.db" for point in pair]
     with sqlite3.connect(path[0]) as made:

@@ -8,6 +8,8 @@ import pytest
 from tests.system.cluster import FULL, full, until
 from tests.system.nodes import pack_soon
 
+pytestmark = pytest.mark.acceptance
+
 SERVER_BYTES = 200 << 20
 CLIENT_BYTES = 350 << 20
 GROWTH_BYTES = full(32 << 20, 24 << 20)

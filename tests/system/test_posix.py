@@ -10,6 +10,9 @@ from tests.system.cluster import run
 ORACLES = {"ext2/ext3"}
 """What a row that fails elsewhere may be blamed on is the file system there."""
 
+OPTIONS = ("--newest-level",)
+"""A cluster of its own: starting one is quicker than deleting the tables' files afterwards."""
+
 
 def differing(directory):
     """Carry out all rows in a directory; give those whose outcome is not the expected one."""

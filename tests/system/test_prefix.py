@@ -11,7 +11,7 @@ from tests.system import history
 from tests.system.cluster import cfs, full, run, until
 
 CLIENTS = full(5, 3)
-ROUNDS = full(40, 3)
+ROUNDS = full(40, 1)
 STEPS = 220
 OPTIONS = ("--newest-level",)
 

@@ -98,6 +98,7 @@ def postgres_programs():
     return found[-1].parent
 
 
+@pytest.mark.acceptance
 def test_postgresql(cluster, tmp_path):
     programs = postgres_programs()
     user = pwd.getpwnam("postgres")
@@ -146,6 +147,7 @@ def failing_stressors(directory):
     return failed
 
 
+@pytest.mark.acceptance
 def test_stress_finds_no_error_that_a_local_file_system_does_not_show(cluster, tmp_path):
     if not shutil.which("stress-ng") or not FULL:
         pytest.skip("at full size, where stress-ng is installed")

@@ -111,6 +111,7 @@ def repaired(cluster, name, since_ms):
     until(told, seconds=full(300, 60) * LENIENT, what=f"what {name} lost is made anew")
 
 
+@pytest.mark.acceptance
 def test_a_lost_volume_is_made_anew_unasked(cluster, tree):
     since_ms = time.time() * 1000
     stop(cluster, VICTIM)
@@ -123,6 +124,7 @@ def test_a_lost_volume_is_made_anew_unasked(cluster, tree):
     assert scrub(cluster, "--deep")["findings"] == 0
 
 
+@pytest.mark.acceptance
 def test_an_older_copy_of_a_disks_logs_is_completed_unasked(cluster, tree):
     stop(cluster, VICTIM)
     older = {path: path.read_bytes() for path in volumes(cluster, VICTIM)}

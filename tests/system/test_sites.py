@@ -267,6 +267,7 @@ def logged(cluster: Cluster, event: str) -> list[dict[str, int]]:
     return [{k: int(v) for k, v in re.findall(r"(\w+)\W+(\d+)\b", line)} for line in lines]
 
 
+@pytest.mark.acceptance
 def test_ten_changes_cost_ten_however_many_files_there_are(sites):
     a, b = sites
     until_same(a, b)
@@ -295,6 +296,7 @@ def test_ten_changes_cost_ten_however_many_files_there_are(sites):
     assert held[int(0.99 * (len(held) - 1))] < 50 * LENIENT
 
 
+@pytest.mark.acceptance
 def test_what_a_sudden_end_costs_is_never_more_than_was_said(sites):
     a, b = sites
     (a.mount / "many").mkdir()
@@ -337,6 +339,7 @@ def test_what_a_sudden_end_costs_is_never_more_than_was_said(sites):
         shutil.rmtree(a.mount / load.directory.name)
 
 
+@pytest.mark.acceptance
 def test_both_wrote_while_they_were_cut_off(sites):
     a, b = sites
     for name in ("both", "gone", "linked", "moved"):

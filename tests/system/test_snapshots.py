@@ -132,6 +132,7 @@ def counting(tops):
         thread.join()
 
 
+@pytest.mark.acceptance
 def test_a_snapshot_shows_one_moment_of_all_shards(cluster, pair):
     """Directories of several shards are written in turn, through two mounts: a later one never
     shows more than an earlier one, nor more than one less."""

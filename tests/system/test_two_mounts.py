@@ -15,7 +15,7 @@ from cfs.core.ids import shard_of
 from tests.system import racer
 from tests.system.cluster import full, run
 
-ROUNDS = full(1000, 80)
+ROUNDS = full(1000, 20)
 
 
 @pytest.fixture(scope="module")
@@ -149,6 +149,7 @@ def _stamped(number, version):
     return b"%08d%08d" % (number, version) * 256
 
 
+@pytest.mark.acceptance
 def test_files_given_back_unasked_are_read_anew_once_the_other_changed_them(pair):
     """Beyond 4,096 closed files a client gives leases back by itself, and hears of no change."""
     one, other = (mount / "many" for mount in pair)

@@ -1,4 +1,4 @@
-"""Seeds of a randomised test: `make check` runs the first few, `make test` all."""
+"""Seeds of a randomised test: `make test` runs the first few, `make acceptance` the others."""
 
 from __future__ import annotations
 
@@ -11,4 +11,7 @@ FAST = 3
 
 def seeds(count: int) -> list[Any]:
     """Give `count` seeds to parametrize a test with."""
-    return [*range(FAST), *(pytest.param(n, marks=pytest.mark.slow) for n in range(FAST, count))]
+    return [
+        *range(FAST),
+        *(pytest.param(n, marks=pytest.mark.acceptance) for n in range(FAST, count)),
+    ]

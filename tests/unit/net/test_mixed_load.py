@@ -10,6 +10,7 @@ from cfs.core.api.store import PutFragment
 from cfs.net.pool import Pool
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 def test_every_byte_arrives_whatever_waits_in_between(seed):
     chance = random.Random(seed)

@@ -35,6 +35,7 @@ async def change(files: Files, fh: int, ino: int, chance: random.Random) -> None
         await files.setattr(ino, mode=chance.choice((0o600, 0o644)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(12))
 def test_attributes_that_may_be_kept_stay_true(seed: int) -> None:
     async def scenario(world: World) -> None:

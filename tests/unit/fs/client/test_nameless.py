@@ -53,6 +53,7 @@ async def removed_and_closed(files: Files, directory: int) -> tuple[int | None, 
     return None, attr.ino
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leader", [None, 2])
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("nameless", [unnamed, removed, removed_and_closed])
@@ -121,6 +122,7 @@ async def remove_elsewhere(world: World, files: Files) -> None:
     await (await world.client("b")).unlink(1, b"f")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", range(14))
 @pytest.mark.parametrize("remove", [remove_here, remove_elsewhere])
 def test_a_file_that_is_opened_during_its_removal_stays_usable(remove, step) -> None:

@@ -109,6 +109,7 @@ def _shown(attr: Attr) -> tuple[Any, ...]:
     return attr.mode, attr.uid, attr.gid, attr.nlink, attr.acl, attr.default_acl
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(10))
 def test_ahead_of_the_shard_and_at_it_the_same_is_refused(seed: int) -> None:
     said: list[list[Any]] = []

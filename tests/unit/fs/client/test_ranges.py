@@ -126,6 +126,7 @@ def test_seeking_finds_data_and_holes_unwritten_ones_too() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("troubled", [False, True])
 @pytest.mark.parametrize("seed", seeds(6))
 def test_ranges_behave_as_byte_arrays_on_two_clients(seed: int, *, troubled: bool) -> None:

@@ -80,6 +80,7 @@ async def take(
     return one
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [0, 1, 2, 3, 5, 8, 13])
 def test_whoever_goes_on_after_an_interruption_makes_it_whole(
     steps: int, monkeypatch: pytest.MonkeyPatch
@@ -187,6 +188,7 @@ def restorer(files: Files, caller: Caller | None = None) -> TreeCopy:
     return TreeCopy(files, restore=True, remove=True, caller=caller, mark=mark, pace=no_pace)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unsaved", [2, 1000])
 @pytest.mark.parametrize("steps", [1, 4, 8, 12])
 def test_a_restore_that_is_killed_is_finished_from_its_last_cursor(

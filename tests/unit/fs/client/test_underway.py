@@ -126,6 +126,7 @@ def test_a_change_whose_caller_gave_up_is_seen_all_the_same(change: str) -> None
     run(scenario, seeds=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 def test_an_answer_that_crossed_an_own_change_is_not_kept(change: str) -> None:
     """What was looked up before a change, and is told after it, is of before it."""

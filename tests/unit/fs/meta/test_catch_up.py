@@ -18,6 +18,8 @@ from cfs.fs.meta.state import state
 from tests.unit.fs.meta.host_cluster import FAST, run_virtually, running, until
 from tests.unit.fs.meta.test_host import same_digests
 
+pytestmark = pytest.mark.slow
+
 VALUE_BYTES = 8 << 10
 WRITE_S = 0.05
 SNAPSHOT_S = 5.0

@@ -328,6 +328,7 @@ def _workload(wal: Wal, chance: random.Random, acked: Logs, tried: Logs) -> None
         acked.update(after)
 
 
+@pytest.mark.slow
 def test_crash_at_each_call_keeps_every_acknowledged_batch() -> None:
     nth = 0
     finished = False

@@ -49,6 +49,7 @@ async def until(what: Any) -> None:
         await trio.sleep(0.05)
 
 
+@pytest.mark.slow
 def test_three_meta_nodes_and_storage_come_together(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -113,6 +113,7 @@ async def is_refused(machines: Machines, name: str, why: str, clock: Clock | Non
     assert why in str(error_of(caught.value))
 
 
+@pytest.mark.slow
 def test_a_cluster_that_was_off_for_400_days_comes_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

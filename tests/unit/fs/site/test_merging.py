@@ -38,6 +38,8 @@ from tests.unit.fs.site.diverged import (
     with_sites,
 )
 
+pytestmark = pytest.mark.slow
+
 ASIDE = f"/.cfs-failback/{MARK}/tree"
 ANN, BOB = 1001, 1002
 

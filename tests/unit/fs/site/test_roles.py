@@ -255,6 +255,7 @@ async def type_failover(site: Site, *, accept_loss: bool = False) -> None:
     raise AssertionError(f"{site.name} does not take over: {site.standing.known}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after", [False, True])
 @pytest.mark.parametrize("ends", ["b", "a"])
 @pytest.mark.parametrize("meanwhile", [False, True])

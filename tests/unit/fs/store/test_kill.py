@@ -38,6 +38,7 @@ for number in range(first, first + 10_000):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lines", [1, 37, 180])
 def test_what_was_answered_survives_kill_9(tmp_path: Path, lines: int):
     alive: set[int] = set()

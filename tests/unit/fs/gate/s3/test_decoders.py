@@ -36,6 +36,8 @@ from cfs.net.http.message import Request
 from tests.unit.damage import DIGITS, ODD, json_values, quickly, seeded, spliced
 from tests.unit.fs.gate.s3.served import ROOT, Served, serve
 
+pytestmark = pytest.mark.slow
+
 NUMBERS = itertools.count(1)
 DATE = "Mon, 01 Jan 2024 00:00:00 GMT"
 FAR = "Mon, 01 Jan 99999999999999999999 00:00:00 GMT"

@@ -37,6 +37,7 @@ def expected(prefix, delimiter, after=""):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 1000])
 @pytest.mark.parametrize("version", ["list_objects", "list_objects_v2"])
 def test_pages_of_any_size_give_everything_once(s3, filled, version, size):

@@ -193,6 +193,7 @@ class History:
             self.uploads.clear()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(full(40, 2)))
 def test_s3_allows_nothing_that_the_mount_denies(s3, served, bucket, seed) -> None:
     history = History(served, bucket, seed)

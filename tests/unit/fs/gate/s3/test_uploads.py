@@ -201,6 +201,7 @@ def test_uploads_by_pages_and_folded(s3, bucket, size):
     assert sorted(found) == ["a/", "b", "c/", "d"]
 
 
+@pytest.mark.slow
 def test_an_upload_completed_twice_at_once_is_complete(s3, served, bucket):
     for _ in range(5):
         upload = begin(s3, bucket)

@@ -83,6 +83,7 @@ def test_a_bucket_that_keeps_no_more_replaces_its_null_version(s3, bucket):
     assert versions_of(s3, bucket) == sorted([("a", kept, False, False), ("a", "null", True, True)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 7])
 def test_versions_by_pages(s3, bucket, size):
     keep(s3, bucket)
