@@ -1,4 +1,4 @@
-"""Crash consistency in CI: all one-operation sequences and a sample of two-operation ones.
+"""Crash consistency: all one-operation sequences and a sample of two-operation ones.
 
 In the former, every persistence point gets one crash kind, chosen by `seed`. The latter always use
 the same cases and points. `make crash` runs every kind at every point for both lengths. Writes
@@ -37,10 +37,16 @@ def crash(*arguments, finds=False):
     return done.stdout
 
 
+def test_a_sample_of_the_sequences_of_one_operation():
+    print(crash("--length", "1", "--cases", "0.25", "--share", "0.25", "--one-kind"))
+
+
+@pytest.mark.acceptance
 def test_all_sequences_of_one_operation():
     print(crash("--length", "1", "--one-kind"))
 
 
+@pytest.mark.acceptance
 def test_a_sample_of_the_sequences_of_two_operations():
     print(crash("--length", "2", "--cases", "0.02", "--share", "0.5", "--one-kind", "--seed", "11"))
 

@@ -13,6 +13,8 @@ import sys
 import warnings
 from pathlib import Path
 
+import pytest
+
 MINUTES = float(os.environ.get("CFS_SIM_MINUTES", "1"))
 SAMPLE_BUGS = (
     "readers_not_recalled",
@@ -52,6 +54,7 @@ def failed_seeds(output):
     return [] if match[1] == "none" else ast.literal_eval(match[1])
 
 
+@pytest.mark.acceptance
 def test_seeds():
     first = first_seed()
     batches = (
@@ -74,6 +77,16 @@ def test_seeds():
     assert len(failed) <= FAILED_MAX, report
 
 
+def test_a_few_fresh_seeds():
+    first = first_seed()
+    code, output = sim("--seeds", f"{first}..{first + 7}", "--jobs", "2")
+    seeds = failed_seeds(output)
+    assert seeds is not None, (code, output)
+    if seeds:
+        warnings.warn(f"SIMULATOR: seeds {seeds} FAILED: {output}", stacklevel=1)
+    assert len(seeds) < 2, output
+
+
 def test_same_seed_same_trace():
     code, output = sim("--seed", "3", "--repeat", "4", "--jobs", "2")
     assert "4 runs" in output
@@ -90,6 +103,7 @@ def test_two_sites():
     assert len(seeds) < 2, output
 
 
+@pytest.mark.acceptance
 def test_seeded_bugs_are_found():
     code, output = sim("--bugs", *SAMPLE_BUGS, "--seeds", "1..10", "--jobs", "2")
     assert code == 0, output

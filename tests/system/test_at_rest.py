@@ -87,6 +87,7 @@ def test_storage_nodes_hold_no_plaintext(cluster, tree):
         assert find_bytes(cluster.state / name, needles) == []
 
 
+@pytest.mark.acceptance
 def test_a_damaged_index_never_gives_a_wrong_byte(cluster, tree):
     index = cluster.state / VICTIM / "disk" / "index" / "data.mdb"
     remount(cluster)
@@ -121,6 +122,7 @@ def test_damaged_volume_logs_never_give_a_wrong_byte(cluster, tree):
     assert runs(cluster, VICTIM)
 
 
+@pytest.mark.acceptance
 def test_space_of_deleted_trees_is_reclaimed_during_other_writes(cluster, tree):
     names = sorted(p.name for p in cluster.mount.iterdir())
     done = threading.Event()

@@ -317,6 +317,7 @@ def test_cached_dentries_expire_when_another_mount_changes_them(workdir, cluster
         os.chdir(old)
 
 
+@pytest.mark.acceptance
 def test_two_mounts_at_work_in_one_directory_do_not_wait_for_each_other(workdir, cluster):
     script = (
         "import os,sys\n"

@@ -55,6 +55,7 @@ class Recorders:
         return sum(log.read_text().count("done") for _, log in self._targets if log.exists())
 
 
+@pytest.mark.acceptance
 def test_synced_data_survives_killing_every_process(cluster, tmp_path):
     rng = random.Random(6)
     rounds = []

@@ -104,6 +104,7 @@ def test_the_maximum_number_of_hard_links(cluster):
     base.rmdir()
 
 
+@pytest.mark.acceptance
 def test_a_directory_of_very_many_entries(cluster):
     """A huge directory is listed with bounded memory on the client and metadata nodes."""
     base = cluster.mount / "many"
@@ -150,6 +151,7 @@ print("read", flush=True)
 """
 
 
+@pytest.mark.acceptance
 def test_very_many_open_files(cluster):
     """Several processes hold the files, because even root may be unable to raise its limit."""
     base = cluster.mount / "open"

@@ -152,6 +152,7 @@ def test_a_deadlock_between_two_mounts_is_detected(files):
     assert sorted(outputs) == sorted([str(errno.EDEADLK), "got"])
 
 
+@pytest.mark.acceptance
 def test_sqlite_counts_right_from_two_mounts(pair):
     path = [point / "counted.db" for point in pair]
     with sqlite3.connect(path[0]) as database:

@@ -10,6 +10,9 @@ from tests.system.cluster import run
 ORACLES = {"ext2/ext3"}
 """Local file system types trusted as oracles; others may fail rows through their own quirks."""
 
+OPTIONS = ("--newest-level",)
+"""A cluster of its own: starting one is quicker than deleting the tables' files afterwards."""
+
 
 def differing(directory):
     """Run all rows in a directory and return those with an unexpected outcome."""

@@ -115,6 +115,7 @@ def repaired(cluster, name, since_ms):
     )
 
 
+@pytest.mark.acceptance
 def test_a_lost_volume_is_rebuilt_automatically(cluster, tree):
     since_ms = time.time() * 1000
     stop(cluster, VICTIM)
@@ -127,6 +128,7 @@ def test_a_lost_volume_is_rebuilt_automatically(cluster, tree):
     assert scrub(cluster, "--deep")["findings"] == 0
 
 
+@pytest.mark.acceptance
 def test_a_disk_restored_from_an_old_copy_is_repaired_automatically(cluster, tree):
     stop(cluster, VICTIM)
     older = {path: path.read_bytes() for path in volumes(cluster, VICTIM)}

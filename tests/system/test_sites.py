@@ -258,7 +258,7 @@ def test_replication_and_planned_failover_in_both_directions(sites):
     cfs("sync", b.mount)
     until_same(a, b)
     cfs("failover", "site-a", "--dir", a.state / "admin")
-    (a.mount / "home").write_text("again")
+    (a.mount / "returned").write_text("again")
     assert site_status(b)["role"] == "follows"
 
 
@@ -269,6 +269,7 @@ def logged(cluster: Cluster, event: str) -> list[dict[str, int]]:
     return [{k: int(v) for k, v in re.findall(r"(\w+)\W+(\d+)\b", line)} for line in lines]
 
 
+@pytest.mark.acceptance
 def test_replication_traffic_depends_on_changes_not_on_file_count(sites):
     a, b = sites
     until_same(a, b)
@@ -297,6 +298,7 @@ def test_replication_traffic_depends_on_changes_not_on_file_count(sites):
     assert held[int(0.99 * (len(held) - 1))] < 50 * LENIENT
 
 
+@pytest.mark.acceptance
 def test_a_forced_failover_loses_no_more_than_it_reports(sites):
     a, b = sites
     (a.mount / "many").mkdir()
@@ -339,6 +341,7 @@ def test_a_forced_failover_loses_no_more_than_it_reports(sites):
         shutil.rmtree(a.mount / load.directory.name)
 
 
+@pytest.mark.acceptance
 def test_failback_after_both_sites_wrote_during_a_partition(sites):
     a, b = sites
     for name in ("both", "gone", "linked", "moved"):

@@ -132,6 +132,7 @@ def counting(tops):
         thread.join()
 
 
+@pytest.mark.acceptance
 def test_a_snapshot_is_consistent_across_shards(cluster, pair):
     """Counters on several shards, written in turn through two mounts, stay in step.
 

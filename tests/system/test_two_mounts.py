@@ -15,7 +15,7 @@ from cfs.core.ids import shard_of
 from tests.system import racer
 from tests.system.cluster import full, run
 
-ROUNDS = full(1000, 80)
+ROUNDS = full(1000, 20)
 
 
 @pytest.fixture(scope="module")
@@ -149,6 +149,7 @@ def _stamped(number, version):
     return b"%08d%08d" % (number, version) * 256
 
 
+@pytest.mark.acceptance
 def test_cached_pages_are_not_reused_after_a_lease_was_released_voluntarily(pair):
     """Beyond 4,096 closed files a client releases leases, and so gets no recalls for them."""
     one, other = (mount / "many" for mount in pair)

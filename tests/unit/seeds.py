@@ -1,4 +1,4 @@
-"""Seeds of a randomised test: `make check` runs the first few, `make test` all."""
+"""Seeds of a randomised test: `make test` runs the first few, `make acceptance` the others."""
 
 from __future__ import annotations
 
@@ -10,5 +10,8 @@ FAST = 3
 
 
 def seeds(count: int) -> list[Any]:
-    """Return`count` seeds to parametrize a test with."""
-    return [*range(FAST), *(pytest.param(n, marks=pytest.mark.slow) for n in range(FAST, count))]
+    """Return `count` seeds to parametrize a test with."""
+    return [
+        *range(FAST),
+        *(pytest.param(n, marks=pytest.mark.acceptance) for n in range(FAST, count)),
+    ]

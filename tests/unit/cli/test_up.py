@@ -63,7 +63,8 @@ def test_a_cluster_that_could_not_work_is_refused_before_anything_is_made(
 ):
     app = typer.Typer()
     app.command()(up.up)
-    done = CliRunner().invoke(app, ["--state", str(tmp_path / "s"), *words])
+    places = ["--state", str(tmp_path / "s"), "--mount", str(tmp_path / "m")]
+    done = CliRunner().invoke(app, [*places, *words])
     assert expected in str(done.exception)
     assert not list(tmp_path.iterdir())
 

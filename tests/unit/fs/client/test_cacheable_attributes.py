@@ -35,6 +35,7 @@ async def change(files: Files, fh: int, ino: int, rng: random.Random) -> None:
         await files.setattr(ino, mode=rng.choice((0o600, 0o644)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(12))
 def test_cacheable_attributes_stay_correct(seed: int) -> None:
     async def scenario(world: World) -> None:

@@ -126,6 +126,7 @@ def test_cancelled_mutation_is_still_visible(change: str) -> None:
     run(scenario, seeds=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 def test_reply_racing_with_own_mutation_is_not_cached(change: str) -> None:
     """A lookup served before a mutation but delivered after it is stale."""

@@ -109,6 +109,7 @@ def _summary(attr: Attr) -> tuple[Any, ...]:
     return attr.mode, attr.uid, attr.gid, attr.nlink, attr.acl, attr.default_acl
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(10))
 def test_local_and_shard_permission_checks_agree(seed: int) -> None:
     runs: list[list[Any]] = []

@@ -129,6 +129,7 @@ def test_lseek_finds_committed_and_uncommitted_data_and_holes() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("troubled", [False, True])
 @pytest.mark.parametrize("seed", seeds(6))
 def test_ranges_behave_as_byte_arrays_on_two_clients(seed: int, *, troubled: bool) -> None:

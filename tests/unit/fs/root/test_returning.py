@@ -115,6 +115,7 @@ async def is_refused(
     assert reason in str(error_of(caught.value))
 
 
+@pytest.mark.slow
 def test_a_cluster_that_was_off_for_400_days_comes_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

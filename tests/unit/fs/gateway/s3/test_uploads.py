@@ -202,6 +202,7 @@ def test_upload_listings_with_pages_and_a_delimiter(s3, bucket, size):
     assert sorted(listed) == ["a/", "b", "c/", "d"]
 
 
+@pytest.mark.slow
 def test_an_upload_completed_twice_at_once_is_complete(s3, served, bucket):
     for _ in range(5):
         upload = begin(s3, bucket)

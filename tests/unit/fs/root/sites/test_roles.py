@@ -255,6 +255,7 @@ async def retry_failover(site: Site, *, accept_loss: bool = False) -> None:
     raise AssertionError(f"{site.name} does not take over: {site.site_state.record}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after", [False, True])
 @pytest.mark.parametrize("ends", ["b", "a"])
 @pytest.mark.parametrize("meanwhile", [False, True])
