@@ -10,7 +10,7 @@ The first of these sources that applies is used:
 5. the system directories `/etc/cfs` and `/var/lib/cfs`.
 
 Each location is an identity directory, or contains some, as `/var/lib/cfs` contains `admin` and
-`meta`. `cfs --verbose` prints the choice and the reason. If nothing is found, the error lists every
+`meta`. `--verbose` prints the choice and the reason. If nothing is found, the error lists every
 location searched. Unreadable directories are skipped. So are the clusters whose ids are in
 `CFS_EXCLUDE_CLUSTERS`, which only 1. and 2. can select.
 
