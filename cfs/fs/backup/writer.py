@@ -134,7 +134,7 @@ class Backup:
             done = self._progress.done
             try:
                 return await self._read(number, streams[number])
-            except _StreamLost as error:
+            except _Lost as error:
                 self._progress.advance(
                     done - self._progress.done, f"retrying group {number}: {error}"
                 )
@@ -258,7 +258,7 @@ async def _has_entry(process: Process, parent: int, name: bytes) -> bool:
     return reply.entry is not None
 
 
-class _StreamLost(Unavailable):
+class _Lost(Unavailable):
     """An export stream was lost because its node restarted or did not respond."""
 
 
@@ -274,7 +274,7 @@ class _Stream:
         self._sequence = 0
 
     async def next(self) -> bytes:
-        """Return the next batch of exported records, empty at the end. Raises `_StreamLost`."""
+        """Return the next batch of exported records, empty at the end. Raises `_Lost`."""
         error: CfsError | None = None
         for _ in range(ATTEMPTS):
             try:
@@ -288,7 +288,7 @@ class _Stream:
                 continue
             self._sequence += 1
             return bytes(piece)
-        raise _StreamLost(str(error))
+        raise _Lost(str(error))
 
     async def keep_open(self) -> None:
         """Send a keep-alive for the export stream; failures surface at the next read."""
