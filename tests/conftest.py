@@ -10,7 +10,7 @@ from pathlib import Path
 
 from hypothesis import settings
 
-from cfs.cli import location
+from cfs.fs.node import discovery
 
 settings.register_profile("seeded", derandomize=True, deadline=None)
 settings.register_profile("search", deadline=None)
@@ -18,10 +18,10 @@ settings.load_profile("search" if os.environ.get("HYPOTHESIS_SEARCH") else "seed
 
 
 def pytest_configure():
-    os.environ.pop(location.VARIABLE, None)
+    os.environ.pop(discovery.VARIABLE, None)
     top = Path(__file__).parents[1]
-    places = (location.STATE, top / location.STATE, *location.remembered(), *location.MACHINE)
-    found = {i.member.cluster_id.hex() for place in places for i in location.identities(place)}
+    places = (discovery.STATE, top / discovery.STATE, *discovery.remembered(), *discovery.MACHINE)
+    found = {i.member.cluster_id.hex() for place in places for i in discovery.identities(place)}
     if found:
-        listed = os.environ.get(location.EXCLUDE_VARIABLE, "")
-        os.environ[location.EXCLUDE_VARIABLE] = ",".join((*sorted(found), listed))
+        listed = os.environ.get(discovery.EXCLUDE_VARIABLE, "")
+        os.environ[discovery.EXCLUDE_VARIABLE] = ",".join((*sorted(found), listed))

@@ -1,14 +1,16 @@
-"""What serves: the roles. Disks and stores below, files and gateways above.
+"""The server roles, the client and the gateways. A package imports only those listed above it.
 
-disk    directories of append-mostly files
-objects where backups lie: a directory, a bucket
-kv      LMDB behind the key-value port
-store   the storage node
-meta    the metadata node: Raft host and shard service
-root    the root group in service, membership, collection
-site    another site: following it, taking over from it
-data    segments up to and down from the storage nodes
-client  Files, the one VFS: sessions, leases, caches, write-back
-gate    gateways over Files: FUSE, S3
-metrics what every process shows to monitoring, alerts
+disk        directories of append-mostly files
+kv          LMDB behind the key-value port
+membership  enrolment, heartbeats and the cluster map, for every process
+store       the storage node
+meta        the metadata node: Raft host and shard service
+data        uploads and downloads of segments
+client      `Files`, the VFS: sessions, leases, caches and write-back
+root        the root group's service: placement, repair, jobs and site replication
+gateway     protocol servers on top of `Files`
+metrics     Prometheus metrics and alert rules
+node        assembly and configuration of processes
+backup      metadata backup and restore
+api         the public Python API
 """

@@ -5,6 +5,7 @@ frame         the wire format of a message: header, msgpack, payload
 hello         version negotiation at the start of a connection
 handlers      the dispatch table of this process's RPC methods
 tasks         concurrent tasks that raise one error instead of a group
+periodic      the loop that runs periodic background workers
 silence       keepalive: when a silent peer is pinged and when it is disconnected
 calls         pending outgoing calls
 accounts      per-member resource and rate limits of a server

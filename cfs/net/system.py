@@ -22,6 +22,7 @@ import trio
 _T = TypeVar("_T")
 _Args = TypeVarTuple("_Args")
 
+WORKER_NAME = "cfs-worker"
 THREADS_DEFAULT = 8
 IDLE_S = 10.0
 """A worker thread exits after being idle for this long."""
@@ -81,7 +82,7 @@ class TrioThreads:
             self._jobs.put(job)
             if self._threads < min(self._unfinished, self._limit):
                 self._threads += 1
-                threading.Thread(target=self._work, name="cfs-worker", daemon=True).start()
+                threading.Thread(target=self._work, name=WORKER_NAME, daemon=True).start()
         result: _T = await trio.lowlevel.wait_task_rescheduled(_defer_cancel)
         return result
 

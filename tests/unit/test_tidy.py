@@ -1,4 +1,4 @@
-"""The rules of the tree that no linter knows: layers, sizes, names."""
+"""Rules that no linter checks: layers, import cycles, function sizes and module names."""
 
 import ast
 import graphlib
@@ -6,27 +6,33 @@ from pathlib import Path
 
 import pytest
 
+import cfs.fs
+
 ROOT = Path(__file__).parents[2]
 LAYERS = ["core", "net", "fs", "cli"]
 IMPURE = {"trio", "socket", "ssl", "os", "time", "random", "lmdb", "subprocess"}
 BANNED = {"utils", "helpers", "common", "manager", "misc"}
 LASTING = {
+    "api/asynchronous.py",
     "client/client.py",
-    "gate/libfuse/mount.py",
-    "gate/kernel/mount.py",
+    "gateway/fuse/kernel/mount.py",
+    "gateway/fuse/libfuse/mount.py",
+    "membership/view.py",
     "meta/replicas/host.py",
     "meta/service.py",
-    "meta/shard/led.py",
+    "meta/shard/leader.py",
     "meta/state/exporter.py",
+    "node/client_node.py",
+    "node/gateway_node.py",
+    "node/process.py",
     "root/jobs/runner.py",
     "root/leadership.py",
-    "membership/view.py",
     "root/members.py",
     "root/server.py",
     "store/scrubber.py",
     "store/service.py",
 }
-"""Modules with nurseries for what runs until it is cancelled: see `cfs.net.tasks`."""
+"""Modules whose nurseries run until they are cancelled; all others use `cfs.net.tasks`."""
 MODULES = sorted((ROOT / "cfs").rglob("*.py"))
 
 
@@ -46,7 +52,7 @@ def ids(path):
 def test_modules_are_described_and_import_one_way_only(path):
     assert path.stem not in BANNED
     tree = ast.parse(path.read_text())
-    assert ast.get_docstring(tree), "a module opens with what it decides"
+    assert ast.get_docstring(tree), "a module opens with a docstring"
     for node in ast.walk(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             assert node.end_lineno - node.lineno < 75, f"{node.name} is too long"
@@ -69,7 +75,7 @@ def name_of(path: Path) -> str:
 
 
 def imported(node: ast.AST, *, types: bool) -> set[str]:
-    """Give what may be modules that it imports, inside functions too; `types`: for those alone."""
+    """Return the possible module names that a node imports; `types` includes type-only imports."""
     if not types and isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
         return set()
     if isinstance(node, ast.ImportFrom):
@@ -87,12 +93,25 @@ PARTS = {
 
 
 @pytest.mark.parametrize("types", [False, True])
-def test_imports_have_no_circle(*, types: bool) -> None:
+def test_imports_have_no_cycle(*, types: bool) -> None:
     graph = {name_of(path): imported(ast.parse(path.read_text()), types=types) for path in MODULES}
     assert "cfs.cli.output.overview" in graph["cfs.cli.commands.status"]
     for name, imports in graph.items() if types else ():
         imports -= {whole for whole, parts in PARTS.items() if name.rpartition(".")[2] in parts}
     graphlib.TopologicalSorter(graph).prepare()  # raises CycleError, which names one
+
+
+def test_packages_inside_fs_import_only_earlier_packages():
+    order = [line.split()[0] for line in cfs.fs.__doc__.splitlines()[2:]]
+    assert sorted(order) == sorted(p.parent.name for p in ROOT.glob("cfs/fs/*/__init__.py"))
+    upward = [
+        (ids(path), name)
+        for index, package in enumerate(order)
+        for path in (ROOT / "cfs/fs" / package).rglob("*.py")
+        for name in imported(ast.parse(path.read_text()), types=True)
+        if name.startswith("cfs.fs.") and name.split(".")[2] in order[index + 1 :]
+    ]
+    assert upward == []
 
 
 def test_tasks_of_one_operation_fail_as_one():

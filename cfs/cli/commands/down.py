@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from cfs.cli.commands.umount import clear_dead
-from cfs.cli.location import STATE, ExistingState
+from cfs.cli.location import ExistingState
 from cfs.cli.output.report import Json, report
 from cfs.cli.serving import last_mountpoint
 from cfs.core.errors import CfsError, Refused
@@ -17,6 +17,7 @@ from cfs.fs.gateway.fuse.attachment import detach
 from cfs.fs.gateway.fuse.mount_table import KIND, mount_at
 from cfs.fs.node import processes
 from cfs.fs.node.configuration import FILE_NAME
+from cfs.fs.node.discovery import STATE
 
 CLIENT_S = 60.0
 NODE_S = 15.0

@@ -19,7 +19,7 @@ import typer
 from cfs.cli import mount_options
 from cfs.cli.commands.umount import PROBE_TIMEOUT_S, clear_dead, is_gone, probe_mount
 from cfs.cli.embedded_s3 import EmbeddedGateway
-from cfs.cli.location import Client, mount_of
+from cfs.cli.location import Client
 from cfs.cli.metrics_option import Metrics
 from cfs.cli.mount_options import Startup, View
 from cfs.cli.output.report import Json, report
@@ -40,6 +40,7 @@ from cfs.fs.gateway.unstored import PROBE_S, UnstoredServer
 from cfs.fs.metrics import clients
 from cfs.fs.node import processes
 from cfs.fs.node.client_node import ClientNode
+from cfs.fs.node.discovery import mount_of
 from cfs.fs.node.process import configuration_of, run_until_signal
 
 __all__ = ["View", "check_options", "mount", "start"]

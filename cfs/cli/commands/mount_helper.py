@@ -11,12 +11,12 @@ import typer
 
 from cfs.cli import mount_options, units
 from cfs.cli.commands import mount
-from cfs.cli.location import client_in
 from cfs.cli.mount_options import Options
 from cfs.core.errors import Refused
 from cfs.fs.gateway.fuse.attachment import others_allowed
 from cfs.fs.gateway.fuse.mount_table import mount_at, resolved
 from cfs.fs.node.daemons import daemons, is_connected
+from cfs.fs.node.discovery import client_in
 from cfs.fs.node.process import configuration_of
 from cfs.fs.node.processes import ProcessError
 

@@ -23,7 +23,7 @@ from cfs.cli.commands import cluster, mount, node
 from cfs.cli.commands.status import fetch, show
 from cfs.cli.commands.umount import is_gone
 from cfs.cli.commands.upgrade import raise_level
-from cfs.cli.location import STATE, UpState, remember
+from cfs.cli.location import UpState
 from cfs.cli.mount_check import smoke_test
 from cfs.cli.output.report import Json, report
 from cfs.cli.output.screen import quoted
@@ -37,6 +37,7 @@ from cfs.fs.node import processes
 from cfs.fs.node.address import is_free
 from cfs.fs.node.configuration import FILE_NAME
 from cfs.fs.node.daemons import daemons, daemons_of
+from cfs.fs.node.discovery import STATE, remember
 from cfs.fs.node.process import configuration_of
 from cfs.fs.node.quantity import ConfigurationError, parse_profile, profile_for
 from cfs.fs.root.bootstrap import PLACEMENT_COUNT, SHARD_COUNT

@@ -238,7 +238,7 @@ class AsyncClient:
 
     async def list_snapshots(self) -> list[Snapshot]:
         """Return all snapshots, oldest first."""
-        reply = await self._process.leader.ask("root.snapshots", GetSnapshots())
+        reply = await self._process.leader.call("root.snapshots", GetSnapshots())
         return [
             Snapshot(record.name, record.path, datetime.fromtimestamp(record.created_ms / 1e3, UTC))
             for record in sorted(reply.snapshots, key=lambda record: record.created_ms)
@@ -264,7 +264,7 @@ class AsyncClient:
                 f"{process.directory} is not an administrator's directory: "
                 "connect with one to create or delete snapshots"
             )
-        await process.leader.ask("root.admin", admin.pack(command), timeout_s=SNAPSHOT_TIMEOUT_S)
+        await process.leader.call("root.admin", admin.pack(command), timeout_s=SNAPSHOT_TIMEOUT_S)
 
     async def _open(self, path: AnyPath, flags: int, permissions: int) -> int:
         """Open or create a regular file, and return its handle."""

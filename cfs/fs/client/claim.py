@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import errno
 
-import structlog
 import trio
 
 from cfs.core.api import meta
@@ -22,8 +21,7 @@ from cfs.core.api.meta import Lock, LockKind
 from cfs.core.errors import CfsError, FsError, Unavailable
 from cfs.core.ids import ROOT_INO, shard_of
 from cfs.fs.client.client import Client
-
-_LOG = structlog.get_logger()
+from cfs.net.log import LOG
 
 OWNER = 0xCF_0000_0001
 """Lock owner id of the claim; the kernel's ids are 64-bit hashes and do not collide with it."""
@@ -91,7 +89,7 @@ class Claim:
             if self._exclusive:
                 raise Unavailable("the exclusive claim was lost with the session; mount again")
             await self._retake()
-            _LOG.warning("claim_taken_again")
+            LOG.warning("claim_taken_again")
 
     async def _retake(self) -> None:
         while True:
@@ -100,7 +98,7 @@ class Claim:
             except FsError:
                 raise
             except CfsError as error:
-                _LOG.warning("claim_not_taken", error=str(error))
+                LOG.warning("claim_not_taken", error=str(error))
                 await trio.sleep(RETRY_S)
             else:
                 return

@@ -11,7 +11,6 @@ import errno
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-import structlog
 import trio
 
 from cfs.core.api import meta
@@ -40,10 +39,9 @@ from cfs.fs.client.receive_buffer import ReceiveBuffer
 from cfs.fs.client.shards.router import Router, new_session
 from cfs.fs.client.shards.session import CLOSE_TIMEOUT_S, Session
 from cfs.fs.data.waits import Waits
+from cfs.net.log import LOG
 from cfs.net.ports import EagerCalls, WallClock
 from cfs.net.tasks import try_start
-
-_LOG = structlog.get_logger()
 
 CACHE_TRIM_S = 1.0
 """Interval between checks for cache entries to evict."""
@@ -185,7 +183,7 @@ class Client:
         if error is None and lost:
             error = FsError(errno.EIO, f"changes to {lost} files or directories were lost")
         if error is not None:
-            _LOG.error("close_with_losses", bytes=self.buffer.used, lost=lost, error=str(error))
+            LOG.error("close_with_losses", bytes=self.buffer.used, lost=lost, error=str(error))
             raise error
 
     async def _store_all(self, deadline: float) -> CfsError | None:
@@ -200,7 +198,7 @@ class Client:
             transient = isinstance(error, Retryable | DeadlineExceeded)
             if not transient or trio.current_time() >= deadline:
                 return error
-            _LOG.warning("close_waits", bytes=self.buffer.used, error=str(error))
+            LOG.warning("close_waits", bytes=self.buffer.used, error=str(error))
             await trio.sleep(RETRY_S)
 
     async def _watch_cancellation(self) -> None:
@@ -278,7 +276,7 @@ class Client:
         try:
             await self.pin(ino, self.deadline())
         except CfsError as error:
-            _LOG.warning("pin_lost", ino=ino, error=str(error))
+            LOG.warning("pin_lost", ino=ino, error=str(error))
 
     async def pin(self, ino: int, deadline: float) -> None:
         """Request an inode's OPEN pin until the grant is certain. Raises ENOENT."""

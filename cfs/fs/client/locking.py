@@ -17,7 +17,6 @@ from __future__ import annotations
 import errno
 import itertools
 
-import structlog
 import trio
 
 from cfs.core.api import meta
@@ -33,9 +32,9 @@ from cfs.fs.client.handles import Handles
 from cfs.fs.client.inodes.inode import Owner, OwnerLocks
 from cfs.fs.client.leases.lock_table import restoring
 from cfs.fs.client.numbers import SNAPSHOT_BIT
+from cfs.net.log import LOG
 from cfs.net.tasks import try_start
 
-_LOG = structlog.get_logger()
 _NONE = int(LockKind.NONE)
 PAUSE_MIN_S = 0.001
 PAUSE_MAX_S = 0.2
@@ -286,7 +285,7 @@ class Locking:
                 request.shard, "meta.lockwait", request, deadline=self.client.deadline()
             )
         except CfsError as error:
-            _LOG.info("lock_place_lapses", ino=request.ino, error=str(error))
+            LOG.info("lock_place_lapses", ino=request.ino, error=str(error))
 
     # --- unlocking
 
@@ -333,7 +332,7 @@ class Locking:
         try:
             await self._unlock(ino, owner, 0, OFFSET_MAX, flock=flock)
         except CfsError as error:
-            _LOG.warning("unlock_failed", ino=ino, error=str(error))
+            LOG.warning("unlock_failed", ino=ino, error=str(error))
 
     def _orphaned_owners(self, ino: int) -> list[Owner]:
         """Return the lock owners that have no open handle left."""

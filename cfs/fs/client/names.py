@@ -17,7 +17,6 @@ import stat
 from collections.abc import AsyncIterator, Callable
 from typing import TypeVar
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -37,8 +36,8 @@ from cfs.fs.client.inodes.name import UNKNOWN_COOKIE, CachedEntry
 from cfs.fs.client.numbers import SNAPSHOT_BIT, check_not_snapshot
 from cfs.fs.client.snapshots import Snapshots
 from cfs.fs.client.trash import TRASH
+from cfs.net.log import LOG
 
-_LOG = structlog.get_logger()
 _Op = TypeVar("_Op")
 
 LOOKUP_ATTEMPTS_MAX = 16
@@ -434,7 +433,7 @@ class Names:
                 link = link_notes.RemovedLink(linked, parent, 0, name)
                 await self.note_removed_link(parent, link)
             except CfsError as error:  # the name is removed: a full quota must not make `rm` fail
-                _LOG.warning("removed_link_not_kept", ino=linked, error=str(error))
+                LOG.warning("removed_link_not_kept", ino=linked, error=str(error))
 
     def _has_trash(self, parent: int) -> bool:
         return self.client.session.keeps_removed(parent)

@@ -16,7 +16,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
-import structlog
 import trio
 
 from cfs.core.api.cluster import Profile
@@ -36,10 +35,9 @@ from cfs.core.segment import container
 from cfs.fs.data.fragment_client import FragmentClient
 from cfs.fs.data.nodes import Nodes
 from cfs.fs.data.waits import Waits
+from cfs.net.log import LOG
 from cfs.net.ports import Threads
 from cfs.net.tasks import open_tasks
-
-_LOG = structlog.get_logger()
 
 REPLICATE_BYTES_MAX = 64 << 10
 """Segments up to this size are replicated: one small write per node, no erasure coding."""
@@ -270,7 +268,7 @@ class Sender:
             self._next_log_at = now + LOG_INTERVAL_S
             live, _ = self._nodes.live_domains()
             needed = self._nodes.map.profile.parity + 1
-            _LOG.warning("writes_wait_for_storage", live_domains=live, needed=needed)
+            LOG.warning("writes_wait_for_storage", live_domains=live, needed=needed)
 
     async def _refresh_quietly(self) -> None:
         """Try to refresh the cluster map, keeping the current one on failure."""

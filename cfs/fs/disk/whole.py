@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 from pathlib import Path
 from typing import Protocol
 
@@ -12,7 +13,7 @@ def write_whole(path: Path, data: bytes, *, mode: int) -> None:
 
     Concurrent writers, such as two admin commands, are safe: the last one wins.
     """
-    temporary = path.with_name(f"{path.name}.{os.getpid()}.new")
+    temporary = path.with_name(f"{path.name}.{threading.get_native_id()}.new")
     temporary.unlink(missing_ok=True)  # the directory's owner may have put a link there for root
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     with os.fdopen(descriptor, "wb") as file:

@@ -14,6 +14,7 @@ Assembly
 
 Configuration
     configuration  parses and writes cfs.toml
+    discovery      finds the identity directory that a command or program should use
     quantity       parses sizes, rates, durations and addresses
     saved_text     decodes text files that users have saved
     address        chooses a node's listen address

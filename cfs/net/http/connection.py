@@ -13,7 +13,6 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from functools import partial
 
-import structlog
 import trio
 
 from cfs.core.errors import CfsError
@@ -29,6 +28,7 @@ from cfs.net.http.message import (
     plain_text_error,
 )
 from cfs.net.http.stream import Gone, Stream
+from cfs.net.log import LOG
 from cfs.net.tasks import run_all
 
 IDLE_S = 75.0
@@ -38,8 +38,6 @@ READ_BYTES = 16 << 10
 UNREAD_BYTES_MAX = 256 << 10
 """An unread body up to this size is drained to keep the connection open."""
 LINGER_S = 2.0
-
-_LOG = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -154,7 +152,7 @@ class Connection:
         except Exception as error:  # noqa: BLE001 - fail this response, not the service
             cut = f"the response body could not be read completely: {error}"
             if not isinstance(error, CfsError):
-                _LOG.exception("http_answer_failed", service=self._settings.name, id=request.id)
+                LOG.exception("http_answer_failed", service=self._settings.name, id=request.id)
             return False
         finally:
             self._log(
@@ -175,7 +173,7 @@ class Connection:
         except BadRequest as error:
             return settings.refuse(error.status, str(error), request.id)
         except Exception:  # noqa: BLE001 - as above
-            _LOG.exception("http_answer_failed", service=settings.name, id=request.id)
+            LOG.exception("http_answer_failed", service=settings.name, id=request.id)
             reason = f"internal server error; see request {request.id} in the server log"
             return settings.refuse(500, reason, request.id)
 
@@ -249,7 +247,7 @@ class Connection:
     def _log(
         self, request_id: str, method: str, path: str, status: int, seconds: float, **more: object
     ) -> None:
-        log = _LOG.info if self._settings.log_level == "info" else _LOG.debug
+        log = LOG.info if self._settings.log_level == "info" else LOG.debug
         log(
             "http_request", service=self._settings.name, id=request_id, method=method, path=path,
             status=status, ms=round(seconds * 1000, 1), peer=self._peer, **more,

@@ -12,7 +12,6 @@ import socket
 import ssl
 from collections.abc import Callable
 
-import structlog
 import trio
 
 from cfs.core.errors import Unavailable
@@ -20,6 +19,7 @@ from cfs.net.http.connection import Connection, ServiceSettings
 from cfs.net.http.head import HEAD_BYTES_MAX, compose
 from cfs.net.http.message import ErrorResponder, RequestHandler, plain_text_error
 from cfs.net.http.stream import Gone, Stream, accept_tls
+from cfs.net.log import LOG
 from cfs.net.ports import Entropy
 from cfs.net.system import SystemEntropy
 
@@ -32,8 +32,6 @@ EVICT_POLL_S = 1.0
 """How often to check for an idle connection to close while at the connection limit."""
 _HELLO = b"\x16"
 """The first byte of a TLS handshake."""
-
-_LOG = structlog.get_logger()
 
 
 class Service:
@@ -141,9 +139,9 @@ class Service:
             finally:
                 del self._open[connection]
         except (OSError, Gone) as error:
-            _LOG.debug("http_connection_failed", peer=peer, error=str(error))
+            LOG.debug("http_connection_failed", peer=peer, error=str(error))
         except Exception:  # noqa: BLE001 - see below
-            _LOG.exception("http_connection_failed", peer=peer)  # one connection, not the service
+            LOG.exception("http_connection_failed", peer=peer)  # one connection, not the service
         finally:
             sock.close() if stream is None else stream.close()
             self._count -= 1
@@ -161,7 +159,7 @@ class Service:
             sock.recv(HEAD_BYTES_MAX)  # closing with unread data would lose the response
             body = b"this address speaks https\n"
             await Stream(sock).send(compose(400, {"connection": "close"}) + body)
-        _LOG.debug("http_connection_failed", peer=peer, error="no TLS")
+        LOG.debug("http_connection_failed", peer=peer, error="no TLS")
         return None
 
 

@@ -10,6 +10,7 @@ from typer.testing import CliRunner
 from cfs.cli import location
 from cfs.cli.commands.cluster import create, write_configuration
 from cfs.fs.membership.directory import Membership, NodeDirectory
+from cfs.fs.node import discovery
 from cfs.fs.node.configuration import Configuration
 from cfs.fs.node.daemons import Daemon
 from cfs.fs.node.quantity import ConfigurationError
@@ -35,9 +36,9 @@ def identities(tmp_path, monkeypatch):
     here = tmp_path / "here"
     here.mkdir()
     monkeypatch.chdir(here)
-    monkeypatch.delenv(location.VARIABLE, raising=False)
+    monkeypatch.delenv(discovery.VARIABLE, raising=False)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
-    monkeypatch.setattr(location, "MACHINE", (tmp_path / "etc", tmp_path / "lib"))
+    monkeypatch.setattr(discovery, "MACHINE", (tmp_path / "etc", tmp_path / "lib"))
     return Identities()
 
 
@@ -66,14 +67,14 @@ def test_locations_are_searched_in_order_of_precedence(identities, resolve, tmp_
     assert identities.make(tmp_path / "lib/admin", "admin") == resolve()
     assert identities.make(tmp_path / "etc", "admin") == resolve()
     named = identities.make(tmp_path / "far/state/admin", "admin")
-    location.remember(named.parent)
+    discovery.remember(named.parent)
     assert resolve() == named
     identities.make(".state/admin", "admin")
     assert resolve() == location.ADMIN
     variable = identities.make(tmp_path / "x/admin", "admin")
-    monkeypatch.setenv(location.VARIABLE, str(variable.parent))
+    monkeypatch.setenv(discovery.VARIABLE, str(variable.parent))
     assert resolve() == variable
-    monkeypatch.setenv(location.VARIABLE, str(variable))
+    monkeypatch.setenv(discovery.VARIABLE, str(variable))
     assert resolve() == variable
     assert resolve("--dir", str(named)) == named
     assert resolve("--state", str(named.parent)) == named
@@ -83,7 +84,7 @@ def test_the_state_of_cfs_up_is_found_only_at_and_below_its_working_directory(
     identities, resolve, tmp_path
 ):
     named = identities.make(tmp_path / "far/state/admin", "admin")
-    location.remember(named.parent)
+    discovery.remember(named.parent)
     below = Path("a/b")
     below.mkdir(parents=True)
     os.chdir(below)
@@ -106,9 +107,9 @@ def test_a_mount_selects_its_own_cluster_without_fallback(
     table.write_text(
         f"1 0 8:1 / / rw - ext4 /dev/sda1 rw\n2 1 0:50 / {escaped} rw - fuse.cfs cfs:local rw\n"
     )
-    monkeypatch.setattr(location, "MOUNTS", table)
+    monkeypatch.setattr(discovery, "MOUNTS", table)
     serving = Daemon(pid=1, mountpoint=str(point), directory=client, arguments=[])
-    monkeypatch.setattr(location, "daemons", lambda at: [serving] if at == point else [])
+    monkeypatch.setattr(discovery, "daemons", lambda at: [serving] if at == point else [])
     identities.make(".state/admin", "admin", b"other")
     identities.make(tmp_path / "etc/admin", "admin", b"other")
     with pytest.raises(ConfigurationError, match="cluster of the mount"):
@@ -178,13 +179,13 @@ def test_an_excluded_cluster_is_reached_only_by_naming_it(
     identities, resolve, tmp_path, monkeypatch
 ):
     excluded = identities.make(".state/admin", "admin", b"\xab")
-    monkeypatch.setenv(location.EXCLUDE_VARIABLE, "00,AB")
-    with pytest.raises(ConfigurationError, match=location.EXCLUDE_VARIABLE):
+    monkeypatch.setenv(discovery.EXCLUDE_VARIABLE, "00,AB")
+    with pytest.raises(ConfigurationError, match=discovery.EXCLUDE_VARIABLE):
         resolve()
     assert resolve("--on", "somewhere") != excluded
     assert identities.make(tmp_path / "lib/admin", "admin", b"other") == resolve()
     assert resolve("--dir", ".state") == excluded
-    monkeypatch.setenv(location.VARIABLE, ".state")
+    monkeypatch.setenv(discovery.VARIABLE, ".state")
     assert resolve() == excluded
 
 
@@ -195,11 +196,11 @@ def test_up_and_down_leave_an_excluded_cluster_alone_unless_it_is_named(
     app = typer.Typer()
 
     @app.command()
-    def show(state: kind = location.STATE) -> None:
+    def show(state: kind = discovery.STATE) -> None:
         typer.echo(state)
 
     identities.make(".state/admin", "admin", b"\xab")
     assert CliRunner().invoke(app).output == ".state\n"
-    monkeypatch.setenv(location.EXCLUDE_VARIABLE, "ab")
+    monkeypatch.setenv(discovery.EXCLUDE_VARIABLE, "ab")
     assert isinstance(CliRunner().invoke(app).exception, ConfigurationError)
     assert CliRunner().invoke(app, ["--state", ".state"]).output == ".state\n"

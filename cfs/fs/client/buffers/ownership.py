@@ -12,7 +12,6 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from itertools import islice
 
-import structlog
 import trio
 
 from cfs.core.api import meta
@@ -26,8 +25,7 @@ from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.leases.states import Leases
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.shards.session import Session
-
-_LOG = structlog.get_logger()
+from cfs.net.log import LOG
 
 TILES_IDLE_MAX = 64
 """Maximum extents cached for a closed file whose WRITE lease is retained."""
@@ -82,7 +80,7 @@ class Ownership:
 
     def fail(self, file: File, error: CfsError) -> None:
         """Report data loss in the log, on each open handle, and at unmount."""
-        _LOG.error("data_lost", ino=file.ino, error=str(error))
+        LOG.error("data_lost", ino=file.ino, error=str(error))
         self.losses.add(file.ino)
         file.fail(error)
 

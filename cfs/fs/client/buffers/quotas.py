@@ -17,7 +17,6 @@ from __future__ import annotations
 import errno
 import math
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -44,9 +43,8 @@ from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.shards.router import Router
 from cfs.fs.client.shards.session import Session
+from cfs.net.log import LOG
 from cfs.net.tasks import open_tasks
-
-_LOG = structlog.get_logger()
 
 WINDOW = 4 << 20
 """Quota reserved beyond the written size when plenty is available: one segment."""
@@ -271,4 +269,4 @@ class Quotas:
         try:
             await self._session.mutate(file.inode.shard, op, deadline=deadline)
         except CfsError as error:
-            _LOG.debug("charge_kept", ino=file.ino, error=str(error))  # ends with the lease
+            LOG.debug("charge_kept", ino=file.ino, error=str(error))  # ends with the lease

@@ -55,7 +55,7 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True):
     inodes_max: int = INODES_MAX
     available: int = 0
     """The part of `free` that the cluster can actually store; set by `Attributes.statfs`."""
-    complete: bool = True
+    known: bool = True
     """Whether every storage node has reported; unknown free space is not treated as zero."""
     age_s: float = 0.0
     """Age of the oldest node statistics when these totals were received."""
@@ -76,7 +76,7 @@ class Space:
         self._spare = spare
         self._buffer = buffer
         self._limits = limits
-        self._totals = Totals(capacity=0, free=0, inodes=0, complete=False)
+        self._totals = Totals(capacity=0, free=0, inodes=0, known=False)
         self._seen_at = -math.inf
         self._sampled_at = -math.inf
         self._lock = trio.Lock()
@@ -135,7 +135,7 @@ class Space:
         operation timeout.
         """
         deadline = trio.current_time() + self._limits.timeout_s
-        while not (await self.totals()).complete:
+        while not (await self.totals()).known:
             if trio.current_time() >= deadline:
                 raise DeadlineExceeded(
                     "too few storage nodes are online for writes: start the missing nodes"
@@ -179,12 +179,12 @@ class Space:
                     if node.heartbeat and node.heartbeat.store and node.heartbeat.store.full
                 )
                 totals = self._sum(status)
-                if totals.complete or not self._totals.complete:
+                if totals.known or not self._totals.known:
                     self._totals = totals
                     self._sampled_at = (
                         requested_at  # a lower bound: the reply may have been delayed
                     )
-            if self._totals.complete:
+            if self._totals.known:
                 self._seen_at = trio.current_time()
             return self._totals
 
@@ -223,7 +223,7 @@ class Space:
             capacity=left + allocated * cluster.profile.data // cluster.profile.total,
             free=left,
             inodes=status.inodes,
-            complete=complete,
+            known=complete,
             age_s=age_ms / 1000,
         )
 

@@ -19,7 +19,6 @@ import math
 from collections import deque
 from contextlib import ExitStack
 
-import structlog
 import trio
 
 from cfs.core import levels
@@ -53,9 +52,8 @@ from cfs.fs.client.shards.lane import Lane, PendingOp, PiggybackedSetAttr
 from cfs.fs.client.shards.router import Router
 from cfs.fs.client.shards.session import Session
 from cfs.fs.data.source import Run
+from cfs.net.log import LOG
 from cfs.net.tasks import run_all
-
-_LOG = structlog.get_logger()
 
 RETRY_S = 0.5
 """Delay before retrying a flush that failed with a transient error."""
@@ -378,7 +376,7 @@ class Writeback:
                 # the kernel may have cached the uncommitted size
                 self._nursery.start_soon(self._leases.let_go, [file.ino])
             case CfsError():
-                _LOG.warning("flush_failed", ino=file.ino, error=str(error))
+                LOG.warning("flush_failed", ino=file.ino, error=str(error))
             case _:
                 pass
 
@@ -519,7 +517,7 @@ class Writeback:
                     hold_tail=hold_tail and file.size > self._limits.inline,
                 )
             except CfsError as error:
-                _LOG.debug("flush_put_off", ino=file.ino, error=str(error))
+                LOG.debug("flush_put_off", ino=file.ino, error=str(error))
             self._flushing.discard(file)
             self._ownership.settle(file)
         self._flushers -= 1

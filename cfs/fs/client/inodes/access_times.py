@@ -6,7 +6,6 @@ is killed or the inode changes first.
 
 from __future__ import annotations
 
-import structlog
 import trio
 
 from cfs.core.api.access_times import Accessed, is_due
@@ -15,9 +14,8 @@ from cfs.core.errors import CfsError, DeadlineExceeded, Retryable
 from cfs.core.ids import Ino, ShardId, group_of, shard_of
 from cfs.fs.client.inodes.inode import Inode, Inodes
 from cfs.fs.client.shards.router import Router
+from cfs.net.log import LOG
 from cfs.net.ports import WallClock
-
-_LOG = structlog.get_logger()
 
 SEND_INTERVAL_S = 10.0
 BATCH_MAX = 256
@@ -77,4 +75,4 @@ class AccessTimes:
         except (Retryable, DeadlineExceeded):
             self._pending = dict(request.times) | self._pending
         except CfsError as error:
-            _LOG.warning("access_times_refused", shard=request.shard, error=str(error))
+            LOG.warning("access_times_refused", shard=request.shard, error=str(error))

@@ -18,7 +18,6 @@ import stat
 from collections import OrderedDict
 from collections.abc import Callable
 
-import structlog
 import trio
 
 from cfs.core.api import meta
@@ -36,8 +35,7 @@ from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.leases.states import Leases
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.shards.session import Session
-
-_LOG = structlog.get_logger()
+from cfs.net.log import LOG
 
 FAILED_MAX = 65_536
 """Maximum number of directories with an unreported error."""
@@ -158,7 +156,7 @@ class Delegations:
                 if self.owned(ino) is not None and not inode.complete:
                     await self.reader.list(inode, deadline)
             except CfsError as error:
-                _LOG.debug("delegation_not_taken", ino=ino, error=str(error))
+                LOG.debug("delegation_not_taken", ino=ino, error=str(error))
         return self.local_directory(ino)
 
     async def _acquire(self, inode: Inode, deadline: float) -> None:

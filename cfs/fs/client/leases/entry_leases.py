@@ -12,8 +12,6 @@ from __future__ import annotations
 import stat
 from collections.abc import Callable, Iterable
 
-import structlog
-
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Lease
 from cfs.core.errors import CfsError
@@ -26,8 +24,7 @@ from cfs.fs.client.inodes.name import CachedEntry
 from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.leases.predictor import EntryPredictor, cookie_of
 from cfs.fs.client.shards.session import Session
-
-_LOG = structlog.get_logger()
+from cfs.net.log import LOG
 
 BATCH_MAX = 256
 """Maximum leases acquired in one request."""
@@ -93,7 +90,7 @@ class EntryLeases:
                     self._inodes[ino].lease_batch = row
                 await self._reader.list_small(self._held(more), deadline)
         except CfsError as error:
-            _LOG.debug("lease_not_taken", ino=entry.ino, error=str(error))
+            LOG.debug("lease_not_taken", ino=entry.ino, error=str(error))
         return True
 
     async def acquire_batch(self, ino: int, deadline: float) -> bool:

@@ -16,8 +16,6 @@ import errno
 from collections import Counter
 from collections.abc import Iterator
 
-import structlog
-
 from cfs.core.api import meta
 from cfs.core.api.locking import OFFSET_MAX
 from cfs.core.api.meta import Lock, LockKind
@@ -34,8 +32,8 @@ from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.shards.lane import Lane, PendingOp
 from cfs.fs.client.shards.session import Session
+from cfs.net.log import LOG
 
-_LOG = structlog.get_logger()
 _NONE = int(LockKind.NONE)
 
 USES_MIN = 4
@@ -150,7 +148,7 @@ class LockTable:
             for waiting in self.report(ino, lane):
                 await lane.result(waiting, deadline=deadline)
         except CfsError as error:
-            _LOG.warning("locks_not_taken_over", ino=ino, error=str(error))
+            LOG.warning("locks_not_taken_over", ino=ino, error=str(error))
             self._lose(ino)
 
     async def settle_all(self, deadline: float) -> None:
@@ -190,7 +188,7 @@ class LockTable:
                     file.local_locks_epoch = epoch
                     return
         except CfsError as error:
-            _LOG.debug("locks_not_claimed", ino=ino, error=str(error))
+            LOG.debug("locks_not_claimed", ino=ino, error=str(error))
         start_backoff(file.inode, self._limits)
 
     def _candidate(self, ino: int) -> File | None:
@@ -224,7 +222,7 @@ class LockTable:
             self.tidy(ino, key, record)
         file = self._inodes.file(ino)
         if held:
-            _LOG.error("locks_lost", ino=ino)
+            LOG.error("locks_lost", ino=ino)
             if file is not None and file.opens:
                 file.fail(FsError(errno.EIO, f"inode {ino}: its locks were lost"))
 

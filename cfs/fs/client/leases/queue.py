@@ -28,7 +28,6 @@ import math
 from collections.abc import AsyncIterator, Iterable
 from typing import Any, Protocol
 
-import structlog
 import trio
 
 from cfs.core.api.meta import Acquire, Release, ReserveInos
@@ -39,8 +38,8 @@ from cfs.fs.client.leases.in_flight import InFlight, Touched
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.shards.dependencies import describe
 from cfs.fs.client.shards.lane import Lane, PendingOp
+from cfs.net.log import LOG
 
-_LOG = structlog.get_logger()
 _UNORDERED = (Acquire, Release, ReserveInos)
 """Operations with no visible effect, which need no ordering with the rest of the queue."""
 
@@ -108,7 +107,7 @@ class Queue:
         about = OPERATIONS[type(op)].about(op)
         if failure is not None:
             self.lost_count += 1
-            _LOG.error(
+            LOG.error(
                 "operation_lost", operation=type(op).__name__, inos=about, what=describe(op),
                 error=str(failure),
             )  # fmt: skip

@@ -11,7 +11,6 @@ only the data lane and the file's flush lock.
 
 from __future__ import annotations
 
-import structlog
 import trio
 
 from cfs.core.api import meta
@@ -20,9 +19,8 @@ from cfs.core.errors import CfsError
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.client import Client
 from cfs.fs.client.inodes.inode import Inode
+from cfs.net.log import LOG
 from cfs.net.tasks import open_tasks
-
-_LOG = structlog.get_logger()
 
 RETRY_S = 0.1
 
@@ -79,7 +77,7 @@ class Recalls:
         try:
             await self._client.pin(ino, self._client.deadline())
         except CfsError as error:
-            _LOG.warning("pin_lost", ino=ino, error=str(error))
+            LOG.warning("pin_lost", ino=ino, error=str(error))
 
     async def _flush(self, file: File) -> None:
         client = self._client
@@ -89,5 +87,5 @@ class Recalls:
             except CfsError as error:
                 if not file.unclean:
                     return  # the data was lost, and the loss is already reported
-                _LOG.warning("recall_flush_failed", ino=file.ino, error=str(error))
+                LOG.warning("recall_flush_failed", ino=file.ino, error=str(error))
                 await trio.sleep(RETRY_S)

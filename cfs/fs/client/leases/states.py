@@ -33,7 +33,6 @@ import enum
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 
-import structlog
 import trio
 
 from cfs.core.api import meta
@@ -44,9 +43,7 @@ from cfs.fs.client.inodes.inode import Inode, Inodes
 from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.shards.session import Session
-
-_LOG = structlog.get_logger()
-
+from cfs.net.log import LOG
 
 RETURNED_MAX = 65_536
 """Maximum recalled inodes tracked; a shard processes a recall reply within milliseconds."""
@@ -194,7 +191,7 @@ class Leases:
             await self.let_go(inos)
             await self._session.mutate(shard, meta.Release(inos=inos), deadline=deadline)
         except CfsError as error:
-            _LOG.info("release_failed", shard=shard, error=str(error))
+            LOG.info("release_failed", shard=shard, error=str(error))
         finally:
             for ino in inos:
                 self._fences.release_ino(ino)

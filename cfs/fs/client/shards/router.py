@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-import structlog
 import trio
 
 from cfs.core.api import root
@@ -14,9 +13,8 @@ from cfs.core.ids import ROOT_GROUP
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.ports import MapView
 from cfs.net.leaders import Leaders
+from cfs.net.log import LOG
 from cfs.net.ports import EagerCalls, ReplyCallback
-
-_LOG = structlog.get_logger()
 
 STALE_REMEDY = (
     "the metadata was restored from a backup after this client started: unmount with "
@@ -71,7 +69,7 @@ class Router:
         except Refused as error:
             if error.is_foreign_session and not self._logged_stale:
                 self._logged_stale = True
-                _LOG.error("mount_stale", error=str(error), remedy=STALE_REMEDY)
+                LOG.error("mount_stale", error=str(error), remedy=STALE_REMEDY)
             raise
         return reply
 
@@ -87,7 +85,7 @@ class Router:
             with trio.move_on_after(self._limits.attempt_s):
                 await self._view.refresh()
         except (Retryable, DeadlineExceeded) as error:
-            _LOG.debug("map_refresh_failed", error=str(error))
+            LOG.debug("map_refresh_failed", error=str(error))
 
 
 async def new_session(router: Router, name: str, *, deadline: float) -> int:

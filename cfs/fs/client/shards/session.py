@@ -18,7 +18,6 @@ import errno
 import math
 from typing import Any
 
-import structlog
 import trio
 
 from cfs.core.api import meta
@@ -32,9 +31,8 @@ from cfs.fs.client.ports import Holder
 from cfs.fs.client.shards.lane import Lane, SequenceNumbers
 from cfs.fs.client.shards.router import Router
 from cfs.fs.client.shards.shard_session import ShardSession
+from cfs.net.log import LOG
 from cfs.net.tasks import open_tasks
-
-_LOG = structlog.get_logger()
 
 CLOSE_TIMEOUT_S = 2.0
 ADOPTED_S = 3.0
@@ -220,7 +218,7 @@ class Session:
                 try:
                     reply = await self._call(shard, "meta.mutate", request, deadline)
                 except DeadlineExceeded:
-                    _LOG.warning("mutation_repeat", shard=shard, seq=request.first_seq)
+                    LOG.warning("mutation_repeat", shard=shard, seq=request.first_seq)
                 else:
                     assert isinstance(reply, meta.MutateReply)
                     state.limits = max(state.limits, reply.limits)
@@ -275,7 +273,7 @@ class Session:
                 except SessionExpired:
                     expired = True
             if expired:
-                _LOG.warning("session_expired", shard=shard, session=self.id)
+                LOG.warning("session_expired", shard=shard, session=self.id)
                 state.trust_until = -math.inf
                 state.drops.clear()
                 state.deferred_drops.clear()
@@ -353,7 +351,7 @@ class Session:
             try:
                 await self._router.call_node(node, "meta.renew", request, timeout_s=CLOSE_TIMEOUT_S)
             except CfsError as error:  # refusals too: ending the session is best effort
-                _LOG.debug("session_end_failed", node=node, error=str(error))
+                LOG.debug("session_end_failed", node=node, error=str(error))
 
         async with open_tasks() as nursery:
             for node, shards in by_node.items():
@@ -370,7 +368,7 @@ class Session:
                 node, "meta.renew", request, timeout_s=min(s.term_s for s in states) / 2
             )
         except CfsError as error:  # refusals too: the mount keeps running and logs them
-            _LOG.info("renew_failed", node=node, error=str(error))
+            LOG.info("renew_failed", node=node, error=str(error))
             self._undo_drops(drops)
             for state in states:
                 self._router.forget(group_of(ShardId(state.shard)), node)
@@ -425,6 +423,6 @@ class Session:
         try:
             await self._open(state, trio.current_time() + self._limits.timeout_s, seen)
         except CfsError as error:
-            _LOG.warning("reassert_failed", shard=state.shard, error=str(error))
+            LOG.warning("reassert_failed", shard=state.shard, error=str(error))
         finally:
             self._reasserting.discard(state.shard)

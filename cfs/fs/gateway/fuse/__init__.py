@@ -4,7 +4,6 @@ kernel/        the default binding, which speaks the kernel's FUSE protocol dire
 libfuse/       the alternative binding, through pyfuse3
 attachment     mount options, readahead, unmounting and aborting a connection
 callers        the credentials behind a request, including supplementary groups
-errnos         maps CFS errors to errno values
 invalidate     invalidates the kernel's attribute and page caches
 known_inodes   tracks the inodes and pages that the kernel has cached
 mount_table    parses /proc/self/mountinfo and resolves mount point paths

@@ -8,7 +8,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from cfs.core.errors import Refused
-from cfs.fs.gateway.fuse.errnos import errno_of
+from cfs.fs.gateway.errnos import errno_of
 from tests.unit.fs.client.world import World, run
 
 

@@ -27,6 +27,7 @@ from cfs.fs.gateway.fuse.kernel.flags import GETATTR_FH, SETXATTR_ACL_KILL_SGID,
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.replies import DONE, HandlerResult, Handlers, done
 from cfs.fs.gateway.fuse.permissions import Origin
+from cfs.fs.gateway.privileges import SET_IDS, drop_capabilities, may_have_privileges
 
 BLOCK = 4096
 NAME_BYTES_MAX = 255
@@ -40,7 +41,6 @@ _SIZE, _MODE, _UID, _GID = int(Fattr.SIZE), int(Fattr.MODE), int(Fattr.UID), int
 _ATIME, _MTIME = int(Fattr.ATIME), int(Fattr.MTIME)
 _ATIME_NOW, _MTIME_NOW = int(Fattr.ATIME_NOW), int(Fattr.MTIME_NOW)
 _FH, _KILL = int(Fattr.FH), int(Fattr.KILL_SUIDGID)
-_SET_IDS = stat.S_ISUID | stat.S_ISGID
 _SETXATTR_EXT = Struct("=I4x")
 
 
@@ -118,7 +118,9 @@ class Attributes(Handlers):
         values = self._values(request.fields)
         plain = valid & _SETTABLE and not valid & _SIZE
         if valid & _OWNER:  # chown clears set-id bits and capabilities
-            plain = plain and not valid & _MODE and not self.privileged(ino, ids=True)
+            plain = (
+                plain and not valid & _MODE and not may_have_privileges(self.files, ino, ids=True)
+            )
         if plain and self.permissions.is_decided(ino, values["mode"]):
             changed = self.files.try_setattr(ino, **values, caller=self.caller(request))
             if changed is not None:
@@ -170,21 +172,11 @@ class Attributes(Handlers):
             await self.prefetcher.wait_idle(ino)
             self.inodes.truncated(ino, size)
         if owner or valid & _SIZE:
-            await self._strip_capability(changed)
+            await drop_capabilities(self.files, changed)
         await self.invalidator.before_size(ino, changed.size)
         return self.attributes(changed, set_here=True)
 
     # --- privileges
-
-    def privileged(self, ino: int, *, ids: bool) -> bool:
-        """Return whether a write may need to clear set-id bits or capabilities first.
-
-        True may be a false positive; False is certain.
-        """
-        node = self.files.client.inodes.get(ino)
-        if node is None or node.attr is None or node.xattr_names is None:
-            return True
-        return (ids and bool(node.attr.mode & _SET_IDS)) or access.CAPABILITY in node.xattr_names
 
     async def strip(self, ino: int, writer: Origin | None = None) -> None:
         """Clear a file's capabilities and, for an unprivileged `writer`, its set-id bits.
@@ -192,20 +184,10 @@ class Attributes(Handlers):
         A file without group execute permission keeps set-group-id if the writer is in its group.
         """
         attr = await self.files.getattr(ino)
-        await self._strip_capability(attr)
-        if writer is not None and attr.mode & _SET_IDS and not stat.S_ISDIR(attr.mode):
+        await drop_capabilities(self.files, attr)
+        if writer is not None and attr.mode & SET_IDS and not stat.S_ISDIR(attr.mode):
             await self.permissions.drop_group_id(writer, ino)
             await self.files.setattr(ino, drop_ids=True)
-
-    async def _strip_capability(self, attr: Attr) -> None:
-        ino, name = attr.ino, access.CAPABILITY
-        if stat.S_ISDIR(attr.mode) or name not in await self.files.listxattr(ino):
-            return
-        try:
-            await self.files.removexattr(ino, name)
-        except FsError as error:
-            if error.errno != errno.ENODATA:
-                raise
 
     # --- extended attributes
 

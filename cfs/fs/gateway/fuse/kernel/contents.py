@@ -39,6 +39,7 @@ from cfs.fs.gateway.fuse.kernel.replies import (
     done,
 )
 from cfs.fs.gateway.fuse.permissions import Origin
+from cfs.fs.gateway.privileges import may_have_privileges
 
 _KEEP_CACHE = int(Fopen.KEEP_CACHE)
 _CHANGING = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
@@ -57,7 +58,7 @@ class Contents(Handlers):
 
     def __init__(self, replies: Replies, attributes: Attributes) -> None:
         super().__init__(replies)
-        self.privileged, self.strip = attributes.privileged, attributes.strip
+        self.strip = attributes.strip
         self.receive_buffer = self.files.client.receive_buffer
         self.releasing: dict[int, list[trio.Event]] = {}
 
@@ -167,7 +168,7 @@ class Contents(Handlers):
         ino = request.node
         placed = flags & WRITE_CACHE != 0
         ids = flags & WRITE_KILL_SUIDGID != 0 or self.permissions.callers.squash
-        if not self.privileged(ino, ids=ids):
+        if not may_have_privileges(self.files, ino, ids=ids):
             written = self.files.try_write(fh, offset, data, self.receive_buffer, placed=placed)
             if written is not None:
                 reply = message.WRITE_OUT.pack(written, 0)
@@ -211,7 +212,7 @@ class Contents(Handlers):
     ) -> bytes:
         self.invalidator.write_begins(ino)
         try:
-            if self.privileged(ino, ids=ids):
+            if may_have_privileges(self.files, ino, ids=ids):
                 await self.strip(ino, origin if ids else None)
             written = await self.files.write(fh, offset, data, placed=placed)
         finally:

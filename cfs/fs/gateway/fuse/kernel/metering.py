@@ -9,7 +9,7 @@ import errno
 import time
 
 from cfs.core.errors import CfsError
-from cfs.fs.gateway.fuse.errnos import errno_of
+from cfs.fs.gateway.errnos import errno_of
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.opcodes import UNANSWERED, Opcode
 from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult, PendingReply

@@ -24,7 +24,7 @@ import trio
 
 from cfs.core.errors import CfsError, DeadlineExceeded, Malformed
 from cfs.fs.client.receive_buffer import ReceiveBuffer
-from cfs.fs.gateway.fuse.errnos import LOGGED_ERRNOS, errno_of
+from cfs.fs.gateway.errnos import LOGGED_ERRNOS, errno_of
 from cfs.fs.gateway.fuse.kernel import message
 from cfs.fs.gateway.fuse.kernel.flags import Init
 from cfs.fs.gateway.fuse.kernel.message import HEAD_BYTES, WRITE_BYTES_MAX, Request, decode

@@ -31,8 +31,8 @@ from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import CfsError
 from cfs.core.meta import access
 from cfs.fs.client.files import Files
+from cfs.fs.gateway.errnos import LOGGED_ERRNOS, errno_of
 from cfs.fs.gateway.fuse.callers import Callers, Capability, with_root_node
-from cfs.fs.gateway.fuse.errnos import LOGGED_ERRNOS, errno_of
 from cfs.fs.gateway.fuse.invalidate import Invalidator
 from cfs.fs.gateway.fuse.kernel import whiteout
 from cfs.fs.gateway.fuse.known_inodes import Inodes

@@ -109,7 +109,7 @@ class Served:
 
 @contextlib.contextmanager
 def serve(level: int = 1, table: Access | None = None) -> Iterator[Served]:
-    connection._LOG = mock.Mock()  # another thread's lines would land between those of pytest
+    connection.LOG = mock.Mock()  # another thread's lines would land between those of pytest
     served = Served(level, table)
     served._thread.start()
     assert served._ready.wait(20)

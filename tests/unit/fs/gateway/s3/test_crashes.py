@@ -153,7 +153,8 @@ def empty_later(s3: Any, served: Served, bucket: str) -> None:
             s3.delete_object(Bucket=bucket, Key=key, VersionId=version)
 
 
-@pytest.mark.parametrize("key", ["d/e/a", "d//a"])
+@pytest.mark.slow
+@pytest.mark.parametrize("key", ["d/e/a", pytest.param("d//a", marks=pytest.mark.acceptance)])
 @pytest.mark.parametrize(
     "story",
     [

@@ -85,6 +85,7 @@ def test_suspended_versioning_replaces_the_null_version(s3, bucket):
     assert versions_of(s3, bucket) == sorted([("a", kept, False, False), ("a", "null", True, True)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 7])
 def test_version_listings_are_paginated(s3, bucket, size):
     set_versioning(s3, bucket)

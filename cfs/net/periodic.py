@@ -1,0 +1,55 @@
+"""The one loop behind all periodic background work.
+
+A worker supplies a single step. This module supplies the pause between steps and the handling of
+failures, so that no worker swallows an error or floods the log with the same one. Long work that
+needs progress and must survive a leader change is a job instead (`cfs.fs.root.jobs`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import NoReturn, Protocol
+
+import trio
+
+from cfs.core.errors import CfsError, Retryable
+from cfs.net.log import LOG
+
+REPEAT_LOG_S = 60.0
+"""The time after which an unchanged error of a worker is logged again."""
+
+
+class Reporting(Protocol):
+    """A worker whose last error appears in `cfs status` and in metrics."""
+
+    last_error: str
+
+
+async def run_periodically(
+    step: Callable[[], Awaitable[object]], interval_s: float | Callable[[], float], *,
+    failure_event: str, wait_first: bool = False, retry_s: float | None = None,
+    tolerate: tuple[type[Exception], ...] = (CfsError,), worker: Reporting | None = None,
+) -> NoReturn:  # fmt: skip
+    """Run `step` until cancelled, with a pause of `interval_s` after each run.
+
+    An error listed in `tolerate` is logged as `failure_event` and kept in `worker.last_error` until
+    a step succeeds; `retry_s` then replaces the interval. Any other error ends the loop.
+    """
+    interval = interval_s if callable(interval_s) else lambda: interval_s
+    logged, logged_at = "", 0.0
+    if wait_first:
+        await trio.sleep(interval())
+    while True:
+        try:
+            await step()
+        except tolerate as error:
+            failure = str(error) or type(error).__name__
+            if failure != logged or trio.current_time() >= logged_at + REPEAT_LOG_S:
+                log = LOG.info if isinstance(error, Retryable) else LOG.warning
+                log(failure_event, error=failure)
+                logged, logged_at = failure, trio.current_time()
+        else:
+            failure = logged = ""
+        if worker is not None:
+            worker.last_error = failure
+        await trio.sleep(retry_s if failure and retry_s is not None else interval())
