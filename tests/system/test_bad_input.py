@@ -299,7 +299,7 @@ def test_used_expired_and_garbled_tokens_are_refused(cluster, tmp_path):
     fresh = token_for(admin, "client")
     refused(fresh[:-9], "damaged")
     refused(fresh[:40] + ("A" if fresh[40] != "A" else "B") + fresh[41:], "damaged")
-    refused("nonsense", "no token")
+    refused("nonsense", "not a token")
     refused(fresh, "for the role client", "--role", "storage")
     assert_refused("node", "token", "--dir", admin, "--role", "king", code=1, message="king")
     assert_refused("node", "token", "--dir", cluster.state / "client", "--role", "admin", code=1,
@@ -313,7 +313,7 @@ def test_a_recovered_administrator_cannot_reuse_a_member_name(cluster, tmp_path)
     assert_refused("node", "join", "--token", token, "--dir", tmp_path / "c", "--name", "client",
                    code=1, message="cfs node revoke --name client")  # fmt: skip
     assert_refused("node", "recover-admin", "--dir", cluster.state / "storage1", "--admin",
-                   tmp_path / "thief", code=1, message="no metadata node")  # fmt: skip
+                   tmp_path / "thief", code=1, message="not a metadata node")  # fmt: skip
 
 
 def test_a_disk_of_another_cluster_is_refused(cluster, tmp_path):

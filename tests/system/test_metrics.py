@@ -103,5 +103,5 @@ def test_an_alert_fires_at_a_killed_node(watched, prometheus):
         return {a["annotations"]["summary"] for a in alerts if a["state"] == "firing"}
 
     cluster.kill("storage2")
-    expected = {"storage node storage2 is down", "storage2 does not answer"}
+    expected = {"storage node storage2 is down", "storage2 is not responding"}
     until(lambda: expected <= firing(), seconds=60, what=firing)
