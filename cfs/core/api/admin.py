@@ -840,6 +840,85 @@ class Resolve(Request[Resolved], frozen=True, kw_only=True):
     path: str
 
 
+# --- SMB
+
+
+class SmbChange(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether a command changed the table of SMB shares and users."""
+
+    changed: bool
+
+
+class SmbShareAdd(Request[SmbChange], frozen=True, kw_only=True):
+    """Add a share, or replace the one of that name; see `cfs.core.api.smb.Share`."""
+
+    name: str
+    path: str
+    smb_only: bool = False
+    read_only: bool = False
+
+
+class SmbShareRemove(Request[Done], frozen=True, kw_only=True):
+    """Remove a share. Raises NotFound."""
+
+    name: str
+
+
+class SmbShareRow(msgspec.Struct, frozen=True, kw_only=True):
+    """An SMB share."""
+
+    name: str
+    path: str
+    smb_only: bool
+    read_only: bool
+
+
+class SmbShares(msgspec.Struct, frozen=True, kw_only=True):
+    """The SMB shares, sorted by name."""
+
+    shares: tuple[SmbShareRow, ...]
+
+
+class SmbShareList(Request[SmbShares], frozen=True, kw_only=True):
+    """List the SMB shares."""
+
+
+class SmbUserAdd(Request[SmbChange], frozen=True, kw_only=True):
+    """Add an SMB user, or replace the one of that name. Raises Refused if the uid is taken."""
+
+    name: str
+    uid: int
+    gid: int
+    secret: bytes
+    """The NT hash of the password."""
+    groups: tuple[int, ...] = ()
+
+
+class SmbUserRemove(Request[Done], frozen=True, kw_only=True):
+    """Remove an SMB user. Raises NotFound."""
+
+    name: str
+
+
+class SmbUserRow(msgspec.Struct, frozen=True, kw_only=True):
+    """An SMB user, without the password hash."""
+
+    name: str
+    uid: int
+    gid: int
+    groups: tuple[int, ...]
+
+
+class SmbUsers(msgspec.Struct, frozen=True, kw_only=True):
+    """The SMB users, sorted by name."""
+
+    users: tuple[SmbUserRow, ...]
+
+
+class SmbUserList(Request[SmbUsers], frozen=True, kw_only=True):
+    """List the SMB users."""
+
+
 # --- upgrades
 
 
@@ -1073,6 +1152,12 @@ COMMANDS: tuple[Command, ...] = (
     _row("snapshot_schedule", SnapshotSchedule, ScheduleReply),
     _row("schedule_list", ScheduleList, Schedules),
     _row("trash_keep", TrashKeep, TrashRetention),
+    _row("smb_share_add", SmbShareAdd, SmbChange),
+    _row("smb_share_remove", SmbShareRemove, Done),
+    _row("smb_share_list", SmbShareList, SmbShares),
+    _row("smb_user_add", SmbUserAdd, SmbChange),
+    _row("smb_user_remove", SmbUserRemove, Done),
+    _row("smb_user_list", SmbUserList, SmbUsers),
     _row("s3_key_create", S3KeyCreate, S3Secret),
     _row("s3_key_remove", S3KeyRemove, Done),
     _row("s3_key_list", S3KeyList, S3Keys),

@@ -35,6 +35,7 @@ from cfs.fs.client.ranges import Ranges
 from cfs.fs.client.reader import Reader
 from cfs.fs.client.receive_buffer import ReceiveBuffer, SlabSlice
 from cfs.fs.client.retention import Protections
+from cfs.fs.client.snapshot_view import Naming
 from cfs.fs.client.snapshots import Snapshots
 from cfs.fs.client.trees import Trees
 from cfs.net.ports import EagerCalls, WallClock
@@ -117,6 +118,10 @@ class Files:
     def attach(self, kernel: Kernel) -> None:
         """Register a kernel cache to invalidate before each lease is released."""
         self.client.kernel = kernel
+
+    def name_snapshots(self, naming: Naming) -> None:
+        """Show the snapshots in `.snapshots` under other names than their own."""
+        self._snapshots.snapshot_view.naming = naming
 
     async def on_recall(self, context: Any, request: meta.Recall, payload: Any) -> meta.Empty:
         """Handle a lease recall; register this for `client.recall` with the connection pool."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import msgspec
@@ -31,6 +31,9 @@ NAMES_MAX = 65_536
 LAYOUT_BYTES = 64 << 20
 """Length of the file range covered by one layout request."""
 DEPTH_MAX = 4096
+
+Naming = Callable[[Sequence[Snapshot]], Iterable[str]]
+"""Gives the entry in `.snapshots` for each snapshot, in the same order."""
 
 
 class SnapshotFile:
@@ -55,6 +58,7 @@ class SnapshotView:
     """Reads and caches snapshot metadata for one client."""
 
     def __init__(self, router: Router, deadline: Callable[[], float]) -> None:
+        self.naming: Naming = lambda snapshots: [snapshot.name for snapshot in snapshots]
         self._router = router
         self._deadline = deadline
         self._site = router.site
@@ -200,9 +204,13 @@ class SnapshotView:
         request = msgspec.structs.replace(request, **fields)
         return await self._router.call(group_of(shard), method, request, deadline=self._deadline())
 
+    async def _named_snapshots(self) -> Iterable[tuple[str, Snapshot]]:
+        snapshots = await self.snapshots()
+        return zip(self.naming(snapshots), snapshots, strict=True)
+
     async def _lookup_snapshot(self, snapdir: int, name: bytes) -> Attr:
-        for snapshot in await self.snapshots():
-            if snapshot.name.encode() == name:
+        for entry, snapshot in await self._named_snapshots():
+            if entry.encode() == name:
                 attr = await self._directory_in(snapdir, snapshot)
                 if attr is not None:
                     return attr
@@ -210,13 +218,13 @@ class SnapshotView:
 
     async def _list_snapshots(self, snapdir: int, cookie: int, limit: int) -> list[Listed]:
         page: list[Listed] = []
-        for snapshot in await self.snapshots():
+        for entry, snapshot in await self._named_snapshots():
             at = snapshot.epoch + 2  # above the cookies of `.` and `..`
             if at <= cookie or len(page) >= limit:
                 continue
             attr = await self._directory_in(snapdir, snapshot)
             if attr is not None:
-                page.append(Listed(snapshot.name.encode(), attr.ino, stat.S_IFDIR, at, attr))
+                page.append(Listed(entry.encode(), attr.ino, stat.S_IFDIR, at, attr))
         return page
 
     async def _directory_in(self, snapdir: int, snapshot: Snapshot) -> Attr | None:

@@ -31,6 +31,7 @@ from cfs.fs.root.commands.jobs import JobCommands
 from cfs.fs.root.commands.nodes import NodeCommands
 from cfs.fs.root.commands.quotas import QuotaCommands
 from cfs.fs.root.commands.s3 import S3Commands
+from cfs.fs.root.commands.smb import SmbCommands
 from cfs.fs.root.commands.snapshots import SnapshotCommands
 from cfs.fs.root.commands.usage import ClusterUsage
 from cfs.fs.root.health import detector, status
@@ -172,6 +173,7 @@ class RootServer:
         return {
             **service.handlers,
             **self._master.handlers,
+            **self._smb.handlers,
             **self._quota_commands.handlers,
             **(self._trees.handlers if self._trees is not None else {}),
             **(self._replication.handlers if self._replication is not None else {}),
@@ -280,6 +282,7 @@ class RootServer:
         plans: Plans,
         insight: Insight,
     ) -> AdminCommands:
+        self._smb = SmbCommands(self.replica, self.vault)
         admin = AdminCommands(
             replica=self.replica,
             vault=self.vault,
@@ -290,6 +293,7 @@ class RootServer:
                 **JobCommands(self.jobs).table,
                 **NodeCommands(self.replica, redundancy, plans, self.jobs).table,
                 **insight.table,
+                **self._smb.table,
                 **self._quota_commands.table,
                 **self._upgrade.table,
                 **SnapshotCommands(self.replica, self.snapshots).table,

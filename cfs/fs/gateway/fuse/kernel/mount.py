@@ -55,6 +55,7 @@ async def serve_mount(
     options: MountOptions,
     handover: HandoverSocket | None = None,
     taken: InheritedMount | None = None,
+    attached: Mountpoint | None = None,
     meter: Meter | None = None,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
@@ -62,14 +63,16 @@ async def serve_mount(
 
     Another process may take the mount over through `handover`; this process then exits without
     returning. The successor passes the state that it received as `taken`. `meter` collects request
-    metrics.
+    metrics. A caller that needs the FUSE connection mounts it first and passes it as `attached`.
 
     All changes are committed on return. A mount that was not unmounted stays in place and fails
     with ENOTCONN, so that nothing is written to the directory below; if `options.signals` is off,
     it is unmounted. Raises OSError or Refused if mounting fails, and any error from the final
     commit. `files` is closed on return, so its nursery may exit.
     """
-    if taken is None:
+    if attached is not None:
+        mounted = attached
+    elif taken is None:
         mounted = await trio.to_thread.run_sync(attach, mountpoint, options)
     else:
         mounted = Mountpoint(mountpoint, taken.device, guard=taken.guard)

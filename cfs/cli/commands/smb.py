@@ -1,0 +1,188 @@
+"""`cfs smb`: shares and users of the SMB gateways."""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from collections.abc import Iterable, Sequence
+from typing import Annotated
+
+import typer
+from rich.box import SIMPLE_HEAD
+from rich.table import Table
+
+from cfs.cli.calls import call_admin
+from cfs.cli.commands.snapshot import WIDTH
+from cfs.cli.location import ADMIN, Administrator
+from cfs.cli.output.report import Json, report
+from cfs.cli.output.screen import Console, one_line
+from cfs.core.api import admin
+from cfs.core.api.smb import POLL_S
+from cfs.core.errors import Refused
+from cfs.fs.gateway.smb.passwords import nt_hash
+from cfs.fs.node.configuration import ConfigurationError
+from cfs.fs.node.s3_identity import identity_of
+
+PASSWORD_MAX = 256
+"""The longest password that Windows accepts."""
+RELOAD_S = 1.5
+"""Time allowed for a gateway to reload Samba after its poll."""
+
+app = typer.Typer(help="Manage SMB shares and users.", no_args_is_help=True)
+shares = typer.Typer(help="Add, list and remove SMB shares.", no_args_is_help=True)
+users = typer.Typer(help="Add, list and remove SMB users.", no_args_is_help=True)
+app.add_typer(shares, name="share")
+app.add_typer(users, name="user")
+
+
+def _text(value: str) -> str:
+    try:
+        value.encode()
+    except UnicodeEncodeError:
+        raise typer.BadParameter("SMB needs valid UTF-8") from None
+    return value
+
+
+ShareName = Annotated[str, typer.Argument(help="The share name.", callback=_text)]
+UserName = Annotated[str, typer.Argument(help="The SMB login name.", callback=_text)]
+
+
+@shares.command("add")
+def add_share(
+    name: ShareName,
+    path: Annotated[
+        str, typer.Argument(help="A directory on a mount, or from the CFS root.", callback=_text)
+    ],
+    smb_only: Annotated[  # noqa: FBT002
+        bool,
+        typer.Option(
+            "--smb-only",
+            help="Grant SMB leases and durable handles. Mounts and NFS do not see the locks.",
+        ),
+    ] = False,
+    read_only: Annotated[bool, typer.Option("--read-only", help="Refuse changes.")] = False,  # noqa: FBT002
+    directory: Administrator = ADMIN,
+    as_json: Json = False,  # noqa: FBT002
+) -> None:
+    """Share a directory over SMB, or replace the share of that name.
+
+    Every SMB user can connect, and has the same file permissions as on a mount.
+    """
+    path = INSIDE
+    if not call_admin(directory, admin.Resolve(path=path)).directory:
+        raise Refused(f"{path} is not a directory; choose one")
+    request = admin.SmbShareAdd(name=name, path=path, smb_only=smb_only, read_only=read_only)
+    if changed := call_admin(directory, request).changed:
+        _wait_for_gateways()
+    report(
+        "added", f"share {name} serves {one_line(path)}", as_json=as_json, name=name, path=path,
+        smb_only=smb_only, read_only=read_only, changed=changed,
+    )  # fmt: skip
+
+
+@shares.command("list")
+def list_shares(directory: Administrator = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
+    """List the SMB shares."""
+    rows = call_admin(directory, admin.SmbShareList()).shares
+    if as_json:
+        typer.echo(json.dumps([admin.plain(row) for row in rows]))
+        return
+    cells = [
+        (
+            row.name, row.path, "read-only" if row.read_only else "read-write",
+            "SMB only" if row.smb_only else "all protocols",
+        )
+        for row in rows
+    ]  # fmt: skip
+    _print_table(("share", "path", "access", "locks"), cells)
+
+
+@shares.command("remove")
+def remove_share(name: ShareName, directory: Administrator = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
+    """Remove a share and disconnect its clients. The files are kept."""
+    call_admin(directory, admin.SmbShareRemove(name=name))
+    _wait_for_gateways()
+    report("removed", f"share {name} is removed", as_json=as_json, name=name)
+
+
+@users.command("add")
+def add_user(
+    name: UserName,
+    user: Annotated[
+        str, typer.Option("--user", help="User name or uid to act as. Default: the login name.")
+    ] = "",
+    group: Annotated[
+        str, typer.Option("--group", help="Group of new files. Default: the user's primary group.")
+    ] = "",
+    password_stdin: Annotated[  # noqa: FBT002
+        bool, typer.Option("--password-stdin", help="Read the password from standard input.")
+    ] = False,
+    directory: Administrator = ADMIN,
+    as_json: Json = False,  # noqa: FBT002
+) -> None:
+    """Add an SMB user, or replace a user's password and groups.
+
+    The uid and groups are looked up on this machine and stored in the cluster, so gateways need no
+    account for the user. A change disconnects the user's sessions.
+    """
+    try:
+        identity = identity_of(user or name, group)
+    except ConfigurationError as error:
+        raise ConfigurationError(f"{error} (--user UID, --group GID)") from None
+    name, uid, gid = name.lower(), identity["uid"], identity["gid"]
+    groups = tuple(sorted(identity["groups"]))
+    secret = nt_hash(_read_password(from_stdin=password_stdin))
+    request = admin.SmbUserAdd(name=name, uid=uid, gid=gid, groups=groups, secret=secret)
+    if changed := call_admin(directory, request).changed:
+        _wait_for_gateways()
+    report(
+        "added", f"SMB user {name} acts as uid {uid}, gid {gid}", as_json=as_json, name=name,
+        uid=uid, gid=gid, groups=groups, changed=changed,
+    )  # fmt: skip
+
+
+@users.command("list")
+def list_users(directory: Administrator = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
+    """List the SMB users."""
+    rows = call_admin(directory, admin.SmbUserList()).users
+    if as_json:
+        typer.echo(json.dumps([admin.plain(row) for row in rows]))
+        return
+    cells = [(row.name, row.uid, row.gid, ", ".join(map(str, row.groups))) for row in rows]
+    _print_table(("user", "uid", "gid", "groups"), cells)
+
+
+@users.command("remove")
+def remove_user(name: UserName, directory: Administrator = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
+    """Remove an SMB user and disconnect the user's sessions."""
+    name = name.lower()
+    call_admin(directory, admin.SmbUserRemove(name=name))
+    _wait_for_gateways()
+    report("removed", f"SMB user {name} is removed", as_json=as_json, name=name)
+
+
+def _read_password(*, from_stdin: bool) -> str:
+    if from_stdin:
+        line = sys.stdin.buffer.readline(8 * PASSWORD_MAX)
+        password = line.rstrip(b"\r\n").decode(errors="surrogateescape")
+    elif sys.stdin.isatty():
+        password = typer.prompt("Password", hide_input=True, confirmation_prompt=True, err=True)
+    else:
+        raise ConfigurationError("there is no terminal to ask for a password; use --password-stdin")
+    if not 0 < len(password) <= PASSWORD_MAX or not password.isprintable():
+        raise ConfigurationError(
+            f"the password is not valid; use 1 to {PASSWORD_MAX} printable characters"
+        )
+    return password
+
+
+def _wait_for_gateways() -> None:
+    time.sleep(POLL_S + RELOAD_S)
+
+
+def _print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
+    table = Table(*columns, header_style="bold", box=SIMPLE_HEAD, pad_edge=False)
+    for row in rows:
+        table.add_row(*map(one_line, row))
+    Console(width=WIDTH).print(table)

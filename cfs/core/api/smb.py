@@ -1,0 +1,119 @@
+"""The SMB table (shares and users), its validity rules, and the poll that gateways fetch it with.
+
+Names are written into Samba's configuration, which has no quoting, so they are restricted to
+characters without a meaning there. Paths are never written into it.
+"""
+
+from __future__ import annotations
+
+import re
+
+import msgspec
+
+from cfs.core.errors import Malformed
+
+LEVEL = 4
+"""The feature level that introduced SMB."""
+POLL_S = 1.0
+"""The interval at which gateways fetch the table."""
+LEASE_S = 10.0
+"""How long one poll reserves the SMB-only shares for a gateway: longer than a root election."""
+PATH_MAX = 1024
+GROUPS_MAX = 1024
+_ID_MAX = (1 << 31) - 502
+"""Samba derives a 32-bit relative identifier from an id: twice the id, plus 1001 at most."""
+_SHARE_NAME = re.compile(r"\w( ?[\w.-])*\$?")
+_SHARE_NAME_MAX = 80
+_RESERVED_SHARES = {"global", "globals", "homes", "printers", "print$", "ipc$", "admin$"}
+_USER_NAME = re.compile(r"[a-z0-9_][a-z0-9._-]{0,31}")
+SYSTEM_USERS = {"root": 0, "nobody": 65_534}
+"""The accounts that Samba itself needs."""
+
+
+class Share(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """A directory that is served over SMB."""
+
+    name: str
+    path: str
+    """The directory's normalized path from the file system root."""
+    smb_only: bool = False
+    """Grant SMB leases and durable handles, and keep byte-range locks inside Samba."""
+    read_only: bool = False
+
+
+class User(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """An SMB account, which acts as one file system user."""
+
+    name: str
+    uid: int
+    gid: int
+    groups: tuple[int, ...] = ()
+    nt_hash: bytes
+    """The unsalted hash that NTLM needs. It is sufficient to log in."""
+
+
+class Table(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """All SMB shares and users, sorted by name."""
+
+    shares: tuple[Share, ...] = ()
+    users: tuple[User, ...] = ()
+
+
+class Poll(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Fetch the table, and ask for the lease on the SMB-only shares."""
+
+    digest: bytes = b""
+    """The digest of the table that the gateway already has."""
+    holding: bool = False
+    """Whether the gateway is serving the SMB-only shares."""
+    address: int | None = None
+    """The gateway's lowest service address, as a number."""
+
+
+class PollReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The table, unless the gateway has it, and whether the lease is granted."""
+
+    digest: bytes
+    table: Table | None
+    leased: bool
+
+
+def share_key(name: str) -> str:
+    """Return the form in which Samba compares section names: without case or spaces."""
+    return name.upper().casefold().replace(" ", "")
+
+
+def check_share(share: Share) -> None:
+    """Raise Malformed unless a share's name and path are valid."""
+    name, path = share.name, share.path
+    if len(name) > _SHARE_NAME_MAX or not _SHARE_NAME.fullmatch(name):
+        raise Malformed(
+            f"{name!r} is not a valid share name: use up to {_SHARE_NAME_MAX} letters, digits, "
+            "single spaces, '.', '-' and '_', and optionally a final '$'"
+        )
+    if share_key(name) in _RESERVED_SHARES:
+        raise Malformed(f"the share name {name} is reserved by Samba; choose another")
+    first, *parts = path.split("/")
+    normal = path == "/" or (parts and not first and not {"", ".", ".."} & set(parts))
+    if not normal or "\0" in path or len(path.encode()) > PATH_MAX:
+        raise Malformed(
+            f"{path!r} is not a valid share path: give up to {PATH_MAX} bytes from the CFS root, "
+            "such as /projects"
+        )
+
+
+def check_user(user: User) -> None:
+    """Raise Malformed unless a user's name, ids and hash are valid."""
+    name = user.name
+    if not _USER_NAME.fullmatch(name):
+        raise Malformed(
+            f"{name!r} is not a valid SMB user name: use up to 32 of a-z, 0-9, '.', '-' and '_'"
+        )
+    if SYSTEM_USERS.get(name, user.uid) != user.uid:
+        raise Malformed(f"the name {name} is reserved for uid {SYSTEM_USERS[name]}; choose another")
+    if not all(0 <= number <= _ID_MAX for number in (user.uid, user.gid, *user.groups)):
+        raise Malformed(f"SMB user {name} has an id that Samba cannot map; use 0 to {_ID_MAX}")
+    if len(user.groups) > GROUPS_MAX:
+        raise Malformed(f"SMB user {name} is in more than {GROUPS_MAX} groups; remove some")
+    if len(user.nt_hash) != 16:
+        raise Malformed(f"the NT hash of SMB user {name} is not 16 bytes long")

@@ -1,0 +1,22 @@
+"""Names snapshots by their time, which is how SMB clients ask for a previous version.
+
+The gateway's mount shows these names in `.snapshots`, where Samba's `shadow_copy2` finds them.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+
+from cfs.core.api.snapshots import Snapshot
+
+
+def names_by_time(snapshots: Sequence[Snapshot]) -> Iterator[str]:
+    """Yield a distinct name for each snapshot; one whose second is taken gets the next free one."""
+    taken: set[int] = set()
+    for snapshot in snapshots:
+        second = snapshot.created_ms // 1000
+        while second in taken:
+            second += 1
+        taken.add(second)
+        yield time.strftime("@GMT-%Y.%m.%d-%H.%M.%S", time.gmtime(second))

@@ -1,0 +1,178 @@
+"""Controls one private Samba instance through its own programs."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+import struct
+import subprocess
+import sys
+from collections.abc import Collection
+from pathlib import Path
+
+import msgspec
+import trio
+
+from cfs.core.api.smb import Table, share_key
+from cfs.core.errors import CfsError, Refused
+from cfs.fs.gateway.smb import watchdog
+from cfs.fs.gateway.smb.configuration import Configuration
+
+SMBD = "/usr/sbin/smbd"
+START_S = 60.0
+TOOL_S = 20.0
+"""The timeout for Samba's control programs."""
+STOP_S = 10.0
+"""How long to wait for killed processes, which may be inside a request to the mount."""
+_PACKAGES = {
+    "samba": "sbin/smbd",
+    "samba-vfs-modules": "lib/*/samba/vfs/shadow_copy2.so",
+    "libnss-wrapper": "lib/*/libnss_wrapper.so",
+}
+"""A file below /usr from each Debian package that the gateway needs."""
+
+
+class SambaError(CfsError):
+    """Samba could not be started or controlled."""
+
+    exit_code = 3
+
+
+def check_machine() -> None:
+    """Raise Refused unless this process can run Samba."""
+    if os.geteuid():
+        raise Refused("SMB needs root, because Samba acts as each of its users; use sudo")
+    if missing := [name for name, file in _PACKAGES.items() if not any(Path("/usr").glob(file))]:
+        raise Refused(
+            "SMB needs packages that are not installed: run 'systemctl mask smbd nmbd', "
+            f"then 'apt-get install {' '.join(missing)}'"
+        )
+
+
+class _ServerId(msgspec.Struct):
+    pid: str
+
+
+class _Row(msgspec.Struct):
+    """A session or a tree connection, as `smbstatus --json` prints it."""
+
+    server_id: _ServerId
+    uid: int = -1
+    hostname: str = ""
+    service: str = ""
+
+
+class Samba:
+    """One smbd and its helpers. The caller serializes `start`, `apply` and `stop`."""
+
+    def __init__(self, configuration: Configuration, cluster_id: bytes) -> None:
+        self._configuration = configuration
+        self._sid = "S-1-5-21-{}-{}-{}".format(*struct.unpack_from("<3I", cluster_id))
+        self._process: trio.Process | None = None
+        self._table = Table()
+
+    @property
+    def running(self) -> bool:
+        """Whether Samba was started and has not exited."""
+        return self._process is not None and self._process.poll() is None
+
+    async def start(self, table: Table, device: int) -> None:
+        """Start Samba, and return when it accepts connections. Raises SambaError, OSError.
+
+        `device` is the FUSE connection of the mount, which the watchdog keeps open.
+        """
+        configuration = self._configuration
+        await self.stop()
+        self._check_port()
+        configuration.create()
+        configuration.write(table)
+        self._table = table
+        await self._run("net", "setlocalsid", self._sid)  # users keep their SIDs at a failover
+        command = [
+            sys.executable, "-I", "-S", watchdog.__file__, str(device), SMBD, "--foreground",
+            "--no-process-group", "--debug-stdout", f"--configfile={configuration.file}",
+        ]  # fmt: skip
+        self._process = await trio.lowlevel.open_process(
+            command, stdin=subprocess.PIPE, env=configuration.environment(), cwd="/",
+            pass_fds=[device], start_new_session=True,
+        )  # fmt: skip
+        host = configuration.host or "127.0.0.1"
+        with trio.move_on_after(START_S):
+            while self.running:
+                with contextlib.suppress(OSError):
+                    async with await trio.open_tcp_stream(host, configuration.port):
+                        return
+                await trio.sleep(0.1)
+        await self.stop()
+        raise SambaError("smbd did not start; see its messages in the gateway's output")
+
+    async def stop(self) -> None:
+        """Kill all of Samba's processes, even if the caller is cancelled."""
+        process, self._process = self._process, None
+        if process is not None:
+            assert process.stdin is not None
+            with trio.move_on_after(STOP_S, shield=True):
+                await process.stdin.aclose()
+                await process.wait()
+
+    async def apply(self, table: Table) -> None:
+        """Serve a new table, and disconnect the clients of changed or removed shares and users."""
+        if table == self._table:
+            return
+        self._configuration.write(table)
+        await self._run("smbcontrol", "smbd", "reload-config")
+        if uids := {user.uid for user in set(self._table.users) - set(table.users)}:
+            _terminate([row for row in await self._sessions() if row.uid in uids])
+        if names := {share_key(share.name) for share in set(self._table.shares) - set(table.shares)}:
+            trees = await self._status("--shares", "tcons")
+            _terminate([row for row in trees if share_key(row.service) in names])
+        self._table = table
+
+    async def disconnect(self, peers: Collection[tuple[str, int]]) -> None:
+        """End the connections from these IPv4 addresses and ports, which releases their locks."""
+        if names := {f"ipv4:{host}:{port}" for host, port in peers}:
+            _terminate([row for row in await self._sessions() if row.hostname in names])
+
+    def _check_port(self) -> None:
+        """Refuse a port that is in use: smbd sets SO_REUSEPORT, so two instances would share it."""
+        host, port = self._configuration.host, self._configuration.port
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        try:
+            socket.create_server((host, port), family=family).close()
+        except OSError as error:
+            raise SambaError(
+                f"cannot listen for SMB at {host}:{port}: {os.strerror(error.errno or 0)}; stop "
+                "any other SMB server ('systemctl mask --now smbd') or choose another address"
+            ) from None
+
+    async def _sessions(self) -> list[_Row]:
+        return await self._status("--processes", "sessions")
+
+    async def _status(self, option: str, section: str) -> list[_Row]:
+        output = await self._run("smbstatus", "--json", "--numeric", option)
+        try:
+            rows = msgspec.json.decode(output).get(section, {})
+            return list(msgspec.convert(rows, dict[str, _Row]).values())
+        except msgspec.MsgspecError as error:
+            raise SambaError(f"cannot read the output of smbstatus: {error}") from None
+
+    async def _run(self, program: str, *arguments: str) -> bytes:
+        configuration = self._configuration
+        with trio.move_on_after(TOOL_S):
+            result = await trio.run_process(
+                [program, f"--configfile={configuration.file}", *arguments], check=False, cwd="/",
+                env=configuration.environment(), capture_stdout=True, capture_stderr=True,
+            )  # fmt: skip
+            if result.returncode:
+                message = " ".join(result.stderr.decode(errors="replace").split())
+                raise SambaError(f"{program} exited with status {result.returncode}: {message}")
+            return result.stdout
+        raise SambaError(f"{program} did not finish within {TOOL_S:.0f} s")
+
+
+def _terminate(rows: list[_Row]) -> None:
+    for pid in {int(row.server_id.pid) for row in rows}:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGTERM)

@@ -1,0 +1,195 @@
+"""The SMB service of a gateway: a FUSE mount, Samba on top of it, and the loops that steer Samba.
+
+One loop polls the cluster, and another makes Samba match the last answer. They are separate so that
+Samba is restarted, and the SMB-only shares are withdrawn, while the cluster is unreachable.
+
+This process serves the mount, so it must never access a path inside it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import math
+import stat
+from collections.abc import Awaitable, Callable
+from functools import partial
+from ipaddress import ip_address
+
+import trio
+
+from cfs.core.api.cluster import ClusterMap
+from cfs.core.api.gateways import ServiceReport
+from cfs.core.api.smb import LEASE_S, POLL_S, Poll, PollReply, Table
+from cfs.core.errors import CfsError, FsError
+from cfs.core.ids import ROOT_INO
+from cfs.fs.client.files import Files
+from cfs.fs.gateway.fuse.attachment import MountOptions, detach
+from cfs.fs.gateway.fuse.kernel.mount import serve_mount
+from cfs.fs.gateway.fuse.kernel.mountpoint import Mountpoint, attach
+from cfs.fs.gateway.fuse.mount_table import stack
+from cfs.fs.gateway.smb.configuration import Configuration
+from cfs.fs.gateway.smb.previous_versions import names_by_time
+from cfs.fs.gateway.smb.samba import Samba, SambaError
+from cfs.net.log import LOG
+from cfs.net.periodic import run_periodically
+from cfs.net.tasks import open_tasks
+
+SUPERVISE_S = 0.25
+RESTART_S = 2.0
+WITHDRAW_S = 2.0
+"""The time reserved at the end of the lease for disconnecting the clients of SMB-only shares."""
+PATH_CHECK_S = 2.0
+"""The time that one poll may spend on share paths, so that a slow shard cannot end the lease."""
+
+
+class SmbService:
+    """Serves the cluster's SMB shares; a `cfs.fs.gateway.service.Service`."""
+
+    def __init__(
+        self, *, files: Files, configuration: Configuration, cluster: ClusterMap,
+        poll: Callable[[Poll], Awaitable[PollReply]],
+    ) -> None:  # fmt: skip
+        """Prepare the service; it needs `files` for itself, and closes it at the end."""
+        self.last_error = ""
+        self._files = files
+        self._configuration = configuration
+        self._options = MountOptions(name=f"cfs:{cluster.name}", signals=False)
+        self._call = poll
+        self._samba = Samba(configuration, cluster.cluster_id)
+        self._table, self._digest = Table(), b""
+        self._usable: dict[str, bool] = {}
+        """Whether each share's path was a directory when it was last checked."""
+        self._addresses: set[str] = set()
+        self._stranded: set[tuple[str, int]] = set()
+        """The peers of connections to a service address that has moved away."""
+        self._leased_until = -math.inf
+        self._holding = False
+        """Whether Samba may be serving the SMB-only shares."""
+        files.name_snapshots(names_by_time)
+
+    async def run(
+        self, stopped: trio.Event, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Serve until `stopped`, then stop Samba, store all changes and unmount."""
+        await self._poll()
+        mounted = await trio.to_thread.run_sync(self._mount)
+        try:
+            async with open_tasks() as tasks:
+                await tasks.start(self._serve_mount, mounted)
+                await self._serve_samba(mounted.device, stopped, task_status.started)
+                tasks.cancel_scope.cancel()
+        finally:
+            with contextlib.suppress(OSError):
+                self._configuration.remove()
+                self._configuration.mountpoint.rmdir()
+                self._configuration.runtime.rmdir()
+
+    def report(self) -> ServiceReport:
+        """Return the listen address, the connected clients and Samba's last error."""
+        host, port = self._configuration.host, self._configuration.port
+        clients = tuple(sorted({address for address, _ in self._peers(host)}))
+        return ServiceReport(
+            protocol="smb", listen=f"{host}:{port}", clients=clients, error=self.last_error
+        )
+
+    async def address_gained(self, address: str) -> None:
+        """Note a service address, on which Samba's wildcard socket already accepts connections."""
+        self._addresses.add(address)
+
+    async def address_lost(self, address: str) -> None:
+        """Have the connections to a service address closed, so that their locks are released."""
+        self._addresses.discard(address)
+        self._stranded |= self._peers(address)
+
+    def _peers(self, host: str) -> set[tuple[str, int]]:
+        PEERS
+
+    def _mount(self) -> Mountpoint:
+        point = self._configuration.mountpoint
+        for _ in stack(str(point)):  # left by a gateway that was killed
+            detach(str(point), lazily=True)
+        point.mkdir(parents=True, exist_ok=True)
+        point.chmod(0)  # if it is ever unmounted, users must not reach the local disk
+        return attach(str(point), self._options)
+
+    async def _serve_mount(self, mounted: Mountpoint, *, task_status: trio.TaskStatus[None]) -> None:
+        await serve_mount(
+            self._files, mounted.path, options=self._options, attached=mounted,
+            task_status=task_status,
+        )  # fmt: skip
+        await trio.lowlevel.checkpoint()
+        raise SambaError(f"{mounted.path} was unmounted under Samba; start the gateway again")
+
+    async def _serve_samba(
+        self, device: int, stopped: trio.Event, started: Callable[[], None]
+    ) -> None:
+        poll = partial(run_periodically, self._poll, POLL_S, failure_event="smb_poll_failed")
+        supervise = partial(
+            run_periodically, partial(self._supervise, device), SUPERVISE_S, retry_s=RESTART_S,
+            failure_event="samba_failed", tolerate=(CfsError, OSError), worker=self,
+        )  # fmt: skip
+        try:
+            await self._supervise(device)
+            started()
+            async with open_tasks() as tasks:
+                tasks.start_soon(poll)
+                tasks.start_soon(supervise)
+                await stopped.wait()
+                tasks.cancel_scope.cancel()
+        finally:
+            await self._samba.stop()
+
+    async def _poll(self) -> None:
+        sent = trio.current_time()
+        address = min((int(ip_address(one)) for one in self._addresses), default=None)
+        holding = self._holding or sent < self._leased_until
+        reply = await self._call(Poll(digest=self._digest, holding=holding, address=address))
+        self._leased_until = sent + LEASE_S - WITHDRAW_S if reply.leased else -math.inf
+        if reply.table is not None:
+            self._table, self._digest = reply.table, reply.digest
+        paths = {share.path for share in self._table.shares}
+        self._usable = {path: self._usable[path] for path in paths & self._usable.keys()}
+        with trio.move_on_after(PATH_CHECK_S):
+            for path in paths:
+                usable = await self._is_directory(path)
+                if not usable and self._usable.get(path, True):
+                    LOG.warning("smb_share_path_not_a_directory", path=path)
+                self._usable[path] = usable
+
+    async def _is_directory(self, path: str) -> bool:
+        """Check a path without following links, which Samba would follow out of the mount."""
+        ino: int = ROOT_INO
+        for name in filter(None, path.encode().split(b"/")):
+            try:
+                attr = await self._files.lookup(ino, name)
+            except FsError as error:
+                if error.errno in (errno.ETIMEDOUT, errno.EIO):
+                    raise
+                return False
+            if not stat.S_ISDIR(attr.mode):
+                return False
+            ino = attr.ino
+        return True
+
+    async def _supervise(self, device: int) -> None:
+        leased = trio.current_time() < self._leased_until
+        self._holding |= leased
+        shares = tuple(
+            share
+            for share in self._table.shares
+            if self._usable.get(share.path) and (leased or not share.smb_only)
+        )
+        table = Table(shares=shares, users=self._table.users)
+        stranded, self._stranded = self._stranded, set()
+        if self._samba.running:
+            try:
+                await self._samba.apply(table)
+                await self._samba.disconnect(stranded)
+            except (CfsError, OSError):
+                await self._samba.stop()  # it may still be serving a removed share or user
+                raise
+        else:
+            await self._samba.start(table, device)
+            LOG.info("samba_started", configuration=str(self._configuration.file))
+        self._holding = leased

@@ -1,0 +1,58 @@
+"""Assembles the SMB service of a gateway."""
+
+from __future__ import annotations
+
+from ipaddress import ip_address
+
+import trio
+
+from cfs.core import levels
+from cfs.core.api import smb
+from cfs.core.api.cluster import Role
+from cfs.core.errors import Refused
+from cfs.fs.gateway.smb.configuration import Configuration, runtime_directory
+from cfs.fs.gateway.smb.samba import check_machine
+from cfs.fs.gateway.smb.service import SmbService
+from cfs.fs.node.client_node import ClientNode
+from cfs.fs.node.quantity import ConfigurationError, parse_address
+
+POLL_TIMEOUT_S = 20.0
+ATTEMPT_S = 2.0
+"""Short enough to find a new root leader before the lease on the SMB-only shares ends."""
+
+
+class SmbBuilder:
+    """Checks `--smb` and the machine at once, and builds the service when the node has started."""
+
+    def __init__(self, listen: str) -> None:
+        host, self._port = parse_address(listen)
+        try:
+            address = ip_address(host or "::")
+        except ValueError:
+            raise ConfigurationError(
+                f"--smb {listen}: {host} is not an IP address; write :445 or 192.0.2.1:445"
+            ) from None
+        self._host = "" if address.is_unspecified else str(address)
+        check_machine()
+
+    async def __call__(self, node: ClientNode, nursery: trio.Nursery) -> SmbService:
+        """Build the service on a client of its own. Raises Refused."""
+        process = node.process
+        levels.require(smb.LEVEL, process.view.map.level, "SMB")
+        if process.member.role != Role.GATEWAY:
+            raise Refused(
+                f"{process.directory} belongs to a {process.member.role}: only gateways may read "
+                "the SMB password hashes; join with the role gateway"
+            )
+
+        async def poll(request: smb.Poll) -> smb.PollReply:
+            reply: smb.PollReply = await process.leader.call(
+                "root.smb", request, timeout_s=POLL_TIMEOUT_S, attempt_s=ATTEMPT_S
+            )
+            return reply
+
+        configuration = Configuration(runtime_directory(process.directory), self._host, self._port)
+        files = await node.add_client(nursery)
+        return SmbService(
+            files=files, configuration=configuration, cluster=process.view.map, poll=poll
+        )

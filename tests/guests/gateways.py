@@ -1,0 +1,155 @@
+"""A cluster with gateways and a kernel client, each machine on its own network stack.
+
+    192.0.2.1     one metadata node, one storage node and a mount
+    192.0.2.2, 3  gateways, which share the service address 192.0.2.100
+    192.0.2.9     the guest, with /data at /mnt/nfs and, as each user, at /mnt/smb-USER
+"""
+
+import contextlib
+import functools
+import json
+import shutil
+import sys
+from pathlib import Path
+
+import boto3
+from botocore.config import Config
+
+from tests.guests.kernel import KernelGuest
+from tests.guests.network import SUBNET, Host, address_of, kill
+from tests.system.cluster import Cluster, make_accessible, until
+from tests.system.samba import PASSWORD, USERS, remove_runtime
+
+CFS = (sys.executable, "-m", "cfs.cli.main")
+SERVICE = address_of(100)
+PORTS = {"nfs": 2049, "smb": 445, "s3": 9000}
+CIFS_OPTIONS = "vers=3.1.1,seal,hard,echo_interval=5,mfsymlinks"
+"""The options that docs/smb.md recommends."""
+_SERVE = {"nfs": "--nfs", "smb": "--smb=:445", "s3": "--s3=:9000"}
+
+
+class Gateway:
+    """A machine that runs `cfs serve gateway`."""
+
+    def __init__(self, host, directory, protocols):
+        self.host, self._directory, self._protocols = host, directory, protocols
+        self.log = directory / "output.log"
+        self.start()
+
+    def start(self):
+        self.host.ip("link set eth0 up")
+        options = [_SERVE[protocol] for protocol in self._protocols]
+        self.process = self.host.start(
+            *CFS, "serve", "gateway", "--dir", self._directory, *options, log=self.log
+        )
+
+        def listening():
+            assert self.process.poll() is None, self.log.read_text()
+            return all(self.host.listens(PORTS[protocol]) for protocol in self._protocols)
+
+        until(listening, seconds=120, what=self.log.read_text)
+
+    def serves(self):
+        return self.process.poll() is None and f"{SERVICE}/" in self.host.ip("address show")
+
+    def kill(self):
+        kill(self.process)
+
+    def cut_power(self):
+        """End the gateway without a packet that would tell its clients."""
+        self.host.ip("link set eth0 down")
+        self.kill()
+
+    def stop(self):
+        self.process.terminate()
+        assert self.process.wait(120) == 0, self.log.read_text()
+
+
+class Rig:
+    """Starts everything below `base`, and ends it when `stack` closes."""
+
+    def __init__(self, stack: contextlib.ExitStack, base: Path, protocols=tuple(PORTS), gateways=2):
+        self.base, self.protocols = base, protocols
+        self.hub = Host(stack, 1)
+        self.cluster = Cluster(base / "state", base / "mnt", functools.partial(self.hub.run, *CFS))
+        stack.callback(shutil.rmtree, self.cluster.state, ignore_errors=True)
+        stack.callback(self.cluster.down)
+        self._start_cluster()
+        self.data = self.cluster.mount / "data"
+        self.data.mkdir()
+        self.data.chmod(0o777)
+        make_accessible(self.cluster.mount)
+        self._configure()
+        self.gateways = []
+        for number in range(2, 2 + gateways):
+            directory = self.cluster.join(f"gateway{number}", role="gateway")
+            stack.callback(remove_runtime, directory)
+            self.gateways.append(Gateway(Host(stack, number, self.hub), directory, protocols))
+        self.guest = KernelGuest(self.hub, base / "guest", 9)
+        self.mount_in_guest()
+
+    def admin(self, *args, **options):
+        return self.cluster.cfs(*args, "--dir", self.cluster.state / "admin", **options).stdout
+
+    def serving(self):
+        """Wait until a gateway has the service address, and return it."""
+        return until(
+            lambda: next((gateway for gateway in self.gateways if gateway.serves()), None),
+            seconds=60, what=f"a gateway serves {SERVICE}",
+        )  # fmt: skip
+
+    def mount_in_guest(self):
+        self.serving()
+        if "nfs" in self.protocols:
+            self.guest.run(f"mount --mkdir -t nfs {SERVICE}:/data /mnt/nfs")
+        if "smb" in self.protocols:
+            for user in USERS:
+                self.mount_smb("data", f"/mnt/smb-{user}", user)
+
+    def mount_smb(self, share, point, user, *more, check=True):
+        options = [f"user={user},password={PASSWORD},uid={USERS[user]}", CIFS_OPTIONS, *more]
+        command = f"mount --mkdir -t cifs -o {','.join(options)} //{SERVICE}/{share} {point}"
+        return self.guest.run(command, check=check)
+
+    def s3(self, operation, **parameters):
+        """Call an S3 operation on the bucket `data`, as ann."""
+        return self.hub.call(getattr(self._s3_client, operation), Bucket="data", **parameters)
+
+    @functools.cached_property
+    def _s3_client(self):
+        key = json.loads(self.admin("s3", "key", "create", "--user", USERS["ann"], "--json"))
+        return boto3.client(
+            "s3", endpoint_url=f"http://{SERVICE}:{PORTS['s3']}", region_name="us-east-1",
+            aws_access_key_id=key["access"], aws_secret_access_key=key["secret"],
+            config=Config(proxies={}),
+        )  # fmt: skip
+
+    def _start_cluster(self):
+        state, host = self.cluster.state, self.hub.address
+        self.cluster.cfs(
+            "cluster", "init", "--dir", state / "meta1", "--admin", state / "admin", "--node",
+            "meta1", "--host", host, "--port", 7101, "--profile", "1+0", "--shards", 2,
+            "--groups", 16,
+        )  # fmt: skip
+        self.hub.start(*CFS, "serve", "meta", "--dir", state / "meta1", log=self.base / "meta.log")
+        until(lambda: self.hub.listens(7101), seconds=120, what="the metadata node listens")
+        self.cluster.cfs(
+            "node", "join", "--token", self.admin("node", "token", "--role", "storage").strip(),
+            "--dir", state / "storage1", "--name", "storage1", "--host", host, "--port", 7102,
+        )  # fmt: skip
+        log = self.base / "storage.log"
+        self.hub.start(*CFS, "serve", "storage", "--dir", state / "storage1", log=log)
+        self.cluster.second_mount(self.cluster.mount)
+        self.cluster.settle()
+        self.admin("admin", "upgrade", "finish")
+
+    def _configure(self):
+        self.admin("gateway", "address", "add", SERVICE)
+        if "nfs" in self.protocols:
+            self.admin("nfs", "export", "add", self.data, "--to", SUBNET)
+        if "smb" in self.protocols:
+            self.admin("smb", "share", "add", "data", self.data)
+            for user, uid in USERS.items():
+                self.admin(
+                    "smb", "user", "add", user, "--user", uid, "--password-stdin", input=PASSWORD
+                )

@@ -1,0 +1,83 @@
+"""smbtorture gives the same results on a CFS share as on the same share of a local file system."""
+
+import contextlib
+import os
+import re
+import tempfile
+from pathlib import Path
+
+import pytest
+import trio
+
+from cfs.core.api.smb import Share, Table, User
+from cfs.fs.gateway.smb.configuration import Configuration
+from cfs.fs.gateway.smb.passwords import nt_hash
+from cfs.fs.gateway.smb.samba import Samba
+from tests.guests.gateways import SERVICE, Rig
+from tests.system.cluster import until
+from tests.system.samba import PASSWORD, USERS, smbclient
+
+pytestmark = pytest.mark.acceptance
+PROGRAMS = ("smbd", "smbtorture", "smbclient")
+SUITES = {
+    "shared": (
+        "connect", "read", "rw", "lock", "rename", "create", "acls", "streams", "getinfo",
+        "setinfo", "sharemode", "delete-on-close-perms", "compound", "fileid", "timestamps",
+        "dosmode", "mkdir", "ioctl", "dir",
+    ),
+    "smb-only": ("lease", "durable-open", "durable-v2-open"),
+}  # fmt: skip
+DIFFERENCES = {}
+"""The tests of each suite that may fail on CFS alone; docs/smb.md explains each."""
+_RESULT = re.compile(r"^(success|failure|error|skip): (.+?)(?: \[)?$", re.MULTILINE)
+
+
+@pytest.fixture(scope="module")
+def rig(tmp_path_factory):
+    with contextlib.ExitStack() as stack:
+        yield Rig(stack, tmp_path_factory.mktemp("rig"), ("smb",), gateways=1)
+
+
+@pytest.mark.parametrize(("kind", "suite"), [(k, s) for k in SUITES for s in SUITES[k]])
+def test_results_equal_those_on_a_local_file_system(rig, kind, suite):
+    directory = Path(tempfile.mkdtemp(dir=rig.data))
+    os.chown(directory, USERS["ann"], USERS["ann"])
+    share = Share(name=directory.name, path="/", smb_only=kind == "smb-only")
+    rig.admin("smb", "share", "add", share.name, directory, *["--smb-only"] * share.smb_only)
+    local = rig.hub.call(trio.run, _torture_locally, rig, share, suite)
+    output = _torture(rig, SERVICE, share, suite)
+    expected, actual = ({n: result for result, n in _RESULT.findall(o)} for o in (local, output))
+    passed = [name for name, result in expected.items() if result == "success"]
+    print(f"smb2.{suite}: {len(passed)} of {len(expected)} pass on the local file system")
+    assert passed, local
+    different = {name for name in expected | actual if expected.get(name) != actual.get(name)}
+    assert different <= DIFFERENCES.get(suite, set()), f"{different}; see {rig.base}/{suite}-*"
+
+
+async def _torture_locally(rig, share, suite):
+    configuration = Configuration(rig.base / share.name, rig.hub.address, 445)
+    configuration.mountpoint.mkdir(0o700, parents=True)
+    uid = USERS["ann"]
+    os.chown(configuration.mountpoint, uid, uid)
+    user = User(name="ann", uid=uid, gid=uid, nt_hash=nt_hash(PASSWORD))
+    samba = Samba(configuration, bytes(range(16)))
+    with tempfile.TemporaryFile() as no_device:
+        await samba.start(Table(shares=(share,), users=(user,)), no_device.fileno())
+    try:
+        return _torture(rig, rig.hub.address, share, suite)
+    finally:
+        await samba.stop()
+
+
+def _torture(rig, address, share, suite):
+    until(
+        lambda: not rig.hub.call(smbclient, address, 445, share.name, "ls", check=False).returncode,
+        seconds=60, what="the share is served",
+    )  # fmt: skip
+    output = rig.hub.run(
+        "smbtorture", "--configfile=/dev/null", "--use-kerberos=off", f"--user=ann%{PASSWORD}",
+        "--seed=1", "--target=samba3", f"//{address}/{share.name}", f"smb2.{suite}",
+        cwd=rig.base, check=False, timeout=1800, errors="replace",
+    ).stdout  # fmt: skip
+    (rig.base / f"{suite}-{address}.log").write_text(output)
+    return output
