@@ -1,8 +1,9 @@
-"""The one loop behind all periodic background work.
+"""The loop that runs periodic background workers.
 
 A worker supplies a single step. This module supplies the pause between steps and the handling of
 failures, so that no worker swallows an error or floods the log with the same one. Long work that
 needs progress and must survive a leader change is a job instead (`cfs.fs.root.jobs`).
+Protocol timers (Raft ticks, heartbeats, lease renewals) and event-driven tasks keep their own time.
 """
 
 from __future__ import annotations
@@ -27,13 +28,15 @@ class Reporting(Protocol):
 
 async def run_periodically(
     step: Callable[[], Awaitable[object]], interval_s: float | Callable[[], float], *,
-    failure_event: str, wait_first: bool = False, retry_s: float | None = None,
+    failure_event: str = "", wait_first: bool = False, retry_s: float | None = None,
     tolerate: tuple[type[Exception], ...] = (CfsError,), worker: Reporting | None = None,
+    **log_fields: object,
 ) -> NoReturn:  # fmt: skip
     """Run `step` until cancelled, with a pause of `interval_s` after each run.
 
     An error listed in `tolerate` is logged as `failure_event` and kept in `worker.last_error` until
-    a step succeeds; `retry_s` then replaces the interval. Any other error ends the loop.
+    a step succeeds; `retry_s` then replaces the interval. Any other error ends the loop, as does
+    every error of a step that names no `failure_event` because it handles its own failures.
     """
     interval = interval_s if callable(interval_s) else lambda: interval_s
     logged, logged_at = "", 0.0
@@ -43,10 +46,12 @@ async def run_periodically(
         try:
             await step()
         except tolerate as error:
+            if not failure_event:
+                raise
             failure = str(error) or type(error).__name__
             if failure != logged or trio.current_time() >= logged_at + REPEAT_LOG_S:
                 log = LOG.info if isinstance(error, Retryable) else LOG.warning
-                log(failure_event, error=failure)
+                log(failure_event, error=failure, **log_fields)
                 logged, logged_at = failure, trio.current_time()
         else:
             failure = logged = ""

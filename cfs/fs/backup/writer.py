@@ -50,6 +50,7 @@ from cfs.fs.meta.state.group_record import record_hash
 from cfs.fs.meta.state.snapshot import piece_of, read_header, records_of
 from cfs.fs.node.process import Process
 from cfs.fs.root.jobs.pace import Pace
+from cfs.net.periodic import run_periodically
 from cfs.net.pool import Pool
 from cfs.net.tasks import open_tasks, run_all
 
@@ -124,9 +125,9 @@ class Backup:
 
     async def _keep_open(self, streams: dict[int, _Stream]) -> None:
         """Send keep-alives on queued or throttled export streams, until cancelled."""
-        while True:
-            await trio.sleep(KEEP_OPEN_S)
-            await run_all(_Stream.keep_open, list(streams.values()))
+        await run_periodically(
+            lambda: run_all(_Stream.keep_open, list(streams.values())), KEEP_OPEN_S, wait_first=True
+        )
 
     async def _group(self, number: int, streams: dict[int, _Stream]) -> dict[str, Any]:
         """Back up one Raft group, restarting from the beginning if its export stream is lost."""

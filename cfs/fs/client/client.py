@@ -40,6 +40,7 @@ from cfs.fs.client.shards.router import Router, new_session
 from cfs.fs.client.shards.session import CLOSE_TIMEOUT_S, Session
 from cfs.fs.data.waits import Waits
 from cfs.net.log import LOG
+from cfs.net.periodic import run_periodically
 from cfs.net.ports import EagerCalls, WallClock
 from cfs.net.tasks import try_start
 
@@ -152,9 +153,10 @@ class Client:
         nursery.start_soon(self.access_times.run)
 
     async def _trim_cache(self) -> None:
-        while True:
-            await trio.sleep(CACHE_TRIM_S)
+        async def step() -> None:
             self.cache.trim()
+
+        await run_periodically(step, CACHE_TRIM_S, wait_first=True)
 
     async def close(self, *, timeout_s: float | None = None) -> None:
         """Commit all changes and end the session. The nursery may be cancelled afterwards.

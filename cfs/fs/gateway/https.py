@@ -13,9 +13,10 @@ import structlog
 import trio
 
 from cfs.core.api.root import MakeWebCertificate, WebCertificate
-from cfs.core.errors import CfsError, Malformed
+from cfs.core.errors import Malformed
 from cfs.net.certificates import make_request, new_key
 from cfs.net.identity import load_certificate
+from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
 
 _LOG = structlog.get_logger()
@@ -98,14 +99,15 @@ class ClusterCertificate:
         """Obtain a certificate and keep renewing it. Raises only if the first request fails."""
         await self._renew()
         task_status.started()
-        while True:
-            await trio.sleep(POLL_S)
+
+        async def step() -> None:
             if self._now_s() < self._renew_at_s and self._issuer == self._authority():
-                continue
-            try:
-                await self._renew()
-            except CfsError as error:
-                _LOG.warning("web_certificate_not_renewed", error=str(error))
+                return
+            await self._renew()
+
+        await run_periodically(
+            step, POLL_S, wait_first=True, failure_event="web_certificate_not_renewed"
+        )
 
     def _now_s(self) -> float:
         return self._clock.time_ns() / 1e9

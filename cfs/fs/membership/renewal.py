@@ -20,6 +20,7 @@ from cfs.fs.membership.view import ClusterView
 from cfs.net.certificates import make_request, new_key
 from cfs.net.identity import Identity
 from cfs.net.log import LOG
+from cfs.net.periodic import run_periodically
 from cfs.net.ports import Threads, WallClock
 
 POLL_S = 2.0
@@ -66,17 +67,17 @@ class Renewal:
         identity = await self._threads.run(self._home.identity)
         member = await self._threads.run(self._home.membership)
         task_status.started()
-        while True:
-            pause_s = POLL_S
-            try:
-                if member.authority < self._view.map.authority or await self._due(identity):
-                    member, identity = await self._renew(member)
-                    self._reload(identity)
-                    LOG.info("certificate_renewed", serial=f"{identity.subject.serial:x}")
-            except CfsError as error:
-                LOG.warning("certificate_not_renewed", error=str(error))
-                pause_s = RETRY_S
-            await trio.sleep(pause_s)
+
+        async def step() -> None:
+            nonlocal member, identity
+            if member.authority < self._view.map.authority or await self._due(identity):
+                member, identity = await self._renew(member)
+                self._reload(identity)
+                LOG.info("certificate_renewed", serial=f"{identity.subject.serial:x}")
+
+        await run_periodically(
+            step, POLL_S, retry_s=RETRY_S, failure_event="certificate_not_renewed"
+        )
 
     async def _due(self, identity: Identity) -> bool:
         """Return whether half of the certificate's lifetime has passed on the cluster's clock."""

@@ -18,6 +18,7 @@ from cfs.core.api.cluster import ClusterMap, Node, Role
 from cfs.core.errors import CfsError, DeadlineExceeded, Unavailable
 from cfs.fs.membership import reach
 from cfs.net.log import LOG
+from cfs.net.periodic import run_periodically
 from cfs.net.ports import Calls, Threads
 
 CALL_TIMEOUT_S = 2.0
@@ -163,10 +164,11 @@ class ClusterView:
             await self._follow()
 
     async def _probe_peers(self) -> None:
-        while True:
-            await trio.sleep(reach.PERIOD_S)
+        async def step() -> None:
             if self._calls is not None:
                 await self._reach.poll(self._map.nodes, self._calls, self._map.epoch)
+
+        await run_periodically(step, reach.PERIOD_S, wait_first=True)
 
     async def _follow(self) -> None:
         self._saved_epoch = 0  # rewrite the initial map, because the file may be corrupt or missing

@@ -9,7 +9,6 @@ from __future__ import annotations
 import errno
 import functools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -47,6 +46,7 @@ from cfs.fs.meta.transactions.coordinator import Transactions
 from cfs.fs.meta.transactions.leaders import CALL_S
 from cfs.fs.meta.transactions.participant import NO_SESSION
 from cfs.net.handlers import Context, Handler
+from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
 from cfs.net.tasks import open_tasks
 
@@ -374,10 +374,12 @@ class MetaService:
 
     async def _sync_level(self, leader: ShardLeader) -> None:
         """Keep a shard at the cluster's feature level."""
-        while True:
-            with suppress(Retryable):  # retried at the next poll
-                await leader.group.raise_level(self._level())
-            await trio.sleep(LEVEL_POLL_S)
+        await run_periodically(
+            lambda: leader.group.raise_level(self._level()),
+            LEVEL_POLL_S,
+            tolerate=(Retryable,),
+            failure_event="shard_level_not_raised",
+        )
 
     async def _snapshot(self, _context: Context, request: RunStage, _payload: Any) -> meta.Empty:
         leader = self.shard_leader(request.shard)

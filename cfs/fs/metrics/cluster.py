@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Iterable
 
 import structlog
-import trio
 
 from cfs.core.api.cluster import Role
 from cfs.core.api.root import Status
@@ -23,6 +22,7 @@ from cfs.fs.metrics.page import Page
 from cfs.fs.root.health.kinds import KINDS, Problem
 from cfs.fs.root.health.replication_lag import Replication
 from cfs.fs.root.server import RootServer
+from cfs.net.periodic import run_periodically
 
 _LOG = structlog.get_logger()
 
@@ -40,11 +40,13 @@ class ClusterMetrics:
 
     async def run(self) -> None:
         """Refresh the status every `POLL_S` while this node is the leader, until cancelled."""
-        while True:
+
+        async def step() -> None:
             self._status = (
                 None if not self._root_server.replica.leads else await self._fetch_status()
             )
-            await trio.sleep(POLL_S)
+
+        await run_periodically(step, POLL_S)
 
     async def _fetch_status(self) -> Status | None:
         root_server = self._root_server

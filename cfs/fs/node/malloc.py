@@ -20,6 +20,7 @@ from typing import NamedTuple
 import trio
 
 from cfs.fs.membership.heartbeat import rss_anon_bytes
+from cfs.net.periodic import run_periodically
 
 _MMAP_THRESHOLD, _TRIM_THRESHOLD, _ARENA_MAX = -3, -1, -8
 """Options of mallopt(3)."""
@@ -63,13 +64,16 @@ async def trim_periodically(memory: Memory, used: Callable[[], int] = rss_anon_b
     garbage collection runs first if memory has grown by more than `GROWN_BYTES`.
     """
     baseline = used()
-    while True:
-        await trio.sleep(TRIM_S)
+
+    async def step() -> None:
+        nonlocal baseline
         grown = used() > baseline + GROWN_BYTES
         if grown:
             gc.collect()
         await trio.to_thread.run_sync(_trim, memory.kept_bytes)
         baseline = used() if grown else min(baseline, used())
+
+    await run_periodically(step, TRIM_S, wait_first=True)
 
 
 def _trim(kept_bytes: int) -> None:

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import trio
-
 from cfs.core.api import root
 from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import CfsError
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.data.uploader import Uploader
 from cfs.fs.node.process import Process
-from cfs.net.log import LOG
+from cfs.net.periodic import run_periodically
 
 POLL_S = 1.0
 """How often a client checks the cluster map for a new key version."""
@@ -34,15 +32,20 @@ class VolumeKeys:
 
     async def follow(self, uploader: Uploader, fetcher: Fetcher) -> None:
         """Switch the uploader and fetcher to each new volume key, until cancelled."""
-        while True:
-            await trio.sleep(POLL_S)
+
+        async def step() -> None:
             version = self._process.view.map.key_version
             if version <= fetcher.cipher.current:
-                continue
-            try:
-                uploader.cipher = fetcher.cipher = await self.cipher()
-            except (CfsError, KeyError) as error:  # the leader may not have the key yet
-                LOG.info("volume_key_again", version=version, error=str(error))
+                return
+            uploader.cipher = fetcher.cipher = await self.cipher()
+
+        await run_periodically(
+            step,
+            POLL_S,
+            wait_first=True,
+            tolerate=(CfsError, KeyError),
+            failure_event="volume_key_again",
+        )
 
     async def _request_keys(self) -> root.GetVolumeKeysReply:
         reply: root.GetVolumeKeysReply = await self._process.leader.call(

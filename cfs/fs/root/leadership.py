@@ -32,6 +32,7 @@ from cfs.fs.root.sites.replication import SiteReplication
 from cfs.fs.root.snapshots import Snapshots
 from cfs.fs.root.upgrade import Upgrade
 from cfs.fs.root.workers import Worker
+from cfs.net.periodic import run_periodically
 from cfs.net.ports import Threads
 
 _LOG = structlog.get_logger()
@@ -154,11 +155,13 @@ class RootLeadership:
 
     async def _watch_nodes(self) -> None:
         self._worker.state = "watching"
-        while True:
+
+        async def step() -> None:
             await self._guarded(self._detect_failures)
             await self._guarded(self._placer.poll)
             await self._guarded(self._scheduler.poll)
-            await trio.sleep(POLL_S)
+
+        await run_periodically(step, POLL_S)
 
     async def _detect_failures(self) -> None:
         domains_needed = self._replica.cluster().profile.total

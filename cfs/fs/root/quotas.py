@@ -19,7 +19,7 @@ import trio
 
 from cfs.core.api.methods import Internal
 from cfs.core.api.quota import UNLIMITED, Domain, QuotaNeed, RequestQuota
-from cfs.core.errors import CfsError, Refused, Retryable, Unavailable
+from cfs.core.errors import Refused, Unavailable
 from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import queries, totals
@@ -32,6 +32,7 @@ from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.segments.sweep import Shards
 from cfs.fs.root.workers import Worker
+from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
 from cfs.net.tasks import run_all
 
@@ -175,15 +176,9 @@ class Quotas:
     async def run(self) -> None:
         """Monitor soft limits until cancelled."""
         self._enforced.clear()
-        while True:
-            try:
-                await self._check_soft_limits()
-                self._worker.last_error = ""
-            except CfsError as error:
-                self._worker.last_error = str(error)
-                if not isinstance(error, Retryable):
-                    _LOG.warning("quotas_failed", error=str(error))
-            await trio.sleep(POLL_S)
+        await run_periodically(
+            self._check_soft_limits, POLL_S, worker=self._worker, failure_event="quotas_failed"
+        )
 
     async def _check_soft_limits(self) -> None:
         active = [r for r in quotas.read_all(self._replica.state) if r.phase == QuotaPhase.ACTIVE]

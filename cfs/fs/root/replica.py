@@ -23,6 +23,7 @@ from cfs.core.root.nodes import degraded_since
 from cfs.core.root.records import ClusterRecord, NodeRecord
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.ports import Group, Host
+from cfs.net.periodic import run_periodically
 
 POLL_S = 0.2
 
@@ -145,9 +146,11 @@ class RootReplica:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep the view in sync with the applied state, until cancelled."""
         task_status.started()
-        while True:
+
+        async def step() -> None:
             self.sync()
-            await trio.sleep(POLL_S)
+
+        await run_periodically(step, POLL_S)
 
     async def until_leader(self) -> int:
         """Wait until this node leads and is ready; return the term."""

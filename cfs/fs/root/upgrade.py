@@ -9,9 +9,6 @@ its directory (`cfs.fs.membership.directory`). A new leader resumes any unfinish
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from contextlib import suppress
-
-import trio
 
 from cfs.core import levels
 from cfs.core.api import admin
@@ -24,6 +21,7 @@ from cfs.fs.root.commands.admin import Table
 from cfs.fs.root.health import kinds
 from cfs.fs.root.health.kinds import Problem
 from cfs.fs.root.replica import RootReplica
+from cfs.net.periodic import run_periodically
 
 POLL_S = 1.0
 HEARTBEAT_AGE_S_MAX = 3.0
@@ -122,12 +120,15 @@ class Upgrade:
 
     async def run(self) -> None:
         """Raise the map's feature level if an earlier leader raised only the root group's."""
-        while True:
+
+        async def step() -> None:
             group = self._replica.group
             if group is not None and records.get_counters(group.state).level < group.level:
-                with suppress(Retryable):  # retried at the next poll
-                    await self._replica.propose(commands.SetLevel(level=group.level))
-            await trio.sleep(POLL_S)
+                await self._replica.propose(commands.SetLevel(level=group.level))
+
+        await run_periodically(
+            step, POLL_S, tolerate=(Retryable,), failure_event="level_not_raised"
+        )
 
     async def _status(self, _request: admin.UpgradeStatus, _by: str) -> UpgradeProgress:
         return self.upgrade_status()

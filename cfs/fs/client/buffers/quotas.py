@@ -44,6 +44,7 @@ from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.shards.router import Router
 from cfs.fs.client.shards.session import Session
 from cfs.net.log import LOG
+from cfs.net.periodic import run_periodically
 from cfs.net.tasks import open_tasks
 
 WINDOW = 4 << 20
@@ -216,8 +217,7 @@ class Quotas:
     # --- releasing reservations
 
     async def _run(self) -> None:
-        while True:
-            await trio.sleep(POLL_S)
+        async def step() -> None:
             async with open_tasks() as nursery:
                 for file, reservation in list(self._charged.items()):
                     if self._has_ended(reservation):
@@ -225,6 +225,8 @@ class Quotas:
                     elif self._is_idle(reservation):
                         del self._charged[file]
                         nursery.start_soon(self._release, file)
+
+        await run_periodically(step, POLL_S, wait_first=True)
 
     def _has_ended(self, reservation: _Reservation) -> bool:
         file = reservation.file

@@ -15,6 +15,7 @@ from cfs.core.ids import Ino, ShardId, group_of, shard_of
 from cfs.fs.client.inodes.inode import Inode, Inodes
 from cfs.fs.client.shards.router import Router
 from cfs.net.log import LOG
+from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
 
 SEND_INTERVAL_S = 10.0
@@ -49,9 +50,11 @@ class AccessTimes:
 
     async def run(self) -> None:
         """Send the pending access times periodically, until cancelled."""
-        while True:
-            await trio.sleep(SEND_INTERVAL_S)
-            await self.send(trio.current_time() + SEND_INTERVAL_S)
+        await run_periodically(
+            lambda: self.send(trio.current_time() + SEND_INTERVAL_S),
+            SEND_INTERVAL_S,
+            wait_first=True,
+        )
 
     async def send(self, deadline: float) -> None:
         """Send the pending access times, except for inodes with queued operations."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from typing import Any
 
 import structlog
@@ -27,6 +27,7 @@ from cfs.core.meta.results import Failed
 from cfs.core.raft.membership import voters_of
 from cfs.core.raft.quorum import Outcome, joint_vote, unanimous
 from cfs.fs.meta.replicas.group import Group
+from cfs.net.periodic import run_periodically
 from cfs.net.tasks import open_tasks
 
 _LOG = structlog.get_logger()
@@ -117,14 +118,22 @@ class Replayer:
             else:
                 self._collected.set()
         seen: set[JournalId] = set()
-        while True:
-            await trio.sleep(POLL_S)
+
+        async def step() -> None:
+            nonlocal seen
             before, seen = seen, {record.journal for record in self._records()}
-            with suppress(Retryable):  # retried at the next poll
-                for session in sorted({old.session for old in before & seen}):
-                    async with self.replayed(session):
-                        pass
-                await self._unblock_abandoned()
+            for session in sorted({old.session for old in before & seen}):
+                async with self.replayed(session):
+                    pass
+            await self._unblock_abandoned()
+
+        await run_periodically(
+            step,
+            POLL_S,
+            wait_first=True,
+            tolerate=(Retryable,),
+            failure_event="journal_replay_failed",
+        )
 
     def _records(self) -> Iterable[JournalRecord]:
         return self._group.journals.by_serial().values()

@@ -8,15 +8,12 @@ collection reports that term or a later one from then on, so no earlier leader f
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from typing import Any
-
-import trio
 
 from cfs.core import levels
 from cfs.core.api.journal import Collect, Collected, JournalRecord, RecordKept, ReplayAll
 from cfs.core.api.meta import Empty
-from cfs.core.errors import CfsError, Unavailable
+from cfs.core.errors import Unavailable
 from cfs.core.ids import GroupId, Ino, group_of, shard_of, shard_of_group
 from cfs.core.meta import journal, read
 from cfs.fs.meta.leases.leases import not_owned
@@ -24,6 +21,7 @@ from cfs.fs.meta.replicas.host import Group, Host
 from cfs.fs.meta.shard.leader import Belongs, ShardLeader
 from cfs.fs.meta.transactions.leaders import CALL_S, Leaders
 from cfs.net.handlers import Context, Handler
+from cfs.net.periodic import run_periodically
 from cfs.net.tasks import run_all
 
 POLL_S = 0.3
@@ -56,14 +54,16 @@ class JournalService:
             await leaders.call(group.group, "meta.replay", request, timeout_s=CALL_S)
             group.end_doubt()
 
-        while True:
-            await trio.sleep(POLL_S)
+        async def step() -> None:
             groups = [g for g in self._host.groups.values() if g.has_journals and not g.paused]
-            with suppress(CfsError):  # retried at the next poll
-                for group in groups:
-                    group.journals.sweep()
-                if caught_up := [g for g in groups if g.doubtful and not g.machine.doubtful]:
-                    await run_all(finish_recovery, caught_up)
+            for group in groups:
+                group.journals.sweep()
+            if caught_up := [g for g in groups if g.doubtful and not g.machine.doubtful]:
+                await run_all(finish_recovery, caught_up)
+
+        await run_periodically(
+            step, POLL_S, wait_first=True, failure_event="journal_recovery_failed"
+        )
 
     def _store(
         self, context: Context, record: JournalRecord, _payload: Any

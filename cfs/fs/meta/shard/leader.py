@@ -53,6 +53,7 @@ from cfs.fs.meta.shard.freezer import Freezer
 from cfs.fs.meta.shard.quota_share import QuotaShares
 from cfs.fs.meta.shard.read_barrier import ReadBarrier
 from cfs.net.accounts import BOUNDS
+from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
 from cfs.net.tasks import try_start
 
@@ -501,8 +502,8 @@ class ShardLeader:
 
     async def _expire_silent(self) -> None:
         """Periodically expire sessions that have been silent for `FORGET_S`."""
-        while True:
-            await trio.sleep(FORGET_S / 4)
+
+        async def step() -> None:
             self.locks.sweep()
             horizon = trio.current_time() - FORGET_S
             active = {s for s, e in self.table.sessions.items() if e.renewed_at > horizon}
@@ -514,6 +515,8 @@ class ShardLeader:
                     await self.recalls.expire(session)
                 except Retryable as error:
                     _LOG.info("session_expire_failed", session=session, error=str(error))
+
+        await run_periodically(step, FORGET_S / 4, wait_first=True)
 
 
 def not_leader(shard: int, group: Group | None) -> NotLeader:

@@ -10,18 +10,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-import structlog
 import trio
 
 from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import EncryptedChunk
-from cfs.core.errors import CfsError
 from cfs.core.ids import ChunkId
 from cfs.core.meta import commands, read, results
 from cfs.fs.meta.shard.leader import ShardLeader
+from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
-
-_LOG = structlog.get_logger()
 
 BATCH_CHUNKS = 1024
 BATCH_BYTES = 3 << 20
@@ -56,17 +53,21 @@ class Packer:
 
     async def run(self, leader: ShardLeader) -> None:
         """Pack inline data for as long as this node leads the shard."""
-        while True:
-            await trio.sleep(PAUSE_S)
-            try:
-                async with self._lock:
-                    while await self._round(leader):
-                        pass
-                self.last_error = ""
-            except CfsError as error:
-                self.last_error = str(error)
-                _LOG.info("pack_failed", shard=leader.shard, error=str(error))
-                await trio.sleep(PAUSE_S)
+
+        async def step() -> None:
+            async with self._lock:
+                while await self._round(leader):
+                    pass
+
+        await run_periodically(
+            step,
+            PAUSE_S,
+            wait_first=True,
+            worker=self,
+            retry_s=2 * PAUSE_S,
+            shard=leader.shard,
+            failure_event="pack_failed",
+        )
 
     async def _round(self, leader: ShardLeader) -> bool:
         """Pack one batch; return whether there may be more."""

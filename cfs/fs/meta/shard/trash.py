@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import structlog
 import trio
 
 from cfs.core.api import meta
@@ -14,9 +13,8 @@ from cfs.core.meta import commands, keys, read, results
 from cfs.core.meta.trash import EMPTIED_MAX, is_due, listing
 from cfs.fs.meta.leases.leases import MARGIN_MS, TERM_MS
 from cfs.fs.meta.shard.leader import ShardLeader
+from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
-
-_LOG = structlog.get_logger()
 
 PAGE_MAX = 1024
 POLL_S = 5.0
@@ -61,13 +59,14 @@ async def set_retention(leader: ShardLeader, command: commands.SetTrash) -> resu
 
 async def expire(leader: ShardLeader, clock: WallClock) -> None:
     """Delete expired trash for as long as this node leads the shard."""
-    while True:
-        try:
-            while before_ns := is_due(leader.group.state, clock.time_ns()):
-                await _empty(leader, commands.EmptyTrash(before_ns=before_ns))
-        except Retryable as error:
-            _LOG.info("trash_failed", shard=leader.shard, error=str(error))
-        await trio.sleep(POLL_S)
+
+    async def step() -> None:
+        while before_ns := is_due(leader.group.state, clock.time_ns()):
+            await _empty(leader, commands.EmptyTrash(before_ns=before_ns))
+
+    await run_periodically(
+        step, POLL_S, shard=leader.shard, tolerate=(Retryable,), failure_event="trash_failed"
+    )
 
 
 async def _empty(leader: ShardLeader, command: commands.EmptyTrash) -> None:

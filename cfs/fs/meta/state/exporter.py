@@ -28,6 +28,7 @@ from cfs.fs.meta.replicas.host import Group, Host
 from cfs.fs.meta.state import recovery_point
 from cfs.fs.meta.state.snapshot import Outgoing
 from cfs.net.handlers import Context, Handler
+from cfs.net.periodic import run_periodically
 
 _LOG = structlog.get_logger()
 
@@ -72,8 +73,7 @@ class Exporter:
                 stream.last = b""  # not requested again by now, so it has arrived
 
     async def _copy_held(self) -> None:
-        while True:
-            await trio.sleep(POLL_S)
+        async def step() -> None:
             for token, stream in list(self._streams.items()):
                 if stream.began_at > trio.current_time() - HELD_S:
                     continue
@@ -83,6 +83,8 @@ class Exporter:
                     _LOG.warning("export_ended", group=stream.group, error=str(error))
                     if token in self._streams:
                         self._close(token)
+
+        await run_periodically(step, POLL_S, wait_first=True)
 
     async def _copy(self, stream: _Stream) -> None:
         """Spool the rest of a stream to release its view, at a duty cycle of at most half."""

@@ -43,6 +43,7 @@ from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.fs.meta.transactions import participant
 from cfs.fs.meta.transactions.leaders import Leaders
 from cfs.fs.meta.transactions.plan import NOREPLACE, Plan, home_of_directory, plan
+from cfs.net.periodic import run_periodically
 
 _LOG = structlog.get_logger()
 
@@ -233,8 +234,9 @@ class Transactions:
     async def recover(self, leader: ShardLeader) -> None:
         """Periodically resolve transactions that their coordinator abandoned."""
         seen: set[bytes] = set()
-        while True:
-            await trio.sleep(RESOLVE_AFTER_S)
+
+        async def step() -> None:
+            nonlocal seen
             still: set[bytes] = set()
             for open_ in read.open_transactions(leader.group.state):
                 if open_.txid in leader.driving:
@@ -248,6 +250,8 @@ class Transactions:
                     _LOG.info("transaction_recover_failed", error=str(error))
                     still.add(open_.txid)
             seen = still
+
+        await run_periodically(step, RESOLVE_AFTER_S, wait_first=True)
 
     async def _recover_one(self, leader: ShardLeader, open_: read.OpenTransaction) -> None:
         if open_.coordinator != leader.shard:

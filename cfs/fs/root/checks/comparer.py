@@ -11,18 +11,13 @@ recorded.
 
 from __future__ import annotations
 
-import structlog
-import trio
-
-from cfs.core.errors import CfsError, Retryable
 from cfs.core.root import commands
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.checks.replicas import Replicas
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.workers import Worker
+from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
-
-_LOG = structlog.get_logger()
 
 PASS_S = 3600.0
 FIRST_S = 300.0
@@ -49,19 +44,23 @@ class Comparer:
         """Compare replicas periodically until cancelled."""
         self._last_slot = None
         pause_s = min(FIRST_S, self._slice_s())
-        while True:
-            self._worker.state = "idle"
-            await trio.sleep(pause_s)
+
+        async def step() -> None:
+            nonlocal pause_s
             pause_s = min(PASS_S, self._slice_s())
             self._worker.state = "comparing"
             try:
                 await self.poll()
-                self._worker.last_error = ""
-            except CfsError as error:
-                self._worker.last_error = str(error)
-                if not isinstance(error, Retryable):
-                    _LOG.warning("comparing_failed", error=str(error))
-            self._worker.progress = ""
+            finally:
+                self._worker.state, self._worker.progress = "idle", ""
+
+        await run_periodically(
+            step,
+            lambda: pause_s,
+            wait_first=True,
+            worker=self._worker,
+            failure_event="comparing_failed",
+        )
 
     async def poll(self) -> None:
         """Compare all groups once, including the on-disk state of those that are due."""

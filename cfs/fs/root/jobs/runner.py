@@ -23,6 +23,7 @@ from cfs.fs.root.jobs.jobs import JobContext, JobKind
 from cfs.fs.root.jobs.pace import Pace
 from cfs.fs.root.jobs.progress import progress_text
 from cfs.fs.root.replica import RootReplica
+from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
 
 _LOG = structlog.get_logger()
@@ -235,9 +236,7 @@ class Jobs:
             return
 
     async def _save_periodically(self, running: _Running) -> None:
-        while True:
-            await trio.sleep(SAVE_S)
-            await self._save(running)
+        await run_periodically(lambda: self._save(running), SAVE_S, wait_first=True)
 
     async def _save(
         self, running: _Running, *, end: str = "", result: dict[str, Any] | None = None

@@ -32,6 +32,7 @@ from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.keys.vault import Vault
 from cfs.fs.root.replica import RootReplica
 from cfs.net.handlers import Context, Handler
+from cfs.net.periodic import run_periodically
 from cfs.net.ports import Calls, Entropy, Threads
 from cfs.net.wrapping import MASTER_KEY_BYTES
 
@@ -88,12 +89,13 @@ class MasterKey:
 
     async def run(self) -> None:
         """Keep this node's master key up to date until cancelled."""
-        while True:
-            await trio.sleep(POLL_S)
-            try:
-                await self.poll()
-            except (CfsError, OSError) as error:
-                _LOG.info("master_key_again", error=str(error))
+        await run_periodically(
+            self.poll,
+            POLL_S,
+            wait_first=True,
+            tolerate=(CfsError, OSError),
+            failure_event="master_key_again",
+        )
 
     async def poll(self) -> None:
         """Fetch a missing master key from the peers, or delete the old key when it is due."""

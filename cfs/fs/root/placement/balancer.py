@@ -13,12 +13,12 @@ import structlog
 import trio
 
 from cfs.core.api.cluster import NodeState, Role
-from cfs.core.errors import CfsError
 from cfs.core.root import records
 from cfs.core.root.nodes import read_settings
 from cfs.fs.root.jobs.repair_scheduler import RepairScheduler
 from cfs.fs.root.placement.plans import Plans
 from cfs.fs.root.replica import RootReplica
+from cfs.net.periodic import run_periodically
 
 _LOG = structlog.get_logger()
 
@@ -38,22 +38,21 @@ class Balancer:
         """Check the data distribution periodically while this node leads."""
         seen: tuple[object, ...] = ()
         since, checked = trio.current_time(), False
-        while True:
-            await trio.sleep(POLL_S)
+
+        async def step() -> None:
+            nonlocal seen, since, checked
             counters = records.get_counters(self._replica.state)
             share = read_settings(self._replica.state).uneven_share
             now = counters.placement_epoch, share, self._is_quiet()
             if now != seen:
                 seen, since, checked = now, trio.current_time(), False
             if checked or trio.current_time() - since < SETTLED_S:
-                continue
-            checked = True
+                return
             if share and counters.written and self._is_quiet():
-                try:
-                    await self._rebalance_if_uneven(share)
-                except CfsError as error:
-                    _LOG.info("balance_not_judged", error=str(error))
-                    checked = False
+                await self._rebalance_if_uneven(share)
+            checked = True
+
+        await run_periodically(step, POLL_S, wait_first=True, failure_event="balance_not_judged")
 
     def _is_quiet(self) -> bool:
         states = {r.node.state for r in self._replica.nodes() if r.node.role == Role.STORAGE}

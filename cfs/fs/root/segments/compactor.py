@@ -40,6 +40,7 @@ from cfs.fs.root.segments.relocator import Relocator
 from cfs.fs.root.segments.survey import SegmentUsage, Survey
 from cfs.fs.root.segments.sweep import Shards
 from cfs.fs.root.workers import Worker
+from cfs.net.periodic import run_periodically
 
 _LOG = structlog.get_logger()
 
@@ -153,7 +154,10 @@ class Compactor:
         self._survey, self._next_scan_at = None, trio.current_time()
         pace = Pace(self._rate, self._busy)
         await self._relocator.ready()
-        while True:
+        pause_s = 0.0
+
+        async def step() -> None:
+            nonlocal pause_s
             try:
                 pause_s = await self._step(pace)
                 self._worker.last_error = ""
@@ -171,7 +175,8 @@ class Compactor:
                 _LOG.exception("compaction_broken")
                 pause_s = UPGRADE_S
             self._report()
-            await trio.sleep(pause_s)
+
+        await run_periodically(step, lambda: pause_s)
 
     def _rate(self) -> int:
         settings = read_settings(self._replica.state)

@@ -67,6 +67,7 @@ from cfs.fs.root.sites.chunks import Chunks, Metered, Records, batches
 from cfs.fs.root.sites.link import Connect, Incoming, Link
 from cfs.fs.root.sites.state import SiteState
 from cfs.fs.root.workers import Worker
+from cfs.net.periodic import run_periodically
 from cfs.net.tasks import open_tasks
 
 _LOG = structlog.get_logger()
@@ -263,10 +264,12 @@ class Follower:
 
     async def _watch_peer(self, link: Link) -> None:
         """Learn of the primary's pause and rate limit during a long pass."""
-        while True:
-            await trio.sleep(WATCH_S)
-            with suppress(CfsError):  # the pass meets and reports the same error
-                await self._fetch_peer_state(link)
+        await run_periodically(
+            lambda: self._fetch_peer_state(link),
+            WATCH_S,
+            wait_first=True,
+            failure_event="site_state_not_fetched",
+        )
 
     # --- out of space
 
@@ -638,10 +641,9 @@ async def _kept_open(stream: Incoming) -> AsyncIterator[None]:
     """Keep the primary from closing a stream as idle: the data of one piece can take hours."""
 
     async def remind() -> None:
-        while True:
-            await trio.sleep(KEEP_OPEN_S)
-            with suppress(CfsError):  # asking for the next piece meets the same error
-                await stream.keep_open()
+        await run_periodically(
+            stream.keep_open, KEEP_OPEN_S, wait_first=True, failure_event="site_keepalive_failed"
+        )
 
     async with open_tasks() as nursery:
         nursery.start_soon(remind)

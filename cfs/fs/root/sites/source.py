@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -11,7 +10,7 @@ import structlog
 import trio
 
 from cfs.core.api import meta, site
-from cfs.core.errors import CfsError, DeadlineExceeded, Refused, Retryable, Unavailable
+from cfs.core.errors import DeadlineExceeded, Refused, Retryable, Unavailable
 from cfs.core.kv import Reader
 from cfs.core.meta import commands as shard_commands
 from cfs.core.root import sites
@@ -24,6 +23,7 @@ from cfs.fs.root.sites.link import Connect, Link
 from cfs.fs.root.sites.state import SiteState
 from cfs.fs.root.snapshots import Snapshots
 from cfs.net.handlers import Context, Handler
+from cfs.net.periodic import run_periodically
 
 _LOG = structlog.get_logger()
 
@@ -168,18 +168,23 @@ class Source:
         This polls until cancelled, because the other site may not know that this one is back.
         """
         self._shards_open = False
-        while True:
+
+        async def step() -> None:
             current = self._site_state.record
-            if current is not None and current.role == SiteRole.WRITES:
-                with suppress(CfsError):  # the other site is unreachable: remain primary
-                    # An earlier leader or a failed demotion may have left some shards read-only.
-                    if not self._shards_open:
-                        await self._site_state.open()
-                        self._shards_open = True
-                    async with self._connect() as link:
-                        await self._compare(link, current)
+            if current is None or current.role != SiteRole.WRITES:
+                return
+            try:
+                # An earlier leader or a failed demotion may have left some shards read-only.
+                if not self._shards_open:
+                    await self._site_state.open()
+                    self._shards_open = True
+                async with self._connect() as link:
+                    await self._compare(link, current)
+            finally:
                 self._site_state.observed.peer = None
-            await trio.sleep(WATCH_S)
+
+        # While the other site is unreachable, this site remains the primary.
+        await run_periodically(step, WATCH_S, failure_event="split_brain_check_failed")
 
     async def _compare(self, link: Link, current: SiteRecord) -> None:
         while self._shards_open and self._is_primary(current.term):

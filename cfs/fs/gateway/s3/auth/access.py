@@ -13,19 +13,17 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 import msgspec
-import structlog
 import trio
 
 from cfs.core.api.s3 import Access, Key
-from cfs.core.errors import CfsError, Refused
+from cfs.core.errors import Refused
+from cfs.net.periodic import run_periodically
 
 REFRESH_S = 5.0
 REFRESH_MIN_S = 0.5
 """Minimum interval between refreshes, which any client can trigger with unknown keys."""
 Groups = Callable[[Key], Awaitable[tuple[int, ...] | None]]
 """Returns the current groups of a key's user; None if this machine does not know the user."""
-
-_LOG = structlog.get_logger()
 
 
 class AccessTable:
@@ -64,12 +62,9 @@ class AccessTable:
         """Refresh the access table periodically. Raises Refused if the cluster predates S3."""
         await self.refresh()
         task_status.started()
-        while True:
-            await trio.sleep(REFRESH_S)
-            try:
-                await self.refresh()
-            except CfsError as error:
-                _LOG.warning("s3_access_stale", error=str(error))
+        await run_periodically(
+            self.refresh, REFRESH_S, wait_first=True, failure_event="s3_access_stale"
+        )
 
     async def refresh(self) -> None:
         """Fetch the access table, unless it was just fetched. Raises CfsError."""

@@ -17,7 +17,6 @@ from contextlib import contextmanager, suppress
 from functools import partial
 
 import structlog
-import trio
 
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import CfsError
@@ -31,6 +30,7 @@ from cfs.fs.gateway.s3.objects.settings import DAY_MS, ExpiryRule, read_settings
 from cfs.fs.gateway.s3.objects.tree import Bucket, ObjectFile, Principal, Tree, suppress_errno
 from cfs.fs.gateway.s3.objects.uploads import Uploads
 from cfs.fs.gateway.s3.objects.versions import Versions
+from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
 
 POLL_S = 600.0
@@ -62,12 +62,9 @@ class Expiry:
 
     async def run(self) -> None:
         """Apply lifecycle rules periodically until cancelled."""
-        while True:
-            await trio.sleep(POLL_S)
-            try:
-                await self.run_once()
-            except CfsError as error:
-                _LOG.warning("s3_expiry_failed", error=str(error))
+        await run_periodically(
+            self.run_once, POLL_S, wait_first=True, failure_event="s3_expiry_failed"
+        )
 
     async def run_once(self) -> None:
         """Apply the lifecycle rules of each bucket not swept for a day. Raises CfsError."""
