@@ -50,14 +50,16 @@ def alike(old_stat: os.stat_result, new_stat: os.stat_result) -> bool:
     )
 
 
-def differences(old: Path, new: Path) -> Iterator[Change]:
+def differences(old: Path, new: Path, *, removals: bool = True) -> Iterator[Change]:
     """Yield the differences between two trees, directory by directory.
+
+    Without `removals`, names that only `old` has are left out.
 
     The path to a snapshot is looked up again on each access, because the snapshot may be deleted,
     but its contents are cached. Both trees are therefore held open, and all paths start from there.
     """
     with _opened(old) as old_top, _opened(new) as new_top:
-        yield from _differences(old_top, new_top, "")
+        yield from _differences(old_top, new_top, "", removals=removals)
 
 
 @contextmanager
@@ -69,9 +71,9 @@ def _opened(top: Path) -> Iterator[Path]:
         os.close(descriptor)
 
 
-def _differences(old: Path, new: Path, inside: str) -> Iterator[Change]:
+def _differences(old: Path, new: Path, inside: str, *, removals: bool) -> Iterator[Change]:
     before, after = _entries(old), _entries(new)
-    for name in sorted(before.keys() | after.keys()):
+    for name in sorted(before.keys() | after.keys() if removals else after):
         path = f"{inside}/{name}"
         old_stat, new_stat = before.get(name), after.get(name)
         if old_stat is not None and new_stat is not None and _kind(old_stat) != _kind(new_stat):
@@ -85,7 +87,7 @@ def _differences(old: Path, new: Path, inside: str) -> Iterator[Change]:
         elif stat.S_ISDIR(old_stat.st_mode):
             if _attributes(old_stat) != _attributes(new_stat):
                 yield Change("m", path + "/")
-            yield from _differences(old / name, new / name, path)
+            yield from _differences(old / name, new / name, path, removals=removals)
         elif not untouched(old_stat, new_stat):
             attributes_only = identity(old_stat.st_ino) == identity(new_stat.st_ino) and (
                 old_stat.st_size,

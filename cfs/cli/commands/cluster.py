@@ -80,10 +80,13 @@ def init(
     with `cfs node token` and `cfs node join`.
     """
     started = units.units_of({"meta": directory}) if start else []
+    followed = None if follow is None else join_primary(directory, name, follow)
+    if followed is not None:
+        shards = followed.shard_count
     admin_dir = create(
         directory=directory, host=host, port=port, admin=admin, name=name, node=node,
         domain=domain, profile=profile, shards=shards, groups=groups, log_file=log_file,
-        followed=None if follow is None else join_primary(directory, name, follow),
+        followed=followed,
     )  # fmt: skip
     report(
         "created",

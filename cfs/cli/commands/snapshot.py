@@ -203,7 +203,7 @@ def restore(
     if dry_run:
         if not os.path.isdir(place.path):  # noqa: PTH112
             raise NotFound(f"{path} is not a directory: --dry-run compares directories")
-        _show(differences(place.path, source), as_json=as_json)
+        _show(differences(place.path, source, removals=not keep_new), as_json=as_json)
         return
     recreate_parents(place, source)
     run_copy_job(

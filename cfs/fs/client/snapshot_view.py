@@ -71,8 +71,8 @@ class SnapshotView:
             ROOT_GROUP, "root.snapshots", GetSnapshots(), deadline=self._deadline()
         )
         epochs = {slot_of_epoch(s.epoch): s.epoch for s in reply.snapshots}
-        if any(epochs.get(slot, epoch) != epoch for slot, epoch in self._epochs.items()):
-            self._attrs.clear()  # a slot was reused
+        if any(epochs.get(slot) != epoch for slot, epoch in self._epochs.items()):
+            self._attrs.clear()  # a slot was reused, or is free for reuse
             self._names.clear()
             self._inside.clear()
         self._epochs = epochs

@@ -97,7 +97,7 @@ class Trash:
         self._walks: deque[_Walk] = deque(maxlen=WALKS_MAX)
         self._removed: dict[int, _Location] | None = None
         """Parent and name of the directories in the trash."""
-        self._paths: dict[int, bytes] = {}
+        self._paths: dict[int, bytes] = {int(ROOT_INO): b"/"}
         self._last_xattr = b"", b"", 0.0
         """The last xattr returned, its value and its expiry time; see `SMALL_BYTES`."""
 

@@ -38,3 +38,11 @@ def test_differences_are_reported_and_the_roots_are_looked_up_once(
     assert len(listed) == 8
     assert all(path.startswith("/proc/self/fd/") for path in listed)
     assert sorted(Path("/proc/self/fd").iterdir()) == before
+
+
+def test_without_removals_only_replaced_names_are_listed_as_removed(tmp_path):
+    for name in ("old/only", "old/replaced", "new"):
+        (tmp_path / name).mkdir(parents=True)
+    (tmp_path / "new/replaced").touch()
+    changes = differences(tmp_path / "old", tmp_path / "new", removals=False)
+    assert [(c.kind, c.path.strip("/")) for c in changes] == [("-", "replaced"), ("+", "replaced")]

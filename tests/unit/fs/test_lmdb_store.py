@@ -1,4 +1,4 @@
-"""What only the LMDB store promises: checksums, growth, bounds, durability across reopening."""
+"""Guarantees of the LMDB store: checksums, growth, limits, durability across reopening."""
 
 from __future__ import annotations
 

@@ -243,7 +243,8 @@ class _Spool:
             raise NoSpace("no free space on the node's disk to spool the state for a slow backup")
         packed = zstandard.ZstdCompressor(level=1).compress(piece)
         self._file.seek(self._written)
-        self._file.write(packed)
+        if self._file.write(packed) != len(packed):
+            raise NoSpace("the node's disk filled up while spooling the state for a slow backup")
         self._sizes.append(len(packed))
         self._written += len(packed)
 

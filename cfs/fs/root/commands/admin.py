@@ -194,7 +194,7 @@ class AdminCommands:
     async def _node_set(self, request: admin.NodeSet, _by: str) -> admin.NodeId:
         node = self._find(request.node).node
         if request.weight is not None and request.weight <= 0:
-            raise Malformed("a weight is a number above 0; drain a node with node_state")
+            raise Malformed("a weight is a number above 0; to empty a node, use cfs node drain")
         if request.host == "":
             raise Malformed("host is missing")
         if request.domain is not None:
@@ -269,7 +269,7 @@ class AdminCommands:
         else:
             raise Malformed(f"{'role' if request.name else 'name'} is missing")
         if not serials:
-            raise NotFound("no current certificate has that name; see certificate_list")
+            raise NotFound("no current certificate has that name; see cfs node list")
         revoked = await self._replica.propose(commands.RevokeCertificates(serials=serials))
         return admin.Revoked(revoked=revoked)
 
@@ -361,7 +361,7 @@ class AdminCommands:
         for record in self._replica.nodes():
             if wanted in (record.node.node_id, record.node.name):
                 return record
-        raise NotFound(f"there is no node {wanted!r}; see node_list")
+        raise NotFound(f"there is no node {wanted!r}; see cfs node list")
 
     def _certificates(self) -> list[CertificateRecord]:
         state = self._replica.state

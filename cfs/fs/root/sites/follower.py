@@ -189,6 +189,7 @@ class Follower:
             await self._follow()
         finally:
             self.busy = self._site_state.observed.full = False
+            self._worker.state, self._worker.progress = "idle", ""
             self._report("")
 
     async def _follow(self) -> None:

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import mimetypes
-import os
 from collections.abc import Mapping
 from typing import NamedTuple
 from urllib.parse import parse_qsl, unquote_to_bytes
-
-import trio
 
 from cfs.core.meta import access
 from cfs.fs.client.files import Files
@@ -25,7 +22,13 @@ from cfs.fs.gateway.s3.objects.metadata import (
     size_of,
 )
 from cfs.fs.gateway.s3.objects.new_objects import NewObject, deferred
-from cfs.fs.gateway.s3.objects.reading import Span, check_unchanged, checksum, parse_range, read
+from cfs.fs.gateway.s3.objects.reading import (
+    Span,
+    checksum,
+    copy_span,
+    parse_range,
+    read,
+)
 from cfs.fs.gateway.s3.objects.tree import Bucket, Destination, ObjectFile, Tree, retry_on_enoent
 from cfs.fs.gateway.s3.objects.versions import NULL, Versions
 from cfs.fs.gateway.s3.objects.writing import SMALL_BYTES, Stored, Writer
@@ -322,26 +325,6 @@ class ObjectOperations:
         headers = {"last-modified": http_date(file.attr.mtime_ns), **version_header(metadata)}
         response.headers = {**response.headers, **headers}
         return response
-
-
-async def copy_span(
-    files: Files, file: ObjectFile, bucket: Bucket, target: int, to: int, span: Span
-) -> None:
-    """Copy a byte range of an object into an open file by reference, as the bucket's user."""
-    source = await files.open(file.attr.ino, os.O_RDONLY, caller=bucket.principal.caller)
-    try:
-        at = span.start
-        while at < span.stop:
-            done = await files.copy_file_range(
-                source, at, target, to + at - span.start, span.stop - at
-            )
-            if not done:
-                raise S3Error("ServiceUnavailable", "the source was truncated during the copy")
-            at += done
-        await check_unchanged(files, file.attr)
-    finally:
-        with trio.CancelScope(shield=True):
-            await files.release(source)
 
 
 def _parts(request: S3Request, metadata: ObjectMetadata) -> list[tuple[str, Content]]:

@@ -11,14 +11,13 @@ from cfs.fs.gateway.s3.api.object_operations import (
     ObjectOperations,
     checksum_elements,
     checksum_headers,
-    copy_span,
     sum_elements,
     version_header,
 )
 from cfs.fs.gateway.s3.auth.users import uid_of
 from cfs.fs.gateway.s3.objects.listing import KEYS_MAX, common_prefix
 from cfs.fs.gateway.s3.objects.metadata import PARTS_MAX, ObjectMetadata, read_metadata, size_of
-from cfs.fs.gateway.s3.objects.reading import Span, exact_range
+from cfs.fs.gateway.s3.objects.reading import Span, copy_span, exact_range
 from cfs.fs.gateway.s3.objects.tree import Bucket
 from cfs.fs.gateway.s3.objects.uploads import RequestedPart, Upload, Uploads, record_of
 from cfs.fs.gateway.s3.objects.writing import Writer

@@ -18,7 +18,7 @@ from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.objects.metadata import size_of
-from cfs.fs.gateway.s3.objects.tree import ObjectFile, Principal
+from cfs.fs.gateway.s3.objects.tree import Bucket, ObjectFile, Principal
 from cfs.fs.gateway.s3.protocol import digests
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.net.http.message import Buffer, Pieces
@@ -129,3 +129,23 @@ async def _pieces(files: Files, attr: Attr, principal: Principal, span: Span) ->
     finally:
         with trio.CancelScope(shield=True):
             await files.release(handle)
+
+
+async def copy_span(
+    files: Files, file: ObjectFile, bucket: Bucket, target: int, to: int, span: Span
+) -> None:
+    """Copy a byte range of an object into an open file by reference, as the bucket's user."""
+    source = await files.open(file.attr.ino, os.O_RDONLY, caller=bucket.principal.caller)
+    try:
+        at = span.start
+        while at < span.stop:
+            done = await files.copy_file_range(
+                source, at, target, to + at - span.start, span.stop - at
+            )
+            if not done:
+                raise S3Error("ServiceUnavailable", "the source was truncated during the copy")
+            at += done
+        await check_unchanged(files, file.attr)
+    finally:
+        with trio.CancelScope(shield=True):
+            await files.release(source)

@@ -29,11 +29,10 @@ from cfs.core.errors import CfsError, FsError
 from cfs.core.formats import UNREADABLE
 from cfs.core.meta import access
 from cfs.fs.client.files import Files
-from cfs.fs.gateway.s3.api.object_operations import copy_span
 from cfs.fs.gateway.s3.objects import keys, leftovers
 from cfs.fs.gateway.s3.objects.areas import Area
 from cfs.fs.gateway.s3.objects.metadata import PARTS_MAX, ObjectMetadata, is_word, read_metadata
-from cfs.fs.gateway.s3.objects.reading import Span
+from cfs.fs.gateway.s3.objects.reading import Span, copy_span
 from cfs.fs.gateway.s3.objects.tree import (
     Bucket,
     Destination,
@@ -249,7 +248,8 @@ class Uploads:
         parts = select_parts(wanted, await self.parts(upload))
         metadata = self._combined_metadata(upload.record, parts)
         name = upload.record.algorithm
-        if expected and name and metadata.checksum.get(name, expected) != expected:
+        combined = metadata.checksum.get(name, expected)
+        if expected and name and expected not in (combined, combined.partition("-")[0]):
             raise S3Error(
                 "BadDigest",
                 f"the combined {name.upper()} of the parts does not match the expected checksum",

@@ -269,6 +269,8 @@ class Versions:
 
     async def _mark(self, bucket: Bucket, key: bytes, versioning: str) -> str:
         """Store a delete marker; return its id."""
+        if versioning == SUSPENDED:
+            await self._remove_null(bucket, key)  # a key has at most one `null` version
         version = self.new_id() if versioning == ENABLED else ""
         name = version or f"{self.new_id()[:16]}{NULL}"
 

@@ -81,8 +81,11 @@ def test_suspended_versioning_replaces_the_null_version(s3, bucket):
     assert versions_of(s3, bucket) == sorted(
         [("a", kept, False, False), ("a", "null", True, False)]
     )
-    assert s3.delete_object(**target)["VersionId"] == "null"
-    assert versions_of(s3, bucket) == sorted([("a", kept, False, False), ("a", "null", True, True)])
+    for _ in range(2):
+        assert s3.delete_object(**target)["VersionId"] == "null"
+        assert versions_of(s3, bucket) == sorted(
+            [("a", kept, False, False), ("a", "null", True, True)]
+        )
 
 
 @pytest.mark.slow
