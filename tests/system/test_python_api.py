@@ -20,7 +20,7 @@ from fsspec.tests import abstract
 
 import cfs
 from cfs.core.errors import CfsError, Refused
-from tests.system.cluster import let_others_in, run, until
+from tests.system.cluster import make_accessible, run, until
 
 TOP = Path(__file__).parents[2]
 OPTIONS = ("--meta", 1, "--storage", 3, "--shards", 2, "--newest-level")
@@ -162,7 +162,7 @@ def test_an_ordinary_user_has_the_permissions_of_a_mount(cluster, tmp_path):
     identity = tmp_path / "identity"
     cluster.join("program", directory=identity)
     run("chown", "-R", "4001", identity)
-    let_others_in(identity)
+    make_accessible(identity)
     top = cluster.mount / "users"
     (top / "private").mkdir(0o700, parents=True)
     top.chmod(0o1777)

@@ -61,7 +61,7 @@ def _show(state: admin.UpgradeProgress, *, as_json: bool) -> None:
         typer.echo(json.dumps(admin.plain(state), indent=2))
         return
     typer.echo(
-        f"the cluster is at feature level {state.level}; this software supports up to "
+        f"the cluster is at level {state.level}; this software supports feature levels up to "
         f"{state.newest}"
     )
     for label, names in (

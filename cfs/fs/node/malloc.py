@@ -5,7 +5,7 @@ on a virtual machine. Keeping freed memory cut the system time of a 384 MiB sequ
 0.43 s to 0.24 s. Only glibc has these settings; elsewhere nothing changes.
 
 Python frees reference cycles only in a garbage collection, which is triggered by object counts, so
-a few hundred objects can hold gigabytes. The data path creates no cycles (`tests/sim/cycles.py`),
+a few hundred objects can hold gigabytes. The data path creates no cycles (`tests/sim/everyday.py`),
 but tracebacks do. This module therefore runs a collection when memory use has grown.
 """
 
