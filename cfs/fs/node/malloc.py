@@ -5,7 +5,7 @@ on a virtual machine. Keeping freed memory cut the system time of a 384 MiB sequ
 0.43 s to 0.24 s. Only glibc has these settings; elsewhere nothing changes.
 
 Python frees reference cycles only in a garbage collection, which is triggered by object counts, so
-a few hundred objects can hold gigabytes. The data path creates no cycles (`tests/sim/cycles.py`),
+a few hundred objects can hold gigabytes. The data path creates no cycles (`tests/sim/everyday.py`),
 but tracebacks do. This module therefore runs a collection when memory use has grown.
 """
 
@@ -20,6 +20,7 @@ from typing import NamedTuple
 import trio
 
 from cfs.fs.membership.heartbeat import rss_anon_bytes
+from cfs.net.periodic import run_periodically
 
 _MMAP_THRESHOLD, _TRIM_THRESHOLD, _ARENA_MAX = -3, -1, -8
 """Options of mallopt(3)."""
@@ -63,13 +64,16 @@ async def trim_periodically(memory: Memory, used: Callable[[], int] = rss_anon_b
     garbage collection runs first if memory has grown by more than `GROWN_BYTES`.
     """
     baseline = used()
-    while True:
-        await trio.sleep(TRIM_S)
+
+    async def step() -> None:
+        nonlocal baseline
         grown = used() > baseline + GROWN_BYTES
         if grown:
             gc.collect()
         await trio.to_thread.run_sync(_trim, memory.kept_bytes)
         baseline = used() if grown else min(baseline, used())
+
+    await run_periodically(step, TRIM_S, wait_first=True)
 
 
 def _trim(kept_bytes: int) -> None:
