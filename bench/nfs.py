@@ -114,7 +114,7 @@ def compare(rig, servers, rounds, mib, files):
                 rates[side].append(amount / elapsed)
                 cpu[side] += used / rounds
         ours, theirs = rates["nfs"], rates["ganesha"]
-        ratio, error = paired_ratio(ours, theirs)
+        ratio, error = paired_ratio(list(zip(ours, theirs, strict=True)))
         print(
             f"| {title} | {statistics.median(ours):.1f} | {statistics.median(theirs):.1f} "
             f"| {ratio:.2f} ± {error:.2f} | {cpu['nfs']:.2f} / {cpu['ganesha']:.2f} |",
@@ -132,6 +132,7 @@ def main():
         parser.error("use at least 2 rounds and 1 file, and 1 to 256 MiB")
     with tempfile.TemporaryDirectory() as base, contextlib.ExitStack() as stack:
         rig = Rig(stack, Path(base), ("nfs",), gateways=1)
+        rig.start_guest()
         servers = {"nfs": [rig.serving().process.pid], "ganesha": start_ganesha(stack, rig)}
         compare(rig, servers, options.rounds, options.mib, options.files)
 

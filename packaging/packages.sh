@@ -5,6 +5,9 @@ set -eu
 packages="python3 python3-venv python3-dev gcc pkg-config libfuse3-dev fuse3"
 [ "${1:-}" = test ] && packages="$packages git make tar rsync acl attr ccache dbench e2fsprogs mount iproute2 nftables xfsprogs rclone restic s3cmd awscli s3fs"
 [ "${1:-}" = guests ] && packages="$packages git iproute2 mmdebstrap nftables systemd-container"
+samba="samba samba-vfs-modules libnss-wrapper smbclient"
+[ "${1:-}" = test ] && packages="$packages $samba"
+[ "${1:-}" = guests ] && packages="$packages $samba samba-testsuite user-mode-linux kmod rpcbind nfs-common cifs-utils nfs-ganesha nfs-ganesha-vfs acl rsync sqlite3"
 as_root=""
 [ "$(id -u)" -eq 0 ] || as_root=sudo
 
@@ -25,6 +28,28 @@ for package in $packages; do
 done
 [ -n "$need" ] || exit 0
 echo "installing:$need"
+
+# The tests start their own servers, so those installed here must run neither now nor after a boot.
+services=""
+for package in $need; do
+  case $package in
+    samba) services="$services smbd nmbd samba-ad-dc" ;;
+    rpcbind | nfs-ganesha) services="$services $package" ;;
+    user-mode-linux) services="$services uml-utilities" ;;
+    nfs-common) services="$services nfs-client.target" ;;
+  esac
+done
+policy=/usr/sbin/policy-rc.d
+if [ -n "$services" ] && [ ! -e $policy ]; then
+  trap '$as_root rm -f $policy' EXIT
+  trap 'exit 1' HUP INT TERM
+  printf '#!/bin/sh\nexit 101\n' | $as_root tee $policy >/dev/null
+  $as_root chmod 755 $policy
+fi
 $as_root apt-get update -qq
 # shellcheck disable=SC2086
 $as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $need >/dev/null
+if [ -n "$services" ] && [ -d /run/systemd/system ]; then
+  # shellcheck disable=SC2086
+  $as_root systemctl disable --quiet $services
+fi

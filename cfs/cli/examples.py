@@ -229,6 +229,22 @@ cfs serve gateway --dir /var/lib/cfs/gateway --s3 :9000 --trusted-proxy 10.0.0.0
 cfs serve meta --dir /var/lib/cfs/meta
 # Run the node, with Prometheus metrics on port 9311
 cfs serve storage --dir /var/lib/cfs/storage --metrics :9311
+# Share a directory that mounts, NFS and S3 use too
+cfs smb share add projects /cfs/projects
+# Let SMB clients cache a directory that only they use
+cfs smb share add profiles /cfs/profiles --smb-only
+# List the shares and their directories
+cfs smb share list
+# Stop sharing a directory
+cfs smb share remove projects
+# Add ann, or change her password
+cfs smb user add ann
+# Add a user without a local account, from a script
+cfs smb user add scanner --user 2001 --password-stdin
+# List the users and their ids
+cfs smb user list
+# Remove a user and end the user's sessions
+cfs smb user remove ann
 # Use the old primary's version of a file
 cfs site apply /shop/orders.db
 # List the conflicts after a failback

@@ -5,4 +5,10 @@ make guests          (as root)
 image     the Debian base image, built once and cached
 guest     one guest: boot, commands, shutdown, power cut, journal; `guests` makes several
 software  CFS as a wheel, of the working tree or of a commit, and its installation in a guest
+
+The NFS and SMB tests need a guest with its own kernel instead:
+
+network   machines as network namespaces on a private bridge
+kernel    User-Mode Linux on this machine's root directory
+gateways  a cluster, two gateways and that guest, with everything mounted
 """

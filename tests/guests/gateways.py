@@ -85,7 +85,10 @@ class Rig:
             directory = self.cluster.join(f"gateway{number}", role="gateway")
             stack.callback(remove_runtime, directory)
             self.gateways.append(Gateway(Host(stack, number, self.hub), directory, protocols))
-        self.guest = KernelGuest(self.hub, base / "guest", 9)
+        self.serving()
+
+    def start_guest(self):
+        self.guest = KernelGuest(self.hub, self.base / "guest", 9)
         self.mount_in_guest()
 
     def admin(self, *args, **options):

@@ -21,10 +21,9 @@ import pytest
 from tests.guests import kernel
 from tests.guests.gateways import SERVICE, Rig
 from tests.system.cluster import run, until
-from tests.system.samba import USERS, smbclient
+from tests.system.samba import USERS, needs, smbclient
 
-pytestmark = pytest.mark.acceptance
-PROGRAMS = (*kernel.PROGRAMS, "smbd")
+pytestmark = [pytest.mark.acceptance, needs(*kernel.PROGRAMS, "smbd")]
 CUT = bool(os.environ.get("CFS_GUEST_CUT"))
 LISTED = 2000 if CUT else 100_000
 LARGE_MIB = 32 if CUT else 4096
@@ -78,7 +77,9 @@ print(count)
 @pytest.fixture(scope="module")
 def rig(tmp_path_factory):
     with contextlib.ExitStack() as stack:
-        yield Rig(stack, tmp_path_factory.mktemp("rig"))
+        rig = Rig(stack, tmp_path_factory.mktemp("rig"))
+        rig.start_guest()
+        yield rig
 
 
 class Folder:

@@ -15,10 +15,9 @@ from cfs.fs.gateway.smb.passwords import nt_hash
 from cfs.fs.gateway.smb.samba import Samba
 from tests.guests.gateways import SERVICE, Rig
 from tests.system.cluster import until
-from tests.system.samba import PASSWORD, USERS, smbclient
+from tests.system.samba import PASSWORD, USERS, needs, smbclient
 
-pytestmark = pytest.mark.acceptance
-PROGRAMS = ("smbd", "smbtorture", "smbclient")
+pytestmark = [pytest.mark.acceptance, needs("smbd", "smbtorture", "smbclient")]
 SUITES = {
     "shared": (
         "connect", "read", "rw", "lock", "rename", "create", "acls", "streams", "getinfo",

@@ -2,6 +2,8 @@
 
 import shutil
 
+import pytest
+
 from cfs.fs.gateway.fuse.attachment import detach, device_of
 from cfs.fs.gateway.smb.configuration import runtime_directory
 from tests.system.cluster import run
@@ -9,6 +11,12 @@ from tests.system.cluster import run
 USERS = {"ann": 4001, "bob": 4002}
 """SMB users with uids that have no account on this machine."""
 PASSWORD = "pässwörd"
+
+
+def needs(*programs):
+    """Return a mark that skips unless these programs are installed."""
+    missing = [name for name in programs if not shutil.which(name, path="/usr/sbin:/usr/bin")]
+    return pytest.mark.skipif(bool(missing), reason=f"needs {missing}; see packaging/packages.sh")
 
 
 def remove_runtime(directory):
