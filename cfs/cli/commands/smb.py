@@ -69,7 +69,7 @@ def add_share(
 
     Every SMB user can connect, and has the same file permissions as on a mount.
     """
-    path = INSIDE
+    path = __import__("cfs.cli.mounted").cli.mounted.locate(__import__("pathlib").Path(path)).inside
     if not call_admin(directory, admin.Resolve(path=path)).directory:
         raise Refused(f"{path} is not a directory; choose one")
     request = admin.SmbShareAdd(name=name, path=path, smb_only=smb_only, read_only=read_only)

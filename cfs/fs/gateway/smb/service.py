@@ -31,6 +31,7 @@ from cfs.fs.gateway.fuse.mount_table import stack
 from cfs.fs.gateway.smb.configuration import Configuration
 from cfs.fs.gateway.smb.previous_versions import names_by_time
 from cfs.fs.gateway.smb.samba import Samba, SambaError
+from cfs.net import interfaces
 from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.tasks import open_tasks
@@ -103,7 +104,8 @@ class SmbService:
         self._stranded |= self._peers(address)
 
     def _peers(self, host: str) -> set[tuple[str, int]]:
-        PEERS
+        established = interfaces.connections([host] if host else None)
+        return {row[2:] for row in established if row[1] == self._configuration.port}
 
     def _mount(self) -> Mountpoint:
         point = self._configuration.mountpoint
