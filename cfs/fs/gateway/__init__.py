@@ -5,6 +5,10 @@ s3/          the S3 gateway
 errnos       maps CFS errors to errno values
 privileges   clears set-id bits and capabilities when a file is modified
 https     TLS certificates for services that external programs connect to
+metering     request counts and latencies
+read_only    the rules of read-only mounts and exports
+squashing    maps root, or all users, to `nobody`
+subtree      confines a mount or export to a directory
 supervisor   notifications to systemd: readiness, and the successor of a mount daemon
 unstored     reports a client's uncommitted changes to `cfs` commands
 """

@@ -54,7 +54,7 @@ def mount(page: Page, meter: Meter) -> None:
 
 def s3(page: Page, meter: S3Meter) -> None:
     """Add an S3 gateway's request metrics to the page."""
-    for method, latencies in meter.requests.items():
+    for method, latencies in meter.operations.items():
         page.put(table.S3_REQUESTS, latencies, method)
     for status, count in ({500: 0, 503: 0} | meter.errors).items():  # rate() needs the zero
         page.put(table.S3_ERRORS, count, str(status))

@@ -19,10 +19,10 @@ from pathlib import Path
 from typing import NamedTuple, TypedDict, TypeVar
 
 from cfs.core.api.meta import Attr, Caller
+from cfs.fs.gateway.squashing import ANONYMOUS, squashed
 
 ROOT_NODE = 1
 """The FUSE node id of a mount's root directory."""
-NOBODY = 65_534
 GROUP_CACHE_S = 1.0
 GROUP_CACHE_MAX = 1024
 """Maximum number of threads with cached groups. A cache miss costs 12 µs of CPU."""
@@ -121,20 +121,17 @@ class Callers:
         if uid == NO_ID:
             thread = read_thread(pid)
             if thread is None:
-                return Caller(NOBODY, NOBODY)
+                return ANONYMOUS
             uid, gid = thread.uid, thread.gid
             self._cache.pop((uid, gid, pid), None)
         if not uid:
-            return Caller(NOBODY, NOBODY) if self.squash else None
+            return ANONYMOUS if self.squash else None
         key = uid, gid, pid
         cached = self._cache.get(key)
         if cached is not None and self._now() < cached[0]:
             return cached[1]
         groups = self._groups(pid) if pid else ()
-        if self.squash:
-            gid = gid or NOBODY
-            groups = tuple(group for group in groups if group)
-        caller = Caller(uid, gid, groups)
+        caller = squashed(Caller(uid, gid, groups), "root" if self.squash else "none")
         if len(self._cache) >= GROUP_CACHE_MAX:
             self._cache.clear()
         self._cache[key] = self._now() + GROUP_CACHE_S, caller

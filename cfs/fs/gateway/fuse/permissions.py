@@ -25,8 +25,9 @@ from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
 from cfs.core.meta import access, acl
 from cfs.fs.client.files import Files
-from cfs.fs.gateway.fuse.callers import NO_ID, NOBODY, Callers, Capability, Creator, read_thread
+from cfs.fs.gateway.fuse.callers import NO_ID, Callers, Capability, Creator, read_thread
 from cfs.fs.gateway.fuse.known_inodes import Inodes
+from cfs.fs.gateway.squashing import NOBODY
 
 _T = TypeVar("_T")
 _SET_IDS = stat.S_ISUID | stat.S_ISGID

@@ -5,28 +5,24 @@ The only labels are the HTTP method and status, because clients control bucket n
 
 from __future__ import annotations
 
-import time
-
-from cfs.net.histogram import Histogram
+from cfs.fs.gateway.metering import RequestMeter, now
 from cfs.net.http.message import BadRequest, Request, RequestHandler, Response
 
 METHODS = ("GET", "HEAD", "PUT", "POST", "DELETE")
 OTHERS = "others"
 
 
-class Meter:
-    """Latency and error counters of one S3 gateway."""
+class Meter(RequestMeter[int]):
+    """Meters an S3 gateway by HTTP method, and by HTTP status from 400 on."""
 
     def __init__(self) -> None:
-        self.requests = {method: Histogram() for method in (*METHODS, OTHERS)}
-        self.errors: dict[int, int] = {}
-        """Error counts, by HTTP status of 400 or above."""
+        super().__init__((*METHODS, OTHERS))
 
     def wrap(self, answer: RequestHandler) -> RequestHandler:
         """Wrap an HTTP request handler so that it records metrics."""
 
         async def counted(request: Request) -> Response:
-            began = time.perf_counter()
+            began = now()
             try:
                 response = await answer(request)
             except Exception as error:  # the HTTP service answers it
@@ -38,7 +34,5 @@ class Meter:
         return counted
 
     def _count(self, request: Request, began: float, status: int) -> None:
-        latency = self.requests.get(request.method, self.requests[OTHERS])
-        latency.observe(time.perf_counter() - began)
-        if status >= 400:
-            self.errors[status] = self.errors.get(status, 0) + 1
+        method = request.method if request.method in METHODS else OTHERS
+        self.record(method, began, status if status >= 400 else None)

@@ -9,13 +9,14 @@ import pytest
 
 from cfs.core.api.meta import Caller
 from cfs.core.errors import FsError
-from cfs.fs.gateway.fuse.callers import GROUP_CACHE_MAX, GROUPS_MAX, NOBODY, Callers, groups_of
+from cfs.fs.gateway.fuse.callers import GROUP_CACHE_MAX, GROUPS_MAX, Callers, groups_of
 from cfs.fs.gateway.fuse.kernel.controls import ORDER, SYNC
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.opcodes import LAYOUTS, Opcode
 from cfs.fs.gateway.fuse.kernel.replies import DONE, HandlerResult
 from cfs.fs.gateway.fuse.kernel.restrictions import confined, read_only
 from cfs.fs.gateway.fuse.known_inodes import Inodes
+from cfs.fs.gateway.squashing import NOBODY
 
 
 def test_groups_of_this_process() -> None:

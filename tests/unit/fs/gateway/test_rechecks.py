@@ -10,9 +10,10 @@ import pytest
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
-from cfs.fs.gateway.fuse.callers import NO_ID, NOBODY, Callers
+from cfs.fs.gateway.fuse.callers import NO_ID, Callers
 from cfs.fs.gateway.fuse.known_inodes import Inodes
 from cfs.fs.gateway.fuse.permissions import Permissions
+from cfs.fs.gateway.squashing import NOBODY
 from tests.unit.fs.client.world import World, run
 
 

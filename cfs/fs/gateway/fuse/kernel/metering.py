@@ -6,29 +6,20 @@ The meter wraps the dispatch table, so a mount without metrics has no overhead.
 from __future__ import annotations
 
 import errno
-import time
 
 from cfs.core.errors import CfsError
 from cfs.fs.gateway.errnos import errno_of
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.opcodes import UNANSWERED, Opcode
 from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult, PendingReply
-from cfs.net.histogram import Histogram
+from cfs.fs.gateway.metering import RequestMeter, now
 
 _SIZE = 2
 """Index of the size field in READ and WRITE requests."""
 
 
-class Meter:
-    """Latency, error and byte counters of one mount."""
-
-    def __init__(self) -> None:
-        self.operations: dict[str, Histogram] = {}
-        """Latency histograms, by lower-case FUSE opcode name."""
-        self.errors: dict[str, int] = {}
-        """Error counts, by errno name."""
-        self.read_bytes = 0
-        self.written_bytes = 0
+class Meter(RequestMeter[str]):
+    """Meters a mount by lower-case FUSE opcode name and errno name."""
 
     def wrap(self, table: dict[int, Handler]) -> dict[int, Handler]:
         """Return a dispatch table whose handlers record metrics."""
@@ -38,12 +29,11 @@ class Meter:
         }
 
     def _counted(self, opcode: int, handler: Handler) -> Handler:
-        latency = self.operations[Opcode(opcode).name.lower()] = Histogram()
+        operation = Opcode(opcode).name.lower()
         reads, writes = opcode == Opcode.READ, opcode == Opcode.WRITE
-        now = time.perf_counter
 
         def count(began: float, reply: bytes, write_size: int) -> None:
-            latency.observe(now() - began)
+            self.record(operation, began)
             if reads:
                 self.read_bytes += len(reply)
             elif writes:
@@ -55,7 +45,7 @@ class Meter:
             try:
                 reply = handler(request)
             except CfsError as error:
-                self._count_error(latency, began, error)
+                self._count_error(operation, began, error)
                 raise
             if isinstance(reply, bytes):
                 count(began, reply, write_size)
@@ -66,15 +56,14 @@ class Meter:
             try:
                 reply = await later
             except CfsError as error:
-                self._count_error(latency, began, error)
+                self._count_error(operation, began, error)
                 raise
             count(began, reply, write_size)
             return reply
 
         return counted
 
-    def _count_error(self, latency: Histogram, began: float, error: CfsError) -> None:
-        latency.observe(time.perf_counter() - began)
+    def _count_error(self, operation: str, began: float, error: CfsError) -> None:
         name = errno.errorcode.get(errno_of(error), "EIO")
-        if name != "ESTALE":  # the kernel retries, so programs never see this error
-            self.errors[name] = self.errors.get(name, 0) + 1
+        # The kernel retries after ESTALE, so programs never see that error.
+        self.record(operation, began, None if name == "ESTALE" else name)

@@ -2,26 +2,24 @@
 
 Both wrap the dispatch table of `operations`, so unrestricted mounts have no overhead.
 
-A subdirectory mount has that directory as its root, FUSE node 1. It serves only nodes that the
-kernel has looked up by name, so no inode number leads outside. File handles (EXPORT_SUPPORT) are
-inode numbers and are therefore disabled. As with a bind mount, an inode that is moved out of the
-directory while the kernel knows it stays reachable through open descriptors.
+A subdirectory mount has that directory as its root, FUSE node 1; see `cfs.fs.gateway.subtree`.
+File handles (EXPORT_SUPPORT) are unsigned inode numbers and are therefore disabled.
 """
 
 from __future__ import annotations
 
 import errno
-import os
 
 from cfs.core.errors import FsError
 from cfs.core.meta.entries import DOTS
-from cfs.fs.gateway.fuse.callers import ROOT_NODE
 from cfs.fs.gateway.fuse.kernel.controls import ORDER
 from cfs.fs.gateway.fuse.kernel.file_flags import SETTERS
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult
 from cfs.fs.gateway.fuse.known_inodes import Inodes
+from cfs.fs.gateway.read_only import opens_for_change, refuse_change
+from cfs.fs.gateway.subtree import inode_in
 
 _CHANGES = (
     Opcode.SETATTR, Opcode.SYMLINK, Opcode.MKNOD, Opcode.MKDIR, Opcode.UNLINK, Opcode.RMDIR,
@@ -36,28 +34,22 @@ _FREE = frozenset({Opcode.FORGET, Opcode.BATCH_FORGET})
 
 def read_only(table: dict[int, Handler]) -> dict[int, Handler]:
     """Wrap a dispatch table to fail every change with EROFS, even after a remount."""
-
-    def refuse(request: Request) -> HandlerResult:
-        del request
-        raise FsError(errno.EROFS)
-
     opens = table[Opcode.OPEN]
 
     def open_to_read(request: Request) -> HandlerResult:
-        flags = request.fields[0]
-        if flags & os.O_ACCMODE != os.O_RDONLY or flags & os.O_TRUNC:
-            raise FsError(errno.EROFS)
+        if opens_for_change(request.fields[0]):
+            refuse_change()
         return opens(request)
 
     controls = table[Opcode.IOCTL]
 
     def control(request: Request) -> HandlerResult:
         if request.fields[2] == ORDER or request.fields[2] in SETTERS:
-            raise FsError(errno.EROFS)
+            refuse_change()
         return controls(request)
 
     return {
-        **table, **dict.fromkeys(_CHANGES, refuse), Opcode.OPEN: open_to_read,
+        **table, **dict.fromkeys(_CHANGES, refuse_change), Opcode.OPEN: open_to_read,
         Opcode.IOCTL: control,
     }  # fmt: skip
 
@@ -72,11 +64,7 @@ def confined(table: dict[int, Handler], root: int, inodes: Inodes) -> dict[int, 
 
 def _confine(opcode: int, handler: Handler, root: int, inodes: Inodes) -> Handler:
     def inner(node: int) -> int:
-        if node == ROOT_NODE:
-            return root
-        if not inodes.is_cached(node):
-            raise FsError(errno.ESTALE)
-        return node
+        return inode_in(root, node, inodes.is_cached)
 
     def confine(request: Request) -> HandlerResult:
         request.node = inner(request.node)

@@ -28,7 +28,7 @@ import pyfuse3
 import structlog
 
 from cfs.core.api.meta import Attr, Caller
-from cfs.core.errors import CfsError
+from cfs.core.errors import CfsError, FsError
 from cfs.core.meta import access
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.errnos import LOGGED_ERRNOS, errno_of
@@ -38,6 +38,7 @@ from cfs.fs.gateway.fuse.kernel import whiteout
 from cfs.fs.gateway.fuse.known_inodes import Inodes
 from cfs.fs.gateway.fuse.libfuse.listing import Listing
 from cfs.fs.gateway.fuse.permissions import Permissions
+from cfs.fs.gateway.subtree import inode_in
 
 _LOG = structlog.get_logger()
 _G = TypeVar("_G", bound="FuseHandlers")
@@ -98,11 +99,10 @@ class FuseHandlers(pyfuse3.Operations):
         """Map a FUSE node id to an inode. Subdirectory mounts accept only looked-up nodes."""
         if self.root == pyfuse3.ROOT_INODE:
             return node
-        if node == pyfuse3.ROOT_INODE:
-            return self.root
-        if not self.inodes.is_cached(node):
-            raise pyfuse3.FUSEError(errno.ESTALE)
-        return node
+        try:
+            return inode_in(self.root, node, self.inodes.is_cached)
+        except FsError as error:
+            raise pyfuse3.FUSEError(error.errno) from None
 
     # --- attributes
 

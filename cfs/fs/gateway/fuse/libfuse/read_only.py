@@ -6,12 +6,12 @@ The kernel normally refuses changes first, but a remount can lift the kernel's r
 from __future__ import annotations
 
 import errno
-import os
 from typing import Any
 
 import pyfuse3
 
 from cfs.fs.gateway.fuse.libfuse.handlers import FuseHandlers
+from cfs.fs.gateway.read_only import opens_for_change
 
 CHANGES = (
     "setattr", "mknod", "mkdir", "symlink", "link", "unlink", "rmdir", "rename", "create", "write",
@@ -28,7 +28,7 @@ class ReadOnlyHandlers(FuseHandlers):
 
     async def open(self, inode: int, flags: int, ctx: Any) -> pyfuse3.FileInfo:
         """Open a file for reading; any other mode fails with EROFS."""
-        if flags & os.O_ACCMODE != os.O_RDONLY or flags & os.O_TRUNC:
+        if opens_for_change(flags):
             raise pyfuse3.FUSEError(errno.EROFS)
         return await super().open(inode, flags, ctx)
 

@@ -19,12 +19,12 @@ from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta.access import READ, SEARCH, WRITE, permits
 from cfs.fs.client.files import Files
-from cfs.fs.gateway.fuse.callers import NOBODY
 from cfs.fs.gateway.s3.objects import keys
 from cfs.fs.gateway.s3.objects.bucket_paths import Resolved, resolve
 from cfs.fs.gateway.s3.objects.settings import Settings, read_settings
 from cfs.fs.gateway.s3.objects.tree import UMASK, Bucket, Principal
 from cfs.fs.gateway.s3.protocol.errors import S3Error
+from cfs.fs.gateway.squashing import NOBODY
 
 _ADDRESSABLE = re.compile(r"[A-Za-z0-9._-]{1,255}")
 """Matches the bucket names that S3 clients accept in requests."""

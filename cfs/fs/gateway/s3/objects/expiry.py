@@ -22,7 +22,6 @@ import trio
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import CfsError
 from cfs.fs.client.files import Files
-from cfs.fs.gateway.fuse.callers import NOBODY
 from cfs.fs.gateway.s3.auth.access import AccessTable
 from cfs.fs.gateway.s3.objects.buckets import Buckets, Listed
 from cfs.fs.gateway.s3.objects.listing import Entry, Lister, ListQuery, Page
@@ -31,6 +30,7 @@ from cfs.fs.gateway.s3.objects.settings import DAY_MS, ExpiryRule, read_settings
 from cfs.fs.gateway.s3.objects.tree import Bucket, ObjectFile, Principal, Tree, suppress_errno
 from cfs.fs.gateway.s3.objects.uploads import Uploads
 from cfs.fs.gateway.s3.objects.versions import Versions
+from cfs.fs.gateway.squashing import NOBODY
 from cfs.net.ports import WallClock
 
 POLL_S = 600.0

@@ -17,7 +17,7 @@ def test_requests_are_counted_by_method_and_errors_by_status():
 
     for method in ("GET", "GET", "PUT", "BREW", "SPEW"):
         trio.run(meter.wrap(answer), SimpleNamespace(method=method, path="/any/thing"))
-    counts = {method: sum(latency.counts) for method, latency in meter.requests.items()}
+    counts = {method: sum(latency.counts) for method, latency in meter.operations.items()}
     assert counts == {**dict.fromkeys(METHODS, 0), "GET": 2, "PUT": 1, "others": 2}
     assert meter.errors == {404: 2}
 
@@ -30,4 +30,4 @@ def test_an_exception_counts_as_a_server_error() -> None:
 
     with pytest.raises(KeyError):
         trio.run(meter.wrap(answer), SimpleNamespace(method="GET"))
-    assert (meter.errors, sum(meter.requests["GET"].counts)) == ({500: 1}, 1)
+    assert (meter.errors, sum(meter.operations["GET"].counts)) == ({500: 1}, 1)
