@@ -219,6 +219,28 @@ cfs s3 key create --user backup --write archive
 cfs s3 key list
 # Revoke a leaked key
 cfs s3 key remove CWX4ZK2QFN7LRJ3T5UYA
+# List the gateways and their clients
+cfs gateway list
+# Stop reporting a gateway whose machine is gone
+cfs gateway forget gateway2
+# Add a floating address for NFS and SMB clients
+cfs gateway address add 192.0.2.10
+# Show which gateway serves each address
+cfs gateway address list
+# Remove an address that no client uses any more
+cfs gateway address remove 192.0.2.10
+# Export a directory to one network
+cfs nfs export add /cfs/projects --to 192.0.2.0/24
+# Let a backup server read everything as root
+cfs nfs export add /cfs --to 192.0.2.7 --read-only --squash none
+# List the exports and their options
+cfs nfs export list
+# Stop exporting a directory
+cfs nfs export remove /cfs/projects
+# Release the locks of a client that was switched off
+cfs nfs unlock 192.0.2.7
+# Serve NFS on the standard ports
+cfs serve gateway --dir /var/lib/cfs/gateway --nfs
 # Serve plain HTTP on port 9000
 cfs serve gateway --dir /var/lib/cfs/gateway --s3 0.0.0.0:9000
 # Serve HTTPS with virtual-hosted buckets

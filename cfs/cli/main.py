@@ -32,6 +32,7 @@ GC_THRESHOLDS = 200_000, 20, 50
 Long-running processes set their own.
 """
 GROUPS = (
+    "gateway", "nfs",
     "cluster", "node", "serve", "debug", "key", "admin", "snapshot", "trash", "quota", "s3", "site",
 )  # fmt: skip
 """The command groups; each is a module with its own Typer `app`."""

@@ -10,7 +10,8 @@ SECTIONS = {
     "cfs": {
         "Common commands": ("status", "mount", "umount", "up", "down"),
         "Files": ("snapshot", "undelete", "trash", "clone", "quota", "sync", "explain"),
-        "Cluster administration": ("cluster", "node", "admin", "key", "s3"),
+        "Cluster administration": ("cluster", "node", "admin", "key"),
+        "Gateways": ("s3", "nfs", "gateway"),
         "Replication and disaster recovery": ("site", "failover", "failback"),
         "System": ("serve", "remount", "install-system-files", "mount-helper", "debug"),
     },

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 
+from cfs.core.api.gateways import EXPORTS_REFRESH_S
 from cfs.fs.gateway.s3.auth.access import REFRESH_S
 
 MAP_S = 2.5
@@ -25,3 +26,8 @@ def wait_for_clients() -> None:
 def wait_for_gateways() -> None:
     """Return when S3 gateways act on the current keys and bucket settings."""
     time.sleep(REFRESH_S + ANSWER_S)
+
+
+def wait_for_exports() -> None:
+    """Return when NFS gateways act on the current exports."""
+    time.sleep(EXPORTS_REFRESH_S + ANSWER_S)

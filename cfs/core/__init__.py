@@ -1,6 +1,8 @@
 """Pure state machines and data formats, with no I/O, clock or randomness.
 
 api              RPC messages and the method table; start here
+address_leases   decides which gateway serves each service address
+lock_hosts       identifies the NFS clients that hold file locks
 ids              identifier types and their bit layouts
 errors           the exception hierarchy
 levels           feature levels, which let two releases run in one cluster

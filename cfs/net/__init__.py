@@ -25,6 +25,8 @@ token         join tokens
 wrapping      encrypts secrets with the master key
 counters      named event counters
 http          an HTTP/1.1 server
+oncrpc/       ONC RPC, the transport of NFS
+interfaces    moves IP addresses between machines
 histogram     latency histograms
 log           a logger that does not import structlog
 usage         recent request statistics by method, client, user and directory

@@ -36,7 +36,7 @@ def down(
     closed = [p for p in state.glob("*") if p.is_dir() and not os.access(p, os.R_OK | os.X_OK)]
     if not names and closed:
         raise Refused(f"{state} holds a cluster of another user: use sudo")
-    clients = [n for n in names if n.startswith("client")]
+    clients = [n for n in names if n.startswith(("client", "gateway"))]
     nodes = [n for n in names if n not in clients]
     # List them first: an idle mount daemon exits when it is detached, and must be reported too.
     stopped = [name for name in clients if processes.running(state / name) is not None]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from ipaddress import ip_network
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -24,10 +25,11 @@ from cfs.fs.node.quantity import ConfigurationError, parse_address, parse_host
 
 if TYPE_CHECKING:
     from cfs.fs.gateway.https import FileCertificate
+    from cfs.fs.node.gateway_node import Builder
     from cfs.fs.node.meta_node import MetaNode
     from cfs.fs.node.storage_node import StorageNode
 
-app = typer.Typer(help="Run a node or S3 gateway in the foreground.", no_args_is_help=True)
+app = typer.Typer(help="Run a node or gateway in the foreground.", no_args_is_help=True)
 
 Directory = Annotated[Path, typer.Option("--dir", help="The node's directory.")]
 
@@ -72,8 +74,16 @@ def storage(directory: Directory, metrics: Metrics = "") -> None:
 def gateway(
     directory: Directory,
     s3: Annotated[
-        str, typer.Option("--s3", help="Listen at HOST:PORT, or :PORT for all addresses.")
-    ],
+        str, typer.Option("--s3", help="Serve S3 at HOST:PORT, or :PORT for all addresses.")
+    ] = "",
+    nfs: Annotated[bool, typer.Option("--nfs", help="Serve NFSv3.")] = False,  # noqa: FBT002
+    nfs_listen: Annotated[
+        str, typer.Option(help="HOST:PORT for NFS and its side protocols. Default: :2049.")
+    ] = "",
+    no_portmapper: Annotated[  # noqa: FBT002
+        bool,
+        typer.Option("--no-portmapper", help="Leave port 111 alone; NFS clients cannot lock."),
+    ] = False,
     certificate: Annotated[
         Path | None, typer.Option(help="Serve HTTPS with this PEM certificate; see also --key.")
     ] = None,
@@ -94,14 +104,45 @@ def gateway(
     ] = None,
     metrics: Metrics = "",
 ) -> None:
-    """Run an S3 gateway.
+    """Run a gateway for S3, NFS or both.
 
-    The gateway serves the same files as a mount. Create credentials with `cfs s3 key create`.
+    The gateway serves the same files as a mount. Grant access with `cfs s3 key create` and
+    `cfs nfs export add`.
     """
+    builders: list[Builder] = []
+    if s3:
+        builders.append(_s3(s3, certificate, key, domain, trusted_proxy, https=https))
+    elif certificate or key or https or domain or trusted_proxy:
+        raise ConfigurationError("the HTTPS, domain and proxy options apply to S3; add --s3")
+    if nfs:
+        builders.append(_nfs(nfs_listen or ":2049", portmapper=not no_portmapper))
+    elif nfs_listen or no_portmapper:
+        raise ConfigurationError("--nfs-listen and --no-portmapper apply to NFS; add --nfs")
+    if not builders:
+        raise ConfigurationError("the gateway has no protocol to serve; add --s3 or --nfs")
     _require(directory, "gateway", "client")
+    node = importlib.import_module("cfs.fs.node.gateway_node")
+
+    async def run(nursery: trio.Nursery) -> None:
+        await node.serve(nursery, directory, builders, metrics)
+
+    with _without_traceback(directory):
+        run_until_signal(directory, run, name="gateway")
+
+
+def _nfs(listen: str, *, portmapper: bool) -> Builder:
+    host, port = parse_address(listen)
+    build = importlib.import_module("cfs.fs.node.nfs_service").build
+    return partial(build, host=host, port=port, portmapper=portmapper)
+
+
+def _s3(
+    listen: str, certificate: Path | None, key: Path | None, domain: list[str] | None,
+    trusted_proxy: list[str] | None, *, https: bool,
+) -> Builder:  # fmt: skip
     if https and certificate is not None:
         raise ConfigurationError("--https and --certificate exclude each other; omit one")
-    host, port = parse_address(s3)
+    host, port = parse_address(listen)
     domains = tuple(parse_host(name).removeprefix("*.").rstrip(".") for name in domain or ())
     try:
         proxies = tuple(ip_network(text, strict=False) for text in trusted_proxy or ())
@@ -112,12 +153,7 @@ def gateway(
     endpoint = node.Endpoint(
         host=host, port=port, domains=domains, tls=tls, https=https, proxies=proxies
     )
-
-    async def run(nursery: trio.Nursery) -> None:
-        await node.serve(nursery, directory, endpoint, metrics)
-
-    with _without_traceback(directory):
-        run_until_signal(directory, run, name="gateway")
+    return partial(node.build_s3, endpoint=endpoint)
 
 
 def _read(certificate: Path, key: Path | None) -> FileCertificate:

@@ -99,6 +99,8 @@ def as_plain(cluster: Status) -> dict[str, Any]:
         "root_leader": cluster.leader,
         "bytes": totals(cluster),
         "nodes": [{**_plain_node(n), "domain": d} for n, d in with_domains(cluster)],
+        "gateways": [msgspec.to_builtins(gateway) for gateway in cluster.gateways],
+        "service_addresses": [_as_dict(address) for address in cluster.addresses],
         "workers": [_as_dict(w) for w in cluster.workers],
     }
 

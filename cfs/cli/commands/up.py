@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from cfs.cli import embedded_s3
+from cfs.cli import embedded_s3, up_gateway
 from cfs.cli.commands import cluster, mount, node
 from cfs.cli.commands.status import fetch, show
 from cfs.cli.commands.umount import is_gone
@@ -65,6 +65,12 @@ NewestLevel = Annotated[
         help="Create the cluster at the newest feature level: faster fsync, but no downgrade.",
     ),
 ]
+Nfs = Annotated[
+    bool,
+    typer.Option(
+        "--nfs", help="Also serve NFS on loopback. Implies --newest-level for a new cluster."
+    ),
+]
 
 
 def up(
@@ -102,6 +108,7 @@ def up(
     ] = False,
     as_json: Json = False,  # noqa: FBT002
     newest_level: NewestLevel = False,  # noqa: FBT002
+    nfs: Nfs = False,  # noqa: FBT002
 ) -> None:
     """Start a cluster on this machine and mount it.
 
@@ -139,9 +146,11 @@ def up(
     if not (state / "client" / FILE_NAME).exists():
         _join(state, "client", "client")
     _until_ready(state, new)
-    if newest_level and not exists:
+    protocols = ["nfs"] if nfs else []
+    if (newest_level or protocols) and not exists:
         raise_level(state / "admin")
     _mount(state, mountpoint, addresses)
+    hints = _gateway(state, protocols, addresses)
     status = _settled_status(state, stopped, since_ms)
     test_result = smoke_test(mountpoint) if tried and not status.map.follows else ""
     ended = _missing(state, [n for n in present + new if n[1] not in failed]).values()
@@ -155,7 +164,7 @@ def up(
         mountpoint.absolute(),
         test_result,
         warnings,
-        addresses.write(),
+        [*hints, *addresses.write()],
         as_json=as_json,
     )
 
@@ -169,6 +178,17 @@ def _mount(state: Path, mountpoint: Path, addresses: Addresses | NoMetrics) -> N
         listen = addresses.choose(["client"]).get("client", "")
         embedded_s3.prepare(state, HOST, free_port(_ports(state)))
         mount.start(mountpoint, state / "client", mount.View(), metrics=listen)
+
+
+def _gateway(state: Path, protocols: list[str], addresses: Addresses | NoMetrics) -> list[str]:
+    """Start the gateway if this or an earlier run asked for it; return the mount commands."""
+    name = up_gateway.NAME
+    if not protocols and not (state / name / up_gateway.PORTS_FILE).exists():
+        return []
+    if not (state / name / FILE_NAME).exists():
+        _join(state, "gateway", name)
+    metrics = addresses.choose([name]).get(name, "")
+    return up_gateway.start(state, protocols, lambda: free_port(_ports(state)), metrics)
 
 
 def _report(
@@ -308,10 +328,11 @@ def _create(
 
 def _join(state: Path, role: str, name: str) -> None:
     token = node.make_token(state / "admin", role)
+    listens = role in {"meta", "storage"}
     node.enrol_here(
         directory=state / name, token=token, name=name, role=role,
-        host="" if role == "client" else HOST,
-        port=0 if role == "client" else free_port(_ports(state)),
+        host=HOST if listens else "",
+        port=free_port(_ports(state)) if listens else 0,
         domain=name, disks=(), log_file=LOG_FILE,
     )  # fmt: skip
 

@@ -21,10 +21,11 @@ a missing, unknown or invalid argument, and the errors of any call to a leader.
 
 from __future__ import annotations
 
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, Literal, TypeVar, cast
 
 import msgspec
 
+from cfs.core.api.gateways import Export
 from cfs.core.api.root import Admin, AdminReply
 from cfs.core.errors import Malformed
 from cfs.core.ids import ROOT_INO
@@ -83,6 +84,55 @@ class Tokens(msgspec.Struct, frozen=True, kw_only=True):
 
 class TokenList(Request[Tokens], frozen=True, kw_only=True):
     """List the tokens."""
+
+
+# --- NFS exports and gateways
+
+
+class NfsExports(msgspec.Struct, frozen=True, kw_only=True):
+    """The exports that were listed, added or removed."""
+
+    exports: tuple[Export, ...]
+    changed: bool = False
+
+
+class NfsExportAdd(Request[NfsExports], frozen=True, kw_only=True):
+    """Export a directory to networks, replacing their earlier options. Raises NotFound, Refused."""
+
+    path: str
+    networks: tuple[str, ...]
+    read_only: bool = False
+    squash: Literal["root", "all", "none"] = "root"
+    insecure_ports: bool = False
+
+
+class NfsExportRemove(Request[NfsExports], frozen=True, kw_only=True):
+    """Stop exporting a directory to these networks, or to all. Raises NotFound."""
+
+    path: str
+    networks: tuple[str, ...] = ()
+
+
+class NfsExportList(Request[NfsExports], frozen=True, kw_only=True):
+    """List the NFS exports."""
+
+
+class GatewayAddressAdd(Request[Done], frozen=True, kw_only=True):
+    """Add a service address to this site. Raises Refused."""
+
+    address: str
+
+
+class GatewayAddressRemove(Request[Done], frozen=True, kw_only=True):
+    """Remove a service address. Raises NotFound."""
+
+    address: str
+
+
+class GatewayForget(Request[Done], frozen=True, kw_only=True):
+    """Stop reporting a gateway that is down. Raises NotFound, Refused."""
+
+    name: str
 
 
 # --- nodes
@@ -1042,6 +1092,12 @@ COMMANDS: tuple[Command, ...] = (
     _row("token_create", TokenCreate, Token),
     _row("token_revoke", TokenRevoke, Done),
     _row("token_list", TokenList, Tokens),
+    _row("nfs_export_add", NfsExportAdd, NfsExports),
+    _row("nfs_export_remove", NfsExportRemove, NfsExports),
+    _row("nfs_export_list", NfsExportList, NfsExports),
+    _row("gateway_address_add", GatewayAddressAdd, Done),
+    _row("gateway_address_remove", GatewayAddressRemove, Done),
+    _row("gateway_forget", GatewayForget, Done),
     _row("node_list", NodeList, Nodes),
     _row("node_state", NodeSetState, NodeStateReply),
     _row("node_set", NodeSet, NodeId),

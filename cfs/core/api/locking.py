@@ -17,8 +17,11 @@ locks (`Lock.held`).
 from __future__ import annotations
 
 import enum
+from typing import Annotated, ClassVar
 
 import msgspec
+
+from cfs.core.levels import Since
 
 OFFSET_MAX = (1 << 63) - 1
 
@@ -58,6 +61,21 @@ class Lock(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="lock
     """Set by the leader to refuse the lock because a waiter has priority."""
     held: bool = False
     """Whether the lock is already held under the client's WRITE lease, so it never queues."""
+    host: Annotated[int, Since(4)] = 0
+    """The NFS client that holds the lock in place of the session; see `cfs.core.lock_hosts`."""
+    boot: Annotated[int, Since(4)] = 0
+    """A number that changes whenever that client reboots."""
+
+
+class UnlockHosts(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="unlock_hosts"):
+    """Release the locks of the hosts `first..last`; the result's `ino` counts the lock records."""
+
+    LEVEL: ClassVar[int] = 4
+
+    first: int
+    last: int
+    keep_boot: int | None = None
+    """Spares the locks taken since this boot, because a reboot notification may arrive late."""
 
 
 class LockHolder(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -118,6 +136,8 @@ class LockWait(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The time waited so far, which preserves the queue order across a leader change."""
     leave: bool = False
     """Whether to leave the wait queue."""
+    host: int = 0
+    """See `Lock.host`."""
 
 
 class LockWaitReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

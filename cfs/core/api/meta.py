@@ -20,7 +20,6 @@ from typing import Annotated, Any, ClassVar, TypeAlias
 
 import msgspec
 
-# ruff: noqa: PLC0414 - these names are re-exported
 from cfs.core.api.annex import MakeAnnex as MakeAnnex
 from cfs.core.api.annex import SetExempt as SetExempt
 from cfs.core.api.attr import Attr as Attr
@@ -36,6 +35,9 @@ from cfs.core.api.locking import LockHolder as LockHolder
 from cfs.core.api.locking import LockKind as LockKind
 from cfs.core.api.locking import LockWait as LockWait
 from cfs.core.api.locking import LockWaitReply as LockWaitReply
+
+# ruff: noqa: PLC0414 - these names are re-exported
+from cfs.core.api.locking import UnlockHosts as UnlockHosts
 from cfs.core.api.protection import PROTECTION_LEVEL, Retention
 from cfs.core.api.quota import Charge as Charge
 from cfs.core.api.ranges import CopyRange as CopyRange
@@ -134,6 +136,8 @@ class Create(Op, frozen=True, kw_only=True, tag="create"):
     umask: int = 0
     """The umask, applied to the mode unless the directory has a default ACL."""
     caller: Caller | None = None
+    request_id: Annotated[bytes, Since(4)] = b""
+    """Makes the operation exactly-once across gateways; see `cfs.core.meta.receipts`."""
 
 
 class Unlink(Op, frozen=True, kw_only=True, tag="unlink"):
@@ -147,6 +151,7 @@ class Unlink(Op, frozen=True, kw_only=True, tag="unlink"):
     caller: Caller | None = None
     keeps_versions: Annotated[bool, Since(4)] = False
     """Set by an S3 gateway, which may unlink, link and rename locked files."""
+    request_id: Annotated[bytes, Since(4)] = b""
 
 
 class Rmdir(Op, frozen=True, kw_only=True, tag="rmdir"):
@@ -158,6 +163,7 @@ class Rmdir(Op, frozen=True, kw_only=True, tag="rmdir"):
     """The inode that the entry must refer to (otherwise ESTALE); 0 accepts any."""
     time_ns: int = 0
     caller: Caller | None = None
+    request_id: Annotated[bytes, Since(4)] = b""
 
 
 class Link(Op, frozen=True, kw_only=True, tag="link"):
@@ -169,6 +175,7 @@ class Link(Op, frozen=True, kw_only=True, tag="link"):
     time_ns: int = 0
     caller: Caller | None = None
     keeps_versions: Annotated[bool, Since(4)] = False
+    request_id: Annotated[bytes, Since(4)] = b""
 
 
 class Rename(Op, frozen=True, kw_only=True, tag="rename"):
@@ -189,6 +196,7 @@ class Rename(Op, frozen=True, kw_only=True, tag="rename"):
     time_ns: int = 0
     caller: Caller | None = None
     keeps_versions: Annotated[bool, Since(4)] = False
+    request_id: Annotated[bytes, Since(4)] = b""
 
 
 class SetAttr(Op, frozen=True, kw_only=True, tag="setattr"):
@@ -276,7 +284,7 @@ class Protect(Op, frozen=True, kw_only=True, tag="protect"):
 ClientOp: TypeAlias = (
     Create | Unlink | Rmdir | Link | Rename | SetAttr | SetXattr | RemoveXattr | Commit | Acquire
     | Release | ReserveInos | Lock | CopyRange | MakeOrphan | Charge | Protect
-    | MakeAnnex | SetExempt
+    | MakeAnnex | SetExempt | UnlockHosts
 )  # fmt: skip
 """Any client mutation; each has a row in `cfs.core.meta.operations`."""
 

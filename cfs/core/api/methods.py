@@ -17,6 +17,7 @@ import msgspec
 
 from cfs.core.api import (
     access_times,
+    gateways,
     insight,
     journal,
     layout,
@@ -271,6 +272,16 @@ METHODS: tuple[Method, ...] = (
     _row(
         79, "node.usage", insight.GetUsage, insight.UsageReply, _metas | {_ADMIN}, idempotent=True
     ),
+    # gateways
+    _row(
+        200,
+        "root.gateway",
+        gateways.GatewayHeartbeat,
+        gateways.GatewayOrders,
+        _USERS,
+        idempotent=True,
+    ),
+    _row(201, "meta.receipt", gateways.GetReceipt, gateways.Receipt, _USERS, idempotent=True),
     # between sites
     _row(90, "site.moment", site.CreateRecoveryPoint, site.RecoveryPoint, _SITE, idempotent=True),
     _row(91, "site.state", site.GetSite, site.Site, _SITE, idempotent=True),

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from cfs.core.api.cluster import ClusterMap
+from cfs.core.api.gateways import AddressStatus, Exports, GatewayStatus
 from cfs.core.api.s3 import Access
 from cfs.core.api.store import StoreStat
 
@@ -52,6 +53,8 @@ class GetVolumeKeys(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     access: bool = False
     """Whether to include the S3 access table; not available to read-only clients."""
+    nfs: bool = False
+    """Whether to include the NFS exports; not available to read-only clients."""
 
 
 class GetVolumeKeysReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -62,6 +65,8 @@ class GetVolumeKeysReply(msgspec.Struct, frozen=True, array_like=True, kw_only=T
     """The S3 access table; None if not requested or if the leader predates S3."""
     cuts: int = 0
     """The seed for content-defined chunk boundaries (`cfs.core.data.chunking`)."""
+    nfs: Exports | None = None
+    """The NFS exports; None if not requested or if the leader predates NFS."""
 
 
 class Enrol(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -234,6 +239,8 @@ class Status(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """How many more metadata nodes can fail with every Raft group keeping its quorum."""
     site: str = ""
     """A summary of site roles and replication lag; empty for a single site."""
+    gateways: tuple[GatewayStatus, ...] = ()
+    addresses: tuple[AddressStatus, ...] = ()
 
 
 class Admin(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -55,6 +55,7 @@ mirror_commands    the site replication commands
 local_snapshots    snapshots of one site, beneath the replicated records
 name_filter        a Bloom filter of file names
 locks              transaction locks and pins
+receipts           exactly-once requests across gateways
 file_locks         flock and POSIX byte-range locks
 copying            range copies by reference
 

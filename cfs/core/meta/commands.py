@@ -323,6 +323,8 @@ class TxnDecide(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
     seq: int = 0
     answer: OpResult | None = None
     steps: tuple[Step, ...] = ()
+    request_id: Annotated[bytes, levels.Since(4)] = b""
+    """The receipt to store with a commit; see `receipts`."""
 
 
 class TxnFinish(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="finish"):

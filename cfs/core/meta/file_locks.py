@@ -5,6 +5,8 @@ same type are merged. A lock is granted in full or refused, and the leader handl
 (`cfs.fs.meta.leases.lock_queue`). Flock and POSIX locks do not conflict. While a session holds
 WRITE on a regular file, no other session can lock it, because its client may have granted locks
 that are not recorded here.
+
+The locks of NFS clients are stored under a host id instead, and end only when they are unlocked.
 """
 
 from __future__ import annotations
@@ -13,10 +15,11 @@ import errno
 import stat
 from collections.abc import Iterator, Sequence
 
-from cfs.core.api.locking import OFFSET_MAX
+from cfs.core.api.locking import OFFSET_MAX, UnlockHosts
 from cfs.core.api.meta import Attr, Lock, LockHolder, LockKind
 from cfs.core.errors import FsError
 from cfs.core.kv import Reader, prefix_end
+from cfs.core.lock_hosts import is_host
 from cfs.core.meta import keys, leases
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.records import PRESENT, RANGES, Present, Range, Ranges
@@ -28,24 +31,27 @@ FILE_RANGES_MAX = 8192
 _READ, _WRITE, _NONE = int(LockKind.READ), int(LockKind.WRITE), int(LockKind.NONE)
 
 
-def apply(draft: Draft, session: int, op: Lock) -> tuple[Attr, ...]:
+def apply(draft: Draft, sender: int, op: Lock) -> tuple[Attr, ...]:
     """Set or clear a file lock.
 
     Raises EAGAIN (a conflicting lock or lease), EINVAL, ENOENT, ENOLCK.
     """
     _check(op)
+    session = op.host or sender
     key = keys.file_lock(op.ino, session, op.owner, flock=op.flock)
     value = draft.get(key)
-    own = () if value is None else RANGES.decode(value).ranges
+    record = Ranges(()) if value is None else RANGES.decode(value)
+    own = record.ranges
     if op.kind == _NONE:
         if value is not None:
-            _store(draft, session, op, before=own, after=set_range(own, op.start, op.end, _NONE, 0))
+            left = set_range(own, op.start, op.end, _NONE, 0)
+            _store(draft, session, op, before=own, after=Ranges(left, record.boot))
         return ()
     inode = draft.inode(op.ino)
     if op.yields:
         raise FsError(errno.EAGAIN, f"others wait for locks on inode {op.ino}")
     keeper = leases.holder(draft, op.ino) if stat.S_ISREG(inode.mode) else None
-    if keeper is not None and keeper != session:
+    if keeper is not None and keeper != sender:
         raise FsError(errno.EAGAIN, f"session {keeper} keeps inode {op.ino}", keeper=keeper)
     if draft.state.file_locks:
         for count, holder in enumerate(holders(draft, op.ino, flock=op.flock)):
@@ -57,7 +63,7 @@ def apply(draft: Draft, session: int, op: Lock) -> tuple[Attr, ...]:
     after = set_range(own, op.start, op.end, op.kind, op.pid)
     if len(after) > RANGES_MAX:
         raise FsError(errno.ENOLCK, f"the owner has locked {RANGES_MAX} ranges of inode {op.ino}")
-    _store(draft, session, op, before=own, after=after)
+    _store(draft, session, op, before=own, after=Ranges(after, op.boot))
     return ()
 
 
@@ -130,6 +136,24 @@ def drop_session(draft: Draft, session: int) -> None:
         draft.state.file_locks -= 1
 
 
+def unlock_hosts(draft: Draft, _session: int, op: UnlockHosts) -> int:
+    """Release the locks of NFS clients; return the number of records removed. Raises EINVAL."""
+    if not (is_host(op.first) and is_host(op.last) and op.first <= op.last):
+        raise FsError(errno.EINVAL, f"{op.first}..{op.last} is not a range of host ids")
+    count = 0
+    first, end = b"K" + keys.u64(op.first), prefix_end(b"K" + keys.u64(op.last))
+    for index, _ in list(draft.scan(first, end)):
+        host, ino, owner = (keys.number_at(index, at) for at in (1, 9, 18))
+        key = keys.file_lock(ino, host, owner, flock=bool(index[17]))
+        value = draft.get(key)
+        if value is not None and RANGES.decode(value).boot != op.keep_boot:
+            draft.delete(key)
+            draft.delete(index)
+            count += 1
+    draft.state.file_locks -= count
+    return count
+
+
 def drop_inode(draft: Draft, ino: int) -> None:
     """Release every lock on an inode that is being deleted."""
     if not draft.state.file_locks:
@@ -158,18 +182,18 @@ def _check(op: Lock) -> None:
         raise FsError(errno.EINVAL, f"[{op.start}, {op.end}] is no range")
     if op.kind not in (_READ, _WRITE, _NONE) or not 0 <= op.owner < 1 << 64:
         raise FsError(errno.EINVAL, f"lock kind {op.kind} of owner {op.owner} is none")
+    if op.host and not is_host(op.host):
+        raise FsError(errno.EINVAL, f"{op.host} is not a host id")
     if op.flock and (op.start, op.end) != (0, OFFSET_MAX):
         raise FsError(errno.EINVAL, "a flock is of the whole file")
 
 
-def _store(
-    draft: Draft, session: int, op: Lock, *, before: Sequence[Range], after: tuple[Range, ...]
-) -> None:
+def _store(draft: Draft, session: int, op: Lock, *, before: Sequence[Range], after: Ranges) -> None:
     since = draft.state.epoch
     key = keys.file_lock(op.ino, session, op.owner, flock=op.flock)
     index = keys.file_lock_of(session, op.ino, op.owner, flock=op.flock)
-    if after:
-        draft.put(key, RANGES.encode(Ranges(after), since))
+    if after.ranges:
+        draft.put(key, RANGES.encode(after, since))
         if not before:
             draft.put(index, PRESENT.encode(Present(draft.now), since))
             draft.state.file_locks += 1

@@ -14,6 +14,8 @@
     W session8 ino8                 the same, by session
     k ino8 flavour1 session8 owner8 one owner's locks on a file
     K session8 ino8 flavour1 owner8 the same, by session
+    R request16                     receipt of a gateway client's request; see `receipts`
+    Q stamp8 request16              the same, oldest first
     o ino8                          orphan: nlink 0, to be reclaimed
     u ino8                          file with doomed pages
     t txid                          intent, or the memory of a finished transaction
@@ -90,6 +92,16 @@ def number_at(key: bytes, at: int) -> int:
 def inode(ino: int) -> bytes:
     """Key of an inode."""
     return b"i" + ino.to_bytes(8, "big")
+
+
+def receipt(request_id: bytes) -> bytes:
+    """Key of a receipt."""
+    return b"R" + request_id
+
+
+def receipt_by_age(stamp: int, request_id: bytes) -> bytes:
+    """Key of a receipt in the order of expiry."""
+    return b"Q" + u64(stamp) + request_id
 
 
 def name_hash(name: bytes) -> int:

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from cfs.core.api.locking import LockKind
+from cfs.core.api.locking import LockKind, UnlockHosts
 from cfs.core.api.meta import (
     Acquire,
     Attr,
@@ -138,8 +138,8 @@ def _ino(op: Any) -> tuple[int, ...]:
 
 
 def _is_shared(op: Lock) -> bool:
-    """Return False for an exclusive lock on the root directory, which blocks all others."""
-    return op.ino != ROOT_INO or op.kind != LockKind.WRITE
+    """Return False for a lock that outlives its session, or that claims the root directory."""
+    return not op.host and (op.ino != ROOT_INO or op.kind != LockKind.WRITE)
 
 
 def _has_inode(op: Any, result: OpResult, _shard: int) -> bool:
@@ -216,5 +216,6 @@ OPERATIONS: dict[type[Any], Operation] = {
     Acquire: _on_inode(leases.acquire, claims=lambda op: (op.ino, *op.more)),
     Release: Operation(leases.release, _nothing, is_reading=lambda _op: True),
     Lock: Operation(file_locks.apply, _ino, is_reading=_is_shared),
+    UnlockHosts: Operation(file_locks.unlock_hosts, _nothing),
     ReserveInos: Operation(namespace.reserve, _nothing, is_answer=_has_number),
 }

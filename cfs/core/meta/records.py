@@ -205,6 +205,8 @@ class Ranges(msgspec.Struct, frozen=True, array_like=True):
     """One owner's locked ranges in a file, sorted and disjoint."""
 
     ranges: tuple[Range, ...]
+    boot: Annotated[int, levels.Since(4)] = 0
+    """See `Lock.boot`."""
 
 
 class Present(msgspec.Struct, frozen=True, array_like=True):

@@ -37,6 +37,7 @@ from cfs.core.meta import (
     file_locks,
     keys,
     leases,
+    receipts,
 )
 from cfs.core.meta.commands import (
     ClientOp,
@@ -180,6 +181,9 @@ def _apply(draft: Draft, session: int, seq: int, op: ClientOp) -> OpResult:
     key = keys.answer(session, seq)
     since = draft.state.epoch
     try:
+        if request_id := receipts.request_id_of(op):
+            receipts.check_new(draft, request_id)
+            receipts.store(draft, request_id)
         outcome = OPERATIONS[type(op)].apply(draft, session, op)
         result = OpResult(ino=outcome) if isinstance(outcome, int) else OpResult(attrs=outcome)
         draft.put(key, ANSWER.encode(result, since))

@@ -14,7 +14,7 @@ from __future__ import annotations
 from cfs.core.api.meta import Attr
 from cfs.core.errors import Answered, CfsError, Corrupt, Refused, SessionExpired, Unavailable
 from cfs.core.levels import Newer
-from cfs.core.meta import keys, sessions, steps
+from cfs.core.meta import keys, receipts, sessions, steps
 from cfs.core.meta.commands import Step, TxnDecide, TxnFinish, TxnForget, TxnPrepare
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.intents import DECISION, INTENT, Decision, Intent, Phase, decision, intent
@@ -167,6 +167,8 @@ def _answer(draft: Draft, command: TxnDecide) -> int:
     if not sessions.is_open(draft, command.session, command.seq):
         return 0
     sessions.record(draft, command.session, command.seq, command.answer)
+    if command.commit and command.request_id:
+        receipts.store(draft, command.request_id)
     return command.seq
 
 

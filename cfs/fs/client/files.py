@@ -11,8 +11,10 @@ from typing import Any
 import trio
 
 from cfs.core.api import meta
+from cfs.core.api.gateways import GetReceipt
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.api.trees import CloneTree, ControlJob
+from cfs.core.ids import Ino, shard_of
 from cfs.fs.client.annexes import Annexes
 from cfs.fs.client.attributes import Attributes
 from cfs.fs.client.buffers.file import File
@@ -22,6 +24,7 @@ from cfs.fs.client.contents import Contents
 from cfs.fs.client.directories import READDIR_ENTRIES, Directories
 from cfs.fs.client.handles import Handle, Handles
 from cfs.fs.client.handover import ClientState, Handover
+from cfs.fs.client.host_locks import HostLocks
 from cfs.fs.client.inodes.name import CachedEntry
 from cfs.fs.client.leases.recall import Recalls
 from cfs.fs.client.limits import Limits
@@ -47,6 +50,7 @@ class Files:
     Operations raise the exceptions of `cfs.core.errors`, whose `errno` is the POSIX error.
 
     `caller` gives the credentials to check permissions against; None skips all checks.
+    `request_id` makes a change exactly-once across gateways; see `cfs.core.meta.receipts`.
 
     A `try_` method is the non-blocking form of the async method with the same name. If it would
     have to wait, it returns None (`try_setlk`: False) and the caller falls back to the async
@@ -87,6 +91,7 @@ class Files:
         snapshots.names, snapshots.directories = names, directories
         self.annexes.names, self.annexes.directories = names, directories
         locks = self._locks = Locking(client, handles)
+        self.host_locks = HostLocks(client)
         retention = self.retention = Protections(client, names)
         attributes = self.attributes = Attributes(client, names, locks, snapshots, retention)
         reader = self._reader = Reader(client, names, handles, snapshots)
@@ -181,6 +186,7 @@ class Files:
     async def create(
         self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0, rdev: int = 0,
         target: bytes = b"", opened: bool = False, umask: int = 0, caller: Caller | None = None,
+        request_id: bytes = b"",
     ) -> tuple[Attr, File | None]:  # fmt: skip
         """Create an inode of the type in `mode`; return its attributes and any `File`.
 
@@ -189,7 +195,7 @@ class Files:
         """
         return await self._names.create(
             parent, name, mode, uid=uid, gid=gid, rdev=rdev, target=target, opened=opened,
-            umask=umask, caller=caller,
+            umask=umask, caller=caller, request_id=request_id,
         )  # fmt: skip
 
     def try_create(
@@ -236,10 +242,16 @@ class Files:
         return self._names.try_readlink(ino)
 
     async def link(
-        self, ino: int, parent: int, name: bytes, *, caller: Caller | None = None
+        self,
+        ino: int,
+        parent: int,
+        name: bytes,
+        *,
+        caller: Caller | None = None,
+        request_id: bytes = b"",
     ) -> Attr:
         """Create a hard link to a non-directory."""
-        return await self._names.link(ino, parent, name, caller=caller)
+        return await self._names.link(ino, parent, name, caller=caller, request_id=request_id)
 
     def try_link(
         self, ino: int, parent: int, name: bytes, *, caller: Caller | None = None
@@ -248,21 +260,29 @@ class Files:
         return self._names.try_link(ino, parent, name, caller=caller)
 
     async def unlink(
-        self, parent: int, name: bytes, *, ino: int = 0, caller: Caller | None = None
+        self,
+        parent: int,
+        name: bytes,
+        *,
+        ino: int = 0,
+        caller: Caller | None = None,
+        request_id: bytes = b"",
     ) -> None:
         """Unlink a non-directory; an open file survives until its last close.
 
         If `ino` is not 0, the entry must refer to that inode, or ESTALE is raised.
         """
-        await self._names.unlink(parent, name, ino=ino, caller=caller)
+        await self._names.unlink(parent, name, ino=ino, caller=caller, request_id=request_id)
 
     def try_unlink(self, parent: int, name: bytes, *, caller: Caller | None = None) -> bool | None:
         """Non-blocking form of `unlink`; returns True on success."""
         return self._names.try_unlink(parent, name, caller=caller)
 
-    async def rmdir(self, parent: int, name: bytes, *, caller: Caller | None = None) -> None:
+    async def rmdir(
+        self, parent: int, name: bytes, *, caller: Caller | None = None, request_id: bytes = b""
+    ) -> None:
         """Remove an empty directory; see `annexes` for one that has only an annex."""
-        await self._names.rmdir(parent, name, caller=caller)
+        await self._names.rmdir(parent, name, caller=caller, request_id=request_id)
 
     def try_rmdir(self, parent: int, name: bytes, *, caller: Caller | None = None) -> bool | None:
         """Non-blocking form of `rmdir`; returns True on success."""
@@ -270,7 +290,7 @@ class Files:
 
     async def rename(
         self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int = 0, *,
-        replaces: int = -1, caller: Caller | None = None,
+        replaces: int = -1, caller: Caller | None = None, request_id: bytes = b"",
     ) -> None:  # fmt: skip
         """Rename an entry like renameat2(2); `flags`: RENAME_NOREPLACE, RENAME_EXCHANGE.
 
@@ -278,7 +298,14 @@ class Files:
         raises ESTALE.
         """
         await self._names.rename(
-            parent, name, new_parent, new_name, flags, replaces=replaces, caller=caller
+            parent,
+            name,
+            new_parent,
+            new_name,
+            flags,
+            replaces=replaces,
+            caller=caller,
+            request_id=request_id,
         )
 
     def try_rename(
@@ -287,6 +314,15 @@ class Files:
     ) -> bool | None:  # fmt: skip
         """Non-blocking form of `rename`; returns True on success."""
         return self._names.try_rename(parent, name, new_parent, new_name, flags, caller=caller)
+
+    async def has_receipt(self, parent: int, request_id: bytes) -> bool:
+        """Return whether a change with this id took effect in the (new) parent directory."""
+        client, shard = self.client, shard_of(Ino(parent))
+        request = GetReceipt(shard=shard, request_id=request_id)
+        reply = await client.session.read(
+            shard, "meta.receipt", request, deadline=client.deadline()
+        )
+        return bool(reply.exists)
 
     # --- directories
 
@@ -478,6 +514,10 @@ class Files:
         The data is copied, unless it was received into `landing` and can stay there.
         """
         return self._contents.try_write(fh, offset, data, landing, placed=placed)
+
+    async def prepare_write(self, fh: int, offset: int, count: int) -> None:
+        """Wait until `try_write` accepts `count` bytes at `offset`. Raises as `write`."""
+        await self._contents.prepare_write(self.handle(fh).file, offset, count)
 
     async def flush(self, fh: int, owner: int | None = None) -> None:
         """Handle close(2): release the POSIX locks of `owner` and report lost data.

@@ -246,6 +246,7 @@ class Names:
     async def create(  # noqa: C901 - applies each part of the reply in sequence
         self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0, rdev: int = 0,
         target: bytes = b"", opened: bool = False, umask: int = 0, caller: Caller | None = None,
+        request_id: bytes = b"",
     ) -> tuple[Attr, File | None]:  # fmt: skip
         """Create an inode of the type in `mode`; return its attributes and any `File`."""
         check_not_snapshot(parent)
@@ -256,7 +257,7 @@ class Names:
             lease |= Lease.WRITE
         op = meta.Create(
             parent=parent, name=name, mode=mode, uid=uid, gid=gid, rdev=rdev, target=target,
-            lease=int(lease), umask=umask, caller=caller,
+            lease=int(lease), umask=umask, caller=caller, request_id=request_id,
         )  # fmt: skip
         created = await client.local.create(op, client.deadline())
         if created is not None:
@@ -374,13 +375,24 @@ class Names:
         return attr.target
 
     async def link(
-        self, ino: int, parent: int, name: bytes, *, caller: Caller | None = None
+        self,
+        ino: int,
+        parent: int,
+        name: bytes,
+        *,
+        caller: Caller | None = None,
+        request_id: bytes = b"",
     ) -> Attr:
         """Create a hard link to a non-directory."""
         check_not_snapshot(ino, parent)
         client = self.client
         op = meta.Link(
-            ino=ino, parent=parent, name=name, caller=caller, keeps_versions=self._keeps_versions()
+            ino=ino,
+            parent=parent,
+            name=name,
+            caller=caller,
+            request_id=request_id,
+            keeps_versions=self._keeps_versions(),
         )
         linked = await client.local.link(op, client.deadline())
         if linked is not None:
@@ -410,7 +422,13 @@ class Names:
     # --- removing, renaming
 
     async def unlink(
-        self, parent: int, name: bytes, *, ino: int = 0, caller: Caller | None = None
+        self,
+        parent: int,
+        name: bytes,
+        *,
+        ino: int = 0,
+        caller: Caller | None = None,
+        request_id: bytes = b"",
     ) -> None:
         """Unlink a non-directory; an open file survives until its last close."""
         if parent == TRASH:
@@ -418,7 +436,12 @@ class Names:
             return
         check_not_snapshot(parent)
         op = meta.Unlink(
-            parent=parent, name=name, ino=ino, caller=caller, keeps_versions=self._keeps_versions()
+            parent=parent,
+            name=name,
+            ino=ino,
+            caller=caller,
+            request_id=request_id,
+            keeps_versions=self._keeps_versions(),
         )
         await self.client.session.ensure(shard_of(Ino(parent)), self.client.deadline())
         linked = await self._linked(parent, name) if self._has_trash(parent) else 0
@@ -467,15 +490,17 @@ class Names:
         op = meta.Unlink(parent=parent, name=name, caller=caller)
         return self.client.local.try_unlink(op)
 
-    async def rmdir(self, parent: int, name: bytes, *, caller: Caller | None = None) -> None:
+    async def rmdir(
+        self, parent: int, name: bytes, *, caller: Caller | None = None, request_id: bytes = b""
+    ) -> None:
         """Remove an empty directory; see `annexes` for one that has only an annex."""
         self.annexes.check_name(name)
         try:
-            await self._rmdir(parent, name, caller)
+            await self._rmdir(parent, name, caller, request_id)
         except FsError as error:
             if not await self._emptied(error, parent, name, caller):
                 raise
-            await self._rmdir(parent, name, caller)
+            await self._rmdir(parent, name, caller, request_id)
 
     async def _emptied(
         self, error: FsError, parent: int, name: bytes, caller: Caller | None
@@ -495,12 +520,14 @@ class Names:
             self._rmdir(parent, name, None) if kind == stat.S_IFDIR else self.unlink(parent, name)
         )
 
-    async def _rmdir(self, parent: int, name: bytes, caller: Caller | None) -> None:
+    async def _rmdir(
+        self, parent: int, name: bytes, caller: Caller | None, request_id: bytes = b""
+    ) -> None:
         if parent == TRASH:
             await self._snapshots.trash.purge(name)
             return
         check_not_snapshot(parent)
-        op = meta.Rmdir(parent=parent, name=name, caller=caller)
+        op = meta.Rmdir(parent=parent, name=name, caller=caller, request_id=request_id)
         if await self.client.local.rmdir(op, self.client.deadline()):
             return
         await self._find(parent, name)  # identifies the directory, to block local creates in it
@@ -537,7 +564,7 @@ class Names:
 
     async def rename(
         self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int = 0, *,
-        replaces: int = -1, caller: Caller | None = None,
+        replaces: int = -1, caller: Caller | None = None, request_id: bytes = b"",
     ) -> None:  # fmt: skip
         """Rename an entry like renameat2(2); `flags`: RENAME_NOREPLACE, RENAME_EXCHANGE."""
         if parent == TRASH and new_parent < SNAPSHOT_BIT:
@@ -549,7 +576,8 @@ class Names:
         check_not_snapshot(parent, new_parent)
         op = meta.Rename(
             parent=parent, name=name, new_parent=new_parent, new_name=new_name, flags=flags,
-            replaces=replaces, caller=caller, keeps_versions=self._keeps_versions(),
+            replaces=replaces, caller=caller,
+            request_id=request_id, keeps_versions=self._keeps_versions(),
         )  # fmt: skip
         try:
             await self._rename(op)

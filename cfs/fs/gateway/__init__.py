@@ -1,9 +1,12 @@
 """Gateways: thin translators between a protocol and `cfs.fs.client.Files`.
 
 fuse/        FUSE mounts
+nfs/         the NFS gateway
 s3/          the S3 gateway
 errnos       maps CFS errors to errno values
 privileges   clears set-id bits and capabilities when a file is modified
+service      the interface between a gateway process and its protocols
+failover     heartbeats and service addresses
 https     TLS certificates for services that external programs connect to
 metering     request counts and latencies
 read_only    the rules of read-only mounts and exports

@@ -20,6 +20,7 @@ from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.api.access_times import Accessed
 from cfs.core.api.cluster import Role
+from cfs.core.api.gateways import GetReceipt, Receipt
 from cfs.core.api.insight import GetHolders
 from cfs.core.api.layout import Layouts, LayoutsReply
 from cfs.core.api.locking import LockGraph, LockGraphReply
@@ -30,7 +31,7 @@ from cfs.core.api.snapshots import RunStage, Stage
 from cfs.core.api.trash import ListTrash, PurgeTrash
 from cfs.core.errors import FsError, Malformed, Retryable, Unavailable
 from cfs.core.ids import ROOT_GROUP, GroupId, Ino, ShardId, group_of, shard_of, shard_of_group
-from cfs.core.meta import commands, keys, mirror, queries, read, results
+from cfs.core.meta import commands, keys, mirror, queries, read, receipts, results
 from cfs.core.meta.trash import is_enabled
 from cfs.fs.meta.leases import lock_graph
 from cfs.fs.meta.leases.holders import holders
@@ -122,6 +123,7 @@ class MetaService:
             "meta.snapshot": self._snapshot,
             "meta.trash": self._trash,
             "meta.purge": self._purge,
+            "meta.receipt": self._receipt,
             "meta.limits": self._limits,
         }
 
@@ -287,6 +289,12 @@ class MetaService:
     def _limits(self, _context: Context, request: GetLimits, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
         return leader.serve_read(leader.quota_shares.limited)
+
+    def _receipt(self, _context: Context, request: GetReceipt, _payload: Any) -> Any:
+        leader = self.shard_leader(request.shard)
+        return leader.serve_read(
+            lambda: Receipt(exists=receipts.exists(leader.group.state, request.request_id))
+        )
 
     def _getlock(self, _context: Context, request: meta.GetLock, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)

@@ -172,6 +172,15 @@ _PROCESS_RULES = (
         action="find the affected files in its log; cfs umount and cfs mount clear the alert",
     ),
     Rule(
+        name="CfsNfsErrors",
+        severity=Severity.WARNING,
+        after_s=0,
+        expression=f'increase({table.NFS_ERRORS.name}{{error="EIO"}}[15m]) > 0',
+        fact="an NFS gateway is returning I/O errors",
+        summary="{{ $labels.instance }} is failing NFS requests with I/O errors",
+        action="search its log for nfs_request_failed",
+    ),
+    Rule(
         name="CfsS3Errors",
         severity=Severity.WARNING,
         after_s=0,

@@ -22,23 +22,30 @@ BUSY_S = 1.0
 
 
 def client(page: Page, files: Files, others: Sequence[Files] = ()) -> None:
-    """Add a client's metrics to the page; the stall time also covers the `others`."""
+    """Add the combined metrics of a process's clients to the page."""
+    everyone = files, *others
+    page.put(table.SILENT, max(max(_metadata_wait_s(f), _storage_wait_s(f)) for f in everyone))
+    counts = [_counts(one) for one in everyone]
+    for metric in counts[0]:
+        page.put(metric, sum(count[metric] for count in counts))
+
+
+def _counts(files: Files) -> dict[table.Metric, int]:
     parts = files.client
     fetcher, uploader = parts.fetches, parts.uploads
     assert isinstance(fetcher, Fetcher)
     assert isinstance(uploader, Uploader)
-    page.put(
-        table.SILENT, max(max(_metadata_wait_s(f), _storage_wait_s(f)) for f in (files, *others))
-    )
-    page.put(table.DIRTY, parts.buffer.used)
-    page.put(table.LOST, len(parts.ownership.losses))
-    page.put(table.CACHED, len(parts.inodes))
-    page.put(table.CACHE_HITS, fetcher.cache_hits)
-    page.put(table.CACHE_MISSES, fetcher.cache_misses)
-    page.put(table.FETCHED, fetcher.counters.bytes_read)
-    page.put(table.DEGRADED, fetcher.counters.degraded)
-    page.put(table.CORRUPT, fetcher.counters.corrupt_fragments)
-    page.put(table.UPLOADED, uploader.sender.counters.sealed_bytes)
+    return {
+        table.DIRTY: parts.buffer.used,
+        table.LOST: len(parts.ownership.losses),
+        table.CACHED: len(parts.inodes),
+        table.CACHE_HITS: fetcher.cache_hits,
+        table.CACHE_MISSES: fetcher.cache_misses,
+        table.FETCHED: fetcher.counters.bytes_read,
+        table.DEGRADED: fetcher.counters.degraded,
+        table.CORRUPT: fetcher.counters.corrupt_fragments,
+        table.UPLOADED: uploader.sender.counters.sealed_bytes,
+    }
 
 
 def mount(page: Page, meter: Meter) -> None:

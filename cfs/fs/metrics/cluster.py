@@ -94,5 +94,11 @@ def show_status(page: Page, status: Status, problems: Iterable[Problem]) -> None
     for role, losses in ((Role.STORAGE, status.survives), (Role.META, status.meta_survives)):
         if losses is not None:
             page.put(table.SURVIVES, losses, role)
+    served = Counter(address.gateway for address in status.addresses)
+    for gateway in status.gateways:
+        page.put(table.GATEWAY_UP, int(gateway.state != "down"), gateway.name)
+        page.put(table.GATEWAY_ADDRESSES, served[gateway.name], gateway.name)
+        for service in gateway.services:
+            page.put(table.GATEWAY_CLIENTS, len(service.clients), gateway.name, service.protocol)
     page.put(table.LOGICAL, status.logical_bytes)
     page.put(table.INODES, status.inodes)

@@ -29,6 +29,7 @@ class ExportedBy(enum.StrEnum):
     CLIENT = "mounts and gateways"
     MOUNT = "mounts"
     S3 = "S3 gateways"
+    NFS = "NFS gateways"
     LEADER = "the root leader"
 
 
@@ -259,6 +260,44 @@ S3_ERRORS = Metric(
     meaning="S3 requests that were refused or failed",
 )  # fmt: skip
 
+# --- NFS gateways
+
+NFS_REQUESTS = Metric(
+    name="cfs_nfs_request_seconds", type=HISTOGRAM, unit="seconds", labels=("procedure",),
+    exported_by=ExportedBy.NFS,
+    meaning="latency of NFS, mount and lock requests",
+)  # fmt: skip
+NFS_ERRORS = Metric(
+    name="cfs_nfs_errors_total", type=COUNTER, labels=("error",),
+    exported_by=ExportedBy.NFS,
+    meaning="failed requests, by errno; clients retransmit those with `ETIMEDOUT`",
+)  # fmt: skip
+NFS_READ = Metric(
+    name="cfs_nfs_read_bytes_total", type=COUNTER, unit="bytes",
+    exported_by=ExportedBy.NFS,
+    meaning="file data sent to NFS clients",
+)  # fmt: skip
+NFS_WRITTEN = Metric(
+    name="cfs_nfs_written_bytes_total", type=COUNTER, unit="bytes",
+    exported_by=ExportedBy.NFS,
+    meaning="file data received from NFS clients",
+)  # fmt: skip
+NFS_RETRANSMISSIONS = Metric(
+    name="cfs_nfs_retransmissions_total", type=COUNTER,
+    exported_by=ExportedBy.NFS,
+    meaning="requests answered from the duplicate request cache",
+)  # fmt: skip
+NFS_MALFORMED = Metric(
+    name="cfs_nfs_malformed_messages_total", type=COUNTER,
+    exported_by=ExportedBy.NFS,
+    meaning="messages that were too large or were not RPC calls",
+)  # fmt: skip
+NFS_BLOCKED = Metric(
+    name="cfs_nfs_blocked_locks", type=GAUGE,
+    exported_by=ExportedBy.NFS,
+    meaning="lock requests that wait for another owner",
+)  # fmt: skip
+
 # --- the whole cluster, as its leader sees it
 
 HEALTH = Metric(
@@ -276,6 +315,21 @@ NODES = Metric(
     exported_by=ExportedBy.LEADER,
     meaning="always 1; a node's state is `joining`, `in`, `draining`, `down` or `out`",
 )
+GATEWAY_UP = Metric(
+    name="cfs_gateway_up", type=GAUGE, labels=("name",),
+    exported_by=ExportedBy.LEADER,
+    meaning="1 if a gateway sends heartbeats, 0 if it is down",
+)  # fmt: skip
+GATEWAY_CLIENTS = Metric(
+    name="cfs_gateway_clients", type=GAUGE, labels=("name", "protocol"),
+    exported_by=ExportedBy.LEADER,
+    meaning="client addresses connected to a gateway",
+)  # fmt: skip
+GATEWAY_ADDRESSES = Metric(
+    name="cfs_gateway_addresses", type=GAUGE, labels=("name",),
+    exported_by=ExportedBy.LEADER,
+    meaning="service addresses that a gateway serves",
+)  # fmt: skip
 SURVIVES = Metric(
     name="cfs_cluster_survivable_losses",
     type=GAUGE,

@@ -6,7 +6,8 @@ Assembly
     meta_node      a metadata node
     storage_node   a storage node
     client_node    a client, and `open_files` for Python programs
-    gateway_node   an S3 gateway
+    gateway_node   a gateway process, and its S3 service
+    nfs_service    the NFS service of a gateway
     site_link      the connection to the peer site
     volume_keys    fetches a client's encryption keys
     s3_identity    looks up local users and groups for S3

@@ -68,9 +68,11 @@ class ClientNode:
         await self.process.view.refresh()
         await self.process.leader.call("root.keys", root.GetVolumeKeys(), timeout_s=PROBE_S)
 
-    async def add_client(self, nursery: trio.Nursery) -> Files:
+    async def add_client(self, nursery: trio.Nursery, *, delegate: bool = True) -> Files:
         """Create another client in this process, with its own leases; call after `start`."""
-        return await connect(self.process, nursery, self._others.append, beside=True)
+        return await connect(
+            self.process, nursery, self._others.append, beside=True, delegate=delegate
+        )
 
     def _register(self, files: Files) -> None:
         self.files = files
@@ -122,7 +124,7 @@ async def wait_for_cluster(probe: Callable[[], Awaitable[None]], wait_s: float) 
 async def connect(
     process: Process, nursery: trio.Nursery, register: Callable[[Files], None],
     adopt: Callable[[], Awaitable[ClientState]] | None = None, *, exclusive: bool = False,
-    beside: bool = False,
+    beside: bool = False, delegate: bool = True,
 ) -> Files:  # fmt: skip
     """Create a client with volume keys and a session, running its tasks in `nursery`.
 
@@ -169,7 +171,9 @@ async def connect(
         fetcher=fetcher,
         clock=process.clock,
         name=process.member.name,
-        limits=Limits(dirty=section.dirty_bytes, flush_age_s=section.flush_s / 2),
+        limits=Limits(
+            dirty=section.dirty_bytes, flush_age_s=section.flush_s / 2, delegate=delegate
+        ),
     )
     # Calling a method that the role may not use closes the connection.
     may_report = process.member.role in BY_NAME["meta.accessed"].callers

@@ -1,12 +1,12 @@
-"""Assembles an S3 gateway: a cluster client and the HTTP service on top of it."""
+"""Assembles a gateway process from the services of its protocols, and the S3 service."""
 
 from __future__ import annotations
 
 import socket
 import ssl
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -14,28 +14,38 @@ import structlog
 import trio
 
 from cfs.core.api.cluster import Role
+from cfs.core.api.gateways import GATEWAYS_LEVEL, GatewayHeartbeat, GatewayOrders, ServiceReport
 from cfs.core.api.root import GetVolumeKeys, MakeWebCertificate, WebCertificate
 from cfs.core.api.s3 import Access, Key
 from cfs.core.errors import Refused
 from cfs.fs.client.files import Files
 from cfs.fs.gateway import supervisor
+from cfs.fs.gateway.failover import Failover
 from cfs.fs.gateway.https import ClusterCertificate
 from cfs.fs.gateway.s3.auth.access import AccessTable
 from cfs.fs.gateway.s3.gateway import Gateway, refuse
 from cfs.fs.gateway.s3.metering import Meter
 from cfs.fs.gateway.s3.protocol.hosts import Hosts
+from cfs.fs.gateway.service import Service, listen_address
 from cfs.fs.metrics import clients
 from cfs.fs.node.client_node import ClientNode
 from cfs.fs.node.process import Process
 from cfs.fs.node.s3_identity import current_groups
+from cfs.fs.node.version import VERSION
 from cfs.net.certificates import is_web_name
 from cfs.net.http.proxies import Network, TrustedProxies
-from cfs.net.http.service import Service
+from cfs.net.http.service import Service as HttpService
+from cfs.net.tasks import open_tasks
 
 _LOG = structlog.get_logger()
 
 STOP_S = 60.0
 """How long in-flight requests may take to finish at shutdown."""
+HEARTBEAT_TIMEOUT_S = 2.5
+"""Half of an address lease, so that a second heartbeat can still renew it."""
+
+Builder = Callable[[ClientNode, trio.Nursery], Awaitable[Service]]
+"""Creates one protocol's service on a started node. The nursery outlives the service."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,7 +65,7 @@ class Endpoint:
 
 
 async def serve(
-    nursery: trio.Nursery, directory: Path, endpoint: Endpoint, metrics: str = ""
+    nursery: trio.Nursery, directory: Path, builders: Sequence[Builder], metrics: str = ""
 ) -> None:
     """Run a gateway until `nursery` is cancelled, then finish requests and store their data."""
     stopped = trio.Event()
@@ -69,28 +79,70 @@ async def serve(
     nursery.start_soon(watch)
     with trio.CancelScope(shield=True):
         async with trio.open_nursery() as own:
-            node, meter = ClientNode(directory), Meter()
+            node = ClientNode(directory)
             node.process.metrics = metrics or node.process.metrics
-            await node.observe(own, partial(clients.s3, meter=meter))
+            await node.observe(own, lambda _page: None)
             files = await node.start(own)
-            tls = (
-                await _cluster_certificate(node.process, own, endpoint)
-                if endpoint.https
-                else endpoint.tls
+            await _run_services(
+                node.process, [await build(node, own) for build in builders], stopped
             )
-            listen = partial(Service.run, host=endpoint.host, port=endpoint.port)
-            await serve_s3(
-                node.process,
-                files,
-                listen,
-                stopped,
-                tls=tls,
-                meter=meter,
-                domains=endpoint.domains,
-                proxies=endpoint.proxies,
-                ready=supervisor.notify_ready,
-            )
+            await files.close()
             own.cancel_scope.cancel()
+
+
+async def _run_services(process: Process, services: Sequence[Service], stopped: trio.Event) -> None:
+    async def send(heartbeat: GatewayHeartbeat) -> GatewayOrders:
+        if process.view.map.level < GATEWAYS_LEVEL:
+            return GatewayOrders()
+        orders: GatewayOrders = await process.leader.call(
+            "root.gateway", heartbeat, timeout_s=HEARTBEAT_TIMEOUT_S
+        )
+        return orders
+
+    async with open_tasks() as tasks:
+        for service in services:
+            await tasks.start(service.run, stopped)
+        supervisor.notify_ready()
+        await Failover(services, send, version=VERSION).run(stopped)
+
+
+async def build_s3(node: ClientNode, nursery: trio.Nursery, *, endpoint: Endpoint) -> Service:
+    """Create the S3 service on the node's first client."""
+    if endpoint.https:
+        endpoint = replace(
+            endpoint, tls=await _cluster_certificate(node.process, nursery, endpoint)
+        )
+    return _S3Service(node, endpoint)
+
+
+class _S3Service:
+    def __init__(self, node: ClientNode, endpoint: Endpoint) -> None:
+        self._node = node
+        self._endpoint = endpoint
+        self._http: HttpService
+
+    async def run(self, stopped: trio.Event, *, task_status: trio.TaskStatus[None]) -> None:
+        def ready(http: HttpService) -> None:
+            self._http = http
+            task_status.started()
+
+        node, endpoint, meter = self._node, self._endpoint, Meter()
+        node.collectors.append(partial(clients.s3, meter=meter))
+        listen = partial(HttpService.run, host=endpoint.host, port=endpoint.port)
+        await serve_s3(
+            node.process, node.files, listen, stopped, tls=endpoint.tls, meter=meter,
+            domains=endpoint.domains, proxies=endpoint.proxies, ready=ready,
+        )  # fmt: skip
+
+    def report(self) -> ServiceReport:
+        listen = listen_address(self._endpoint.host, self._endpoint.port)
+        return ServiceReport(protocol="s3", listen=listen, clients=self._http.clients())
+
+    async def address_gained(self, address: str) -> None:
+        """Do nothing: a listener on all addresses also accepts the new one."""
+
+    async def address_lost(self, address: str) -> None:
+        """Do nothing: HTTP clients retry on a new connection."""
 
 
 async def _cluster_certificate(
@@ -140,9 +192,10 @@ async def serve_embedded(node: ClientNode, sock: socket.socket, stopped: trio.Ev
     """Serve S3 from a mount daemon on a listening socket, until `stopped` is set."""
     async with trio.open_nursery() as nursery:
         files = await node.add_client(nursery)
-        meter, listen = Meter(), partial(Service.serve, sockets=[sock])
+        meter, listen = Meter(), partial(HttpService.serve, sockets=[sock])
         node.collectors.append(partial(clients.s3, meter=meter))
         await serve_s3(node.process, files, listen, stopped, meter=meter, stop_s=1.0)
+        await files.close()
         nursery.cancel_scope.cancel()
 
 
@@ -150,9 +203,9 @@ async def serve_s3(
     process: Process, files: Files, listen: Callable[..., Awaitable[None]], stopped: trio.Event,
     *, tls: Callable[[], ssl.SSLContext] | None = None, meter: Meter | None = None,
     stop_s: float = STOP_S, domains: Iterable[str] = (), proxies: Iterable[Network] = (),
-    ready: Callable[[], None] = lambda: None,
+    ready: Callable[[HttpService], None] = lambda _service: None,
 ) -> None:  # fmt: skip
-    """Serve S3 until `stopped`, allow requests `stop_s` to finish, then close the client."""
+    """Serve S3 until `stopped`, then allow requests `stop_s` to finish."""
 
     async def fetch() -> Access | None:
         reply = await process.leader.call("root.keys", GetVolumeKeys(access=True), timeout_s=20)
@@ -169,7 +222,7 @@ async def serve_s3(
         files=files, access=access, clock=process.clock, threads=process.threads,
         entropy=process.entropy, hosts=Hosts(domains), proxies=TrustedProxies(proxies),
     )  # fmt: skip
-    service = Service(
+    service = HttpService(
         (meter or Meter()).wrap(gateway.answer), name="s3", refuse=refuse,
         tls=tls, entropy=process.entropy,
     )  # fmt: skip
@@ -180,8 +233,7 @@ async def serve_s3(
         await nursery.start(partial(listen, service))
         where = [f"{host}:{port}" for host, port in service.addresses]
         _LOG.info("s3_served", addresses=where)
-        ready()
+        ready(service)
         await stopped.wait()
         await service.stop(stop_s)
-        await files.close()
         nursery.cancel_scope.cancel()

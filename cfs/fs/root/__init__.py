@@ -5,6 +5,7 @@ leadership  runs the root leader's workers for one term at a time
 service     handles the `root.*` RPC methods
 replica     this node's replica of the root group: proposals, reads, the applied map
 bootstrap   creates a cluster and starts the groups of its first node
+gateways    gateway heartbeats and service addresses
 members     reconciles this node's Raft groups with the cluster map
 upgrade     raises the cluster's feature level
 snapshots   takes, schedules and deletes snapshots

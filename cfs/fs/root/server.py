@@ -7,7 +7,7 @@ attribute.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Protocol
 
@@ -28,11 +28,13 @@ from cfs.fs.root.commands.admin import AdminCommands
 from cfs.fs.root.commands.explain import Explainer
 from cfs.fs.root.commands.insight import Insight
 from cfs.fs.root.commands.jobs import JobCommands
+from cfs.fs.root.commands.nfs import NfsCommands
 from cfs.fs.root.commands.nodes import NodeCommands
 from cfs.fs.root.commands.quotas import QuotaCommands
 from cfs.fs.root.commands.s3 import S3Commands
 from cfs.fs.root.commands.snapshots import SnapshotCommands
 from cfs.fs.root.commands.usage import ClusterUsage
+from cfs.fs.root.gateways import Gateways
 from cfs.fs.root.health import detector, status
 from cfs.fs.root.health.detector import Detector
 from cfs.fs.root.health.status import StatusBuilder
@@ -142,9 +144,10 @@ class RootServer:
         quotas = self._build_quotas(view, shards, clock)
         self._trees = self._build_tree_jobs(connect)
         compactor = self._compactor(shards, data, sweep_of_shards)
-        resolve = Paths(view=view, shards=shards).resolve
+        self._paths = Paths(view=view, shards=shards)
+        self._gateways = Gateways(self.replica, self.vault)
         self.status = self._status(node_id, view, shards, outgrown)
-        self._replication = self._build_replication(links, shards, all_shards, data, resolve)
+        self._replication = self._build_replication(links, shards, all_shards, data)
         self._upgrade = Upgrade(self.replica, self.status.nodes)
         self._leadership = RootLeadership(
             replica=self.replica, detector=self.detector, collector=self.collector,
@@ -171,6 +174,7 @@ class RootServer:
     def _all_handlers(self, service: RootService) -> Mapping[str, Handler]:
         return {
             **service.handlers,
+            **self._gateways.handlers,
             **self._master.handlers,
             **self._quota_commands.handlers,
             **(self._trees.handlers if self._trees is not None else {}),
@@ -189,15 +193,14 @@ class RootServer:
 
     def _build_replication(
         self, links: Links | None, shards: Shards, all_shards: AllShards, data: DataPath | None,
-        resolve: Callable[[str], Awaitable[int]],
     ) -> SiteReplication | None:  # fmt: skip
         if links is None or data is None or self._trees is None:
             return None
         return SiteReplication(
             replica=self.replica, shards=shards, all_shards=all_shards, snapshots=self.snapshots,
             vault=self.vault, data=data, links=links, worker=self.workers["site"],
-            client=self._trees.client, capacity=self._capacity, jobs=self.jobs, resolve=resolve,
-            observed=self.status.observed,
+            client=self._trees.client, capacity=self._capacity, jobs=self.jobs,
+            resolve=self._paths.resolve, observed=self.status.observed,
         )  # fmt: skip
 
     def _capacity(self) -> int | None:
@@ -223,6 +226,7 @@ class RootServer:
             shards=shards,
             workers=self._worker_states,
             outgrown=outgrown,
+            gateways=self._gateways.status,
         )
 
     def _build_checks(
@@ -290,6 +294,10 @@ class RootServer:
                 **JobCommands(self.jobs).table,
                 **NodeCommands(self.replica, redundancy, plans, self.jobs).table,
                 **insight.table,
+                **self._gateways.table,
+                **NfsCommands(
+                    replica=self.replica, vault=self.vault, paths=self._paths, entropy=entropy
+                ).table,
                 **self._quota_commands.table,
                 **self._upgrade.table,
                 **SnapshotCommands(self.replica, self.snapshots).table,

@@ -26,6 +26,7 @@ from cfs.core.root.machine import check_token
 from cfs.core.root.records import TokenRecord
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.commands.admin import AdminCommands
+from cfs.fs.root.commands.nfs import read_exports
 from cfs.fs.root.commands.s3 import read_access
 from cfs.fs.root.health import skew
 from cfs.fs.root.health.detector import Detector
@@ -133,8 +134,12 @@ class RootService:
         state = await self._replica.read()
         wants_access = request.access and context.peer.role != Role.READER
         access = read_access(self._vault, state) if wants_access else None
+        wants_nfs = request.nfs and context.peer.role != Role.READER
         return root.GetVolumeKeysReply(
-            keys=self._vault.volume_keys(state), access=access, cuts=self._vault.cuts(state)
+            keys=self._vault.volume_keys(state),
+            access=access,
+            cuts=self._vault.cuts(state),
+            nfs=read_exports(self._vault, state) if wants_nfs else None,
         )
 
     async def _enrol(self, context: Context, request: root.Enrol, _payload: Any) -> root.EnrolReply:

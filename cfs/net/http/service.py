@@ -53,7 +53,8 @@ class Service:
         )
         self._tls = tls
         self._connections_max = connections_max
-        self._open: dict[Connection, None] = {}
+        self._open: dict[Connection, str] = {}
+        """The client address of each open connection."""
         self._count = 0
         """The number of open connections, including those still in the TLS handshake."""
         self._connection_closed = trio.Event()
@@ -99,6 +100,10 @@ class Service:
                     connection.end()
                 await self._connection_closed.wait()
 
+    def clients(self) -> tuple[str, ...]:
+        """Return the addresses of the connected clients."""
+        return tuple(sorted(set(self._open.values())))
+
     async def _accept(self, sock: socket.socket, nursery: trio.Nursery) -> None:
         while True:
             while self._count >= self._connections_max:
@@ -133,7 +138,7 @@ class Service:
             stream = Stream(secure)
             number = f"{self._run_id}{next(self._numbers):06X}"
             connection = Connection(stream, peer, number, self._settings)
-            self._open[connection] = None
+            self._open[connection] = peer
             try:
                 await connection.run()
             finally:

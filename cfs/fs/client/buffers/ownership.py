@@ -53,6 +53,8 @@ class Ownership:
         """All `File` objects, ordered by when they last became idle."""
         self.losses: set[int] = set()
         """Inodes with changes that were acknowledged to the application but not stored."""
+        self.loss_count = 0
+        """How often dirty data was lost; unlike `losses`, it counts repeats."""
         self.unclean: dict[File, None] = {}
         """Files that may have uncommitted data."""
         self._leases = leases
@@ -82,6 +84,7 @@ class Ownership:
         """Report data loss in the log, on each open handle, and at unmount."""
         LOG.error("data_lost", ino=file.ino, error=str(error))
         self.losses.add(file.ino)
+        self.loss_count += 1
         file.fail(error)
 
     def discard(self, file: File) -> None:

@@ -44,6 +44,10 @@ class Router:
         """Return the number of metadata shards."""
         return self._view.map.shard_count
 
+    def is_secondary(self) -> bool:
+        """Return whether this site is a read-only secondary."""
+        return bool(self._view.map.follows)
+
     def level(self) -> int:
         """Return the cluster's feature level; see `cfs.core.levels`."""
         return self._view.map.level

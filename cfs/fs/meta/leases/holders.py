@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import trio
 
+from cfs.core import lock_hosts
 from cfs.core.api.insight import GetHoldersReply, HolderInfo
 from cfs.core.meta import file_locks, read
 from cfs.fs.meta.shard.leader import ShardLeader
@@ -27,6 +28,7 @@ def holders(leader: ShardLeader, ino: int) -> GetHoldersReply:
             description = kind if flock else f"{kind} {lock.start}-{lock.end} of pid {lock.pid}"
             held.setdefault(lock.session, []).append(description)
     names = {s: record.name for s, record in read.sessions(state).items() if s in held}
+    names |= {host: lock_hosts.describe(host) for host in held if lock_hosts.is_host(host)}
     if writer is not None:
         name = names.get(writer, f"session {writer}")
         waits.append(f"{name} holds the WRITE lease: others wait until it has flushed its writes")

@@ -37,6 +37,7 @@ from cfs.core.api.meta import (
     LockWaitReply,
 )
 from cfs.core.errors import FsError, NotLeader
+from cfs.core.lock_hosts import is_host
 from cfs.core.meta import read
 from cfs.fs.meta.leases.leases import LeaseTable
 from cfs.fs.meta.leases.recalls import Recalls
@@ -127,6 +128,8 @@ class LockQueue:
         """Serve `meta.lockwait`. If it is cancelled, the queue position expires later."""
         if not self._group.readable():
             await self._group.read_barrier()
+        if is_host(request.host):
+            request = msgspec.structs.replace(request, session=request.host)
         waiter = self._find(request)
         if request.leave:
             if waiter is not None:
@@ -197,7 +200,7 @@ class LockQueue:
             return ops
         return tuple(
             msgspec.structs.replace(op, yields=True)
-            if _acquires(op) and self._overtakes(session, op)
+            if _acquires(op) and self._overtakes(op.host or session, op)
             else op
             for op in ops
         )
@@ -209,7 +212,14 @@ class LockQueue:
             if _acquires(op):
                 await self._expire_dead(
                     read.conflicting_locks(
-                        state, op.ino, session, op.owner, op.start, op.end, op.kind, flock=op.flock
+                        state,
+                        op.ino,
+                        op.host or session,
+                        op.owner,
+                        op.start,
+                        op.end,
+                        op.kind,
+                        flock=op.flock,
                     )
                 )
 
@@ -219,7 +229,7 @@ class LockQueue:
         if not queue:
             return
         for waiter in queue:
-            if waiter.key == (session, op.flock, op.owner) and (
+            if waiter.key == (op.host or session, op.flock, op.owner) and (
                 (waiter.start, waiter.end, waiter.kind) == (op.start, op.end, op.kind)
             ):
                 self._remove(waiter)
@@ -376,6 +386,8 @@ class LockQueue:
         return bool(dead)
 
     def _is_dead(self, session: int, now: float) -> bool:
+        if is_host(session):
+            return False
         entry = self._table.sessions.get(session)
         if entry is None:
             return session not in self._table.unasserted or now >= self._recalls.term_over_at

@@ -35,7 +35,7 @@ from cfs.core.errors import (
     from_wire,
 )
 from cfs.core.ids import Ino, ShardId, group_of, shard_of
-from cfs.core.meta import commands, keys, read, results
+from cfs.core.meta import commands, keys, read, receipts, results
 from cfs.core.meta.commands import Attach
 from cfs.core.meta.conflict import touched
 from cfs.core.meta.operations import OPERATIONS
@@ -85,6 +85,8 @@ class Transactions:
         unchanged; otherwise they may never have held at the same time. An error that `op` can never
         return only means that the plan is stale.
         """
+        if request_id := receipts.request_id_of(op):
+            receipts.check_new(leader.group.state, request_id)
         # Recall other sessions' delegations first, so that the plan sees all changes.
         here = [i for i in touched(leader.group.state, op).inos if not leader.owns(session, i)]
         await leader.recalls.recall(here, but=session, keep=Lease.READ)
@@ -94,14 +96,16 @@ class Transactions:
             txn_plan = await plan(space, op, home)
             if not txn_plan.order:
                 return OpResult()
-            return await self._begin(leader, session, seq, txn_plan)
+            return await self._begin(leader, session, seq, txn_plan, request_id)
         except FsError as error:
             if _is_impossible(op, error) or await space.changed():
                 message = f"directory entries changed during the operation ({error}); try again"
                 raise PlanAgain(message) from error
             raise
 
-    async def _begin(self, leader: ShardLeader, session: int, seq: int, txn_plan: Plan) -> OpResult:
+    async def _begin(
+        self, leader: ShardLeader, session: int, seq: int, txn_plan: Plan, request_id: bytes
+    ) -> OpResult:
         number = session.to_bytes(8, "big") + seq.to_bytes(8, "big")
         # the term keeps a later leader's attempts apart from an earlier one's
         where = leader.shard.to_bytes(2, "big") + leader.term.to_bytes(8, "big")
@@ -109,13 +113,19 @@ class Transactions:
         txid = number + where + leader.driven.to_bytes(8, "big")
         done = leader.driving[txid] = trio.Event()
         try:
-            return await self._drive(leader, txid, session, seq, txn_plan)
+            return await self._drive(leader, txid, session, seq, txn_plan, request_id)
         finally:
             del leader.driving[txid]
             done.set()
 
     async def _drive(
-        self, leader: ShardLeader, txid: bytes, session: int, seq: int, txn_plan: Plan
+        self,
+        leader: ShardLeader,
+        txid: bytes,
+        session: int,
+        seq: int,
+        txn_plan: Plan,
+        request_id: bytes,
     ) -> OpResult:
         others = sorted(s for s in txn_plan.steps if s != leader.shard)
         prepared: dict[int, int] = {}
@@ -140,6 +150,7 @@ class Transactions:
                     seq=seq,
                     answer=OpResult(ino=new),
                     steps=tuple(txn_plan.steps.get(leader.shard, ())),
+                    request_id=request_id,
                 ),
             )
             if isinstance(decided, results.Failed):

@@ -27,6 +27,7 @@ from cfs.net.token import TOKEN_VALID_S, issue_token
 
 TOKEN_VALID_S_MAX = 30 * 86_400
 PRIMARY_ONLY = (
+    admin.NfsExportAdd, admin.NfsExportRemove,
     admin.KeyRotate, admin.QuotaRemove, admin.QuotaSet, admin.TrashKeep, admin.S3KeyCreate,
     admin.S3KeyRemove, admin.S3BucketSet, admin.S3BucketRemove, admin.S3DefaultsSet,
 )  # fmt: skip

@@ -276,6 +276,24 @@ NODE_EMPTY = Kind(
     action="fill it with cfs admin rebalance, or remove it with cfs admin node remove",
 )  # fmt: skip
 
+# --- gateways
+
+ADDRESS_UNSERVED = Kind(
+    name="address_unserved", severity=CRITICAL, after_s=30,
+    fact="no gateway serves a service address, so its NFS and SMB clients are stalled",
+    action="start an NFS or SMB gateway in the address's subnet",
+)  # fmt: skip
+GATEWAY_DOWN = Kind(
+    name="gateway_down", severity=WARNING,
+    fact="a gateway has stopped sending heartbeats",
+    action="start it, or remove it with cfs gateway forget",
+)  # fmt: skip
+GATEWAY_FAILING = Kind(
+    name="gateway_failing", severity=WARNING,
+    fact="a gateway cannot serve one of its protocols or service addresses",
+    action="read the gateway's log",
+)  # fmt: skip
+
 # --- background work
 
 JOB_FAILED = Kind(

@@ -15,6 +15,7 @@ import trio
 
 from cfs.core.api import meta, root
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Role
+from cfs.core.api.gateways import AddressStatus, GatewayStatus
 from cfs.core.api.root import NodeStatus, WorkerStatus
 from cfs.core.errors import CfsError
 from cfs.core.ids import ShardId, group_of
@@ -25,6 +26,7 @@ from cfs.fs.membership.view import ClusterView
 from cfs.fs.root import upgrade
 from cfs.fs.root.health import conditions, replication_lag, survival
 from cfs.fs.root.health.detector import Detector
+from cfs.fs.root.health.gateways import failures, unserved
 from cfs.fs.root.health.kinds import Problem
 from cfs.fs.root.health.skew import skews
 from cfs.fs.root.replica import RootReplica
@@ -34,6 +36,7 @@ from cfs.net.tasks import open_tasks
 TOTALS_AGE_S = 1.0
 CALL_TIMEOUT_S = 1.5
 CONCURRENT_CALLS = 16
+GatewayStates = tuple[tuple[GatewayStatus, ...], tuple[AddressStatus, ...]]
 
 
 class Shards(Protocol):
@@ -57,7 +60,9 @@ class StatusBuilder:
         shards: Shards,
         workers: Callable[[], Iterable[WorkerStatus]],
         outgrown: Mapping[tuple[str, str], str] = MappingProxyType({}),
+        gateways: Callable[[], GatewayStates] = lambda: ((), ()),
     ) -> None:
+        self._gateways = gateways
         self._node_id = node_id
         self._replica = replica
         self._view = view
@@ -112,6 +117,9 @@ class StatusBuilder:
         notes += conditions.stopped_jobs(jobs) + missing
         if self._replica.degraded():
             notes += (conditions.reencoding_pending(cluster_map),)
+        gateways, addresses = self._gateways()
+        troubles += unserved(addresses)
+        notes += failures(gateways)
         self.problems = troubles + notes
         totals = self._totals.values()
         return root.Status(
@@ -128,6 +136,8 @@ class StatusBuilder:
             survives=survival.data_survives(cluster_map, absent),
             meta_survives=min(survival.voters_left(cluster_map, nodes).values(), default=None),
             site=replication_lag.summarise(replication),
+            gateways=gateways,
+            addresses=addresses,
         )
 
     def replication(self) -> replication_lag.Replication | None:

@@ -1,0 +1,149 @@
+"""`cfs nfs`: manage NFS exports, and release the locks of a lost client."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from ipaddress import ip_address, ip_network
+from pathlib import Path
+from typing import Annotated, Literal
+
+import typer
+
+from cfs.cli.calls import call_admin, run_once
+from cfs.cli.location import ADMIN, Administrator
+from cfs.cli.mounted import locate
+from cfs.cli.output.gateways import print_table
+from cfs.cli.output.report import Json, report
+from cfs.cli.output.screen import one_line
+from cfs.cli.settling import wait_for_exports
+from cfs.core import levels
+from cfs.core.api import admin
+from cfs.core.api.gateways import GATEWAYS_LEVEL
+from cfs.core.api.locking import UnlockHosts
+from cfs.core.errors import Refused
+from cfs.core.lock_hosts import hosts_at
+from cfs.fs.node.quantity import ConfigurationError
+
+app = typer.Typer(help="Export directories over NFS.", no_args_is_help=True)
+export_app = typer.Typer(help="Add, list and remove NFS exports.", no_args_is_help=True)
+app.add_typer(export_app, name="export")
+
+ExportPath = Annotated[
+    Path, typer.Argument(help="A directory on a mount, or its path from the root of CFS.")
+]
+
+
+@export_app.command()
+def add(
+    path: ExportPath,
+    to: Annotated[list[str], typer.Option("--to", help="A client address or network. Repeatable.")],
+    read_only: Annotated[bool, typer.Option("--read-only", help="Refuse all changes.")] = False,  # noqa: FBT002
+    squash: Annotated[
+        Literal["root", "all", "none"], typer.Option(help="The users that act as `nobody`.")
+    ] = "root",
+    insecure_ports: Annotated[  # noqa: FBT002
+        bool,
+        typer.Option(
+            "--insecure-ports",
+            help="Accept source ports above 1023. Any user of a client can then act as any other.",
+        ),
+    ] = False,
+    directory: Administrator = ADMIN,
+    as_json: Json = False,  # noqa: FBT002
+) -> None:
+    """Export a directory to client networks.
+
+    Running it again for the same directory and network replaces the options. NFS trusts the user
+    ids that clients send and does not encrypt, so export only to machines that you trust.
+    """
+    request = admin.NfsExportAdd(
+        path=_inside(path), networks=_networks(to), read_only=read_only, squash=squash,
+        insecure_ports=insecure_ports,
+    )  # fmt: skip
+    _report("added", "is exported to", call_admin(directory, request), as_json=as_json)
+
+
+@export_app.command("list")
+def list_exports(directory: Administrator = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
+    """List the NFS exports."""
+    exports = call_admin(directory, admin.NfsExportList()).exports
+    if as_json:
+        typer.echo(json.dumps([admin.plain(export) for export in exports], indent=2))
+        return
+    rows = [
+        (
+            e.path, e.network, "read-only" if e.read_only else "read-write", e.squash,
+            "any" if e.insecure_ports else "privileged",
+        )
+        for e in exports
+    ]  # fmt: skip
+    print_table(("path", "clients", "access", "squash", "ports"), rows, "Nothing is exported.")
+
+
+@export_app.command()
+def remove(
+    path: ExportPath,
+    to: Annotated[
+        list[str] | None, typer.Option("--to", help="Only for this network. Repeatable.")
+    ] = None,
+    directory: Administrator = ADMIN,
+    as_json: Json = False,  # noqa: FBT002
+) -> None:
+    """Stop exporting a directory.
+
+    Clients that have it mounted lose access. Their locks remain until `cfs nfs unlock`.
+    """
+    request = admin.NfsExportRemove(path=_inside(path), networks=_networks(to or []))
+    _report("removed", "is no longer exported to", call_admin(directory, request), as_json=as_json)
+
+
+@app.command()
+def unlock(
+    client: Annotated[str, typer.Argument(help="The client's IP address.")],
+    directory: Administrator = ADMIN,
+    as_json: Json = False,  # noqa: FBT002
+) -> None:
+    """Release all file locks of an NFS client that will not come back.
+
+    A client that reboots releases its own locks. A running client is not told that they are gone.
+    `cfs explain FILE` shows which client holds a lock.
+    """
+    try:
+        address = str(ip_address(client))
+    except ValueError as error:
+        raise ConfigurationError(f"{error}; write one such as 192.0.2.7") from None
+    count = run_once(_unlock, directory, address)
+    message = f"released {count} {'lock' if count == 1 else 'locks'} of {address}"
+    report("released", message, as_json=as_json, client=address, locks=count)
+
+
+async def _unlock(directory: Path, address: str) -> int:
+    from cfs.fs.node.client_node import open_files  # noqa: PLC0415 - slow import
+
+    first, last = hosts_at(address)
+    async with open_files(directory) as files:
+        levels.require(GATEWAYS_LEVEL, files.client.router.level(), "NFS")
+        return await files.host_locks.release(UnlockHosts(first=first, last=last))
+
+
+def _inside(path: Path) -> str:
+    with suppress(Refused):
+        return locate(path).inside
+    if not path.is_absolute():
+        raise ConfigurationError(f"{path} is not on a mount; give its path from the root of CFS")
+    return str(path)
+
+
+def _networks(texts: list[str]) -> tuple[str, ...]:
+    try:
+        return tuple(str(ip_network(text)) for text in texts)
+    except ValueError as error:
+        raise ConfigurationError(f"--to: {error}; write 192.0.2.7 or 192.0.2.0/24") from None
+
+
+def _report(result: str, verb: str, reply: admin.NfsExports, *, as_json: bool) -> None:
+    wait_for_exports()
+    path, networks = reply.exports[0].path, [export.network for export in reply.exports]
+    message = f"{one_line(path)} {verb} {', '.join(networks)}"
+    report(result, message, as_json=as_json, path=path, networks=networks, changed=reply.changed)

@@ -1,0 +1,65 @@
+"""The gateway that `cfs up` starts on loopback, in STATE/gateway.
+
+`ports.json` there records the port of each protocol that was ever requested, so that a later
+`cfs up` serves existing mounts again.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+import time
+from collections.abc import Callable, Collection
+from pathlib import Path
+
+from cfs.cli.calls import call_admin
+from cfs.core.api import admin
+from cfs.fs.node import processes
+
+NAME = "gateway"
+HOST = "127.0.0.1"
+PORTS_FILE = "ports.json"
+START_S = 60.0
+STOP_S = 60.0
+
+
+def start(
+    state: Path, requested: Collection[str], free_port: Callable[[], int], metrics: str
+) -> list[str]:
+    """Run the enrolled gateway with these and all earlier protocols; return the mount commands."""
+    directory = state / NAME
+    file, output = directory / PORTS_FILE, directory / "log/output.log"
+    ports: dict[str, int] = json.loads(file.read_text()) if file.exists() else {}
+    if new := [protocol for protocol in requested if protocol not in ports]:
+        if "nfs" in new:  # only root can use a privileged port, and it owns this machine anyway
+            request = admin.NfsExportAdd(path="/", networks=(HOST,), squash="none")
+            call_admin(state / "admin", request)
+        ports |= {protocol: free_port() for protocol in new}
+        file.write_text(json.dumps(ports))
+        processes.stop(directory, timeout_s=STOP_S)
+    options, hints = ["--metrics", metrics] if metrics else [], []
+    if port := ports.get("nfs"):
+        options += ["--nfs", "--nfs-listen", f"{HOST}:{port}", "--no-portmapper"]
+        mount = f"vers=3,tcp,port={port},mountport={port},nolock"
+        hints.append(f"nfs:   sudo mount -t nfs -o {mount} {HOST}:/ /mnt")
+    if ports and processes.running(directory) is None:
+        arguments = ["serve", "gateway", "--dir", str(directory.absolute()), *options]
+        processes.start(arguments, directory, output)
+        _wait_until_listening(directory, ports.values(), output)
+    return hints
+
+
+def _wait_until_listening(directory: Path, ports: Collection[int], output: Path) -> None:
+    deadline = time.monotonic() + START_S
+    while not all(map(_accepts, ports)):
+        if processes.running(directory) is None or time.monotonic() > deadline:
+            raise processes.ProcessError(
+                f"the gateway did not start; {output} ends with: {processes.last_line(output)}"
+            )
+        time.sleep(0.1)
+
+
+def _accepts(port: int) -> bool:
+    with socket.socket() as sock:
+        sock.settimeout(1.0)
+        return sock.connect_ex((HOST, port)) == 0

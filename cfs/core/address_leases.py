@@ -1,0 +1,127 @@
+"""Decides which gateway serves each service address, for one term of a root leader.
+
+An address never has two holders. A gateway stops serving it `ADDRESS_LEASE_S` after it *sent* its
+last answered heartbeat. The leader gives it to another only when the holder reports that it has let
+go, or `TAKEOVER_S` after it *received* that heartbeat. Nothing is stored: a new leader confirms the
+leases that gateways report, and waits `TAKEOVER_S` before it grants any other address.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from cfs.core.api.gateways import (
+    ADDRESS_LEASE_S,
+    HEARTBEAT_S,
+    Connection,
+    GatewayHeartbeat,
+    GatewayOrders,
+)
+
+TAKEOVER_S = ADDRESS_LEASE_S + 1.5
+"""Includes the time that a kernel needs to remove the expired address of a killed gateway."""
+RESPONSIVE_S = 2.5 * HEARTBEAT_S
+"""A gateway that has been silent for longer receives no further address."""
+STABLE_S = 30.0
+"""How long a gateway must have been up before addresses move to it only to even out the load."""
+
+
+@dataclass(slots=True)
+class Seen:
+    """A gateway's last heartbeat, its arrival time, and the start of the unbroken series."""
+
+    heartbeat: GatewayHeartbeat
+    at: float
+    since: float
+
+
+@dataclass(slots=True)
+class _Lease:
+    holder: str
+    until: float
+    connections: tuple[Connection, ...] = ()
+    withdrawn: bool = False
+
+
+class AddressLeases:
+    """The gateways that send heartbeats, and their leases. Times are monotonic seconds."""
+
+    def __init__(self, now: float) -> None:
+        self.gateways: dict[str, Seen] = {}
+        self.settled_at = now + TAKEOVER_S
+        """When the leases of earlier leaders have expired."""
+        self._leases: dict[str, _Lease] = {}
+
+    def heartbeat(
+        self, now: float, name: str, heartbeat: GatewayHeartbeat, addresses: Sequence[str]
+    ) -> GatewayOrders:
+        """Record a heartbeat, and return which of the site's `addresses` its sender may serve."""
+        since = self.gateways[name].since if self.is_up(now, name) else now
+        self.gateways[name] = Seen(heartbeat, now, since)
+        self._leases = {a: x for a, x in self._leases.items() if a in addresses or now < x.until}
+        granted = tuple(a for a in addresses if self._grant(now, name, a))
+        orphaned: list[Connection] = []
+        for address in granted:
+            lease = self._leases[address]
+            if address in heartbeat.held:
+                lease.connections = tuple(c for c in heartbeat.connections if c[0] == address)
+            else:
+                orphaned += lease.connections
+        if heartbeat.leaving:
+            del self.gateways[name]
+        return GatewayOrders(addresses=tuple(addresses), granted=granted, orphaned=tuple(orphaned))
+
+    def is_up(self, now: float, name: str) -> bool:
+        """Return whether a gateway is sending heartbeats."""
+        return name in self.gateways and now < self.gateways[name].at + TAKEOVER_S
+
+    def server_of(self, now: float, address: str) -> str:
+        """Return the gateway that has confirmed serving an address, or ""."""
+        lease = self._leases.get(address)
+        if lease is None or now >= lease.until or lease.holder not in self.gateways:
+            return ""
+        return lease.holder if address in self.gateways[lease.holder].heartbeat.held else ""
+
+    def _grant(self, now: float, name: str, address: str) -> bool:
+        heartbeat, lease = self.gateways[name].heartbeat, self._leases.get(address)
+        if lease is None and address in heartbeat.held:
+            lease = self._leases[address] = _Lease(name, now + TAKEOVER_S)
+        if lease is None or now >= lease.until:
+            unknown = lease is None and now < self.settled_at
+            if unknown or self._best(now, address, 0.0) != name:
+                return False
+            connections = () if lease is None else lease.connections
+            self._leases[address] = _Lease(name, now + TAKEOVER_S, connections)
+            return True
+        if lease.holder != name:
+            return False
+        if address not in heartbeat.eligible or self._should_move(now, name, address):
+            lease.withdrawn = True
+        if not lease.withdrawn:
+            lease.until = now + TAKEOVER_S
+        elif address not in heartbeat.held:
+            lease.until = now
+        return not lease.withdrawn
+
+    def _should_move(self, now: float, holder: str, address: str) -> bool:
+        if any(
+            lease.withdrawn and now < lease.until + TAKEOVER_S for lease in self._leases.values()
+        ):
+            return False  # one address moves at a time
+        best = self._best(now, address, STABLE_S)
+        return best is not None and self._rank(now, best, extra=1) < self._rank(now, holder)
+
+    def _best(self, now: float, address: str, up_s: float) -> str | None:
+        candidates = (
+            name
+            for name, seen in self.gateways.items()
+            if address in seen.heartbeat.eligible
+            and seen.since + up_s <= now < seen.at + RESPONSIVE_S
+        )
+        return min(candidates, key=lambda name: (self._rank(now, name), name), default=None)
+
+    def _rank(self, now: float, name: str, extra: int = 0) -> tuple[int, int]:
+        """Order gateways: those with more protocols first, then those with fewer addresses."""
+        load = sum(x.holder == name and now < x.until for x in self._leases.values())
+        return -len(self.gateways[name].heartbeat.services), load + extra

@@ -1,0 +1,164 @@
+"""Sends a gateway's heartbeats and serves the service addresses that the root leader grants.
+
+See `cfs.core.address_leases` for why an address has one holder. An address is configured with the
+lifetime of its lease, so it also disappears from a machine whose gateway is killed or suspended.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from ipaddress import IPv4Address
+
+import trio
+from msgspec.structs import replace
+
+from cfs.core.api.gateways import (
+    ADDRESS_LEASE_S,
+    CLIENTS_MAX,
+    HEARTBEAT_S,
+    Connection,
+    GatewayHeartbeat,
+    GatewayOrders,
+)
+from cfs.core.errors import CfsError
+from cfs.fs.gateway.service import Service
+from cfs.net import interfaces
+from cfs.net.log import LOG
+from cfs.net.periodic import run_periodically
+from cfs.net.tasks import open_tasks
+
+RETRY_S = 0.2
+ANNOUNCEMENTS = 3
+"""The number of heartbeats after which a new address is announced, since packets may be lost."""
+PENALTY_S = 30.0
+"""How long a gateway declines addresses after it failed to configure one."""
+FILE_PROTOCOLS = frozenset({"nfs", "smb"})
+"""The protocols that need service addresses. S3 clients use a load balancer."""
+
+
+@dataclass(slots=True)
+class _Held:
+    interface: int
+    orphaned: list[Connection]
+    announcements: int = ANNOUNCEMENTS
+
+
+class Failover:
+    """The heartbeats and service addresses of one gateway."""
+
+    def __init__(
+        self, services: Sequence[Service],
+        send: Callable[[GatewayHeartbeat], Awaitable[GatewayOrders]], *, version: str,
+    ) -> None:  # fmt: skip
+        self.held: dict[str, _Held] = {}
+        self._services = services
+        self._send = send
+        self._version = version
+        self._addresses: tuple[str, ...] = ()
+        self._valid_until = -math.inf
+        self._changing = trio.Lock()
+        self._error = ""
+        self._failed_at = -math.inf
+
+    async def run(self, stopped: trio.Event) -> None:
+        """Send heartbeats until `stopped` is set, then hand the addresses back."""
+        async with open_tasks() as tasks:
+            tasks.start_soon(self._send_heartbeats)
+            tasks.start_soon(self._enforce_lease)
+            await stopped.wait()
+            tasks.cancel_scope.cancel()
+        await self._release_except(())
+        with suppress(CfsError):  # the leases then expire, and the gateway is reported as down
+            await self._send(GatewayHeartbeat(version=self._version, services=(), leaving=True))
+
+    async def _send_heartbeats(self) -> None:
+        await run_periodically(
+            self._heartbeat, HEARTBEAT_S, failure_event="gateway_heartbeat_failed", retry_s=RETRY_S,
+            tolerate=(CfsError, OSError),
+        )  # fmt: skip
+
+    async def _enforce_lease(self) -> None:
+        while True:
+            if trio.current_time() < self._valid_until:
+                await trio.sleep_until(self._valid_until)
+                continue
+            async with self._changing:
+                if trio.current_time() >= self._valid_until:
+                    await self._release_except(())
+            await trio.sleep(RETRY_S)
+
+    async def _heartbeat(self) -> None:
+        reports = [service.report() for service in self._services]
+        able = (
+            any(report.protocol in FILE_PROTOCOLS for report in reports)
+            and not any(report.error for report in reports)
+            and trio.current_time() >= self._failed_at + PENALTY_S
+        )
+        usable = _usable(self._addresses) if able else {}
+        held = tuple(self.held)
+        # Not on the data path's threads, where it could wait until the lease has expired.
+        connections = await trio.to_thread.run_sync(interfaces.connections, held) if held else []
+        sent = trio.current_time()
+        orders = await self._send(
+            GatewayHeartbeat(
+                version=self._version, held=tuple(self.held), eligible=tuple(usable),
+                services=tuple(replace(r, clients=r.clients[:CLIENTS_MAX]) for r in reports),
+                connections=tuple(connections[:CLIENTS_MAX]), error=self._error,
+            )
+        )  # fmt: skip
+        async with self._changing:
+            self._addresses = orders.addresses
+            await self._release_except(orders.granted)
+            self._valid_until = sent + ADDRESS_LEASE_S
+            if trio.current_time() >= self._failed_at + 2 * PENALTY_S:
+                self._error = ""
+            try:
+                for address in orders.granted:
+                    await self._hold(address, usable[address], orders.orphaned)
+            except (OSError, CfsError) as error:
+                self._error = f"cannot serve the address {address}: {error}"
+                self._failed_at = trio.current_time()
+                LOG.error("service_address_failed", address=address, error=str(error))
+                await self._release_except(())
+
+    async def _hold(self, address: str, interface: int, orphaned: Sequence[Connection]) -> None:
+        left_s = round(self._valid_until - trio.current_time())
+        if left_s <= 0:
+            return
+        interfaces.lease(interface, address, left_s)
+        if address not in self.held:
+            self.held[address] = _Held(interface, [c for c in orphaned if c[0] == address])
+            for service in self._services:
+                await service.address_gained(address)
+            LOG.info("service_address_gained", address=address)
+        held = self.held[address]
+        if held.announcements:
+            held.announcements -= 1
+            interfaces.announce(interface, address)
+            try:
+                interfaces.tickle(held.orphaned)
+            except OSError as error:  # those clients reconnect after their own timeout
+                LOG.warning("clients_not_notified", address=address, error=str(error))
+
+    async def _release_except(self, kept: Sequence[str]) -> None:
+        for address in [address for address in self.held if address not in kept]:
+            for service in self._services:
+                await service.address_lost(address)
+            with suppress(OSError):  # it expires with its lease
+                interfaces.remove(self.held.pop(address).interface, address)
+            LOG.info("service_address_lost", address=address)
+
+
+def _usable(addresses: Sequence[str]) -> dict[str, int]:
+    """Return the interface for each address that lies in one of this machine's subnets."""
+    subnets = interfaces.subnets() if addresses else []
+    own = {subnet.address.ip for subnet in subnets}
+    return {
+        str(address): subnet.interface
+        for subnet in sorted(subnets, key=lambda subnet: subnet.address.network.prefixlen)
+        for address in map(IPv4Address, addresses)
+        if address in subnet.address.network and address not in own
+    }

@@ -1,0 +1,165 @@
+"""NLM lock requests that were answered with BLOCKED and wait in their shard's queue.
+
+When its turn comes, the gateway takes the lock and calls the client back. The grant is
+*unconfirmed* until the client accepts it or repeats its request. It is undone only if the client
+rejects it or cancels the request, never after a timeout: the client may be using the lock.
+
+Nothing here is stored. Clients repeat a blocked request (Linux every 30 s), which covers a lost
+callback and a failover.
+"""
+
+from __future__ import annotations
+
+import errno
+import secrets
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+
+import trio
+from msgspec.structs import replace
+
+from cfs.core.api.locking import Lock, LockKind
+from cfs.core.errors import CfsError, FsError
+from cfs.fs.client.host_locks import HostLocks
+from cfs.net.log import LOG
+from cfs.net.oncrpc.message import Origin
+
+BLOCKED_MAX = 1024
+"""Each blocked request is a task here and on its shard's leader."""
+FIRST_WAIT_S = 0.1
+"""How long the reply is held back, to report a deadlock or a quick grant without a callback."""
+FORGET_S = 300.0
+"""How long a request is kept without being repeated; its client has probably died."""
+CALLBACK_RETRY_S = 5.0
+
+Notify = Callable[[bytes], Awaitable[None]]
+"""Sends the GRANTED callback with a cookie."""
+
+
+@dataclass(eq=False)
+class _Request:
+    op: Lock
+    origin: Origin
+    ticket: int = field(default_factory=lambda: secrets.randbits(63))
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    decided: trio.Event = field(default_factory=trio.Event)
+    replied: trio.Event = field(default_factory=trio.Event)
+    granted: bool = False
+    error: CfsError | None = None
+    callbacks: int = 0
+
+    @property
+    def cookie(self) -> bytes:
+        return self.ticket.to_bytes(8, "big")
+
+
+class BlockedLocks:
+    """The blocking lock requests of one gateway."""
+
+    def __init__(self, nursery: trio.Nursery, locks: HostLocks) -> None:
+        self._nursery = nursery
+        self._locks = locks
+        self._requests: dict[tuple[int, ...], _Request] = {}
+
+    def __len__(self) -> int:
+        return len(self._requests)
+
+    async def lock(self, op: Lock, origin: Origin, notify: Notify) -> bool:
+        """Take a lock, or return False and `notify` the client later. Raises EDEADLK, ENOLCK."""
+        request = self._requests.get(_key(op))
+        if request is None or request.decided.is_set():
+            self.supersede(op)
+            if await self._locks.set(op):
+                return True
+            request = self._requests.get(_key(op)) or self._enqueue(op, origin, notify)
+        request.scope.deadline = trio.current_time() + FORGET_S
+        try:
+            with trio.move_on_after(FIRST_WAIT_S):
+                await request.decided.wait()
+        finally:
+            request.replied.set()
+        if request.decided.is_set():
+            self._forget(request)
+        if request.error is not None:
+            raise request.error
+        return request.granted
+
+    def supersede(self, op: Lock) -> None:
+        """Forget the unconfirmed grants that an owner's new lock or unlock overlaps."""
+        for request in list(self._requests.values()):
+            old = request.op
+            same_owner = (old.ino, old.host, old.owner) == (op.ino, op.host, op.owner)
+            if request.granted and same_owner and old.start <= op.end and op.start <= old.end:
+                self._forget(request)
+
+    async def cancel(self, op: Lock) -> None:
+        """Withdraw a request, and undo its unconfirmed grant."""
+        if (request := self._requests.get(_key(op))) is not None:
+            await self._withdraw(request)
+
+    async def answered(self, origin: Origin, cookie: bytes, *, accepted: bool) -> None:
+        """Handle a client's response to the GRANTED callback."""
+        for request in list(self._requests.values()):
+            if request.cookie == cookie and request.origin.address == origin.address:
+                # A client also rejects the repetition of a callback that it has accepted.
+                if accepted or request.callbacks > 1:
+                    self._forget(request)
+                else:
+                    await self._withdraw(request)
+
+    async def rebooted(self, host: int, boot: int | None) -> None:
+        """End the requests from a client's earlier boots; none takes a lock after the return."""
+        for request in list(self._requests.values()):
+            if request.op.host == host and request.op.boot != boot:
+                self._forget(request)
+                await request.decided.wait()
+
+    def abandon(self, local: str) -> None:
+        """End the requests that were sent to a service address which has moved away."""
+        for request in list(self._requests.values()):
+            if request.origin.local == local:
+                self._forget(request)
+
+    def _enqueue(self, op: Lock, origin: Origin, notify: Notify) -> _Request:
+        if len(self._requests) >= BLOCKED_MAX:
+            raise FsError(errno.ENOLCK, f"{BLOCKED_MAX} lock requests are already blocked")
+        request = self._requests[_key(op)] = _Request(op, origin)
+        self._nursery.start_soon(self._wait, request, notify)
+        return request
+
+    async def _wait(self, request: _Request, notify: Notify) -> None:
+        try:
+            with request.scope:
+                while not request.granted:
+                    await self._locks.wait_for_turn(request.op, request.ticket)
+                    await trio.lowlevel.checkpoint_if_cancelled()
+                    with trio.CancelScope(shield=True):  # a cancellation must know the outcome
+                        request.granted = await self._locks.set(request.op)
+                request.decided.set()
+                await request.replied.wait()
+                while True:
+                    request.callbacks += 1
+                    await notify(request.cookie)
+                    await trio.sleep(CALLBACK_RETRY_S * request.callbacks)
+        except CfsError as error:
+            LOG.info("nfs_lock_wait_failed", client=request.origin.address, error=str(error))
+            request.error = error
+        finally:
+            request.decided.set()
+            self._forget(request)
+
+    async def _withdraw(self, request: _Request) -> None:
+        self._forget(request)
+        if not request.decided.is_set():
+            await request.decided.wait()
+        if request.granted:
+            await self._locks.set(replace(request.op, kind=int(LockKind.NONE)))
+
+    def _forget(self, request: _Request) -> None:
+        request.scope.cancel()
+        if self._requests.get(_key(request.op)) is request:
+            del self._requests[_key(request.op)]
+
+
+def _key(op: Lock) -> tuple[int, ...]:
+    return op.ino, op.host, op.owner, op.start, op.end, op.kind

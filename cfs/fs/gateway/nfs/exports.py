@@ -1,0 +1,137 @@
+"""Applies the export table to every call: what its client may reach, and as which user.
+
+Of several exports of one directory, the one with the narrowest matching network applies.
+"""
+
+from __future__ import annotations
+
+import errno
+import stat
+from dataclasses import dataclass
+from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
+
+from cfs.core.api.gateways import Export, Exports
+from cfs.core.api.meta import Attr, Caller
+from cfs.core.errors import FsError
+from cfs.core.meta import access
+from cfs.fs.client.files import Files
+from cfs.fs.gateway.nfs import handles
+from cfs.fs.gateway.nfs.groups import Groups
+from cfs.fs.gateway.read_only import refuse_change
+from cfs.fs.gateway.squashing import ANONYMOUS, NOBODY, squashed
+from cfs.net.oncrpc.message import Call, Origin
+
+CLIENTS_CACHED_MAX = 4096
+_NO_ID = 0xFFFF_FFFF
+
+
+@dataclass(slots=True)
+class Target:
+    """The inode that a call names, with the export and credentials that apply to it."""
+
+    attr: Attr
+    export: Export
+    fsid: int
+    caller: Caller
+
+    def require_directory(self) -> None:
+        """Raise ENOTDIR for any other inode."""
+        if not stat.S_ISDIR(self.attr.mode):
+            raise FsError(errno.ENOTDIR)
+
+    def require_data(self, *any_of: int) -> None:
+        """Check access to a regular file's data. Raises EISDIR, EINVAL, EACCES.
+
+        NFS has no open, and a descriptor must outlive a chmod. So the owner always has access, and
+        clients ask with ACCESS when they open a file (RFC 1813, section 4.4).
+        """
+        attr, caller = self.attr, self.caller
+        if not stat.S_ISREG(attr.mode):
+            raise FsError(errno.EISDIR if stat.S_ISDIR(attr.mode) else errno.EINVAL)
+        if caller.uid != attr.uid and not any(access.permits(attr, caller, w) for w in any_of):
+            raise FsError(errno.EACCES)
+
+
+class ExportTable:
+    """A gateway's copy of the exports."""
+
+    def __init__(self, files: Files) -> None:
+        self._files = files
+        self._groups = Groups()
+        self._table = Exports()
+        self._widest_first: list[tuple[IPv4Network | IPv6Network, Export]] = []
+        self._fsids: dict[int, int] = {}
+        self._by_client: dict[str, dict[int, Export]] = {}
+
+    def update(self, table: Exports) -> None:
+        """Apply a new table to all further calls."""
+        if table == self._table:
+            return
+        self._table, self._by_client = table, {}
+        self._widest_first = [(ip_network(export.network), export) for export in table.exports]
+        self._widest_first.sort(key=lambda pair: pair[0].prefixlen)
+        self._fsids = {
+            e.ino: handles.file_system_id(table.handle_key, e.ino) for e in table.exports
+        }
+
+    def of_client(self, address: str) -> dict[int, Export]:
+        """Return the exports that apply to a client, by directory."""
+        exports = self._by_client.get(address)
+        if exports is None:
+            if len(self._by_client) >= CLIENTS_CACHED_MAX:
+                self._by_client.clear()
+            client = ip_address(address)
+            exports = {e.ino: e for network, e in self._widest_first if client in network}
+            self._by_client[address] = exports
+        return exports
+
+    def handle(self, export: Export, attr: Attr) -> bytes:
+        """Return the handle of an inode that was reached by name within an export."""
+        return handles.encode(self._table.handle_key, export.ino, attr)
+
+    def admit(self, origin: Origin, data: bytes) -> tuple[handles.Handle, Export]:
+        """Check that a client may use a handle. Raises EBADF, ESTALE, EACCES."""
+        handle = handles.decode(self._table.handle_key, data)
+        export = self.of_client(origin.address).get(handle.root)
+        if export is None or not accepts_port(export, origin):
+            raise FsError(errno.EACCES if handle.root in self._fsids else errno.ESTALE)
+        return handle, export
+
+    async def target(self, call: Call, *, changes: bool = False) -> Target:
+        """Read the next argument as a file handle, and resolve it."""
+        data = call.arguments.opaque(handles.WIRE_BYTES_MAX)
+        return await self.resolve(call, data, changes=changes)
+
+    async def resolve(self, call: Call, data: bytes, *, changes: bool = False) -> Target:
+        """Find a handle's inode. Raises as `admit`, and EROFS if the call `changes` it in vain."""
+        handle, export = self.admit(call.origin, data)
+        if changes and self.is_read_only(export):
+            refuse_change()
+        fsid, caller = self._fsids[export.ino], await self.caller(call, export)
+        try:
+            attr = self._files.try_getattr(handle.ino) or await self._files.getattr(handle.ino)
+        except FsError as error:
+            if error.errno != errno.ENOENT:
+                raise
+            raise FsError(errno.ESTALE) from None
+        if not attr.nlink or handles.generation_of(attr) != handle.generation:
+            raise FsError(errno.ESTALE)
+        return Target(attr, export, fsid, caller)
+
+    def is_read_only(self, export: Export) -> bool:
+        """Return whether changes are refused, as they are on all exports of a secondary site."""
+        return export.read_only or self._files.client.router.is_secondary()
+
+    async def caller(self, call: Call, export: Export) -> Caller:
+        """Return the credentials that a call runs with."""
+        caller = call.caller
+        if caller is None or caller.uid == _NO_ID:
+            return ANONYMOUS
+        if caller.gid == _NO_ID:
+            caller = Caller(caller.uid, NOBODY, caller.groups)
+        return squashed(await self._groups.complete(caller), export.squash)
+
+
+def accepts_port(export: Export, origin: Origin) -> bool:
+    """Return whether an export accepts calls from a client's port."""
+    return origin.privileged or export.insecure_ports

@@ -1,0 +1,222 @@
+"""LOOKUP, and the NFS procedures that change directories.
+
+The gateway's client takes no directory delegations, so each change is durable before its reply.
+It carries the call's fingerprint as a request id, which makes it exactly-once even if the client
+retransmits it to another gateway; see `cfs.core.meta.receipts`.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Awaitable
+from typing import TypeVar
+
+from cfs.core.api.meta import Attr, Caller
+from cfs.core.errors import FsError
+from cfs.core.meta import access
+from cfs.core.meta.entries import DOTS
+from cfs.fs.client.files import Files
+from cfs.fs.client.trash import TRASH
+from cfs.fs.gateway import subtree
+from cfs.fs.gateway.nfs import encoding
+from cfs.fs.gateway.nfs.attributes import current_attributes, set_attributes
+from cfs.fs.gateway.nfs.encoding import OK, NewAttributes, decode_name, post_op, wcc
+from cfs.fs.gateway.nfs.exports import ExportTable, Target
+from cfs.net.oncrpc.message import Call
+from cfs.net.oncrpc.xdr import TRUE, opaque
+
+_T = TypeVar("_T")
+_UNCHECKED, _GUARDED, _EXCLUSIVE = 0, 1, 2
+_DEVICES = stat.S_IFBLK, stat.S_IFCHR
+_SPECIAL = {encoding.FILE_TYPES[k]: k for k in (*_DEVICES, stat.S_IFSOCK, stat.S_IFIFO)}
+_MAJOR_MAX, _MINOR_MAX = (1 << 12) - 1, (1 << 20) - 1
+
+
+class Names:
+    """The handlers, each named after its procedure."""
+
+    def __init__(self, files: Files, exports: ExportTable) -> None:
+        self._files = files
+        self._exports = exports
+
+    async def lookup(self, call: Call) -> bytes:
+        parent = await self._exports.target(call)
+        name = decode_name(call.arguments)
+        attr = await child(self._files, parent.export.ino, parent.attr, name, parent.caller)
+        handle = opaque(self._exports.handle(parent.export, attr))
+        return OK + handle + post_op(attr, parent.fsid) + post_op(parent.attr, parent.fsid)
+
+    async def create(self, call: Call) -> bytes:
+        parent, name = await self._entry(call)
+        how = call.arguments.up_to(_EXCLUSIVE)
+        if how == _EXCLUSIVE:
+            call.arguments.u64()
+            return await self._create_exclusive(call, parent, name)
+        new = self._attributes(call)
+        try:
+            return await self._make(call.fingerprint(), parent, name, stat.S_IFREG, new)
+        except FsError as error:
+            if how == _GUARDED or error.errno != errno.EEXIST:
+                raise
+        try:
+            attr = await child(self._files, parent.export.ino, parent.attr, name, parent.caller)
+        except FsError as error:  # if it was just removed, the client tries again
+            raise FsError(errno.EAGAIN if error.errno == errno.ENOENT else error.errno) from None
+        if not stat.S_ISREG(attr.mode):
+            raise FsError(errno.EEXIST)
+        if new.size is not None:
+            access.check(attr, parent.caller, access.WRITE)
+        attr = await set_attributes(self._files, attr, NewAttributes(size=new.size), parent.caller)
+        return await self._made(parent, attr, changed=False)
+
+    async def mkdir(self, call: Call) -> bytes:
+        parent, name = await self._entry(call)
+        new = self._attributes(call)
+        return await self._make(call.fingerprint(), parent, name, stat.S_IFDIR, new)
+
+    async def symlink(self, call: Call) -> bytes:
+        parent, name = await self._entry(call)
+        new = self._attributes(call)._replace(mode=0o777)
+        path = call.arguments.opaque(encoding.STRING_BYTES_MAX)
+        if not path or b"\0" in path:
+            raise FsError(errno.EINVAL)
+        return await self._make(call.fingerprint(), parent, name, stat.S_IFLNK, new, path=path)
+
+    async def mknod(self, call: Call) -> bytes:
+        parent, name = await self._entry(call)
+        kind = _SPECIAL.get(call.arguments.u32())
+        if kind is None:
+            raise FsError(encoding.BAD_TYPE)
+        new, rdev = self._attributes(call), 0
+        if kind in _DEVICES:
+            major, minor = call.arguments.u32(), call.arguments.u32()
+            if major > _MAJOR_MAX or minor > _MINOR_MAX:
+                raise FsError(errno.EINVAL)
+            rdev = os.makedev(major, minor)
+        return await self._make(call.fingerprint(), parent, name, kind, new, rdev=rdev)
+
+    async def remove(self, call: Call) -> bytes:
+        parent, name = await self._entry(call, dots=errno.EISDIR)
+        change = self._files.unlink(
+            parent.attr.ino, name, caller=parent.caller, request_id=call.fingerprint()
+        )
+        return OK + await self._wcc(parent, changed=bool(await _once(change)))
+
+    async def rmdir(self, call: Call) -> bytes:
+        parent, name = await self._entry(call, dots=errno.EINVAL)
+        change = self._files.rmdir(
+            parent.attr.ino, name, caller=parent.caller, request_id=call.fingerprint()
+        )
+        return OK + await self._wcc(parent, changed=bool(await _once(change)))
+
+    async def rename(self, call: Call) -> bytes:
+        old, name = await self._entry(call, dots=errno.EINVAL)
+        new, new_name = await self._entry(call, dots=errno.EINVAL)
+        _require_same_export(old, new)
+        access.may_enter(old.attr, old.caller)
+        files, request_id = self._files, call.fingerprint()
+        change = files.rename(
+            old.attr.ino, name, new.attr.ino, new_name, caller=old.caller, request_id=request_id
+        )
+        try:
+            # A rename between two links of one file changes nothing, and leaves the old name.
+            changed = bool(await _once(change)) and files.is_absent(old.attr.ino, name)
+        except FsError as error:  # without the old name, the request does not reach the shard
+            if error.errno != errno.ENOENT or not await files.has_receipt(new.attr.ino, request_id):
+                raise
+            changed = False
+        return OK + await self._wcc(old, changed=changed) + await self._wcc(new, changed=changed)
+
+    async def link(self, call: Call) -> bytes:
+        file = await self._exports.target(call, changes=True)
+        parent, name = await self._entry(call)
+        _require_same_export(file, parent)
+        ino = file.attr.ino
+        change = self._files.link(
+            ino, parent.attr.ino, name, caller=parent.caller, request_id=call.fingerprint()
+        )
+        consistency = await self._wcc(parent, changed=bool(await _once(change)))
+        return OK + post_op(await current_attributes(self._files, ino), file.fsid) + consistency
+
+    async def _entry(self, call: Call, *, dots: int = errno.EEXIST) -> tuple[Target, bytes]:
+        """Read a directory and the name to change in it; `dots` is the errno for `.` and `..`."""
+        parent = await self._exports.target(call, changes=True)
+        name = decode_name(call.arguments)
+        parent.require_directory()
+        if name in DOTS:
+            raise FsError(dots)
+        return parent, name
+
+    def _attributes(self, call: Call) -> NewAttributes:
+        return encoding.decode_attributes(call.arguments, self._files.client.clock.time_ns())
+
+    async def _create_exclusive(self, call: Call, parent: Target, name: bytes) -> bytes:
+        """Create a file once per verifier. The receipt holds the verifier, not the file's times."""
+        arguments = parent, name, stat.S_IFREG, NewAttributes()
+        try:
+            return await self._make(call.fingerprint(with_xid=False), *arguments)
+        except FsError as error:
+            if error.errno != errno.ENOENT:
+                raise
+        # Linux reuses a verifier within one clock tick, and the first file is already gone.
+        return await self._make(call.fingerprint(), *arguments)
+
+    async def _make(
+        self, request_id: bytes, parent: Target, name: bytes, kind: int, new: NewAttributes, *,
+        path: bytes = b"", rdev: int = 0,
+    ) -> bytes:  # fmt: skip
+        files, caller = self._files, parent.caller
+        private = 0o700 if kind == stat.S_IFDIR else 0o600
+        created = await _once(
+            files.create(
+                parent.attr.ino, name, kind | (private if new.mode is None else new.mode),
+                uid=caller.uid, gid=caller.gid, rdev=rdev, target=path, caller=caller,
+                request_id=request_id,
+            )
+        )  # fmt: skip
+        attr = (
+            created[0][0] if created else await files.lookup(parent.attr.ino, name, caller=caller)
+        )
+        rest = new._replace(mode=None, size=(new.size or None) if kind == stat.S_IFREG else None)
+        if caller.uid:  # a squashed client names an owner that it may not set
+            rest = rest._replace(uid=None, gid=new.gid if new.gid in caller.groups else None)
+        attr = await set_attributes(files, attr, rest, caller)
+        return await self._made(parent, attr, changed=bool(created))
+
+    async def _made(self, parent: Target, attr: Attr, *, changed: bool) -> bytes:
+        handle = TRUE + opaque(self._exports.handle(parent.export, attr))
+        return OK + handle + post_op(attr, parent.fsid) + await self._wcc(parent, changed=changed)
+
+    async def _wcc(self, parent: Target, *, changed: bool) -> bytes:
+        after = await current_attributes(self._files, parent.attr.ino)
+        return wcc(parent.attr if changed else None, after, parent.fsid)
+
+
+async def child(files: Files, root: int, parent: Attr, name: bytes, caller: Caller) -> Attr:
+    """Look up a name without leaving the export `root`. Raises ENOTDIR, EACCES, ENOENT."""
+    if not stat.S_ISDIR(parent.mode):
+        raise FsError(errno.ENOTDIR)
+    access.may_enter(parent, caller)
+    if name == b"..":
+        return await subtree.parent_in(files, root, parent)
+    attr = await files.lookup(parent.ino, name)
+    if attr.ino == TRASH:  # its operations leave permission checks to a mount's kernel
+        raise FsError(errno.ENOENT)
+    return attr
+
+
+async def _once(change: Awaitable[_T]) -> list[_T]:
+    """Return the result of a change in a list, which is empty if it had taken effect before."""
+    try:
+        return [await change]
+    except FsError as error:
+        if error.errno != errno.EALREADY:
+            raise
+        return []
+
+
+def _require_same_export(first: Target, second: Target) -> None:
+    if first.export.ino != second.export.ino:
+        raise FsError(errno.EXDEV)

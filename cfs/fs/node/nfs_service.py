@@ -1,0 +1,31 @@
+"""Assembles the NFS service of a gateway."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import trio
+
+from cfs.core import levels
+from cfs.core.api.gateways import GATEWAYS_LEVEL, Exports
+from cfs.core.api.root import GetVolumeKeys, GetVolumeKeysReply
+from cfs.fs.gateway.nfs.service import NfsService
+from cfs.fs.metrics import nfs
+from cfs.fs.node.client_node import ClientNode
+
+
+async def build(
+    node: ClientNode, nursery: trio.Nursery, *, host: str, port: int, portmapper: bool
+) -> NfsService:
+    """Create the service with a client of its own; the S3 service's client sees hidden state."""
+    process = node.process
+    levels.require(GATEWAYS_LEVEL, process.view.map.level, "NFS")
+
+    async def fetch() -> Exports:
+        reply: GetVolumeKeysReply = await process.leader.call("root.keys", GetVolumeKeys(nfs=True))
+        return reply.nfs or Exports()
+
+    files = await node.add_client(nursery, delegate=False)
+    service = NfsService(files, fetch, host=host, port=port, portmapper=portmapper)
+    node.collectors.append(partial(nfs.show, service=service))
+    return service

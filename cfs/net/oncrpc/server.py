@@ -1,0 +1,246 @@
+"""Serves RPC programs on TCP and UDP. Bad input costs the sender its connection and nothing else.
+
+A call runs to its end even if its connection closes, so that the retransmission finds its reply in
+the duplicate request cache. Only `abandon` cancels calls.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+from collections import Counter
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+
+import trio
+
+from cfs.net.log import LOG
+from cfs.net.oncrpc.dispatch import Dispatcher, Reply, Unanswered
+from cfs.net.oncrpc.message import Call, Origin, decode_call
+from cfs.net.oncrpc.records import RecordStream
+from cfs.net.oncrpc.xdr import XdrError
+
+CONNECTIONS_MAX = 4096
+CLIENT_CONNECTIONS_MAX = 128
+"""Connections from one address; Linux opens up to 16 per server address."""
+STRANGERS_MAX = 64
+"""Connections from all addresses together that have no access."""
+CALLS_MAX = 512
+"""Concurrent calls over TCP; each may hold a message of the maximum size."""
+CLIENT_CALLS_MAX = 128
+CONNECTION_CALLS_MAX = 32
+DATAGRAM_CALLS_MAX = 256
+DATAGRAM_BYTES_MAX = 8192
+IDLE_S = 360.0
+"""How long a connection may go without a complete call. Clients close theirs after 300 s."""
+STRANGER_IDLE_S = 10.0
+PAUSE_S = 0.1
+_IP_PKTINFO = 8
+_RESET_ON_CLOSE = struct.pack("ii", 1, 0)
+_Ancillary = list[tuple[int, int, bytes]]
+
+
+class _Connection:
+    def __init__(self, sock: socket.socket, origin: Origin, limit: int) -> None:
+        self.socket = sock
+        self.origin = origin
+        self.stream = RecordStream(sock, limit)
+        self.calls = trio.Semaphore(CONNECTION_CALLS_MAX)
+        self.receiving = trio.CancelScope()
+
+    def close(self) -> None:
+        self.receiving.cancel()
+        _close(self.socket)
+
+
+class Server:
+    """The listeners and connections of one RPC server; its tasks run in `nursery`."""
+
+    def __init__(
+        self, nursery: trio.Nursery, dispatcher: Dispatcher, *, message_bytes_max: int,
+        is_known: Callable[[str], bool],
+    ) -> None:  # fmt: skip
+        """`is_known` tells whether a client address has any access."""
+        self.clients: Counter[str] = Counter()
+        """The number of open connections, by client address."""
+        self.malformed = 0
+        self._nursery = nursery
+        self._dispatcher = dispatcher
+        self._limit = message_bytes_max
+        self._is_known = is_known
+        self._listeners: dict[socket.socket, trio.CancelScope] = {}
+        self._connections: set[_Connection] = set()
+        self._strangers: set[_Connection] = set()
+        self._running: dict[trio.CancelScope, Origin] = {}
+        self._calls = trio.Semaphore(CALLS_MAX)
+        self._client_calls: dict[str, trio.Semaphore] = {}
+        self._datagram_calls = 0
+
+    def listen(self, host: str, port: int) -> None:
+        """Listen on TCP and UDP at an IP address, or at all if it is empty. Raises OSError."""
+        hosts = [host] if host else ["0.0.0.0", *(["::"] if socket.has_dualstack_ipv6() else [])]  # noqa: S104
+        kinds = socket.SOCK_STREAM, socket.SOCK_DGRAM
+        with ExitStack() as stack:
+            sockets = [_bind(stack, one, port, kind) for one in hosts for kind in kinds]
+            stack.pop_all()
+        for sock in sockets:
+            scope = self._listeners[sock] = trio.CancelScope()
+            self._nursery.start_soon(self._listen, sock, scope)
+
+    def stop_listening(self, host: str) -> None:
+        """Close the listeners at one IP address."""
+        for sock in [sock for sock in self._listeners if sock.getsockname()[0] == host]:
+            self._listeners.pop(sock).cancel()
+            _close(sock)
+
+    def abandon(self, local: str) -> None:
+        """Reset the connections to a local address and cancel its calls."""
+        for scope, origin in self._running.items():
+            if origin.local == local:
+                scope.cancel()
+        for connection in self._connections:
+            if connection.origin.local == local and connection.socket.fileno() >= 0:
+                connection.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+                connection.close()
+
+    async def _listen(self, sock: socket.socket, scope: trio.CancelScope) -> None:
+        take = self._accept if sock.type == socket.SOCK_STREAM else self._receive_datagram
+        with scope, suppress(trio.ClosedResourceError), sock:
+            while not scope.cancel_called:
+                await trio.lowlevel.wait_readable(sock)
+                try:
+                    take(sock)
+                except (BlockingIOError, ConnectionError):
+                    continue
+                except OSError as error:  # such as a lack of file descriptors
+                    LOG.warning("rpc_accept_failed", error=str(error))
+                    await trio.sleep(PAUSE_S)
+
+    async def _answer(self, call: Call | bytes) -> Reply | None:
+        if isinstance(call, bytes):
+            return (call,)
+        with trio.CancelScope() as scope, suppress(Unanswered):
+            self._running[scope] = call.origin
+            try:
+                return await self._dispatcher.answer(call)
+            finally:
+                del self._running[scope]
+        return None
+
+    # --- TCP
+
+    def _accept(self, listener: socket.socket) -> None:
+        sock, (address, port, *_) = listener.accept()
+        known = self._is_known(address)
+        if (
+            len(self._connections) >= CONNECTIONS_MAX
+            or self.clients[address] >= CLIENT_CONNECTIONS_MAX
+            or (not known and len(self._strangers) >= STRANGERS_MAX)
+        ):
+            sock.close()
+            return
+        sock.setblocking(False)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        origin = Origin(address, port, sock.getsockname()[0], tcp=True)
+        connection = _Connection(sock, origin, self._limit)
+        self._connections.add(connection)
+        if not known:
+            self._strangers.add(connection)
+        self.clients[address] += 1
+        self._nursery.start_soon(self._serve, connection, IDLE_S if known else STRANGER_IDLE_S)
+
+    async def _serve(self, connection: _Connection, idle_s: float) -> None:
+        address = connection.origin.address
+        of_client = self._client_calls.setdefault(address, trio.Semaphore(CLIENT_CALLS_MAX))
+        try:
+            with connection.receiving as scope:
+                while not scope.cancel_called:
+                    scope.deadline = trio.current_time() + idle_s
+                    call = decode_call(await connection.stream.receive(), connection.origin)
+                    slots = await _acquire(connection.calls, of_client, self._calls)
+                    self._nursery.start_soon(self._reply, connection, call, slots)
+                    del call  # an idle connection must not retain a large message
+        except XdrError as error:
+            self.malformed += 1
+            LOG.debug("rpc_connection_closed", client=address, error=str(error))
+        except (EOFError, OSError, trio.ClosedResourceError):
+            pass
+        finally:
+            connection.close()
+            self._connections.remove(connection)
+            self._strangers.discard(connection)
+            self.clients[address] -= 1
+            if not self.clients[address]:
+                del self.clients[address], self._client_calls[address]
+
+    async def _reply(self, connection: _Connection, call: Call | bytes, slots: ExitStack) -> None:
+        with slots, suppress(OSError, trio.ClosedResourceError, trio.TooSlowError):
+            if (reply := await self._answer(call)) is not None:
+                await connection.stream.send(reply)
+                return
+        connection.close()  # the client reconnects and retransmits
+
+    # --- UDP
+
+    def _receive_datagram(self, sock: socket.socket) -> None:
+        data, ancillary, _, sender = sock.recvmsg(DATAGRAM_BYTES_MAX, socket.CMSG_SPACE(20))
+        if self._datagram_calls >= DATAGRAM_CALLS_MAX:
+            return
+        level, kind, info = ancillary[0]
+        if sock.family == socket.AF_INET:
+            info = bytes(4) + info[4:]  # the routing table chooses the interface of the reply
+        local = socket.inet_ntop(sock.family, info[4:8] if len(info) == 12 else info[:16])
+        try:
+            call = decode_call(data, Origin(sender[0], sender[1], local, tcp=False))
+        except XdrError:
+            self.malformed += 1
+            return
+        self._datagram_calls += 1
+        self._nursery.start_soon(self._reply_datagram, sock, call, sender, [(level, kind, info)])
+
+    async def _reply_datagram(
+        self, sock: socket.socket, call: Call | bytes, to: tuple[str, int], source: _Ancillary
+    ) -> None:
+        """Reply from the address that was called, since clients ignore any other."""
+        try:
+            if (reply := await self._answer(call)) is not None:
+                with suppress(OSError):  # the client retransmits
+                    sock.sendmsg(reply, source, 0, to)
+        finally:
+            self._datagram_calls -= 1
+
+
+async def _acquire(*semaphores: trio.Semaphore) -> ExitStack:
+    """Acquire all semaphores in order; closing the result releases them."""
+    with ExitStack() as stack:
+        for semaphore in semaphores:
+            if semaphore.value:
+                semaphore.acquire_nowait()
+            else:
+                await semaphore.acquire()
+            stack.callback(semaphore.release)
+        return stack.pop_all()
+
+
+def _bind(stack: ExitStack, host: str, port: int, kind: int) -> socket.socket:
+    ipv6 = ":" in host
+    sock = stack.enter_context(socket.socket(socket.AF_INET6 if ipv6 else socket.AF_INET, kind))
+    sock.setblocking(False)
+    if ipv6:
+        sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+    if kind == socket.SOCK_STREAM:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    elif ipv6:
+        sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
+    else:
+        sock.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
+    sock.bind((host, port))
+    if kind == socket.SOCK_STREAM:
+        sock.listen(socket.SOMAXCONN)
+    return sock
+
+
+def _close(sock: socket.socket) -> None:
+    if sock.fileno() >= 0:
+        trio.lowlevel.notify_closing(sock)
+        sock.close()
