@@ -241,6 +241,8 @@ cfs nfs export remove /cfs/projects
 cfs nfs unlock 192.0.2.7
 # Serve NFS on the standard ports
 cfs serve gateway --dir /var/lib/cfs/gateway --nfs
+# Serve NFS and SMB, as root
+cfs serve gateway --dir /var/lib/cfs/gateway --nfs --smb
 # Serve plain HTTP on port 9000
 cfs serve gateway --dir /var/lib/cfs/gateway --s3 0.0.0.0:9000
 # Serve HTTPS with virtual-hosted buckets

@@ -32,7 +32,7 @@ GC_THRESHOLDS = 200_000, 20, 50
 Long-running processes set their own.
 """
 GROUPS = (
-    "gateway", "nfs",
+    "gateway", "nfs", "smb",
     "cluster", "node", "serve", "debug", "key", "admin", "snapshot", "trash", "quota", "s3", "site",
 )  # fmt: skip
 """The command groups; each is a module with its own Typer `app`."""

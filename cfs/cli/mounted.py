@@ -9,6 +9,7 @@ from pathlib import Path
 
 from cfs.core.errors import Refused
 from cfs.fs.gateway.fuse.mount_table import KIND, mounts, resolved
+from cfs.fs.node.quantity import ConfigurationError
 
 SNAPSHOTS = ".snapshots"
 
@@ -62,6 +63,15 @@ def locate(path: Path) -> MountedPath:
         )
     subdirectory = mount.source.partition("/")[2]
     return MountedPath(path=inside, root=root, bind_root=mount.root, subdirectory=subdirectory)
+
+
+def path_inside(path: Path) -> str:
+    """Return the CFS path for a path on a mount; any other absolute path is one already."""
+    with contextlib.suppress(Refused):
+        return locate(path).inside
+    if not path.is_absolute():
+        raise ConfigurationError(f"{path} is not on a mount; give its path from the root of CFS")
+    return str(path)
 
 
 def default_mount() -> Path:

@@ -11,7 +11,7 @@ SECTIONS = {
         "Common commands": ("status", "mount", "umount", "up", "down"),
         "Files": ("snapshot", "undelete", "trash", "clone", "quota", "sync", "explain"),
         "Cluster administration": ("cluster", "node", "admin", "key"),
-        "Gateways": ("s3", "nfs", "gateway"),
+        "Gateways": ("s3", "nfs", "smb", "gateway"),
         "Replication and disaster recovery": ("site", "failover", "failback"),
         "System": ("serve", "remount", "install-system-files", "mount-helper", "debug"),
     },

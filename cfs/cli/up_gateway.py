@@ -12,8 +12,10 @@ import time
 from collections.abc import Callable, Collection
 from pathlib import Path
 
+from cfs.cli import up_smb
 from cfs.cli.calls import call_admin
 from cfs.core.api import admin
+from cfs.fs.gateway.smb.samba import check_machine
 from cfs.fs.node import processes
 
 NAME = "gateway"
@@ -21,6 +23,13 @@ HOST = "127.0.0.1"
 PORTS_FILE = "ports.json"
 START_S = 60.0
 STOP_S = 60.0
+
+
+def protocols(*, nfs: bool, smb: bool) -> list[str]:
+    """Return the requested protocols. Raises Refused if this machine cannot serve one."""
+    if smb:
+        check_machine()
+    return [name for name, wanted in (("nfs", nfs), ("smb", smb)) if wanted]
 
 
 def start(
@@ -34,6 +43,8 @@ def start(
         if "nfs" in new:  # only root can use a privileged port, and it owns this machine anyway
             request = admin.NfsExportAdd(path="/", networks=(HOST,), squash="none")
             call_admin(state / "admin", request)
+        if "smb" in new:
+            up_smb.prepare(state)
         ports |= {protocol: free_port() for protocol in new}
         file.write_text(json.dumps(ports))
         processes.stop(directory, timeout_s=STOP_S)
@@ -42,6 +53,9 @@ def start(
         options += ["--nfs", "--nfs-listen", f"{HOST}:{port}", "--no-portmapper"]
         mount = f"vers=3,tcp,port={port},mountport={port},nolock"
         hints.append(f"nfs:   sudo mount -t nfs -o {mount} {HOST}:/ /mnt")
+    if port := ports.get("smb"):
+        options += ["--smb", "--smb-listen", f"{HOST}:{port}"]
+        hints.append(up_smb.mount_hint(state, HOST, port))
     if ports and processes.running(directory) is None:
         arguments = ["serve", "gateway", "--dir", str(directory.absolute()), *options]
         processes.start(arguments, directory, output)

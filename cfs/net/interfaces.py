@@ -78,16 +78,20 @@ def announce(interface: int, address: str) -> None:
             sock.sendto(request, (name, _ETH_P_ARP, 0, 0, b"\xff" * 6))
 
 
-def connections(addresses: Collection[str]) -> list[Connection]:
-    """List the established TCP connections to these local addresses."""
+def connections(addresses: Collection[str] | None) -> list[Connection]:
+    """List the established TCP connections to these local addresses, or to any."""
 
     def endpoint(text: str) -> tuple[str, int]:
         address, _, port = text.partition(":")
-        return socket.inet_ntoa(struct.pack("=I", int(address, 16))), int(port, 16)
+        words = struct.iter_unpack("!I", bytes.fromhex(address))
+        packed = b"".join(struct.pack("=I", *word) for word in words)
+        family = socket.AF_INET if len(packed) == 4 else socket.AF_INET6
+        return socket.inet_ntop(family, packed), int(port, 16)
 
-    rows = (line.split() for line in Path("/proc/self/net/tcp").read_text().splitlines()[1:])
+    tables = filter(Path.exists, (Path("/proc/self/net/tcp"), Path("/proc/self/net/tcp6")))
+    rows = (line.split() for table in tables for line in table.read_text().splitlines()[1:])
     established = ((*endpoint(r[1]), *endpoint(r[2])) for r in rows if r[3] == _ESTABLISHED)
-    return [connection for connection in established if connection[0] in addresses]
+    return [one for one in established if addresses is None or one[0] in addresses]
 
 
 def tickle(orphaned: Iterable[Connection]) -> None:

@@ -1,8 +1,8 @@
 """A cluster with gateways and a kernel client, each machine on its own network stack.
 
-    192.0.2.1     one metadata node, one storage node and a mount
-    192.0.2.2, 3  gateways, which share the service address 192.0.2.100
-    192.0.2.9     the guest, with /data at /mnt/nfs and, as each user, at /mnt/smb-USER
+192.0.2.1     one metadata node, one storage node and a mount
+192.0.2.2, 3  gateways, which share the service address 192.0.2.100
+192.0.2.9     the guest, with /data at /mnt/nfs and, as each user, at /mnt/smb-USER
 """
 
 import contextlib
@@ -25,7 +25,7 @@ SERVICE = address_of(100)
 PORTS = {"nfs": 2049, "smb": 445, "s3": 9000}
 CIFS_OPTIONS = "vers=3.1.1,seal,hard,echo_interval=5,mfsymlinks"
 """The options that docs/smb.md recommends."""
-_SERVE = {"nfs": "--nfs", "smb": "--smb=:445", "s3": "--s3=:9000"}
+_SERVE = {"nfs": "--nfs", "smb": "--smb", "s3": "--s3=:9000"}
 
 
 class Gateway:

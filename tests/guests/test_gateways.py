@@ -135,7 +135,8 @@ def test_two_users_have_the_permissions_of_a_mount(rig, protocol):
     folder = Folder(rig, protocol)
     folder.run("echo secret >file")
     file = folder.local / "file"
-    assert (file.stat().st_uid, file.stat().st_mode & 0o777) == (USERS["ann"], 0o644)
+    mode = 0o644 if protocol == "nfs" else 0o744
+    assert (file.stat().st_uid, file.stat().st_mode & 0o777) == (USERS["ann"], mode)
     assert folder.run("cat file", "bob").stdout == "secret\n"
     assert "Permission denied" in folder.run("echo x >>file", "bob", check=False).stderr
     file.chmod(0o600)

@@ -31,7 +31,9 @@ class Office:
         self.cluster = cluster
         self.admin = ("--dir", cluster.state / "admin")
         self.runtime = runtime_directory(cluster.state / "gateway")
-        self.port = int(re.search(r"ports = (\d+)", (self.runtime / "samba/smb.conf").read_text())[1])
+        self.port = int(
+            re.search(r"ports = (\d+)", (self.runtime / "samba/smb.conf").read_text())[1]
+        )
         self.top = cluster.mount / DIRECTORY
         self.top.mkdir()
         self.top.chmod(0o777)
@@ -70,7 +72,7 @@ def test_users_share_files_and_permissions_with_a_mount(office):
     office.client(f"put {__file__} report")
     file = office.top / "report"
     run("cmp", __file__, file)
-    assert (file.stat().st_uid, file.stat().st_mode & 0o777) == (USERS["ann"], 0o644)
+    assert (file.stat().st_uid, file.stat().st_mode & 0o777) == (USERS["ann"], 0o744)
     file.write_text("changed on the mount")
     assert "changed on the mount" in office.client("get report -", user="bob")
     file.chmod(0o600)
@@ -115,7 +117,10 @@ def test_links_do_not_lead_out_of_a_share(office):
     office.wait_for("BAD_NETWORK_NAME", share="inner")
     cfs_json("smb", "share", "remove", "INNER", *office.admin)
     shares = json.loads(cfs_json("smb", "share", "list", *office.admin).stdout)
-    assert [(one["name"], one["path"]) for one in shares] == [(SHARE, f"/{DIRECTORY}"), ("cfs", "/")]
+    assert [(one["name"], one["path"]) for one in shares] == [
+        (SHARE, f"/{DIRECTORY}"),
+        ("cfs", "/"),
+    ]
 
 
 def test_removing_a_user_ends_only_that_users_sessions(office):

@@ -37,6 +37,7 @@ from cfs.fs.meta.log import log_owner
 from cfs.fs.meta.log.wal import Wal
 from cfs.fs.meta.log.wal_format import Kind, Record, encode_batch, segment_header
 from cfs.fs.root.commands import s3 as s3_commands
+from cfs.fs.root.commands import smb as smb_commands
 from cfs.fs.root.keys.vault import Vault
 from cfs.fs.store import identity, index, ledger
 from cfs.net import frame, hello, token, wrapping
@@ -237,6 +238,15 @@ SPECIMENS = {
     "cfs.fs.root.commands.s3": (
         lambda: Vault(KEY, ENTROPY).wrap_named("s3", b"\x92\x02\xa5later"),
         s3_table,
+    ),
+    "cfs.fs.root.commands.smb": (
+        lambda: Vault(KEY, ENTROPY).wrap_named("smb", b"\x92\x02\xa5later"),
+        lambda blob: smb_commands.read_table(
+            SimpleNamespace(
+                unwrap_named=lambda *_: wrapping.unwrap(KEY, blob, purpose="named/smb")
+            ),
+            None,
+        ),
     ),
     "cfs.fs.store.identity": (
         disk_identity,

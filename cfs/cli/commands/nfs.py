@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from contextlib import suppress
 from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import Annotated, Literal
@@ -12,7 +11,7 @@ import typer
 
 from cfs.cli.calls import call_admin, run_once
 from cfs.cli.location import ADMIN, Administrator
-from cfs.cli.mounted import locate
+from cfs.cli.mounted import path_inside
 from cfs.cli.output.gateways import print_table
 from cfs.cli.output.report import Json, report
 from cfs.cli.output.screen import one_line
@@ -21,7 +20,6 @@ from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.gateways import GATEWAYS_LEVEL
 from cfs.core.api.locking import UnlockHosts
-from cfs.core.errors import Refused
 from cfs.core.lock_hosts import hosts_at
 from cfs.fs.node.quantity import ConfigurationError
 
@@ -58,7 +56,7 @@ def add(
     ids that clients send and does not encrypt, so export only to machines that you trust.
     """
     request = admin.NfsExportAdd(
-        path=_inside(path), networks=_networks(to), read_only=read_only, squash=squash,
+        path=path_inside(path), networks=_networks(to), read_only=read_only, squash=squash,
         insecure_ports=insecure_ports,
     )  # fmt: skip
     _report("added", "is exported to", call_admin(directory, request), as_json=as_json)
@@ -94,7 +92,7 @@ def remove(
 
     Clients that have it mounted lose access. Their locks remain until `cfs nfs unlock`.
     """
-    request = admin.NfsExportRemove(path=_inside(path), networks=_networks(to or []))
+    request = admin.NfsExportRemove(path=path_inside(path), networks=_networks(to or []))
     _report("removed", "is no longer exported to", call_admin(directory, request), as_json=as_json)
 
 
@@ -125,14 +123,6 @@ async def _unlock(directory: Path, address: str) -> int:
     async with open_files(directory) as files:
         levels.require(GATEWAYS_LEVEL, files.client.router.level(), "NFS")
         return await files.host_locks.release(UnlockHosts(first=first, last=last))
-
-
-def _inside(path: Path) -> str:
-    with suppress(Refused):
-        return locate(path).inside
-    if not path.is_absolute():
-        raise ConfigurationError(f"{path} is not on a mount; give its path from the root of CFS")
-    return str(path)
 
 
 def _networks(texts: list[str]) -> tuple[str, ...]:

@@ -84,6 +84,10 @@ def gateway(
         bool,
         typer.Option("--no-portmapper", help="Leave port 111 alone; NFS clients cannot lock."),
     ] = False,
+    smb: Annotated[  # noqa: FBT002
+        bool, typer.Option("--smb", help="Serve SMB3 with Samba. Needs root.")
+    ] = False,
+    smb_listen: Annotated[str, typer.Option(help="IP:PORT for SMB. Default: :445.")] = "",
     certificate: Annotated[
         Path | None, typer.Option(help="Serve HTTPS with this PEM certificate; see also --key.")
     ] = None,
@@ -104,10 +108,10 @@ def gateway(
     ] = None,
     metrics: Metrics = "",
 ) -> None:
-    """Run a gateway for S3, NFS or both.
+    """Run a gateway for any of S3, NFS and SMB.
 
-    The gateway serves the same files as a mount. Grant access with `cfs s3 key create` and
-    `cfs nfs export add`.
+    The gateway serves the same files as a mount. Grant access with `cfs s3 key create`,
+    `cfs nfs export add`, or `cfs smb share add` and `cfs smb user add`.
     """
     builders: list[Builder] = []
     if s3:
@@ -118,8 +122,13 @@ def gateway(
         builders.append(_nfs(nfs_listen or ":2049", portmapper=not no_portmapper))
     elif nfs_listen or no_portmapper:
         raise ConfigurationError("--nfs-listen and --no-portmapper apply to NFS; add --nfs")
+    if smb:
+        service = importlib.import_module("cfs.fs.node.smb_service")
+        builders.append(service.SmbBuilder(smb_listen or ":445"))
+    elif smb_listen:
+        raise ConfigurationError("--smb-listen applies to SMB; add --smb")
     if not builders:
-        raise ConfigurationError("the gateway has no protocol to serve; add --s3 or --nfs")
+        raise ConfigurationError("the gateway has no protocol to serve; add --s3, --nfs or --smb")
     _require(directory, "gateway", "client")
     node = importlib.import_module("cfs.fs.node.gateway_node")
 

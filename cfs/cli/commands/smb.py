@@ -5,18 +5,17 @@ from __future__ import annotations
 import json
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from pathlib import Path
 from typing import Annotated
 
 import typer
-from rich.box import SIMPLE_HEAD
-from rich.table import Table
 
 from cfs.cli.calls import call_admin
-from cfs.cli.commands.snapshot import WIDTH
 from cfs.cli.location import ADMIN, Administrator
+from cfs.cli.mounted import path_inside
+from cfs.cli.output.gateways import print_table
 from cfs.cli.output.report import Json, report
-from cfs.cli.output.screen import Console, one_line
+from cfs.cli.output.screen import one_line
 from cfs.core.api import admin
 from cfs.core.api.smb import POLL_S
 from cfs.core.errors import Refused
@@ -51,9 +50,7 @@ UserName = Annotated[str, typer.Argument(help="The SMB login name.", callback=_t
 @shares.command("add")
 def add_share(
     name: ShareName,
-    path: Annotated[
-        str, typer.Argument(help="A directory on a mount, or from the CFS root.", callback=_text)
-    ],
+    path: Annotated[str, typer.Argument(help="A directory on a mount, or from the CFS root.")],
     smb_only: Annotated[  # noqa: FBT002
         bool,
         typer.Option(
@@ -69,7 +66,7 @@ def add_share(
 
     Every SMB user can connect, and has the same file permissions as on a mount.
     """
-    path = __import__("cfs.cli.mounted").cli.mounted.locate(__import__("pathlib").Path(path)).inside
+    path = _text(path_inside(Path(path)))
     if not call_admin(directory, admin.Resolve(path=path)).directory:
         raise Refused(f"{path} is not a directory; choose one")
     request = admin.SmbShareAdd(name=name, path=path, smb_only=smb_only, read_only=read_only)
@@ -95,7 +92,7 @@ def list_shares(directory: Administrator = ADMIN, as_json: Json = False) -> None
         )
         for row in rows
     ]  # fmt: skip
-    _print_table(("share", "path", "access", "locks"), cells)
+    print_table(("share", "path", "access", "locks"), cells, "There are no SMB shares.")
 
 
 @shares.command("remove")
@@ -149,8 +146,10 @@ def list_users(directory: Administrator = ADMIN, as_json: Json = False) -> None:
     if as_json:
         typer.echo(json.dumps([admin.plain(row) for row in rows]))
         return
-    cells = [(row.name, row.uid, row.gid, ", ".join(map(str, row.groups))) for row in rows]
-    _print_table(("user", "uid", "gid", "groups"), cells)
+    cells = [
+        (row.name, str(row.uid), str(row.gid), ", ".join(map(str, row.groups))) for row in rows
+    ]
+    print_table(("user", "uid", "gid", "groups"), cells, "There are no SMB users.")
 
 
 @users.command("remove")
@@ -179,10 +178,3 @@ def _read_password(*, from_stdin: bool) -> str:
 
 def _wait_for_gateways() -> None:
     time.sleep(POLL_S + RELOAD_S)
-
-
-def _print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    table = Table(*columns, header_style="bold", box=SIMPLE_HEAD, pad_edge=False)
-    for row in rows:
-        table.add_row(*map(one_line, row))
-    Console(width=WIDTH).print(table)

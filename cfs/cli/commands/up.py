@@ -65,6 +65,10 @@ NewestLevel = Annotated[
         help="Create the cluster at the newest feature level: faster fsync, but no downgrade.",
     ),
 ]
+Smb = Annotated[
+    bool,
+    typer.Option("--smb", help="Also serve SMB on loopback, like --nfs. Needs root and Samba."),
+]
 Nfs = Annotated[
     bool,
     typer.Option(
@@ -109,12 +113,14 @@ def up(
     as_json: Json = False,  # noqa: FBT002
     newest_level: NewestLevel = False,  # noqa: FBT002
     nfs: Nfs = False,  # noqa: FBT002
+    smb: Smb = False,  # noqa: FBT002
 ) -> None:
     """Start a cluster on this machine and mount it.
 
     Use this to try CFS, or for development. Running it again restarts any stopped processes and
     keeps the data. For several machines, use `cfs cluster init`.
     """
+    protocols = up_gateway.protocols(nfs=nfs, smb=smb)
     exists = (state / "admin" / FILE_NAME).exists()
     requested = parse_profile(profile) if profile else profile_for(storages)
     _check_mount(state, mountpoint)
@@ -146,7 +152,6 @@ def up(
     if not (state / "client" / FILE_NAME).exists():
         _join(state, "client", "client")
     _until_ready(state, new)
-    protocols = ["nfs"] if nfs else []
     if (newest_level or protocols) and not exists:
         raise_level(state / "admin")
     _mount(state, mountpoint, addresses)

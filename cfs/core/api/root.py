@@ -9,6 +9,7 @@ import msgspec
 from cfs.core.api.cluster import ClusterMap
 from cfs.core.api.gateways import AddressStatus, Exports, GatewayStatus
 from cfs.core.api.s3 import Access
+from cfs.core.api.smb import Table as SmbTable
 from cfs.core.api.store import StoreStat
 
 NOT_REPORTED = -1
@@ -55,6 +56,8 @@ class GetVolumeKeys(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Whether to include the S3 access table; not available to read-only clients."""
     nfs: bool = False
     """Whether to include the NFS exports; not available to read-only clients."""
+    smb: bool = False
+    """Whether to include the SMB shares and users; available only to the other site."""
 
 
 class GetVolumeKeysReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -67,6 +70,8 @@ class GetVolumeKeysReply(msgspec.Struct, frozen=True, array_like=True, kw_only=T
     """The seed for content-defined chunk boundaries (`cfs.core.data.chunking`)."""
     nfs: Exports | None = None
     """The NFS exports; None if not requested or if the leader predates NFS."""
+    smb: SmbTable | None = None
+    """The SMB shares and users; None if not requested or if the leader predates SMB."""
 
 
 class Enrol(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

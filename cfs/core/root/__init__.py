@@ -16,5 +16,6 @@ snapshots          snapshots, schedules and trash retention
 sites              this site's role and recovery point
 replication        pausing and throttling of site replication
 quotas             quota limits and their division among shards
+smb_lease          chooses the gateway for SMB-only shares; leader state, not replicated
 map                builds the cluster map from the records
 """

@@ -2,6 +2,7 @@
 
 fuse/        FUSE mounts
 nfs/         the NFS gateway
+smb/         the SMB gateway
 s3/          the S3 gateway
 errnos       maps CFS errors to errno values
 privileges   clears set-id bits and capabilities when a file is modified

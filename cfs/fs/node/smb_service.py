@@ -22,7 +22,7 @@ ATTEMPT_S = 2.0
 
 
 class SmbBuilder:
-    """Checks `--smb` and the machine at once, and builds the service when the node has started."""
+    """Checks the address and machine at once, and builds the service when the node has started."""
 
     def __init__(self, listen: str) -> None:
         host, self._port = parse_address(listen)
@@ -30,7 +30,7 @@ class SmbBuilder:
             address = ip_address(host or "::")
         except ValueError:
             raise ConfigurationError(
-                f"--smb {listen}: {host} is not an IP address; write :445 or 192.0.2.1:445"
+                f"--smb-listen: {host} is not an IP address; write :445 or 192.0.2.1:445"
             ) from None
         self._host = "" if address.is_unspecified else str(address)
         check_machine()

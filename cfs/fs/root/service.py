@@ -28,6 +28,7 @@ from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.commands.admin import AdminCommands
 from cfs.fs.root.commands.nfs import read_exports
 from cfs.fs.root.commands.s3 import read_access
+from cfs.fs.root.commands.smb import read_table
 from cfs.fs.root.health import skew
 from cfs.fs.root.health.detector import Detector
 from cfs.fs.root.health.status import StatusBuilder
@@ -134,12 +135,14 @@ class RootService:
         state = await self._replica.read()
         wants_access = request.access and context.peer.role != Role.READER
         access = read_access(self._vault, state) if wants_access else None
+        wants_smb = request.smb and context.peer.role == Role.SITE
         wants_nfs = request.nfs and context.peer.role != Role.READER
         return root.GetVolumeKeysReply(
             keys=self._vault.volume_keys(state),
             access=access,
             cuts=self._vault.cuts(state),
             nfs=read_exports(self._vault, state) if wants_nfs else None,
+            smb=read_table(self._vault, state) if wants_smb else None,
         )
 
     async def _enrol(self, context: Context, request: root.Enrol, _payload: Any) -> root.EnrolReply:

@@ -79,7 +79,9 @@ getwd cache = no
 strict sync = yes
 sync always = yes
 
-create mask = 0644
+# Windows programs ask for "full control" of their files, which Samba maps to rwx.
+create mask = 0744
+force create mode = 0100
 directory mask = 0755
 inherit acls = yes
 map archive = no
@@ -130,7 +132,9 @@ class Configuration:
 
     def environment(self) -> dict[str, str]:
         """Return the environment of Samba's programs."""
-        names = {f"NSS_WRAPPER_{n.upper()}": str(self.home / n) for n in ("passwd", "group", "hosts")}
+        names = {
+            f"NSS_WRAPPER_{n.upper()}": str(self.home / n) for n in ("passwd", "group", "hosts")
+        }
         return {"PATH": "/usr/sbin:/usr/bin", "LD_PRELOAD": "libnss_wrapper.so", **names}
 
     def create(self) -> None:

@@ -125,7 +125,9 @@ class Samba:
         await self._run("smbcontrol", "smbd", "reload-config")
         if uids := {user.uid for user in set(self._table.users) - set(table.users)}:
             _terminate([row for row in await self._sessions() if row.uid in uids])
-        if names := {share_key(share.name) for share in set(self._table.shares) - set(table.shares)}:
+        if names := {
+            share_key(share.name) for share in set(self._table.shares) - set(table.shares)
+        }:
             trees = await self._status("--shares", "tcons")
             _terminate([row for row in trees if share_key(row.service) in names])
         self._table = table

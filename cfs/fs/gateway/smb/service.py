@@ -28,6 +28,7 @@ from cfs.fs.gateway.fuse.attachment import MountOptions, detach
 from cfs.fs.gateway.fuse.kernel.mount import serve_mount
 from cfs.fs.gateway.fuse.kernel.mountpoint import Mountpoint, attach
 from cfs.fs.gateway.fuse.mount_table import stack
+from cfs.fs.gateway.service import listen_address
 from cfs.fs.gateway.smb.configuration import Configuration
 from cfs.fs.gateway.smb.previous_versions import names_by_time
 from cfs.fs.gateway.smb.samba import Samba, SambaError
@@ -91,7 +92,10 @@ class SmbService:
         host, port = self._configuration.host, self._configuration.port
         clients = tuple(sorted({address for address, _ in self._peers(host)}))
         return ServiceReport(
-            protocol="smb", listen=f"{host}:{port}", clients=clients, error=self.last_error
+            protocol="smb",
+            listen=listen_address(host, port),
+            clients=clients,
+            error=self.last_error,
         )
 
     async def address_gained(self, address: str) -> None:
@@ -115,7 +119,9 @@ class SmbService:
         point.chmod(0)  # if it is ever unmounted, users must not reach the local disk
         return attach(str(point), self._options)
 
-    async def _serve_mount(self, mounted: Mountpoint, *, task_status: trio.TaskStatus[None]) -> None:
+    async def _serve_mount(
+        self, mounted: Mountpoint, *, task_status: trio.TaskStatus[None]
+    ) -> None:
         await serve_mount(
             self._files, mounted.path, options=self._options, attached=mounted,
             task_status=task_status,

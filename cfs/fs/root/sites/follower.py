@@ -53,7 +53,7 @@ from cfs.core.root.sites import SECRET_FOLLOWS, SiteRecord, SiteRole, is_new, re
 from cfs.fs.meta.state.recovery_point import DELETED
 from cfs.fs.meta.state.snapshot import records_of
 from cfs.fs.root.all_shards import AllShards, repeat
-from cfs.fs.root.commands import nfs, s3
+from cfs.fs.root.commands import nfs, s3, smb
 from cfs.fs.root.health.replication_lag import rate_limit
 from cfs.fs.root.jobs.pace import Pace
 from cfs.fs.root.jobs.progress import amount
@@ -476,13 +476,15 @@ class Follower:
         return point
 
     async def _keys(self, link: Link) -> None:
-        """Copy the primary's volume keys, S3 keys, bucket settings and NFS exports."""
+        """Copy the primary's volume keys and its settings for S3, NFS and SMB."""
         reply = await self.take_volume_keys(link)
         state = self._replica.state
         if reply.access is not None and reply.access != s3.read_access(self._vault, state):
             await s3.write_access(self._vault, self._replica, reply.access)
         if reply.nfs not in (None, nfs.read_exports(self._vault, self._replica.state)):
             await nfs.write_exports(self._vault, self._replica, reply.nfs)
+        if reply.smb is not None and reply.smb != smb.read_table(self._vault, self._replica.state):
+            await smb.write_table(self._vault, self._replica, reply.smb)
 
     async def take_volume_keys(self, link: Link) -> root.GetVolumeKeysReply:
         """Copy the other site's volume keys that this site lacks.
@@ -490,7 +492,7 @@ class Follower:
         A version means the same key at both sites, because only one site creates keys at a time.
         """
         reply: root.GetVolumeKeysReply = await link.call(
-            "root.keys", root.GetVolumeKeys(access=True, nfs=True)
+            "root.keys", root.GetVolumeKeys(access=True, nfs=True, smb=True)
         )
         have = get_counters(self._replica.state).key_version
         for version in range(have + 1, link.map.key_version + 1):

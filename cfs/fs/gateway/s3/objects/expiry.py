@@ -29,8 +29,8 @@ from cfs.fs.gateway.s3.objects.settings import DAY_MS, ExpiryRule, read_settings
 from cfs.fs.gateway.s3.objects.tree import Bucket, ObjectFile, Principal, Tree, suppress_errno
 from cfs.fs.gateway.s3.objects.uploads import Uploads
 from cfs.fs.gateway.s3.objects.versions import Versions
-from cfs.net.periodic import run_periodically
 from cfs.fs.gateway.squashing import NOBODY
+from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
 
 POLL_S = 600.0

@@ -1,0 +1,38 @@
+"""The share and the user that `cfs up --smb` creates.
+
+The password is kept in STATE/admin/smb-password (0600), so that every `cfs up` can print it.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+from pathlib import Path
+
+from cfs.cli.calls import call_admin
+from cfs.core.api import admin
+from cfs.fs.gateway.smb.passwords import nt_hash
+
+SHARE = "cfs"
+USER = "root"
+PASSWORD_FILE = "admin/smb-password"  # noqa: S105 - a name
+
+
+def prepare(state: Path) -> None:
+    """Share the whole file system and add the user, unless they exist already."""
+    directory = state / "admin"
+    if SHARE not in {s.name.lower() for s in call_admin(directory, admin.SmbShareList()).shares}:
+        call_admin(directory, admin.SmbShareAdd(name=SHARE, path="/"))
+    if all(user.uid for user in call_admin(directory, admin.SmbUserList()).users):
+        password = secrets.token_hex(10)
+        descriptor = os.open(state / PASSWORD_FILE, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+        with os.fdopen(descriptor, "w") as file:
+            file.write(password)
+        call_admin(directory, admin.SmbUserAdd(name=USER, uid=0, gid=0, secret=nt_hash(password)))
+
+
+def mount_hint(state: Path, host: str, port: int) -> str:
+    """Return the line with the command that mounts the share."""
+    file = state / PASSWORD_FILE
+    login = f"username={USER}" + (f",password={file.read_text()}" if file.exists() else "")
+    return f"smb:   sudo mount -t cifs -o port={port},{login} //{host}/{SHARE} /mnt"
