@@ -81,7 +81,8 @@ class KernelGuest:
             "taskset", "-c", max(os.sched_getaffinity(0)),
             "linux.uml", "mem=512M", "root=/dev/root", "rootfstype=hostfs", "rootflags=/", "ro",
             f"init={self._home}/init", f"uml_dir={self._home}", "con=null", "con0=null,fd:1",
-            f"eth0=tuntap,tap{self._number},02:00:00:00:00:{self._number:02x}", "quiet", log=console,
+            f"eth0=tuntap,tap{self._number},02:00:00:00:00:{self._number:02x}", "quiet",
+            log=console,
         )  # fmt: skip
 
         def ready():

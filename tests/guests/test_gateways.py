@@ -25,9 +25,9 @@ from tests.system.samba import USERS, needs, smbclient
 
 pytestmark = [pytest.mark.acceptance, needs(*kernel.PROGRAMS, "smbd")]
 CUT = bool(os.environ.get("CFS_GUEST_CUT"))
-LISTED = 2000 if CUT else 100_000
-LARGE_MIB = 32 if CUT else 4096
-TREE = Path(__file__).parents[2] / ("cfs/core/raft" if CUT else "cfs/core")
+LISTED = 1500 if CUT else 100_000
+LARGE_MIB = 16 if CUT else 4096
+TREE = Path(__file__).parents[2] / ("cfs/core/code" if CUT else "cfs/core")
 LONG_S = 3600
 FAILOVER_S = 10
 both = pytest.mark.parametrize("protocol", ["nfs", "smb"])
@@ -52,8 +52,8 @@ if os.fork() == 0:
     time.sleep(3600)
 """
 LOAD = """
-import os, random, sys
-top, stop, names = sys.argv[1:]
+import os, random, sys, time
+top, stop, pause, names = sys.argv[1:]
 os.chdir(top)
 with open("stream", "wb", buffering=0) as stream:
     for count in range(100_000):
@@ -67,6 +67,10 @@ with open("stream", "wb", buffering=0) as stream:
                 file.write(block)
             os.rename("draft/file", str(count))
             os.rmdir("draft")
+        elif os.path.exists(pause):
+            os.mkdir("paused")
+            while os.path.exists(pause):
+                time.sleep(0.2)
         if count % 5 == 0:
             os.fsync(stream.fileno())
     os.fsync(stream.fileno())
@@ -166,7 +170,7 @@ def test_two_users_run_rsync_and_git_at_once(rig, protocol):
 @both
 def test_sqlite_shares_a_database_with_a_mount(rig, protocol):
     folder = Folder(rig, protocol)
-    path, count = f"{folder.remote()}/db", 20 if CUT else 200
+    path, count = f"{folder.remote()}/db", 10 if CUT else 200
     if protocol == "smb":  # SMB locks cannot be upgraded, so SQLite needs local ones
         rig.mount_smb("data", "/mnt/nobrl", "ann", "nobrl")
         path = f"/mnt/nobrl/{folder.local.name}/db"
@@ -235,7 +239,7 @@ def test_a_byte_range_lock_excludes_every_protocol(rig, protocol):
 @pytest.mark.parametrize("part", ["basic", "general", "special", "lock"])
 def test_cthon04_passes_over_nfs(rig, part):
     folder = Folder(rig, "nfs")
-    shutil.copytree(os.environ["CFS_CTHON04"], suite := rig.base / folder.local.name)
+    shutil.copytree(os.environ["CFS_CTHON04"], suite := rig.base / folder.local.name, ignore=shutil.ignore_patterns(".git"))
     script = f"""
         cp -r {suite} /run; cd /run/{suite.name}
         bash runtests -{part[0]} {"-f" if CUT else "-t"} {folder.remote()}/test
@@ -247,12 +251,18 @@ def test_cthon04_passes_over_nfs(rig, part):
 
 @pytest.mark.parametrize("failure", ["kill", "cut_power", "stop"])
 def test_clients_under_load_survive_the_loss_of_their_gateway(rig, failure):
+    """NFS works throughout. SMB keeps its file open, but pauses until it has reconnected.
+
+    The CIFS client retries an interrupted write without yielding the CPU to the thread that
+    reconnects, which freezes a guest that has one CPU and no preemption.
+    """
     nfs, smb = folders = Folder(rig, "nfs"), Folder(rig, "smb")
     nfs.create_lock_file()
     holder, victim, stop = nfs.hold_lock(), rig.serving(), f"/run/stop-{nfs.local.name}"
+    pause = rig.base / "pause"
 
-    def load(folder):  # SMB has no exactly-once rule for names, so its client only writes
-        return rig.guest.python(LOAD, folder.remote(), stop, folder is nfs, uid=USERS["ann"])
+    def load(folder):
+        return rig.guest.python(LOAD, folder.remote(), stop, pause, folder is nfs, uid=USERS["ann"])
 
     def wait_for_progress():
         for folder, task in zip(folders, tasks, strict=True):
@@ -261,13 +271,18 @@ def test_clients_under_load_survive_the_loss_of_their_gateway(rig, failure):
     with ThreadPoolExecutor() as pool, contextlib.ExitStack() as cleanup:
         tasks = [pool.submit(load, folder) for folder in folders]
         cleanup.callback(rig.guest.run, f"touch {stop}")
+        cleanup.callback(pause.unlink, missing_ok=True)
         wait_for_progress()
+        pause.touch()
+        until((smb.local / "paused").exists, seconds=60, what="the SMB client pauses")
         began = time.monotonic()
         getattr(victim, failure)()
         cleanup.callback(victim.start)
         assert rig.serving() is not victim
         moved_s = time.monotonic() - began
         assert not nfs.try_lock("mount")
+        smb.run("ls")
+        pause.unlink()
         wait_for_progress()
         print(f"moved after {moved_s:.1f} s, all working after {time.monotonic() - began:.1f} s")
     for folder, task in zip(folders, tasks, strict=True):

@@ -201,7 +201,8 @@ def _group(users: Sequence[User]) -> str:
 def _smbpasswd(users: Sequence[User]) -> str:
     """Return smbpasswd(5): no LAN Manager hash, and a password that never expires."""
     return "".join(
-        f"{user.name}:{user.uid}:{'X' * 32}:{user.nt_hash.hex().upper()}:[{'UX':11}]:LCT-00000001:\n"
+        f"{user.name}:{user.uid}:{'X' * 32}:{user.nt_hash.hex().upper()}:"
+        f"[{'UX':11}]:LCT-00000001:\n"
         for user in users
     )
 
