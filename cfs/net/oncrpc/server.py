@@ -68,7 +68,7 @@ class Server:
         self._dispatcher = dispatcher
         self._limit = message_bytes_max
         self._is_known = is_known
-        self._listeners: dict[socket.socket, trio.CancelScope] = {}
+        self._listeners: dict[str, list[tuple[socket.socket, trio.CancelScope]]] = {}
         self._connections: set[_Connection] = set()
         self._strangers: set[_Connection] = set()
         self._running: dict[trio.CancelScope, Origin] = {}
@@ -84,13 +84,14 @@ class Server:
             sockets = [_bind(stack, one, port, kind) for one in hosts for kind in kinds]
             stack.pop_all()
         for sock in sockets:
-            scope = self._listeners[sock] = trio.CancelScope()
+            scope = trio.CancelScope()
+            self._listeners.setdefault(host, []).append((sock, scope))
             self._nursery.start_soon(self._listen, sock, scope)
 
     def stop_listening(self, host: str) -> None:
         """Close the listeners at one IP address."""
-        for sock in [sock for sock in self._listeners if sock.getsockname()[0] == host]:
-            self._listeners.pop(sock).cancel()
+        for sock, scope in self._listeners.pop(host, ()):
+            scope.cancel()
             _close(sock)
 
     def abandon(self, local: str) -> None:

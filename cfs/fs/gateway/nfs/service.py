@@ -78,6 +78,7 @@ class NfsService:
                 task_status.started()
                 await stopped.wait()
             finally:
+                self.serving = False
                 await registration.unregister()
             tasks.cancel_scope.cancel()  # clients retransmit the unanswered calls
         await self._files.close()
@@ -90,7 +91,7 @@ class NfsService:
         )  # fmt: skip
 
     async def address_gained(self, address: str) -> None:
-        if self._host not in {"", _ANY, address}:
+        if self.serving and self._host not in {"", _ANY, address}:
             for port in self._ports:
                 self.server.listen(address, port)
 
