@@ -32,6 +32,7 @@ from cfs.fs.root.commands.nfs import NfsCommands
 from cfs.fs.root.commands.nodes import NodeCommands
 from cfs.fs.root.commands.quotas import QuotaCommands
 from cfs.fs.root.commands.s3 import S3Commands
+from cfs.fs.root.commands.smb import SmbCommands
 from cfs.fs.root.commands.snapshots import SnapshotCommands
 from cfs.fs.root.commands.usage import ClusterUsage
 from cfs.fs.root.gateways import Gateways
@@ -176,6 +177,7 @@ class RootServer:
             **service.handlers,
             **self._gateways.handlers,
             **self._master.handlers,
+            **self._smb.handlers,
             **self._quota_commands.handlers,
             **(self._trees.handlers if self._trees is not None else {}),
             **(self._replication.handlers if self._replication is not None else {}),
@@ -284,6 +286,7 @@ class RootServer:
         plans: Plans,
         insight: Insight,
     ) -> AdminCommands:
+        self._smb = SmbCommands(self.replica, self.vault)
         admin = AdminCommands(
             replica=self.replica,
             vault=self.vault,
@@ -294,6 +297,7 @@ class RootServer:
                 **JobCommands(self.jobs).table,
                 **NodeCommands(self.replica, redundancy, plans, self.jobs).table,
                 **insight.table,
+                **self._smb.table,
                 **self._gateways.table,
                 **NfsCommands(
                     replica=self.replica, vault=self.vault, paths=self._paths, entropy=entropy
