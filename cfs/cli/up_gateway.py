@@ -40,9 +40,8 @@ def start(
     file, output = directory / PORTS_FILE, directory / "log/output.log"
     ports: dict[str, int] = json.loads(file.read_text()) if file.exists() else {}
     if new := [protocol for protocol in requested if protocol not in ports]:
-        if "nfs" in new:  # only root can use a privileged port, and it owns this machine anyway
-            request = admin.NfsExportAdd(path="/", networks=(HOST,), squash="none")
-            call_admin(state / "admin", request)
+        if "nfs" in new:
+            _export_to_loopback(state / "admin")
         if "smb" in new:
             up_smb.prepare(state)
         ports |= {protocol: free_port() for protocol in new}
@@ -61,6 +60,14 @@ def start(
         processes.start(arguments, directory, output)
         _wait_until_listening(directory, ports.values(), output)
     return hints
+
+
+def _export_to_loopback(directory: Path) -> None:
+    """Export everything to this machine, unless an operator or the primary site already has."""
+    exports = call_admin(directory, admin.NfsExportList()).exports
+    if not any((export.path, export.network) == ("/", f"{HOST}/32") for export in exports):
+        # Root is not squashed: it can read the cluster's keys on this machine anyway.
+        call_admin(directory, admin.NfsExportAdd(path="/", networks=(HOST,), squash="none"))
 
 
 def _wait_until_listening(directory: Path, ports: Collection[int], output: Path) -> None:

@@ -60,7 +60,8 @@ class AddressLeases:
         since = self.gateways[name].since if self.is_up(now, name) else now
         self.gateways[name] = Seen(heartbeat, now, since)
         self._leases = {a: x for a, x in self._leases.items() if a in addresses or now < x.until}
-        granted = tuple(a for a in addresses if self._grant(now, name, a))
+        self._assign(now, heartbeat.held, name, addresses)
+        granted = tuple(a for a in addresses if self._renew(now, name, a))
         orphaned: list[Connection] = []
         for address in granted:
             lease = self._leases[address]
@@ -83,18 +84,21 @@ class AddressLeases:
             return ""
         return lease.holder if address in self.gateways[lease.holder].heartbeat.held else ""
 
-    def _grant(self, now: float, name: str, address: str) -> bool:
+    def _assign(self, now: float, held: Sequence[str], name: str, addresses: Sequence[str]) -> None:
+        """Confirm the sender's leases from an earlier leader, and distribute all free addresses."""
+        for address in addresses:
+            lease = self._leases.get(address)
+            if lease is None and address in held:
+                self._leases[address] = _Lease(name, now + TAKEOVER_S)
+            elif now >= (self.settled_at if lease is None else lease.until) and (
+                best := self._best(now, address, 0.0)
+            ):
+                until = self.gateways[best].at + TAKEOVER_S
+                self._leases[address] = _Lease(best, until, lease.connections if lease else ())
+
+    def _renew(self, now: float, name: str, address: str) -> bool:
         heartbeat, lease = self.gateways[name].heartbeat, self._leases.get(address)
-        if lease is None and address in heartbeat.held:
-            lease = self._leases[address] = _Lease(name, now + TAKEOVER_S)
-        if lease is None or now >= lease.until:
-            unknown = lease is None and now < self.settled_at
-            if unknown or self._best(now, address, 0.0) != name:
-                return False
-            connections = () if lease is None else lease.connections
-            self._leases[address] = _Lease(name, now + TAKEOVER_S, connections)
-            return True
-        if lease.holder != name:
+        if lease is None or lease.holder != name or now >= lease.until:
             return False
         if address not in heartbeat.eligible or self._should_move(now, name, address):
             lease.withdrawn = True

@@ -1,0 +1,115 @@
+"""Properties of the RPC decoders, record marking and the duplicate request cache."""
+
+import socket
+from contextlib import suppress
+
+import pytest
+import trio
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from cfs.core.api.meta import Caller
+from cfs.core.errors import Refused
+from cfs.net.oncrpc import xdr
+from cfs.net.oncrpc.dispatch import Dispatcher, Procedure, Unanswered
+from cfs.net.oncrpc.message import Call, Origin, decode_call, decode_reply, reply_header
+from cfs.net.oncrpc.records import RecordStream
+from cfs.net.oncrpc.xdr import Decoder, XdrError
+from tests.system.nfs_wire import message, pack
+
+ORIGIN = Origin("192.0.2.7", 700, "192.0.2.1", tcp=True)
+WORDS = st.integers(0, 2**32 - 1)
+
+
+@given(st.lists(WORDS | st.binary(max_size=9), min_size=1, max_size=6))
+def test_values_decode_as_encoded_and_every_truncation_is_refused(values):
+    def read(data):
+        decoder = Decoder(data)
+        return [decoder.u32() if isinstance(v, int) else decoder.opaque(9) for v in values]
+
+    data = b"".join(xdr.u32(v) if isinstance(v, int) else xdr.opaque(v) for v in values)
+    assert data == pack(*values)
+    assert read(data) == values
+    for length in range(len(data)):
+        with pytest.raises(XdrError):
+            read(data[:length])
+
+
+@given(WORDS, st.lists(WORDS, max_size=20))
+def test_credentials_with_up_to_16_groups_are_accepted(uid, groups):
+    call = decode_call(message((1, 2), 3, b"rest", xid=9, uid=uid, groups=groups), ORIGIN)
+    if len(groups) > 16:
+        assert call == pack(9, 1, 1, 1, 1)
+    else:
+        assert (call.caller, call.raw) == (Caller(uid, uid, tuple(groups)), b"rest")
+
+
+@given(st.integers(0, 18), WORDS | st.integers(0, 8), st.integers(0, 90))
+def test_a_damaged_header_raises_only_the_declared_errors(index, value, length):
+    def damaged(data):
+        return (data[: 4 * index] + pack(value) + data[4 * index + 4 :])[:length]
+
+    with suppress(XdrError):
+        call = decode_call(damaged(message((1, 2), 3, b"", xid=9, groups=(5,))), ORIGIN)
+        assert isinstance(call, Call) or call[4:12] == pack(1, 1)
+    with suppress(XdrError, Refused):
+        decode_reply(damaged(reply_header(9)), 9)
+        assert length >= 24
+
+
+@settings(max_examples=40)
+@given(st.lists(st.binary(max_size=40), min_size=1, max_size=5), st.integers(1, 50))
+def test_fragments_are_joined_up_to_the_limit_however_they_arrive(fragments, step):
+    marks = [len(fragment) for fragment in fragments]
+    marks[-1] |= 1 << 31
+    data = b"".join(pack(mark) + part for mark, part in zip(marks, fragments, strict=True))
+
+    async def send(sock):
+        both = data + data[:-1]
+        for at in range(0, len(both), step):
+            await sock.send(both[at : at + step])
+        sock.shutdown(socket.SHUT_WR)
+
+    async def main():
+        ours, theirs = socket.socketpair()
+        ours.setblocking(False)
+        with ours, theirs:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(send, trio.socket.from_stdlib_socket(theirs))
+                stream, fits = RecordStream(ours, 32), sum(map(len, fragments)) <= 32
+                if fits:
+                    assert await stream.receive() == b"".join(fragments)
+                with pytest.raises(EOFError if fits else XdrError):
+                    await stream.receive()
+                nursery.cancel_scope.cancel()
+
+    trio.run(main)
+
+
+def test_a_retransmission_is_executed_only_if_the_first_call_stayed_unanswered():
+    executed, replies = [], []
+
+    async def handle(call):
+        executed.append(call.xid)
+        await trio.lowlevel.checkpoint()
+        if len(executed) == 1:
+            raise Unanswered
+        return pack(len(executed))
+
+    dispatcher = Dispatcher({1: {2: {3: Procedure(handle, cached=True)}}})
+
+    async def ask(origin, arguments=b""):
+        with suppress(Unanswered):
+            call = decode_call(message((1, 2), 3, arguments, xid=9), origin)
+            replies.append((await dispatcher.answer(call))[0][-1])
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            for port in range(700, 704):
+                nursery.start_soon(ask, ORIGIN._replace(port=port))
+        await ask(ORIGIN._replace(address="192.0.2.8"))
+        await ask(ORIGIN._replace(port=40_000))
+        await ask(ORIGIN, b"more")
+
+    trio.run(main)
+    assert replies == [2, 2, 2, 3, 4, 5]
