@@ -6,7 +6,7 @@ packages="python3 python3-venv python3-dev gcc pkg-config libfuse3-dev fuse3"
 [ "${1:-}" = test ] && packages="$packages git make tar rsync acl attr ccache dbench e2fsprogs mount iproute2 nftables xfsprogs rclone restic s3cmd awscli s3fs"
 [ "${1:-}" = guests ] && packages="$packages git iproute2 mmdebstrap nftables systemd-container"
 samba="samba samba-vfs-modules libnss-wrapper smbclient"
-[ "${1:-}" = test ] && packages="$packages $samba"
+[ "${1:-}" = test ] && packages="$packages $samba libnfs13"
 [ "${1:-}" = guests ] && packages="$packages $samba samba-testsuite user-mode-linux kmod rpcbind nfs-common cifs-utils nfs-ganesha nfs-ganesha-vfs acl rsync sqlite3"
 as_root=""
 [ "$(id -u)" -eq 0 ] || as_root=sudo

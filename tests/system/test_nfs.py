@@ -8,6 +8,7 @@ import itertools
 import json
 import os
 import random
+import shutil
 import signal
 import socket
 import stat
@@ -403,6 +404,7 @@ def test_failover_under_load_loses_no_request_and_no_lock(rig, ann, here, wire, 
         print(f"{failure}: the address moved after {time.monotonic() - began:.1f} s")
         assert SERVICE not in failed.host.ip("address show")
         progress()
+        print(f"both clients had made 3 more rounds after {time.monotonic() - began:.1f} s")
         done.set()
         problems = rig.cluster.status()["problems"]
         assert any("sends no heartbeat" in line for line in problems) == (failure != "stop")
@@ -445,6 +447,7 @@ def test_a_suspended_gateway_loses_its_address_and_changes_its_verifier(rig, ann
 
 
 @pytest.mark.acceptance
+@pytest.mark.skipif(not shutil.which("rpcbind"), reason="needs packaging/packages.sh guests")
 def test_a_gateway_uses_the_rpcbind_and_the_groups_of_its_machine(rig, here, tmp_path):
     def programs(address):
         return sorted(run("rpcinfo", "-p", address, check=False).stdout.splitlines())

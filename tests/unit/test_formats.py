@@ -38,6 +38,8 @@ from cfs.fs.meta.log.wal import Wal
 from cfs.fs.meta.log.wal_format import Kind, Record, encode_batch, segment_header
 from cfs.fs.root.commands import s3 as s3_commands
 from cfs.fs.root.commands import smb as smb_commands
+from cfs.fs.root.commands.nfs import read_exports
+from cfs.fs.root.gateways import read_registry
 from cfs.fs.root.keys.vault import Vault
 from cfs.fs.store import identity, index, ledger
 from cfs.net import frame, hello, token, wrapping
@@ -61,6 +63,7 @@ LITERAL = re.compile(
 """Matches a version constant that a module defines as a literal."""
 ELSEWHERE = {
     "cfs.fs.gateway.fuse.kernel.handover": "test_relay",
+    "cfs.fs.gateway.nfs.handles": "test_nfs_formats",
 }
 """Formats without a specimen, and which test has them."""
 
@@ -186,6 +189,14 @@ def s3_table(blob):
     return s3_commands.read_access(vault, None)
 
 
+def secret_table(name, read):
+    def read_blob(blob):
+        plain = wrapping.unwrap(KEY, blob, purpose=f"named/{name}")
+        return read(SimpleNamespace(unwrap_named=lambda *_: plain), None)
+
+    return lambda: Vault(KEY, ENTROPY).wrap_named(name, b"\x92\x02\xa5later"), read_blob
+
+
 SPECIMENS = {
     "cfs.core.data.encryption": (
         lambda: (
@@ -235,6 +246,8 @@ SPECIMENS = {
         lambda data: log_owner._expected_log_id(Memory("note", data)),
     ),
     "cfs.fs.meta.log.wal_format": (lambda: log(Record(9, 1, ["later"])), replay),
+    "cfs.fs.root.gateways": secret_table("gateways", read_registry),
+    "cfs.fs.root.commands.nfs": secret_table("nfs", read_exports),
     "cfs.fs.root.commands.s3": (
         lambda: Vault(KEY, ENTROPY).wrap_named("s3", b"\x92\x02\xa5later"),
         s3_table,

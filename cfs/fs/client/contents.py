@@ -382,6 +382,10 @@ class Contents:
             and client.quotas.admits(file, _end(file, at, count))
         )
 
+    async def wait_writable(self, fh: int, offset: int, count: int) -> None:
+        """Wait until `try_write` accepts `count` bytes at `offset`."""
+        await self.prepare_write(self.handles.handle(fh).file, offset, count)
+
     async def prepare_write(self, file: File, at: int | None, count: int) -> None:
         """Wait for the lease, buffer memory, quota and free space that a write needs."""
         client = self.client

@@ -11,10 +11,8 @@ from typing import Any
 import trio
 
 from cfs.core.api import meta
-from cfs.core.api.gateways import GetReceipt
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.api.trees import CloneTree, ControlJob
-from cfs.core.ids import Ino, shard_of
 from cfs.fs.client.annexes import Annexes
 from cfs.fs.client.attributes import Attributes
 from cfs.fs.client.buffers.file import File
@@ -322,12 +320,7 @@ class Files:
 
     async def has_receipt(self, parent: int, request_id: bytes) -> bool:
         """Return whether a change with this id took effect in the (new) parent directory."""
-        client, shard = self.client, shard_of(Ino(parent))
-        request = GetReceipt(shard=shard, request_id=request_id)
-        reply = await client.session.read(
-            shard, "meta.receipt", request, deadline=client.deadline()
-        )
-        return bool(reply.exists)
+        return await self._names.has_receipt(parent, request_id)
 
     # --- directories
 
@@ -520,9 +513,9 @@ class Files:
         """
         return self._contents.try_write(fh, offset, data, landing, placed=placed)
 
-    async def prepare_write(self, fh: int, offset: int, count: int) -> None:
+    async def wait_writable(self, fh: int, offset: int, count: int) -> None:
         """Wait until `try_write` accepts `count` bytes at `offset`. Raises as `write`."""
-        await self._contents.prepare_write(self.handle(fh).file, offset, count)
+        await self._contents.wait_writable(fh, offset, count)
 
     async def flush(self, fh: int, owner: int | None = None) -> None:
         """Handle close(2): release the POSIX locks of `owner` and report lost data.

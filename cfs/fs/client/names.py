@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from cfs.core.api import meta
 from cfs.core.api.annex import ANNEX
+from cfs.core.api.gateways import GetReceipt
 from cfs.core.api.meta import Attr, Caller, Lease
 from cfs.core.api.protection import PROTECTION_LEVEL
 from cfs.core.errors import CfsError, FsError
@@ -240,6 +241,15 @@ class Names:
     def store_attr(self, attr: Attr, modes: int, token: int) -> None:
         """Cache attributes and a granted READ lease; `acquire` and `create` handle WRITE."""
         self.client.cache.store_attr(attr, modes & Lease.READ, token)
+
+    async def has_receipt(self, parent: int, request_id: bytes) -> bool:
+        """Return whether a change with this id took effect in the (new) parent directory."""
+        client, shard = self.client, shard_of(Ino(parent))
+        request = GetReceipt(shard=shard, request_id=request_id)
+        reply = await client.session.read(
+            shard, "meta.receipt", request, deadline=client.deadline()
+        )
+        return bool(reply.exists)
 
     # --- creating
 

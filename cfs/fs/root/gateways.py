@@ -27,6 +27,7 @@ from cfs.core.api.gateways import (
 )
 from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.formats import Format
+from cfs.core.kv import Reader
 from cfs.core.root import commands
 from cfs.fs.root.commands.admin import Table
 from cfs.fs.root.keys.vault import Vault
@@ -129,14 +130,7 @@ class Gateways:
         return self._term_leases
 
     def _registry(self) -> Registry:
-        try:
-            packed = self._vault.unwrap_named(self._replica.state, SECRET)
-        except NotFound:
-            return Registry()
-        version, registry, *_ = msgspec.msgpack.decode(packed)
-        if version != _FORMAT.version:
-            raise _FORMAT.later(version)
-        return msgspec.convert(registry, Registry)
+        return read_registry(self._vault, self._replica.state)
 
     async def _change(self, change: Callable[[Registry], Registry]) -> None:
         levels.require(GATEWAYS_LEVEL, self._replica.require().level, "gateway failover")
@@ -145,6 +139,17 @@ class Gateways:
             packed = msgspec.msgpack.encode([_FORMAT.version, change(self._registry())])
             blob = self._vault.wrap_named(SECRET, packed)
             await self._replica.propose(commands.PutSecret(name=SECRET, blob=blob))
+
+
+def read_registry(vault: Vault, state: Reader) -> Registry:
+    """Read the site's service addresses and gateway names. Raises Corrupt, Newer."""
+    try:
+        version, registry, *_ = msgspec.msgpack.decode(vault.unwrap_named(state, SECRET))
+    except NotFound:
+        return Registry()
+    if version != _FORMAT.version:
+        raise _FORMAT.later(version)
+    return msgspec.convert(registry, Registry)
 
 
 def _with(items: tuple[str, ...], item: str, limit: int) -> tuple[str, ...]:

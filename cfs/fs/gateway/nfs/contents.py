@@ -120,7 +120,7 @@ class Contents:
             before = files.try_getattr(ino)
             if files.try_write(fh, offset, data) is not None:
                 break
-            await files.prepare_write(fh, offset, len(data))
+            await files.wait_writable(fh, offset, len(data))
         after = files.try_getattr(ino)
         if before is None or after is None:
             return wcc(None, after, target.fsid)

@@ -104,13 +104,13 @@ def post_op(attr: Attr | None, fsid: int) -> bytes:
     return FALSE if attr is None else TRUE + fattr(attr, fsid)
 
 
-def wcc(before: Attr | None, after: Attr | None, fsid: int) -> bytes:
+def wcc(before: Attr | None, after: Attr | None, fsid: int, changes: int = 1) -> bytes:
     """Encode weak cache consistency data.
 
     `before` tells the client that its own change was the only one, so that it keeps its cache. It
-    is omitted if the inode's version shows that another change may have come between the two.
+    is omitted if the inode's version has not advanced by exactly the call's own `changes`.
     """
-    if before is None or after is None or after.version != before.version + 1:
+    if before is None or after is None or after.version != before.version + changes:
         return FALSE + post_op(after, fsid)
     return atomic_wcc(before, after, fsid)
 

@@ -69,7 +69,7 @@ class Names:
         if new.size is not None:
             access.check(attr, parent.caller, access.WRITE)
         attr = await set_attributes(self._files, attr, NewAttributes(size=new.size), parent.caller)
-        return await self._made(parent, attr, changed=False)
+        return await self._made(parent, attr, changes=0)
 
     async def mkdir(self, call: Call) -> bytes:
         parent, name = await self._entry(call)
@@ -102,14 +102,14 @@ class Names:
         change = self._files.unlink(
             parent.attr.ino, name, caller=parent.caller, request_id=call.fingerprint()
         )
-        return OK + await self._wcc(parent, changed=bool(await _once(change)))
+        return OK + await self._wcc(parent, changes=len(await _once(change)))
 
     async def rmdir(self, call: Call) -> bytes:
         parent, name = await self._entry(call, dots=errno.EINVAL)
         change = self._files.rmdir(
             parent.attr.ino, name, caller=parent.caller, request_id=call.fingerprint()
         )
-        return OK + await self._wcc(parent, changed=bool(await _once(change)))
+        return OK + await self._wcc(parent, changes=len(await _once(change)))
 
     async def rename(self, call: Call) -> bytes:
         old, name = await self._entry(call, dots=errno.EINVAL)
@@ -127,7 +127,8 @@ class Names:
             if error.errno != errno.ENOENT or not await files.has_receipt(new.attr.ino, request_id):
                 raise
             changed = False
-        return OK + await self._wcc(old, changed=changed) + await self._wcc(new, changed=changed)
+        each = changed * (2 if old.attr.ino == new.attr.ino else 1)  # a removal and an insertion
+        return OK + await self._wcc(old, changes=each) + await self._wcc(new, changes=each)
 
     async def link(self, call: Call) -> bytes:
         file = await self._exports.target(call, changes=True)
@@ -137,7 +138,7 @@ class Names:
         change = self._files.link(
             ino, parent.attr.ino, name, caller=parent.caller, request_id=call.fingerprint()
         )
-        consistency = await self._wcc(parent, changed=bool(await _once(change)))
+        consistency = await self._wcc(parent, changes=len(await _once(change)))
         return OK + post_op(await current_attributes(self._files, ino), file.fsid) + consistency
 
     async def _entry(self, call: Call, *, dots: int = errno.EEXIST) -> tuple[Target, bytes]:
@@ -183,15 +184,15 @@ class Names:
         if caller.uid:  # a squashed client names an owner that it may not set
             rest = rest._replace(uid=None, gid=new.gid if new.gid in caller.groups else None)
         attr = await set_attributes(files, attr, rest, caller)
-        return await self._made(parent, attr, changed=bool(created))
+        return await self._made(parent, attr, changes=len(created))
 
-    async def _made(self, parent: Target, attr: Attr, *, changed: bool) -> bytes:
+    async def _made(self, parent: Target, attr: Attr, *, changes: int) -> bytes:
         handle = TRUE + opaque(self._exports.handle(parent.export, attr))
-        return OK + handle + post_op(attr, parent.fsid) + await self._wcc(parent, changed=changed)
+        return OK + handle + post_op(attr, parent.fsid) + await self._wcc(parent, changes=changes)
 
-    async def _wcc(self, parent: Target, *, changed: bool) -> bytes:
+    async def _wcc(self, parent: Target, *, changes: int) -> bytes:
         after = await current_attributes(self._files, parent.attr.ino)
-        return wcc(parent.attr if changed else None, after, parent.fsid)
+        return wcc(parent.attr, after, parent.fsid, changes)
 
 
 async def child(files: Files, root: int, parent: Attr, name: bytes, caller: Caller) -> Attr:

@@ -29,6 +29,7 @@ SAMPLES = [
     meta.MakeOrphan(parent=2, mode=0o100600, uid=0, gid=0),
     Charge(ino=5, size=9),
     meta.Protect(ino=5, immutable=True),
+    meta.UnlockHosts(first=1 << 63, last=1 << 63),
     meta.MakeAnnex(parent=2),
     meta.SetExempt(ino=5, exempt=True),
 ]

@@ -2,7 +2,9 @@
 
 import errno
 from contextlib import suppress
+from types import SimpleNamespace
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -13,6 +15,8 @@ from cfs.core.errors import FsError
 from cfs.core.lock_hosts import host_id
 from cfs.core.meta.attributes import check_values
 from cfs.fs.gateway.nfs import encoding, handles
+from cfs.fs.root.commands.nfs import read_exports
+from cfs.fs.root.gateways import Registry, read_registry
 from cfs.net.oncrpc.message import Origin, decode_call
 from cfs.net.oncrpc.xdr import FALSE, TRUE, Decoder, XdrError
 from tests.system.nfs_wire import NFS, REMOVE, message, pack
@@ -63,3 +67,17 @@ def test_every_stored_time_can_be_encoded(time_ns):
 def test_earlier_attributes_are_omitted_if_another_change_came_between():
     assert encoding.wcc(ATTR, replace(ATTR, version=2), 1).startswith(TRUE)
     assert encoding.wcc(ATTR, replace(ATTR, version=3), 1).startswith(FALSE)
+
+
+def test_the_tables_of_level_4_stay_readable():
+    def vault(table):
+        return SimpleNamespace(unwrap_named=lambda *_: msgspec.msgpack.encode([1, table]))
+
+    export = {
+        "path": "/a", "ino": 5, "network": "192.0.2.0/24", "read_only": True, "squash": "all",
+        "insecure_ports": False,
+    }  # fmt: skip
+    table = read_exports(vault([KEY, [export]]), None)
+    assert (table.handle_key, msgspec.to_builtins(table.exports)) == (KEY, (export,))
+    registry = read_registry(vault([["192.0.2.10"], ["a"]]), None)
+    assert registry == Registry(addresses=("192.0.2.10",), names=("a",))

@@ -19,7 +19,7 @@ from tests.unit.fs.root.test_join import make_first
 
 WORDS = {
     inspect.StrType: "a", inspect.BoolType: True, inspect.IntType: 7, inspect.FloatType: 0.5,
-    inspect.AnyType: b"\xff",
+    inspect.AnyType: b"\xff", inspect.BytesType: b"\xfe",
 }  # fmt: skip
 
 
@@ -38,6 +38,8 @@ def example(of: inspect.Type) -> Any:
             return example(
                 [member for member in types if not isinstance(member, inspect.NoneType)][-1]
             )
+        case inspect.LiteralType(values=values):
+            return values[0]
     return WORDS[type(of)]
 
 
