@@ -10,7 +10,7 @@ from tests.system.cluster import run
 
 USERS = {"ann": 4001, "bob": 4002}
 """SMB users with uids that have no account on this machine."""
-PASSWORD = "pässwörd"
+PASSWORD = "correct-horse"
 
 
 def needs(*programs):

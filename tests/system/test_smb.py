@@ -13,7 +13,7 @@ import pytest
 
 from cfs.fs.gateway.smb.configuration import runtime_directory
 from cfs.fs.node import processes
-from tests.system.cluster import cfs, cfs_json, run, until
+from tests.system.cluster import cfs, run, until
 from tests.system.conftest import running
 from tests.system.samba import PASSWORD, USERS, needs, remove_runtime, smbclient, smbclient_words
 
@@ -37,7 +37,7 @@ class Office:
         self.top = cluster.mount / DIRECTORY
         self.top.mkdir()
         self.top.chmod(0o777)
-        cfs_json("smb", "share", "add", SHARE, self.top, *self.admin)
+        cfs("smb", "share", "add", SHARE, self.top, *self.admin)
         for name, uid in USERS.items():
             run(
                 sys.executable, "-m", "cfs.cli.main", "smb", "user", "add", name, "--user", uid,
@@ -115,8 +115,8 @@ def test_links_do_not_lead_out_of_a_share(office):
     inner.symlink_to("../outside")
     assert "NT_STATUS" in office.client("get inner/file -")
     office.wait_for("BAD_NETWORK_NAME", share="inner")
-    cfs_json("smb", "share", "remove", "INNER", *office.admin)
-    shares = json.loads(cfs_json("smb", "share", "list", *office.admin).stdout)
+    cfs("smb", "share", "remove", "INNER", "--json", *office.admin)
+    shares = json.loads(cfs("smb", "share", "list", "--json", *office.admin).stdout)
     assert [(one["name"], one["path"]) for one in shares] == [
         (SHARE, f"/{DIRECTORY}"),
         ("cfs", "/"),
@@ -135,12 +135,12 @@ def test_removing_a_user_ends_only_that_users_sessions(office):
             sessions[name] = stack.enter_context(session)
             session.stdin.write(f"mkdir {name}\n".encode())
             until((office.top / name).exists, seconds=60, what=f"{name} is logged in")
-        cfs_json("smb", "user", "remove", "bob", *office.admin)
+        cfs("smb", "user", "remove", "bob", "--json", *office.admin)
         until(lambda: len(connections().splitlines()) == 1, seconds=60, what=connections)
         sessions["ann"].communicate(b"mkdir later\n", timeout=60)
     assert (office.top / "later").is_dir()
     assert "LOGON_FAILURE" in office.client("ls", user="bob")
-    users = json.loads(cfs_json("smb", "user", "list", *office.admin).stdout)
+    users = json.loads(cfs("smb", "user", "list", "--json", *office.admin).stdout)
     assert users[0] == {"name": "ann", "uid": 4001, "gid": 4001, "groups": []}
 
 
