@@ -144,9 +144,11 @@ class Failover:
                 LOG.warning("clients_not_notified", address=address, error=str(error))
 
     async def _release_except(self, kept: Sequence[str]) -> None:
-        for address in [address for address in self.held if address not in kept]:
-            for service in self._services:
+        lost = [address for address in self.held if address not in kept]
+        for service in self._services:
+            for address in lost:
                 await service.address_lost(address)
+        for address in lost:
             with suppress(OSError):  # it expires with its lease
                 interfaces.remove(self.held.pop(address).interface, address)
             LOG.info("service_address_lost", address=address)

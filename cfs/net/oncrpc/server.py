@@ -72,6 +72,7 @@ class Server:
         self._connections: set[_Connection] = set()
         self._strangers: set[_Connection] = set()
         self._running: dict[trio.CancelScope, Origin] = {}
+        self._abandoned: set[str] = set()
         self._calls = trio.Semaphore(CALLS_MAX)
         self._client_calls: dict[str, trio.Semaphore] = {}
         self._datagram_calls = 0
@@ -95,7 +96,11 @@ class Server:
             _close(sock)
 
     def abandon(self, local: str) -> None:
-        """Reset the connections to a local address and cancel its calls."""
+        """Reset the connections to a local address and cancel its calls.
+
+        Until `resume`, its calls that still wait in a socket buffer are dropped as well.
+        """
+        self._abandoned.add(local)
         for scope, origin in self._running.items():
             if origin.local == local:
                 scope.cancel()
@@ -103,6 +108,10 @@ class Server:
             if connection.origin.local == local and connection.socket.fileno() >= 0:
                 connection.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
                 connection.close()
+
+    def resume(self, local: str) -> None:
+        """Execute calls to an abandoned address again."""
+        self._abandoned.discard(local)
 
     async def _listen(self, sock: socket.socket, scope: trio.CancelScope) -> None:
         take = self._accept if sock.type == socket.SOCK_STREAM else self._receive_datagram
@@ -120,6 +129,8 @@ class Server:
     async def _answer(self, call: Call | bytes) -> Reply | None:
         if isinstance(call, bytes):
             return (call,)
+        if call.origin.local in self._abandoned:
+            return None
         with trio.CancelScope() as scope, suppress(Unanswered):
             self._running[scope] = call.origin
             try:

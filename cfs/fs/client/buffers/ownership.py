@@ -54,7 +54,9 @@ class Ownership:
         self.losses: set[int] = set()
         """Inodes with changes that were acknowledged to the application but not stored."""
         self.loss_count = 0
-        """How often dirty data was lost; unlike `losses`, it counts repeats."""
+        """How often changes were lost; unlike `losses`, it counts repeats."""
+        self.losses_are_final = True
+        """False if the writers send lost changes again, as NFS clients do."""
         self.unclean: dict[File, None] = {}
         """Files that may have uncommitted data."""
         self._leases = leases
@@ -83,9 +85,14 @@ class Ownership:
     def fail(self, file: File, error: CfsError) -> None:
         """Report data loss in the log, on each open handle, and at unmount."""
         LOG.error("data_lost", ino=file.ino, error=str(error))
-        self.losses.add(file.ino)
-        self.loss_count += 1
+        self.note_loss(file.ino)
         file.fail(error)
+
+    def note_loss(self, ino: int) -> None:
+        """Record that an acknowledged change of an inode was not stored."""
+        self.loss_count += 1
+        if self.losses_are_final:
+            self.losses.add(ino)
 
     def discard(self, file: File) -> None:
         """Discard a file's dirty data after it has been declared lost."""

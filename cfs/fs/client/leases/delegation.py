@@ -219,7 +219,7 @@ class Delegations:
 
     def lost(self, ino: int, error: FsError, *, expired: bool) -> None:
         """Invalidate an inode after a queued operation failed, and record the error."""
-        self._ownership.losses.add(ino)
+        self._ownership.note_loss(ino)
         inode = self._inodes[ino]
         inode.newer = None
         file = inode.file

@@ -45,6 +45,7 @@ class NfsService:
         portmapper: bool,
     ) -> None:  # fmt: skip
         assert not files.client.limits.delegate
+        files.client.ownership.losses_are_final = False
         self.meter: RequestMeter[str] = RequestMeter()
         self.serving = False
         self.last_error = ""
@@ -91,6 +92,7 @@ class NfsService:
         )  # fmt: skip
 
     async def address_gained(self, address: str) -> None:
+        self.server.resume(address)
         if self.serving and self._host not in {"", _ANY, address}:
             for port in self._ports:
                 self.server.listen(address, port)
