@@ -242,7 +242,7 @@ def test_cthon04_passes_over_nfs(rig, part):
     shutil.copytree(os.environ["CFS_CTHON04"], suite := rig.base / folder.local.name, ignore=shutil.ignore_patterns(".git"))
     script = f"""
         cp -r {suite} /run; cd /run/{suite.name}
-        bash runtests -{part[0]} {"-f" if CUT else "-t"} {folder.remote()}/test
+        PATH=$PATH:. bash runtests -{part[0]} {"-f" if CUT else "-t"} {folder.remote()}/test
     """
     output = folder.run(script, timeout=LONG_S).stdout
     print(output)

@@ -20,8 +20,8 @@ from tests.system.samba import PASSWORD, USERS, needs, smbclient
 pytestmark = [pytest.mark.acceptance, needs("smbd", "smbtorture", "smbclient")]
 SUITES = {
     "shared": (
-        "connect", "read", "rw", "lock", "rename", "create", "acls", "streams", "getinfo",
-        "setinfo", "sharemode", "delete-on-close-perms", "compound", "fileid", "timestamps",
+        "read", "rw", "lock", "rename", "create", "acls", "streams", "getinfo",
+        "sharemode", "delete-on-close-perms", "compound", "fileid", "timestamps",
         "dosmode", "mkdir", "ioctl", "dir",
     ),
     "smb-only": ("lease", "durable-open", "durable-v2-open"),

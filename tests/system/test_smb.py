@@ -83,7 +83,8 @@ def test_weak_logins_and_malformed_input_are_refused(office):
     assert "LOGON_FAILURE" in office.client("ls", password="wrong")
     assert "ACCESS_DENIED" in office.client("ls", user="", password="")
     assert "NOT_SUPPORTED" in office.client("ls", "--max-protocol=SMB2_10")
-    assert "ACCESS_DENIED" in office.client("ls", "--option=client smb encrypt=off")
+    status = f"!smbstatus --configfile={office.runtime}/samba/smb.conf --shares"
+    assert re.search(rf"{SHARE} .* AES-128-GCM", office.client(status, "--client-protection=off"))
     for junk in (b"\0\xff\xff\xff", b"\0\0\0\x40\xfeSMB", bytes(range(256))):
         with socket.create_connection((HOST, office.port)) as connection:
             connection.sendall(junk)
@@ -92,7 +93,8 @@ def test_weak_logins_and_malformed_input_are_refused(office):
 
 def test_snapshots_appear_as_previous_versions(office):
     (office.top / "sub").mkdir()
-    for name, scope in (("first", office.cluster.mount), ("second", office.top / "sub")):
+    scopes = {"first": office.cluster.mount, "second": office.top, "hidden": office.top / "sub"}
+    for name, scope in scopes.items():
         (office.top / "sub/plan").write_text(f"{name} draft")
         cfs("snapshot", "create", name, scope, *office.admin)
     (office.top / "sub/plan").write_text("final")

@@ -6,17 +6,22 @@ The gateway's mount shows these names in `.snapshots`, where Samba's `shadow_cop
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 
 from cfs.core.api.snapshots import Snapshot
 
 
-def names_by_time(snapshots: Sequence[Snapshot]) -> Iterator[str]:
-    """Yield a distinct name for each snapshot; one whose second is taken gets the next free one."""
+def names_by_time(snapshots: Sequence[Snapshot], scopes: Container[int]) -> Iterator[str]:
+    """Yield a distinct name for each snapshot; one whose second is taken gets the next free one.
+
+    `scopes` holds the inodes of the shares and their ancestors. Other snapshots keep their names,
+    which Samba ignores: it cannot open a snapshot that does not contain the share's directory.
+    """
     taken: set[int] = set()
     for snapshot in snapshots:
         second = snapshot.created_ms // 1000
         while second in taken:
             second += 1
         taken.add(second)
-        yield time.strftime("@GMT-%Y.%m.%d-%H.%M.%S", time.gmtime(second))
+        token = time.strftime("@GMT-%Y.%m.%d-%H.%M.%S", time.gmtime(second))
+        yield token if snapshot.scope in scopes else snapshot.name

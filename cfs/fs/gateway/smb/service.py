@@ -60,15 +60,17 @@ class SmbService:
         self._call = poll
         self._samba = Samba(configuration, cluster.cluster_id)
         self._table, self._digest = Table(), b""
-        self._usable: dict[str, bool] = {}
-        """Whether each share's path was a directory when it was last checked."""
+        self._usable: dict[str, set[int]] = {}
+        """The inodes along each share's path at the last check; none if it is not a directory."""
         self._addresses: set[str] = set()
         self._stranded: set[tuple[str, int]] = set()
         """The peers of connections to a service address that has moved away."""
         self._leased_until = -math.inf
         self._holding = False
         """Whether Samba may be serving the SMB-only shares."""
-        files.name_snapshots(names_by_time)
+        files.name_snapshots(
+            lambda snapshots: names_by_time(snapshots, set[int]().union(*self._usable.values()))
+        )
 
     async def run(
         self, stopped: trio.Event, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
@@ -160,25 +162,25 @@ class SmbService:
         self._usable = {path: self._usable[path] for path in paths & self._usable.keys()}
         with trio.move_on_after(PATH_CHECK_S):
             for path in paths:
-                usable = await self._is_directory(path)
+                usable = await self._directories_of(path)
                 if not usable and self._usable.get(path, True):
                     LOG.warning("smb_share_path_not_a_directory", path=path)
                 self._usable[path] = usable
 
-    async def _is_directory(self, path: str) -> bool:
-        """Check a path without following links, which Samba would follow out of the mount."""
-        ino: int = ROOT_INO
+    async def _directories_of(self, path: str) -> set[int]:
+        """Walk a path without following links, which Samba would follow out of the mount."""
+        inodes: list[int] = [ROOT_INO]
         for name in filter(None, path.encode().split(b"/")):
             try:
-                attr = await self._files.lookup(ino, name)
+                attr = await self._files.lookup(inodes[-1], name)
             except FsError as error:
                 if error.errno in (errno.ETIMEDOUT, errno.EIO):
                     raise
-                return False
+                return set()
             if not stat.S_ISDIR(attr.mode):
-                return False
-            ino = attr.ino
-        return True
+                return set()
+            inodes.append(attr.ino)
+        return set(inodes)
 
     async def _supervise(self, device: int) -> None:
         leased = trio.current_time() < self._leased_until

@@ -72,7 +72,7 @@ def test_generated_accounts_have_their_groups_and_private_hashes(tmp_path):
 
 def test_snapshots_of_one_second_get_distinct_names():
     snapshots = [Snapshot(epoch=1, name="", scope=1, path="", created_ms=t) for t in (1, 2, 1500)]
-    assert list(names_by_time(snapshots)) == [f"@GMT-1970.01.01-00.00.0{s}" for s in range(3)]
+    assert list(names_by_time(snapshots, {1})) == [f"@GMT-1970.01.01-00.00.0{s}" for s in range(3)]
 
 
 def test_the_lease_survives_an_election_and_follows_the_lowest_address():
