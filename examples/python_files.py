@@ -1,7 +1,7 @@
-"""The file system without a mount: `python examples/python_files.py CLIENT_DIRECTORY`.
+"""Use the low-level `Files` interface: `python examples/python_files.py CLIENT_DIRECTORY`.
 
-CLIENT_DIRECTORY is what `cfs node join` enrolled for a client; `cfs up` makes one at
-`.state/client`, but that one is in use while it is mounted: make another with a token.
+CLIENT_DIRECTORY is a client's directory from `cfs node join`. Most programs should use the simpler
+`cfs.connect` instead; see docs/python.md.
 """
 
 import sys

@@ -19,7 +19,7 @@ write it; a process reads it when it starts. Omitted keys have the default shown
 Sizes, rates and durations may be strings with a unit: `cache_bytes = "256M"`, `flush_s = "2s"`.
 Unknown keys and impossible values are refused, with file, line and the nearest known name.
 
-Cluster-wide options are not in this file; see [settings](operate.md#settings).
+Cluster-wide options are not in this file; see [settings](settings.md).
 """
 
 

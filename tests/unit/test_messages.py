@@ -63,7 +63,7 @@ def status_messages():
 
 def documented_messages():
     """Yield each message quoted in the troubleshooting table, with a pattern for it."""
-    table = PAGE.read_text().partition("## What programs see")[0]
+    table = PAGE.read_text().partition("## Application errors")[0]
     for row in re.findall(r"^\| (`.*?) \| ", table, re.MULTILINE):
         for quoted in re.findall(r"`([^`]+)`", row):
             yield quoted, re.compile(".*".join(map(re.escape, quoted.strip("… ").split("…"))))

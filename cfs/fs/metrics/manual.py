@@ -13,31 +13,46 @@ _HEAD = """\
 # Monitoring: metrics, health checks and alerts
 
 Every process can serve `/metrics` for Prometheus and `/health` for load balancers and watchdogs.
-To enable monitoring of a single-machine cluster:
+
+## Set up monitoring with Prometheus
+
+1. On every machine, give each process its own port in its `cfs.toml`: for example 9310 in
+   `/var/lib/cfs/meta`, 9311 in `/var/lib/cfs/storage` and 9312 in `/var/lib/cfs/client`.
+
+       [metrics]
+       listen = ":9310"     # every address of the machine
+
+   Alternatively, pass `--metrics HOST:PORT` to `cfs serve` and `cfs mount`. Releases that predate
+   the `[metrics]` section refuse to start with it.
+
+2. Restrict these ports with a firewall, because they have no authentication. They expose node and
+   disk names, counts and sizes, but no secrets.
+3. Restart the processes, one machine at a time, and check that they respond:
+
+       systemctl try-restart cfs-meta cfs-storage cfs-gateway
+       cfs remount /cfs
+       curl http://a.example:9310/health
+
+4. Copy the alert rules to the Prometheus server (`cfs install-system-files` installs them at the
+   path below), and list every process in `prometheus.yml`:
+
+       rule_files: [/usr/local/share/cfs/prometheus-rules.yml]
+       scrape_configs:
+         - job_name: cfs
+           static_configs:
+             - targets: ["a.example:9310", "a.example:9311", "b.example:9310"]
+               labels: {cluster: home}
+
+   The rules match jobs whose names begin with `cfs`, and tell clusters apart by the label
+   `cluster`. Scrape all metadata nodes: only the root leader exports the cluster-wide metrics.
+
+5. Reload Prometheus. On a healthy cluster, the query `cfs_cluster_health{health="ok"}` returns 1.
+6. Route the [alerts](#alerts) in Alertmanager by their `severity` label.
+
+On a single-machine cluster, two commands replace these steps:
 
     cfs up --metrics                                  # every process gets a port
     prometheus --config.file=.state/prometheus.yml    # Debian: apt install prometheus
-
-Otherwise, pass `--metrics HOST:PORT` to `cfs serve` and `cfs mount`, or set it in `cfs.toml`:
-
-    [metrics]
-    listen = ":9310"     # every address of the machine
-
-The endpoint has no authentication, so restrict access with a firewall. It exposes node and disk
-names, counts and sizes, but no secrets. Releases that predate this section refuse to start with it.
-
-## Prometheus
-
-    rule_files: [/usr/local/share/cfs/prometheus-rules.yml]
-    scrape_configs:
-      - job_name: cfs
-        static_configs:
-          - targets: ["a.example:9310", "a.example:9311", "b.example:9310"]
-            labels: {cluster: home}
-
-`cfs install-system-files` installs the rules. They match jobs whose names begin with `cfs`,
-and tell clusters apart by the label `cluster`. Scrape all metadata nodes, because only the current
-root leader exports the cluster-wide metrics.
 
 A scrape takes milliseconds. Node metrics are up to 0.5 s old, and cluster-wide metrics up to 5 s.
 

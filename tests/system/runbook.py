@@ -1,0 +1,71 @@
+"""Runs the `$ cfs …` examples of a manual page and compares their output with the page.
+
+Every output line on the page must have the shape of a line that the command printed. Numbers, their
+units and column widths may differ, and the page may omit lines. The commands run as written, except
+that the manual's paths are mapped to those of the test cluster.
+"""
+
+import contextlib
+import re
+import shlex
+from collections import deque
+from pathlib import Path
+
+from cfs.fs.node.ports import SystemPorts
+from tests.system.cluster import cfs
+
+DOCS = Path(__file__).parents[2] / "docs"
+EXAMPLE = re.compile(r"^( {4,})\$ (cfs .*)\n((?:\1(?!\$ ).*\n)*)", re.MULTILINE)
+_QUANTITY = re.compile(r"\b[0-9a-f]{8,}\b|\d+(?:[.,]\d+)*(?: ?(?:[KMGT]i?B|B|bytes|ms|s|min)\b)?")
+
+
+def shape(line):
+    """Reduce a line of output to the words and punctuation that are the same in every run."""
+    return " ".join(re.sub("─+", "─", _QUANTITY.sub("N", line)).split())
+
+
+def compare(command, documented, printed):
+    """Assert that the command printed every documented line."""
+    lines = [line for line in documented.splitlines() if line.strip() != "…"]
+    shapes = set(map(shape, printed.splitlines()))
+    assert lines, f"the page shows no output of {command}, which printed:\n{printed}"
+    missing = [line for line in lines if shape(line) not in shapes]
+    assert not missing, f"{command} printed:\n{printed}"
+
+
+def paths_of(cluster):
+    """Map the paths that the manual uses to those of a test cluster."""
+    storage = cluster.state / "storage1"
+    (disk,) = SystemPorts(storage).disks()
+    return {
+        "/srv/cfs": Path(disk.path),
+        "/var/lib/cfs/storage": storage,
+        "/var/lib/cfs/meta": cluster.state / "meta1",
+        "/var/lib/cfs/admin": cluster.state / "admin",
+        "/mnt/elsewhere/cfs": cluster.state.parent / "backup",
+        "/media/usb/master.key": cluster.state.parent / "master.key",
+        "/cfs": cluster.mount,
+    }
+
+
+@contextlib.contextmanager
+def runbook(page, cluster):
+    """Yield a function that runs the page's next example; the block must run them all."""
+    examples = deque(EXAMPLE.findall((DOCS / page).read_text()))
+
+    def step(expected, *, at=cluster, exit_code=0):
+        _, command, documented = examples.popleft()
+        assert expected in command, f"the next example in {page} is {command}"
+        paths = {shown: str(real) for shown, real in paths_of(at).items()}
+        prefix = re.compile(f"^(?:{'|'.join(map(re.escape, paths))})")
+        words = [prefix.sub(lambda m: paths[m[0]], word) for word in shlex.split(command)[1:]]
+        identity = () if "--dir" in words else ("--dir", at.state / "admin")
+        done = cfs(*words, *identity, check=False, timeout=300)
+        printed = done.stdout + done.stderr
+        for shown, real in paths.items():
+            printed = printed.replace(real, shown)
+        assert done.returncode == exit_code, f"{command} printed:\n{printed}"
+        compare(command, documented, printed)
+
+    yield step
+    assert not examples, f"{page} has examples that were not run"
