@@ -1,8 +1,8 @@
 """Runs the `$ cfs …` examples of a manual page and compares their output with the page.
 
 Every output line on the page must have the shape of a line that the command printed. Numbers, their
-units and column widths may differ, and the page may omit lines. The commands run as written, except
-that the manual's paths are mapped to those of the test cluster.
+units and column widths may differ, and `…` stands for omitted text. The commands run as written,
+except that the manual's paths are mapped to those of the test cluster.
 """
 
 import contextlib
@@ -27,10 +27,13 @@ def shape(line):
 def compare(command, documented, printed):
     """Assert that the command printed every documented line."""
     lines = [line for line in documented.splitlines() if line.strip() != "…"]
-    shapes = set(map(shape, printed.splitlines()))
+    shapes = "\n".join(map(shape, printed.splitlines()))
     assert lines, f"the page shows no output of {command}, which printed:\n{printed}"
-    missing = [line for line in lines if shape(line) not in shapes]
-    assert not missing, f"{command} printed:\n{printed}"
+    for line in lines:
+        pattern = ".*".join(map(re.escape, shape(line).split("…")))
+        assert re.search(f"^{pattern}$", shapes, re.MULTILINE), (
+            f"the page shows {line.strip()!r}, but {command} printed:\n{printed}"
+        )
 
 
 def paths_of(cluster):

@@ -5,7 +5,10 @@ Each test causes the failure, runs the page's commands in order and checks the f
 """
 
 import random
+import re
 import shutil
+import socket
+import textwrap
 from contextlib import ExitStack
 
 import pytest
@@ -13,7 +16,8 @@ import pytest
 from cfs.fs.node import processes
 from tests.system.cluster import cfs, until
 from tests.system.conftest import running
-from tests.system.runbook import paths_of, runbook
+from tests.system.runbook import DOCS, paths_of, runbook
+from tests.system.test_metrics import metric_value
 from tests.system.test_secondary import TINY, Site
 
 GROUPS = 8
@@ -87,7 +91,7 @@ def test_restore_a_deleted_tree(office):
     with runbook("restore-files.md", office) as step:
         step("trash keep")
         step("snapshot create")
-        for commands in ("trash list", "undelete"), ("snapshot list", "--dry-run", "restore"):
+        for commands in ("trash list", "undelete"), ("snapshot list", "diff", "restore"):
             shutil.rmtree(office.mount / THESIS)
             cfs("sync", office.mount)
             for command in commands:
@@ -111,6 +115,28 @@ def test_rotate_keys(office, tmp_path):
     assert master.read_bytes() != old_key
     with office.mounted(tmp_path / "fresh") as fresh:
         assert_intact(fresh)
+
+
+@pytest.mark.acceptance
+def test_set_up_monitoring(tmp_path):
+    page = (DOCS / "metrics.md").read_text()
+    section = textwrap.dedent(re.search(r" +\[metrics\]\n.*\n", page)[0])
+    query = re.search(r"the query `(.*)` returns 1", page)[1]
+    with running(tmp_path, *OPTIONS, *TINY) as cluster:
+        addresses = {}
+        for name in "meta1", "client":
+            with socket.create_server(("127.0.0.1", 0)) as probe:
+                addresses[name] = f"127.0.0.1:{probe.getsockname()[1]}"
+            with (cluster.state / name / "cfs.toml").open("a") as file:
+                file.write(section.replace(":9310", addresses[name]))
+        stop(cluster, "meta1")
+        cluster.up()
+        cfs("remount", cluster.mount)
+        until(lambda: metric_value(addresses["meta1"], query) == 1, seconds=WAIT_S, what=query)
+        until(
+            lambda: metric_value(addresses["client"], "cfs_client_silent_seconds") is not None,
+            seconds=WAIT_S, what="the mount's metrics",
+        )  # fmt: skip
 
 
 @pytest.mark.acceptance

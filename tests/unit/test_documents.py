@@ -1,13 +1,16 @@
-"""The manual contains no development history and no broken links."""
+"""The manual can be searched by standard terms, and has no history or broken links."""
 
 import re
 from pathlib import Path
 
 import pytest
 
+from cfs.core.root.records import SettingsRecord
+
 TOP = Path(__file__).parents[2]
 PAGES = [
-    *(TOP / name for name in ("README.md", "ARCHITECTURE.md", "tests/README.md")),
+    *(TOP / name for name in ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md")),
+    TOP / "tests/README.md",
     *sorted((TOP / "docs").rglob("*.md")),
     *sorted((TOP / "examples").glob("*")),
 ]
@@ -17,6 +20,31 @@ DIARY = {
     "commit": r"\b(?=[0-9a-f]*[a-f])(?=[0-9a-f]*\d)[0-9a-f]{7,40}\b",
     "issue": r"(?<![\w&(/])#\d+\b|\b(?:[Ii]ssue|[Pp]ull request|[Dd]ecision|PR) #?\d+\b",
 }
+SEARCH_TERMS = {
+    "backup.md": ("backup", "file data"),
+    "capacity.md": ("sizing", "erasure coding"),
+    "coherence.md": ("consistency", "durability"),
+    "concepts.md": ("concepts", "ceph", "zfs"),
+    "failback.md": ("disaster recovery", "failover", "failback", "split brain"),
+    "keys.md": ("encryption", "certificate"),
+    "metrics.md": ("monitoring", "prometheus", "alerts"),
+    "mount.md": ("mount options",),
+    "nodes.md": ("rebalance", "add a disk"),
+    "performance.md": ("throughput", "benchmarks"),
+    "quotas.md": ("quotas",),
+    "recovery.md": ("lost quorum", "admin directory"),
+    "replace-disk.md": ("replace", "failed disk", "repair"),
+    "replace-node.md": ("replace", "failed node", "rebuild"),
+    "restore-files.md": ("restore", "deleted", "tree", "undelete"),
+    "rotate-keys.md": ("key rotation", "rotate"),
+    "s3.md": ("multipart", "versioning"),
+    "scrub.md": ("scrub", "fsck", "corruption"),
+    "settings.md": ("cluster settings",),
+    "sites.md": ("replication", "primary", "secondary", "rpo", "lost site"),
+    "tuning.md": ("tuning",),
+    "upgrade.md": ("rolling upgrade", "rollback", "feature level"),
+}
+"""The terms by which an administrator looks for each page."""
 
 
 def ids(path):
@@ -28,9 +56,10 @@ def diary(text):
 
 
 def anchors(path):
-    """Return the link anchors of a Markdown file's headings."""
+    """Return the link anchors of a Markdown file: its headings and explicit ids."""
+    explicit = set(re.findall(r'<a id="([\w-]+)">', path.read_text()))
     titles = re.findall(r"^#+ (.*)$", path.read_text(), re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles}
+    return explicit | {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=ids)
@@ -46,6 +75,28 @@ def test_a_page_has_no_history_and_no_broken_links(page):
         installed = page.is_relative_to(TOP / "docs")
         assert not installed or destination.is_relative_to(TOP / "docs"), f"{link}: not installed"
         assert not anchor or anchor in anchors(destination), link
+
+
+def index_rows(name):
+    """Return the rows of the README's page table that link to a page."""
+    lines = (TOP / "README.md").read_text().splitlines()
+    return "\n".join(line for line in lines if line.startswith("|") and f"(docs/{name})" in line)
+
+
+def test_the_readme_lists_every_page():
+    assert [page.name for page in (TOP / "docs").glob("*.md") if not index_rows(page.name)] == []
+
+
+@pytest.mark.parametrize(("name", "terms"), SEARCH_TERMS.items(), ids=list(SEARCH_TERMS))
+def test_standard_terms_are_in_the_index_and_the_headings_of_their_page(name, terms):
+    headings = re.findall(r"^#+ .*$", (TOP / "docs" / name).read_text(), re.MULTILINE)
+    for text in index_rows(name), "\n".join(headings):
+        assert [term for term in terms if not re.search(rf"\b{term}", text.lower())] == []
+
+
+def test_the_settings_page_lists_every_cluster_setting():
+    listed = re.findall(r"^\| `(\w+)` ", (TOP / "docs/settings.md").read_text(), re.MULTILINE)
+    assert sorted(listed) == sorted(SettingsRecord.__struct_fields__)
 
 
 def test_code_refers_to_pages_that_exist():

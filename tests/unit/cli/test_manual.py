@@ -84,7 +84,7 @@ def test_the_manual_uses_only_commands_and_options_that_exist():
         text = page.read_text()
         lines = [
             part.strip()
-            for line in re.findall(r"^    (?:[abc]+# )?(.*)$", text, re.MULTILINE)
+            for line in re.findall(r"^ {4,}(?:[abc]+# |\$ )?(.*)$", text, re.MULTILINE)
             for part in re.split(r"&&|\|", line.partition("  #")[0])
         ]
         named = re.findall(r"`(cfs [a-z][^`]*)`", text)
