@@ -121,7 +121,7 @@ def expand_braces(path):
 
 
 def test_pages_name_modules_that_exist():
-    tops = (TOP / name for name in ("bench", "cfs", "tests"))
+    tops = (TOP / name for name in ("bench", "cfs", "examples", "tests"))
     modules = [f"/{ids(path)}" for top in tops for path in top.rglob("*.py")]
     named = {
         (ids(page), path)
