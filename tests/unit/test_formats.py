@@ -181,7 +181,7 @@ def opened(data):
 
 
 def s3_table(blob):
-    vault = SimpleNamespace(open_named=lambda *_: wrapping.unwrap(KEY, blob, purpose="named/s3"))
+    vault = SimpleNamespace(unwrap_named=lambda *_: wrapping.unwrap(KEY, blob, purpose="named/s3"))
     return s3_commands.read_access(vault, None)
 
 
