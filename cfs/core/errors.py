@@ -87,7 +87,7 @@ class Retryable(CfsError):
 
 
 class NotLeader(Retryable):
-    """This replica does not lead the group; `detail["leader"]` is a node id or None."""
+    """This replica does not lead the Raft group; `detail["leader"]` is a node id or None."""
 
     code = 4
 
@@ -135,7 +135,7 @@ class Answered(Unavailable):
 
 
 class Locked(Retryable):
-    """A cross-shard transaction locks the entry or inode.
+    """A cross-shard transaction locks the directory entry or inode.
 
     `detail` has `txid` (bytes) and `coordinator` (a shard).
     """
@@ -144,7 +144,10 @@ class Locked(Retryable):
 
 
 class PlanAgain(Locked):
-    """Directory entries changed after planning, and there is no transaction to wait for."""
+    """A cross-shard operation must be planned again because its directory entries changed.
+
+    There is no transaction to wait for.
+    """
 
     marks: ClassVar[Mapping[str, Any]] = {"txid": b"", "coordinator": -1}
 
@@ -163,7 +166,10 @@ class SessionExpired(CfsError):
 
 
 class Condemned(CfsError):
-    """`detail["segments"]` are being collected: upload their chunks again."""
+    """A write refers to segments that are being garbage-collected; upload their chunks again.
+
+    `detail["segments"]` lists them.
+    """
 
     code = 10
 
@@ -196,7 +202,7 @@ class Malformed(CfsError):
 
 
 class NoSpace(CfsError):
-    """There is no free space above the reserve."""
+    """A disk has no free space left apart from its reserved space."""
 
     code = 15
     errno = _errno.ENOSPC

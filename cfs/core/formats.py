@@ -27,18 +27,18 @@ _T = TypeVar("_T")
 
 
 class Format(NamedTuple):
-    """A format and its versions."""
+    """A stored or wire format, with its known versions."""
 
     name: str
     """The format's name in messages, such as `an encrypted chunk`."""
     unknown: str
-    """The consequence of encountering a newer version, for the table in the manual."""
+    """The manual's description of how a reader handles a newer version of this format."""
     levels: tuple[int, ...] = (levels.OLDEST,)
     """The feature level that introduced each version; empty for an unversioned format."""
 
     @property
     def version(self) -> int:
-        """The newest version that this software knows."""
+        """The newest version of this format that this software supports."""
         return len(self.levels)
 
     def later(self, unsupported: int | str, where: str = "") -> Newer:
@@ -69,7 +69,10 @@ def has_check(data: bytes) -> bool:
 
 
 def check_of(members: dict[str, Any]) -> int:
-    """Compute a JSON object's `check`: the CRC-32C of its other members, sorted, compact."""
+    """Compute the checksum field of a JSON object: the CRC-32C of its other members.
+
+    The field is `check`; the members are encoded sorted and compact.
+    """
     others = {name: value for name, value in members.items() if name != "check"}
     return int(crc32c(msgspec.json.encode(others, order="sorted")))
 

@@ -31,7 +31,7 @@ class Writer(Reader, Protocol):
     """A writable key-value view whose reads see its own writes."""
 
     def put(self, key: bytes, value: bytes) -> None:
-        """Set `key`."""
+        """Store a value under `key`."""
         ...
 
     def delete(self, key: bytes) -> None:
@@ -51,7 +51,7 @@ class Store(Reader, Protocol):
         ...
 
     def close(self) -> None:
-        """Release the store."""
+        """Close the key-value store and release its resources."""
         ...
 
 
@@ -59,7 +59,7 @@ class ReadView(Reader, Protocol):
     """A point-in-time view of a store; use it from one thread at a time."""
 
     def close(self) -> None:
-        """Release the view."""
+        """Release this point-in-time view of the key-value store."""
         ...
 
 
@@ -89,29 +89,29 @@ class MemoryStore:
         self._pairs: SortedDict[bytes, bytes] = SortedDict()
 
     def get(self, key: bytes) -> bytes | None:
-        """See `Reader.get`."""
+        """Return the value stored under `key`, or None."""
         value: bytes | None = self._pairs.get(key)
         return value
 
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See `Reader.scan`; changes during the scan do not show."""
+        """Yield the key-value pairs of a key range in order; changes made meanwhile do not show."""
         keys = list(self._pairs.irange(start, end, inclusive=(True, False), reverse=reverse))
         for key in keys:
             if (value := self._pairs.get(key)) is not None:
                 yield key, value
 
     def put(self, key: bytes, value: bytes) -> None:
-        """See `Writer.put`."""
+        """Store a value under `key`."""
         self._pairs[key] = value
 
     def delete(self, key: bytes) -> None:
-        """See `Writer.delete`."""
+        """Remove `key`; a missing key is not an error."""
         self._pairs.pop(key, None)
 
     def write(self, changes: Iterable[tuple[bytes, bytes | None]], *, sync: bool) -> None:
-        """See `Store.write`."""
+        """Apply puts and deletes (value None) as one atomic change."""
         del sync
         for key, value in changes:
             if value is None:
@@ -120,8 +120,8 @@ class MemoryStore:
                 self.put(key, value)
 
     def bytes_used(self) -> int:
-        """See `Store.bytes_used`."""
+        """Return the number of bytes that the in-memory store holds."""
         return sum(len(k) + len(v) for k, v in self._pairs.items())
 
     def close(self) -> None:
-        """See `Store.close`."""
+        """Close the in-memory key-value store."""

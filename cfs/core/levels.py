@@ -75,7 +75,7 @@ def newest() -> int:
 
 
 def of_records(level: int) -> int:
-    """Return the level that another site needs to hold the records of a cluster at `level`."""
+    """Return the feature level that a secondary site needs to replicate a cluster at `level`."""
     return SITES if level == JOURNALS else level
 
 
@@ -111,7 +111,7 @@ def needed(message: Any) -> int:
 
 
 def check(message: Any, level: int) -> None:
-    """Raise Refused if a command needs a higher feature level than the group's."""
+    """Raise Refused if a command needs a higher feature level than the Raft group's."""
     if level < newest():
         require(needed(message), level, type(message).__name__)
 
@@ -129,7 +129,7 @@ def require(wanted: int, level: int, what: str) -> None:
 
 
 def packer(kind: type) -> Callable[[Any], bytes]:
-    """Return an encoder for a record type that omits trailing newer fields at their default."""
+    """Return an encoder for a record type that omits newer trailing fields left at default."""
     additions = _additions(kind)
     if additions is None:
         return _encode
@@ -141,7 +141,10 @@ def packer(kind: type) -> Callable[[Any], bytes]:
 
 
 def pack(record: Any) -> bytes:
-    """Encode a stored record; see `packer`."""
+    """Encode a record for storage, omitting trailing newer fields at their default.
+
+    See `packer`.
+    """
     return packer(type(record))(record)
 
 
@@ -194,25 +197,31 @@ class _Additions:
             for field in reversed(msgspec.structs.fields(kind))
             if field.name in later
         )
-        """The name, default and feature level of each added field, last field first."""
+        """The struct's fields added after feature level 1, as (name, default, level).
+
+        The last field comes first.
+        """
         self.inside = any(
             getattr(nested, "LEVEL", OLDEST) > OLDEST or later_fields(nested)
             for nested in contained_structs(kind) - {kind}
         )
         """Whether a nested struct type, or one of its fields, was added after level 1."""
         self.cuts_inside = any(later_fields(nested) for nested in contained_structs(kind) - {kind})
-        """Whether a nested record has added fields, so that encoding must inspect each field."""
+        """Whether a nested struct has fields that were added after feature level 1.
+
+        Encoding must then inspect each field.
+        """
         self.tag = () if kind.__struct_config__.tag is None else (kind.__struct_config__.tag,)
         count = len(self.tag) + len(kind.__struct_fields__)
         self._heads = [_head(count - less) for less in range(len(later) + 1)]
         """The msgpack array header, indexed by the number of omitted trailing fields."""
         self._tails = [0]
-        """The encoded length of the omitted defaults, indexed by their number."""
+        """The encoded length of a struct's trailing default values, by how many are omitted."""
         for _, default, _ in self.later:
             self._tails.append(self._tails[-1] + len(_encode(default)))
 
     def trailing_defaults(self, record: Any) -> int:
-        """Count the trailing added fields that have their default value."""
+        """Count a record's trailing fields that are newer than feature level 1 and at default."""
         count = 0
         for name, default, _ in self.later:
             if getattr(record, name) != default:
@@ -221,7 +230,7 @@ class _Additions:
         return count
 
     def encode(self, record: Any) -> bytes:
-        """Encode a record without its trailing added fields that have their default value."""
+        """Encode a record, omitting trailing post-level-1 fields that have their default value."""
         data = _encode(record)
         if count := self.trailing_defaults(record):
             return self._heads[count] + data[len(self._heads[0]) : -self._tails[count]]
@@ -248,7 +257,7 @@ def _default(field: Any) -> Any:
 
 
 def _strip_defaults(value: Any) -> Any:
-    """Recursively strip trailing added fields at their default from the records in a value."""
+    """Recursively strip trailing default-valued fields of later feature levels from a value."""
     if isinstance(value, msgspec.Struct):
         additions = _additions(type(value))
         if additions is None:

@@ -25,22 +25,25 @@ from cfs.net.calls import CALLS_BYTES_MAX
 
 
 class Bounds(NamedTuple):
-    """Limits on the resources that one member may use concurrently."""
+    """Limits on the resources that one cluster member may use concurrently."""
 
     connections: int = 128
-    """Open connections, at 140 KB each.
+    """The maximum number of open connections per cluster member; each takes 140 KB.
 
     A daemon has two per node and a command briefly has one, so this limits concurrent commands.
     """
     requests: int = 4096
-    """Requests in flight. A client's blocking locks and recalls account for most."""
+    """The maximum number of requests in flight per cluster member.
+
+    A client's blocking locks and recalls account for most.
+    """
     waiting_bytes: int = 2 * CALLS_BYTES_MAX
     """Message and payload bytes of the requests in flight.
 
     A correct process stops at half of this on each of its two connections.
     """
     sessions: int = 256
-    """Open sessions per shard leader.
+    """The maximum number of sessions that one cluster member may open per shard leader.
 
     Each mount or program has one, which lingers for a minute after the process is killed.
     """
@@ -64,18 +67,21 @@ A certificate is renewed every two weeks, when the CA changes, and when a node s
 write its directory. Every mount, and every command that opens files, takes a session.
 """
 LIST_MAX = 1 << 16
-"""Maximum entries per list: ten times the leases that a client releases at once."""
+"""The maximum length of a list in an RPC message.
+
+It is ten times the leases that a client releases at once.
+"""
 LONG_LISTS = {"OpenSession": 1 << 18}
-"""Higher list limits by message type.
+"""Higher limits on list length for particular RPC message types.
 
 A client reports all its cached and open inodes to a new leader.
 """
 ACCOUNTS_MAX = 4096
-"""How many accounts without a connection are kept to enforce their rate limits."""
+"""How many disconnected callers are remembered in order to enforce their rate limits."""
 
 
 class Account:
-    """One member's current resource use on this server."""
+    """One cluster member's current resource use on this server."""
 
     __slots__ = ("_spent", "bounded", "connections", "requests", "waiting_bytes")
 
@@ -113,13 +119,13 @@ class Account:
 
 
 class Accounts:
-    """The accounts of one server, by role and name."""
+    """The resource use of all callers of one RPC server, by certificate role and name."""
 
     def __init__(self) -> None:
         self._accounts: dict[tuple[str, str], Account] = {}
 
     def enter(self, role: str, name: str) -> Account:
-        """Count a member's connection. Raises Unavailable when it has too many."""
+        """Count a cluster member's connection. Raises Unavailable when it has too many."""
         account = self._accounts.pop((role, name), None) or Account(role)
         self._accounts[role, name] = account  # reinserted for LRU order
         if len(self._accounts) > ACCOUNTS_MAX:

@@ -22,7 +22,7 @@ CALLS_BYTES_MAX = 64 << 20
 
 
 class Call(msgspec.Struct, gc=False):
-    """A pending call: its callback, method number, deadline and payload size."""
+    """A pending RPC call: its callback, method number, deadline and payload size."""
 
     on_reply: ReplyCallback
     method: int
@@ -31,7 +31,7 @@ class Call(msgspec.Struct, gc=False):
 
 
 class Calls:
-    """Pending calls by request id."""
+    """Pending RPC calls by request id."""
 
     def __init__(self) -> None:
         self._calls: dict[int, Call] = {}
@@ -49,26 +49,29 @@ class Calls:
 
     @property
     def earliest_deadline(self) -> float:
-        """When the next call expires."""
+        """The earliest deadline of any pending RPC call."""
         return min((call.deadline for call in self._calls.values()), default=math.inf)
 
     def may_send(self, size: int) -> bool:
-        """Return whether `size` more bytes fit; a single call is always allowed."""
+        """Return whether `size` more bytes fit under the limit for RPC calls in flight.
+
+        A single call is always allowed.
+        """
         return not self._bytes or self._bytes + size <= CALLS_BYTES_MAX
 
     async def wait_credit(self) -> None:
-        """Wait until a pending call finishes and frees send credit."""
+        """Wait until a pending RPC call finishes and frees send credit."""
         await self._credit.park()
 
     def begin(self, request_id: int, call: Call, now: float) -> None:
-        """Register a call that was just sent."""
+        """Register an RPC call that was just sent."""
         if not self._calls:
             self._began = now
         self._calls[request_id] = call
         self._bytes += call.size
 
     def forget(self, request_id: int) -> Call | None:
-        """Remove a call; None when it has ended already."""
+        """Remove and return a pending RPC call, or None if it has already ended."""
         call = self._calls.pop(request_id, None)
         if call is not None and call.size:
             self._bytes -= call.size
@@ -77,16 +80,16 @@ class Calls:
 
     @staticmethod
     def succeed(call: Call, reply: Any) -> None:
-        """Deliver the reply to a call that is no longer registered."""
+        """Deliver the reply to an RPC call that is no longer registered."""
         call.on_reply(outcome.Value(reply))
 
     @staticmethod
     def fail(call: Call, error: CfsError) -> None:
-        """Deliver an error to a call that is no longer registered."""
+        """Deliver an error to an RPC call that is no longer registered."""
         call.on_reply(outcome.Error(error))
 
     def expire(self, now: float) -> list[tuple[int, Call]]:
-        """Remove and return the calls whose deadline has passed."""
+        """Remove and return the RPC calls whose deadline has passed."""
         late = [i for i, call in self._calls.items() if call.deadline <= now]
         return [(i, call) for i in late if (call := self.forget(i)) is not None]
 

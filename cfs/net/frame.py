@@ -46,7 +46,10 @@ _FORMAT = Format("a frame", "the connection ends")
 MAGIC = b"CFS" + bytes([_FORMAT.version])
 HEADER_BYTES = 40
 MESSAGE_BYTES_MAX = 8 << 20
-"""Limit on the msgpack part; `meta.readdir` and `meta.layout` replies stay far below."""
+"""The size limit of the msgpack message in an RPC frame.
+
+`meta.readdir` and `meta.layout` replies stay far below it.
+"""
 PAYLOAD_BYTES_MAX = 16 << 20
 """Payload limit. A fragment is at most a 4 MiB segment, and snapshots are chunked."""
 
@@ -122,7 +125,7 @@ def encode(
 
 
 def parse_header(buffer: bytearray | bytes | memoryview, offset: int = 0) -> Header:
-    """Validate and parse the header at `offset`.
+    """Validate and parse the RPC frame header at `offset`.
 
     Raises Malformed, whose `detail["reason"]` selects the error counter.
     """

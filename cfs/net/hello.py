@@ -48,11 +48,11 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 _DECODER = msgspec.msgpack.Decoder(Hello)
 OURS = Hello(format_max=levels.newest())
-"""The hello of a process that has not joined a cluster."""
+"""The HELLO message of a process that has not joined a cluster."""
 
 
 def ours(*, level: int = levels.OLDEST, now_ms: int = 0) -> Hello:
-    """Return this process's hello for a cluster at feature level `level`."""
+    """Return this process's HELLO message for a cluster at feature level `level`."""
     return Hello(format_min=level, format_max=levels.newest(), now_ms=now_ms)
 
 

@@ -49,7 +49,7 @@ class Leaders:
         self._refresh = refresh
         self._turns: dict[int, int] = {}
         self.known: dict[int, int] = {}
-        """The node that last responded as leader, by group."""
+        """The node that last responded as leader, by Raft group."""
 
     def forget(self, group: int, node: int | None) -> None:
         """Drop the cached leader of `group` if it is `node`."""
@@ -60,7 +60,7 @@ class Leaders:
         self, group: int, method: str, request: Any, *, deadline: float,
         attempt_s: float | None = None,
     ) -> Any:  # fmt: skip
-        """Call the leader of `group` until it answers; `deadline` in trio time.
+        """Call the leader of a Raft group until it answers or `deadline` (trio time) passes.
 
         Raises DeadlineExceeded past that (the outcome is unknown; see its `is_turned_away` and
         `is_outdated`), SessionUnknown, and everything that is not retryable.

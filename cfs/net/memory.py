@@ -15,7 +15,7 @@ from cfs.net.ports import Connection, Listener
 
 PIPE_BYTES = 256 << 10
 BACKLOG = 64
-"""Connections that wait to be accepted."""
+"""The maximum number of connections that may wait to be accepted."""
 
 
 class Pipe:
@@ -75,7 +75,7 @@ class MemoryConnection:
         return Unavailable(f"connection to {self.peer_role} {self.peer_name} is closed")
 
     async def send(self, parts: list[bytes | bytearray | memoryview]) -> None:
-        """See `Connection.send`."""
+        """Send all the given bytes. Raises Unavailable if the peer is gone."""
         for part in parts:
             view = memoryview(part)
             while view:
@@ -85,7 +85,7 @@ class MemoryConnection:
                     await self._outbound.waiting.park()
 
     async def receive_into(self, buffer: memoryview) -> int:
-        """See `Connection.receive_into`."""
+        """Read at least one byte into a buffer; return 0 at the end of the stream."""
         inbound = self._inbound
         while not self._closed:
             if inbound.data and not self.cut:
@@ -102,7 +102,7 @@ class MemoryConnection:
         raise self._gone()
 
     def close(self) -> None:
-        """See `Connection.close`."""
+        """Close the connection immediately; pending calls raise Unavailable."""
         if not self._closed:
             self._closed = True
             self._inbound.waiting.unpark_all()
@@ -128,7 +128,7 @@ class MemoryListener:
         return self._address[1]
 
     async def serve(self, handler: Callable[[Connection], object]) -> None:
-        """See `Listener.serve`."""
+        """Accept connections and pass each to a handler, until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
                 async for connection in self._arrivals:
@@ -170,7 +170,7 @@ class MemoryTransport:
         self.serial = serial
 
     async def connect(self, host: str, port: int) -> MemoryConnection:
-        """See `Transport.connect`."""
+        """Open an in-memory connection to the listener at an address."""
         listener = self._network.listeners.get((host, port))
         if listener is None:
             await trio.lowlevel.checkpoint()
@@ -187,7 +187,7 @@ class MemoryTransport:
         )
 
     async def listen(self, host: str, port: int) -> Listener:
-        """See `Transport.listen`."""
+        """Register an in-memory listener at an address."""
         await trio.lowlevel.checkpoint()
         address = (host, port or self._network.free_port())
         if address in self._network.listeners:

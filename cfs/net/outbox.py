@@ -26,12 +26,18 @@ QUEUE_BYTES_MAX = 16 << 20
 DIRECT_BYTES_MAX = 128 << 10
 """Larger frames go through the writer task, so that no caller blocks the event loop."""
 GATHER_BYTES = 64 << 10
-"""Small parts are coalesced up to this size: a few TLS records, one system call each."""
+"""Small outgoing buffers are coalesced up to this size.
+
+That is a few TLS records, with one system call each.
+"""
 JOIN_BYTES_MAX = 16 << 10
-"""Longer parts are sent as they are: copying them would cost more than a send."""
+"""Outgoing buffers above this size are not coalesced, as copying would cost more than a send."""
 
 PIECE_BYTES = 256 << 10
-"""Longer parts are sent piece by piece, so that progress shows on slow links (128 KiB/s)."""
+"""Large outgoing buffers are sent in pieces of this size, so that slow links show progress.
+
+This allows for links of 128 KiB/s.
+"""
 PROGRESS_BYTES = 64 << 10
 """A completed send of at least this size shows that the peer is still reading."""
 
@@ -63,7 +69,10 @@ class Outbox:
         return self.bytes_queued >= QUEUE_BYTES_MAX
 
     def push(self, head: Buffer, payload: Buffer = b"", *, gather: bool = False) -> None:
-        """Send or queue one frame. `gather`: more is likely to follow within this turn."""
+        """Send one RPC frame, or queue it for sending.
+
+        `gather` means that more is likely to follow within this turn of the event loop.
+        """
         if self._closed:
             return
         size = len(head) + len(payload)
@@ -131,7 +140,7 @@ class Outbox:
             self._failed(error)
 
     async def _send(self, part: Buffer) -> None:
-        """Send one part; frames pushed meanwhile are queued behind it."""
+        """Send one buffer; frames pushed meanwhile are queued behind it."""
         size = len(part)
         await self._connection.send([part])
         self._release(size)
@@ -147,7 +156,7 @@ class Outbox:
         self._wake()
 
     def _pop_coalesced(self) -> Buffer:
-        """Take the next part, joined with the small ones that follow it."""
+        """Take the next buffer from the send queue, joined with the small ones that follow it."""
         parts = self._parts
         first = parts.popleft()
         if not parts or len(first) > JOIN_BYTES_MAX or len(parts[0]) > JOIN_BYTES_MAX:

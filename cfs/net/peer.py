@@ -111,7 +111,7 @@ class Peer:
 
     @property
     def pending_count(self) -> int:
-        """The number of calls that await a reply."""
+        """The number of RPC calls that await a reply."""
         return len(self._calls)
 
     async def call(
@@ -175,7 +175,10 @@ class Peer:
         return request_id
 
     def post(self, method: str, request: Any, payload: Buffer = b"") -> None:
-        """Send one way, without waiting. Raises Unavailable when the queue is full or closed."""
+        """Send a one-way message without waiting.
+
+        Raises Unavailable when the queue is full or closed.
+        """
         self._check_can_send()
         head = encode(
             _ONEWAY,
@@ -264,7 +267,10 @@ class Peer:
     # --- connection lifecycle --------------------------------------------------------------------
 
     async def greet(self) -> None:
-        """Exchange hellos, within 5 s. Raises Refused, Malformed, Unavailable."""
+        """Exchange version negotiation (HELLO) messages with the peer, within 5 s.
+
+        Raises Refused, Malformed, Unavailable.
+        """
         try:
             with trio.fail_after(HELLO_LIMIT_S):
                 epoch = self._service.epoch()

@@ -122,7 +122,10 @@ class Pool:
                     link.peer.close("the pool is shutting down")
 
     def close_old(self) -> None:
-        """Disconnect peers that are too old for the feature level; call after a map change."""
+        """Disconnect peers that are too old for the feature level.
+
+        Call after a cluster map change.
+        """
         for link in self._links.values():
             if link.peer is not None and link.peer.is_old:
                 link.peer.close_outdated()

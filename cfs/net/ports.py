@@ -35,7 +35,7 @@ class Entropy(Protocol):
 
 
 class Calls(Protocol):
-    """Calls to nodes by their ids: `cfs.net.pool.Pool`."""
+    """The interface for RPC calls to nodes by id, implemented by `cfs.net.pool.Pool`."""
 
     async def call(
         self, node: int, method: str, request: Any, payload: Any = b"", *, timeout_s: float
@@ -81,7 +81,7 @@ class Connection(Protocol):
         ...
 
     def close(self) -> None:
-        """Close at once; pending calls raise Unavailable."""
+        """Close the connection immediately; pending calls raise Unavailable."""
         ...
 
 
@@ -109,5 +109,8 @@ class Transport(Protocol):
         ...
 
     async def listen(self, host: str, port: int) -> Listener:
-        """Bind. Raises Unavailable naming the address and the cause when the port is in use."""
+        """Bind a listener to an address.
+
+        Raises Unavailable naming the address and the cause when the port is in use.
+        """
         ...

@@ -20,11 +20,14 @@ if TYPE_CHECKING:
 
 BUFFER_BYTES = 128 << 10
 DIRECT_BYTES = 32 << 10
-"""Bodies at least this long get their own memory."""
+"""Frame bodies of at least this size are received into a buffer of their own."""
 
 
 class Receiver:
-    """Frames of a connection, in order. `admit` may raise before a body is given any memory."""
+    """Reads the frames of a connection in order.
+
+    `admit` may raise before a body is given any memory.
+    """
 
     def __init__(self, connection: Connection, admit: Callable[[Header], None]) -> None:
         self._connection = connection

@@ -34,10 +34,13 @@ class OutdatedPeers(dict[tuple[str, str], str]):
     """The software versions of callers that are too old for the cluster, by role and name."""
 
     MAX = 1024
-    """Entry limit, above any cluster's node count; the oldest entries are evicted."""
+    """The maximum number of outdated peers remembered; the oldest are evicted.
+
+    It is above any cluster's node count.
+    """
 
     def note(self, peer: Peer) -> None:
-        """Remember a peer that is refused for its software, and forget one that is not."""
+        """Record whether a peer is currently refused because its software is too old."""
         self.pop((peer.role, peer.name), None)
         if peer.is_old:
             self[peer.role, peer.name] = peer.software
@@ -89,7 +92,7 @@ class Server:
                 peer.close("the server is shutting down")
 
     def close_refused(self) -> None:
-        """Disconnect revoked and outdated peers; call after a map change."""
+        """Disconnect revoked and outdated peers; call after a cluster map change."""
         for peer in list(self.peers):
             if self._refused(peer.serial):
                 peer.close_revoked()

@@ -15,7 +15,7 @@ BUSY_PONG_S = 1.3
 IDLE_SILENCE_S = 10.0
 IDLE_PONG_S = 10.0
 LATE_S = 0.5
-"""A check that is this late indicates that the process was suspended."""
+"""A keepalive check that is this late indicates that the process was suspended."""
 
 
 class Verdict(enum.Enum):
@@ -39,7 +39,10 @@ class Silence:
     def judge(
         self, now: float, scheduled: float, heard: float, busy_since: float | None
     ) -> Verdict:
-        """Return the action to take at `now`, for a check that was scheduled for `scheduled`."""
+        """Decide whether to wait for, ping or disconnect a silent peer.
+
+        `scheduled` is the time for which this check was scheduled.
+        """
         if self._pinged_at is not None:
             if heard >= self._pinged_at:
                 self._pinged_at = None

@@ -32,7 +32,7 @@ class SystemClock:
     """Wall time of this machine."""
 
     def time_ns(self) -> int:
-        """See `WallClock.time_ns`."""
+        """Return the wall-clock time in nanoseconds since the epoch; it may jump."""
         return time.time_ns()
 
 
@@ -40,7 +40,7 @@ class SystemEntropy:
     """The kernel's random bytes."""
 
     def random_bytes(self, count: int) -> bytes:
-        """See `Entropy.random_bytes`."""
+        """Return `count` unpredictable bytes from the kernel."""
         return os.urandom(count)
 
 
@@ -74,7 +74,7 @@ class TrioThreads:
         return self._unfinished
 
     async def run(self, function: Callable[[*_Args], _T], *args: *_Args) -> _T:
-        """See `Threads.run`."""
+        """Run a blocking function in a worker thread; cancellation waits for it to finish."""
         await trio.lowlevel.checkpoint_if_cancelled()
         job = _Job(function, args)
         self._unfinished += 1

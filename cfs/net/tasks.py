@@ -49,7 +49,9 @@ async def run_all(
 def try_start(
     nursery: trio.Nursery | None, function: Callable[..., Awaitable[object]], *args: object
 ) -> bool:
-    """Start a task in the nursery of a service, from outside it; False: the service has ended.
+    """Start a task in a service's trio nursery; return False if the service has ended.
+
+    It is called from outside that nursery.
 
     A nursery closes with its last task, a turn of the loop before its owner can forget it.
     """

@@ -57,9 +57,9 @@ HANDSHAKES_MAX = 256
 BACKLOG = 512
 RECORD_BYTES = 16_384
 RECORDS_PER_TURN = 16
-"""Let other tasks run after so many records received: about 0.1 ms."""
+"""The number of TLS records received before yielding to other tasks: about 0.1 ms."""
 PIECE_BYTES = 256 << 10
-"""Let other tasks run after so many bytes sent: about 0.1 ms; a piece is one call of OpenSSL."""
+"""The bytes sent in one OpenSSL call before yielding to other tasks: about 0.1 ms."""
 USER_TIMEOUT_MS = 20_000
 """TCP_USER_TIMEOUT: the kernel's backstop for the RPC keepalive."""
 REFUSAL_LINGER_S = 1.0
@@ -78,7 +78,7 @@ class ExpiredAccess(enum.Enum):
     RETURNING = enum.auto()
     """The holder may only renew the certificate (`cfs.net.serving`)."""
     MEMBER = enum.auto()
-    """The holder keeps full access."""
+    """The holder of the expired certificate keeps full access."""
 
 
 class TlsConnection:
@@ -156,7 +156,7 @@ class TlsConnection:
         return sent
 
     async def send(self, parts: list[bytes | bytearray | memoryview]) -> None:
-        """See `Connection.send`."""
+        """Send all the given bytes. Raises Unavailable if the peer is gone."""
         write = self._sock.write
         try:
             for part in parts:
@@ -174,7 +174,10 @@ class TlsConnection:
             raise self._failure(error) from None
 
     async def receive_into(self, buffer: memoryview) -> int:
-        """See `Connection.receive_into`. A checkpoint only when it waits, or now and then."""
+        """Read at least one byte into a buffer; return 0 at the end of the stream.
+
+        This is a trio checkpoint only when it waits, or now and then.
+        """
         if self._turns >= RECORDS_PER_TURN:
             self._turns = 0
             await trio.lowlevel.checkpoint()
@@ -205,7 +208,7 @@ class TlsConnection:
             raise self._failure(error) from None
 
     def close(self) -> None:
-        """See `Connection.close`."""
+        """Close the connection immediately; pending calls raise Unavailable."""
         if not self._closed:
             self._closed = True
             trio.lowlevel.notify_closing(self._sock)
@@ -233,7 +236,7 @@ class TlsListener:
         return cast("int", self._sock.getsockname()[1])
 
     async def serve(self, handler: Callable[[Connection], object]) -> None:
-        """See `Listener.serve`."""
+        """Accept connections and pass each to a handler, until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
                 while True:
@@ -337,7 +340,7 @@ class TlsTransport:
         self.identity = identity
 
     async def connect(self, host: str, port: int) -> TlsConnection:
-        """See `Transport.connect`."""
+        """Open a mutually authenticated TLS connection. Raises Unavailable or Refused."""
         try:
             sock = await _reach(await _resolve(host, port))
         except OSError as error:
@@ -351,7 +354,7 @@ class TlsTransport:
             raise Unavailable(f"{host}:{port}: {error}") from None
 
     async def listen(self, host: str, port: int) -> TlsListener:
-        """See `Transport.listen`."""
+        """Bind a TLS listener to an address. Raises Unavailable if the port is in use."""
         try:
             family, address = (await _resolve(host, port))[0]
             sock = socket.socket(family, socket.SOCK_STREAM)

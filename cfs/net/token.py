@@ -61,11 +61,11 @@ class Token(NamedTuple):
         return self.identity.subject.not_after_s
 
     def encode(self) -> str:
-        """Return the token as text."""
+        """Return the join token as text."""
         return PREFIX + _text(self.pack())
 
     def pack(self) -> bytes:
-        """Return the token as msgpack bytes with a checksum."""
+        """Return the join token as msgpack bytes with a checksum."""
         fields = (
             _VERSION, self.cluster_id, self.role, self.token_id, self.addresses,
             self.identity.ca_bundle, self.identity.certificate, self.identity.key,
@@ -100,7 +100,7 @@ def issue_token(
 
 
 def encode_tokens(tokens: Sequence[Token]) -> str:
-    """Encode one or more tokens as a single string."""
+    """Encode one or more join tokens as a single string."""
     if len(tokens) == 1:
         return tokens[0].encode()
     packed = msgspec.msgpack.encode([token.pack() for token in tokens])
@@ -108,7 +108,7 @@ def encode_tokens(tokens: Sequence[Token]) -> str:
 
 
 def decode_tokens(text: str) -> tuple[Token, ...]:
-    """Decode a string that holds one or more tokens. Raises Malformed or Newer."""
+    """Decode a string that holds one or more join tokens. Raises Malformed or Newer."""
     text = "".join(text.split())
     if not text.startswith(SEVERAL_PREFIX):
         return (decode_token(text),)
@@ -116,7 +116,7 @@ def decode_tokens(text: str) -> tuple[Token, ...]:
 
 
 def decode_token(text: str) -> Token:
-    """Decode a single token. Raises Malformed or Newer."""
+    """Decode a single join token. Raises Malformed or Newer."""
     text = "".join(text.split())
     if text.startswith(SEVERAL_PREFIX):
         raise Malformed("this token is for several roles; use it with 'cfs node join'")

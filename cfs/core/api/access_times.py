@@ -18,5 +18,8 @@ class Accessed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="
 
 
 def is_due(atime_ns: int, mtime_ns: int, ctime_ns: int, now_ns: int) -> bool:
-    """Return whether a read updates atime: it is not after the last change, or a day old."""
+    """Return whether a read must update atime under the relatime rule.
+
+    It must if atime is not after the last change, or is more than a day old.
+    """
     return atime_ns <= max(mtime_ns, ctime_ns) or now_ns - atime_ns > DAY_NS

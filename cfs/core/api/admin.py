@@ -66,7 +66,7 @@ class TokenRevoke(Request[Done], frozen=True, kw_only=True):
 
 
 class TokenRow(msgspec.Struct, frozen=True, kw_only=True):
-    """A token without its secret."""
+    """A join token without its secret."""
 
     token_id: str
     role: str
@@ -82,7 +82,7 @@ class Tokens(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TokenList(Request[Tokens], frozen=True, kw_only=True):
-    """List the tokens."""
+    """List the join tokens."""
 
 
 # --- nodes
@@ -103,13 +103,13 @@ class NodeRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Nodes(msgspec.Struct, frozen=True, kw_only=True):
-    """Metadata and storage nodes."""
+    """A listing of the cluster's metadata and storage nodes."""
 
     nodes: tuple[NodeRow, ...]
 
 
 class NodeList(Request[Nodes], frozen=True, kw_only=True):
-    """List the nodes."""
+    """List the cluster's metadata and storage nodes."""
 
 
 class NodeStateReply(msgspec.Struct, frozen=True, kw_only=True):
@@ -120,14 +120,14 @@ class NodeStateReply(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeSetState(Request[NodeStateReply], frozen=True, kw_only=True):
-    """Set a node `in`, `draining` or `out`. Raises NotFound."""
+    """Set a node's state to `in` (in service), `draining` or `out`. Raises NotFound."""
 
     node: int | str
     state: str
 
 
 class NodeId(msgspec.Struct, frozen=True, kw_only=True):
-    """The node that was changed."""
+    """The id of the node that an administrative command changed."""
 
     node: int
 
@@ -146,7 +146,7 @@ class NodeSet(Request[NodeId], frozen=True, kw_only=True):
 
 
 class NodeName(msgspec.Struct, frozen=True, kw_only=True):
-    """The node that was changed, by its name."""
+    """The name of the node that an administrative command changed."""
 
     node: str
 
@@ -164,7 +164,10 @@ class DrainUndo(Request[NodeName], frozen=True, kw_only=True):
 
 
 class NodeRemove(Request[NodeName], frozen=True, kw_only=True):
-    """Remove a node from the cluster. Raises NotFound, or Refused if it is `in` or holds data."""
+    """Remove a node from the cluster.
+
+    Raises NotFound, or Refused if the node is `in` (in service) or holds data.
+    """
 
     node: int | str
 
@@ -194,7 +197,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     bytes: int
     """The estimated number of bytes to move."""
     crowded: int
-    """The number of groups with more members than necessary in one unit, such as a rack."""
+    """The number of placement groups with more members than necessary in one failure domain."""
     parity: int
     levels: tuple[tuple[int, str, int], ...]
     """Fault tolerance per topology level after the rebalance; see `place.domains.exposure`."""
@@ -234,7 +237,7 @@ class ProfileSet(Request[CurrentProfile], frozen=True, kw_only=True):
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """Every setting that the leader knows, by name."""
+    """All cluster settings that the root leader knows, by name."""
 
     settings: dict[str, int | float]
 
@@ -244,7 +247,7 @@ class SettingsGet(Request[Settings], frozen=True, kw_only=True):
 
 
 class SettingSet(Request[Settings], frozen=True, kw_only=True):
-    """Change a setting. Raises NotFound, and Refused for a value out of bounds."""
+    """Change a cluster setting. Raises NotFound, and Refused for a value out of bounds."""
 
     name: str
     value: float
@@ -287,7 +290,7 @@ class Revoke(Request[Revoked], frozen=True, kw_only=True):
     """
 
     serial: str | None = None
-    """The serial number in hexadecimal; it need not be on record."""
+    """The hexadecimal serial number of the certificate to revoke; it need not be on record."""
     node: int | str | None = None
     name: str = ""
     role: str = ""
@@ -350,7 +353,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     total: int
     """The total amount of work, or 0 if it is not known yet."""
     unit: str
-    """The unit of `done` and `total`."""
+    """The unit in which the job's completed and total work are counted."""
     speed: float
     """The job's speed in units per second."""
     eta_s: int | None
@@ -367,13 +370,13 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class JobId(msgspec.Struct, frozen=True, kw_only=True):
-    """The number of a job."""
+    """The number of a background job."""
 
     id: int
 
 
 class JobStart(Request[JobId], frozen=True, kw_only=True):
-    """Start a job.
+    """Start a background job.
 
     Raises Refused if an identical job is active, or an error specific to its kind.
     """
@@ -385,36 +388,36 @@ class JobStart(Request[JobId], frozen=True, kw_only=True):
 
 
 class Jobs(msgspec.Struct, frozen=True, kw_only=True):
-    """All jobs on record, oldest first."""
+    """All background jobs on record, oldest first."""
 
     jobs: tuple[Job, ...]
 
 
 class JobList(Request[Jobs], frozen=True, kw_only=True):
-    """List the jobs."""
+    """List the background jobs."""
 
 
 class JobReply(msgspec.Struct, frozen=True, kw_only=True):
-    """The current state of a job."""
+    """The current state of a background job."""
 
     job: Job
 
 
 class JobGet(Request[JobReply], frozen=True, kw_only=True):
-    """Return the state of one job. Raises NotFound."""
+    """Return the state of one background job. Raises NotFound."""
 
     id: int
 
 
 class JobControl(Request[JobReply], frozen=True, kw_only=True):
-    """Pause, resume or cancel a job, or set its rate.
+    """Pause, resume or cancel a background job, or set its rate.
 
     Raises NotFound, and Refused for a job that has ended.
     """
 
     id: int
     action: str
-    """`pause`, `resume`, `cancel` or `rate`."""
+    """The action to take on the job: `pause`, `resume`, `cancel` or `rate`."""
     rate: int | None = None
     """The new limit for the `rate` action, in bytes per second; 0 means unlimited."""
 
@@ -499,7 +502,7 @@ class Miscount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     counted: tuple[int, int] | None = None
     found: tuple[int, int] | None = None
     busy: bool = False
-    """Whether the shard changed too often to be checked; the counts are then absent."""
+    """Whether the shard changed too often for a quota recount; the counts are then absent."""
 
 
 class QuotaCounts(msgspec.Struct, frozen=True, kw_only=True):
@@ -532,7 +535,10 @@ class SnapshotCreate(Request[SnapshotCreated], frozen=True, kw_only=True):
     """The inode number of the directory to snapshot."""
     path: str = "/"
     local: bool = False
-    """Keep it at this site alone. At a secondary every new snapshot is local."""
+    """Whether the snapshot stays at this site instead of being replicated.
+
+    At a secondary every new snapshot is local.
+    """
 
 
 class SnapshotDelete(Request[Done], frozen=True, kw_only=True):
@@ -542,12 +548,15 @@ class SnapshotDelete(Request[Done], frozen=True, kw_only=True):
 
 
 class ScheduleReply(msgspec.Struct, frozen=True, kw_only=True):
-    """How many snapshots are kept of each period."""
+    """The number of scheduled snapshots to keep per period, such as hourly or daily."""
 
     keep: dict[str, int]
     local: bool = False
     local_remains: bool = False
-    """A replicated schedule was set or removed, and the directory has a local one as well."""
+    """Whether the directory also has a site-local snapshot schedule, which was not changed.
+
+    Reported when a replicated schedule is set or removed.
+    """
 
 
 class SnapshotSchedule(Request[ScheduleReply], frozen=True, kw_only=True):
@@ -577,7 +586,7 @@ class Schedules(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ScheduleList(Request[Schedules], frozen=True, kw_only=True):
-    """List the schedules."""
+    """List the snapshot schedules."""
 
 
 class TrashRetention(msgspec.Struct, frozen=True, kw_only=True):
@@ -613,13 +622,13 @@ class S3KeyCreate(Request[S3Secret], frozen=True, kw_only=True):
 
 
 class S3KeyRemove(Request[Done], frozen=True, kw_only=True):
-    """Remove an access key. Raises NotFound."""
+    """Remove an S3 access key. Raises NotFound."""
 
     access: str
 
 
 class S3KeyRow(msgspec.Struct, frozen=True, kw_only=True):
-    """An access key as `s3.Key`, with an empty `secret`."""
+    """An S3 access key in a listing: the fields of `s3.Key`, with an empty secret."""
 
     access: str
     secret: str
@@ -638,7 +647,7 @@ class S3Keys(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class S3KeyList(Request[S3Keys], frozen=True, kw_only=True):
-    """List the access keys."""
+    """List the S3 access keys."""
 
 
 class S3BucketSet(Request[Done], frozen=True, kw_only=True):
@@ -659,7 +668,7 @@ class S3BucketRemove(Request[Done], frozen=True, kw_only=True):
 
 
 class S3BucketRow(msgspec.Struct, frozen=True, kw_only=True):
-    """A bucket as `s3.Bucket`."""
+    """An S3 bucket's settings in a listing, with the fields of `s3.Bucket`."""
 
     name: str
     path: str
@@ -667,27 +676,27 @@ class S3BucketRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class S3Buckets(msgspec.Struct, frozen=True, kw_only=True):
-    """The buckets that have settings."""
+    """The S3 buckets that have settings."""
 
     buckets: tuple[S3BucketRow, ...]
 
 
 class S3BucketList(Request[S3Buckets], frozen=True, kw_only=True):
-    """List the buckets that have settings."""
+    """List the S3 buckets that have settings."""
 
 
 class S3Defaults(msgspec.Struct, frozen=True, kw_only=True):
-    """The cluster's defaults for new buckets."""
+    """The cluster's defaults for new S3 buckets."""
 
     private: bool
 
 
 class S3DefaultsShow(Request[S3Defaults], frozen=True, kw_only=True):
-    """Show the defaults for new buckets."""
+    """Show the defaults for new S3 buckets."""
 
 
 class S3DefaultsSet(Request[S3Defaults], frozen=True, kw_only=True):
-    """Choose whether new buckets are private to their owner."""
+    """Choose whether new S3 buckets are private to their owner."""
 
     private: bool
 
@@ -718,7 +727,10 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FindingList(Request[Findings], frozen=True, kw_only=True):
-    """List open findings; `all` adds resolved ones, and `files` adds the files at risk."""
+    """List the unresolved problems that scrub and fsck have found.
+
+    `all` adds resolved ones, and `files` adds the files at risk.
+    """
 
     all: bool = False
     files: bool = False
@@ -850,11 +862,11 @@ class UpgradeProgress(msgspec.Struct, frozen=True, kw_only=True):
     newest: int
     """The highest feature level that the root leader's software supports."""
     older: tuple[str, ...]
-    """Nodes whose software does not support the feature level `newest`."""
+    """Nodes whose software does not support the newest feature level."""
     away: tuple[str, ...]
     """Nodes that are offline, so that their software version is unknown."""
     mounts: tuple[str, ...]
-    """A sample of the connected mounts that do not support the feature level `newest`."""
+    """A sample of the connected mounts that do not support the newest feature level."""
     behind: tuple[str, ...]
     """Nodes that have not adopted the cluster's feature level yet."""
 
@@ -945,11 +957,11 @@ class SiteFailback(Request[JobId], frozen=True, kw_only=True):
     rate: int | None = None
     """The failback's rate limit in bytes per second; 0 means unlimited."""
     dry_run: bool = False
-    """Change nothing: the result of the job is the plan."""
+    """Whether the failback only reports its plan, as the job's result, and changes nothing."""
     no_merge: bool = False
-    """Set every change of the old primary aside."""
+    """Whether failback keeps all the old primary's changes for review instead of merging them."""
     independent: tuple[str, ...] = ()
-    """Directories whose subdirectories are merged independently of each other."""
+    """Directories whose subdirectories a failback merges independently of each other."""
 
 
 class SiteRemoved(msgspec.Struct, frozen=True, kw_only=True):
@@ -972,27 +984,27 @@ class ConflictDetail(msgspec.Struct, frozen=True, kw_only=True):
     change: str
     reason: str
     application: str = ""
-    """The known application directory that contains the path, if there is one."""
+    """The recognised application data directory that contains the conflicting path, if any."""
 
 
 class Conflicts(msgspec.Struct, frozen=True, kw_only=True):
-    """Paths with changes that were set aside, each with the file that has the other version."""
+    """Paths whose changes failback did not merge, each with the file holding the other version."""
 
     conflicts: tuple[tuple[str, str], ...]
     details: tuple[ConflictDetail, ...] = ()
-    """The details of each conflict; older leaders send none."""
+    """The details of each failback conflict; leaders of older releases send none."""
     cursor: str = ""
     """The cursor for the next page; empty after the last page."""
 
 
 class SiteConflicts(Request[Conflicts], frozen=True, kw_only=True):
-    """List one page of the changes that are set aside."""
+    """List one page of the old primary's changes that failback did not merge."""
 
     cursor: str = ""
 
 
 class SiteResolve(Request[JobId], frozen=True, kw_only=True):
-    """Apply or discard the changes that are set aside at or below some paths, as a job."""
+    """Start a job that applies or discards unmerged failback changes at or below some paths."""
 
     paths: tuple[str, ...]
     apply: bool

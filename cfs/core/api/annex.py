@@ -15,18 +15,23 @@ import msgspec
 ANNEX = b"/annex"
 ANNEX_LEVEL = 4
 UPLOADS = b"uploads"
-"""The subdirectory of an annex whose files never go to the trash."""
+"""The subdirectory of a gateway's hidden state directory whose files bypass the trash."""
 TRASHED_PREFIX = b".s3-"
-"""The name prefix in the trash of annex files outside `UPLOADS`."""
+"""The name prefix of trashed files that came from a gateway's hidden state directory.
+
+It applies to annex files outside `UPLOADS`.
+"""
 
 IN_ANNEX = 1 << 12
-"""Inode flag of an annex and of the directories below it."""
+"""Inode flag of a gateway's hidden state directory (annex) and of the directories below it."""
 EXEMPT = 1 << 13
 """Inode flag of a file that counts against no quota."""
 
 
 class MakeAnnex(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="annex"):
-    """Create the annex of a directory: owned by root, mode 0700, in the directory's shard.
+    """Create the hidden subdirectory (annex) in which gateways keep a directory's state.
+
+    It is owned by root, has mode 0700 and lives in the directory's shard.
 
     Returns the annex, then the directory. Raises EEXIST, ENOENT, ENOTDIR, EDQUOT.
     """
@@ -37,7 +42,7 @@ class MakeAnnex(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
 
     @property
     def name(self) -> bytes:
-        """The name of the new entry."""
+        """The name of the directory entry that this operation creates."""
         return ANNEX
 
 

@@ -33,7 +33,7 @@ class Role(enum.StrEnum):
     READER = "reader"
     """A read-only client."""
     SITE = "site"
-    """Another site; see `cfs.fs.root.sites`."""
+    """The certificate role of the peer site in replication. See `cfs.fs.root.sites`."""
 
 
 class Profile(msgspec.Struct, frozen=True, array_like=True):
@@ -114,12 +114,15 @@ class ClusterMap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     moves: tuple[Move, ...] = ()
     """The member moves in progress, at most one per placement group."""
     list_epochs: tuple[int, ...] = ()
-    """The epoch of each placement list's last change; writes under older maps are refused."""
+    """The map epoch at which each placement group's members last changed.
+
+    Writes under older maps are refused.
+    """
     level: int = 1
     """The cluster's feature level; see `cfs.core.levels`."""
     follows: str = ""
     """The name of the primary site if this site is read-only, otherwise empty."""
 
     def node(self, node_id: int) -> Node | None:
-        """Find a node."""
+        """Find a node in the cluster map by its id."""
         return next((n for n in self.nodes if n.node_id == node_id), None)

@@ -32,7 +32,7 @@ class GetHoldersReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True
 
 
 KEEP_OPEN = -1
-"""The `sequence` value that keeps an export stream open without fetching data.
+"""The special sequence number that keeps an export stream open without fetching data.
 
 Older nodes raise NotFound and leave the stream unchanged.
 """

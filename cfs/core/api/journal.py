@@ -14,13 +14,19 @@ import msgspec
 from cfs.core.api.meta import Commit
 
 RECORDS_MAX = 128
-"""The most records per journal; replay is one log entry, which blocks the shard."""
+"""The maximum number of records in one fsync journal.
+
+Replay is one log entry, which blocks the shard.
+"""
 EXTENTS_MAX = 64
 """The most extents per journal record, which also limits the replay time."""
 
 
 class JournalId(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Identifies a journal by its base state; any change to that state ends the journal."""
+    """Identifies an fsync journal by the session and file state on which it builds.
+
+    Any change to that state ends the journal.
+    """
 
     LEVEL: ClassVar[int] = 3
 
@@ -36,9 +42,12 @@ class JournalRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     journal: JournalId
     number: int
-    """The record's position in the journal, from 0; the next is sent once it is durable."""
+    """The record's position in its fsync journal, counted from 0.
+
+    The next record is sent once this one is durable.
+    """
     at: int
-    """An index of the shard's log at which the journal had begun."""
+    """An index in the shard's Raft log at which the fsync journal was already open."""
     commit: Commit
 
 
@@ -69,7 +78,10 @@ class Collected(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class ReplayAll(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask the leader of `term`, or a later one, to put every durable record into the log."""
+    """Ask a shard leader to replay all durable fsync journal records into the Raft log.
+
+    The leader must be that of `term` or a later one.
+    """
 
     shard: int
     term: int

@@ -19,7 +19,10 @@ class Layouts(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class LayoutsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The layouts available without waiting, with READ leases, up to a size limit."""
+    """The extent maps of those requested files that could be read without waiting.
+
+    They come with READ leases, up to a size limit.
+    """
 
     layouts: tuple[LayoutReply, ...]
     xattrs: tuple[bytes | None, ...] | None = None

@@ -57,11 +57,14 @@ class Lock(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="lock
     yields: bool = False
     """Set by the leader to refuse the lock because a waiter has priority."""
     held: bool = False
-    """Whether the lock is already held under the client's WRITE lease, so it never queues."""
+    """Whether the client already holds this file lock locally, under its WRITE lease.
+
+    Such a lock never queues.
+    """
 
 
 class LockHolder(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A lock that is held."""
+    """An advisory file lock that is currently held, with its owner."""
 
     session: int
     owner: int
@@ -71,7 +74,7 @@ class LockHolder(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     pid: int
     flock: bool = False
     name: str = ""
-    """The client's name; set in replies to `GetLock`."""
+    """The name of the client that holds the file lock; set in replies to `GetLock`."""
 
 
 class GetLock(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -86,7 +89,7 @@ class GetLock(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     end: int = OFFSET_MAX
     flock: bool = False
     others: bool = False
-    """Ask for any lock that another session has, or waits for."""
+    """Whether to report any file lock that another client session holds or waits for."""
 
 
 class GetLockReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -117,7 +120,7 @@ class LockWait(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     waited_ms: int = 0
     """The time waited so far, which preserves the queue order across a leader change."""
     leave: bool = False
-    """Whether to leave the wait queue."""
+    """Whether the caller withdraws from the file lock's wait queue."""
 
 
 class LockWaitReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

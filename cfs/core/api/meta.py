@@ -87,7 +87,7 @@ class Extent(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     key_version: int = 0
     segment: bytes = b""
     data: int = 0
-    """Data fragments of the segment (1: replicated)."""
+    """The number of data fragments of the extent's segment; 1 means that it is replicated."""
     parity: int = 0
     segment_length: int = 0
     at: int = 0
@@ -142,11 +142,14 @@ class Unlink(Op, frozen=True, kw_only=True, tag="unlink"):
     parent: int
     name: bytes
     ino: int = 0
-    """The inode that the entry must refer to (otherwise ESTALE); 0 accepts any."""
+    """The inode that the directory entry must refer to (otherwise ESTALE); 0 accepts any."""
     time_ns: int = 0
     caller: Caller | None = None
     keeps_versions: Annotated[bool, Since(4)] = False
-    """Set by an S3 gateway, which may unlink, link and rename locked files."""
+    """Whether an S3 gateway sent the operation, so links of retention-locked files may change.
+
+    A gateway may unlink, link and rename locked files.
+    """
 
 
 class Rmdir(Op, frozen=True, kw_only=True, tag="rmdir"):
@@ -155,7 +158,7 @@ class Rmdir(Op, frozen=True, kw_only=True, tag="rmdir"):
     parent: int
     name: bytes
     ino: int = 0
-    """The inode that the entry must refer to (otherwise ESTALE); 0 accepts any."""
+    """The inode that the directory entry must refer to (otherwise ESTALE); 0 accepts any."""
     time_ns: int = 0
     caller: Caller | None = None
 
@@ -208,7 +211,7 @@ class SetAttr(Op, frozen=True, kw_only=True, tag="setattr"):
     time_ns: int = 0
     caller: Caller | None = None
     now: bool = False
-    """Whether both times are the current time, so that write permission suffices."""
+    """Whether atime and mtime are both set to now, for which write permission suffices."""
     drop_ids: bool = False
     """Whether to clear the set-id bits, as after a write by a user other than root."""
 
@@ -253,7 +256,9 @@ class Commit(Op, frozen=True, kw_only=True, tag="commit"):
 
 
 class Protect(Op, frozen=True, kw_only=True, tag="protect"):
-    """Change the protection of an inode; None leaves a part as it is. ctime moves.
+    """Change an inode's chattr flags, retention or legal hold, and update its ctime.
+
+    None leaves a part as it is.
 
     The leader first recalls the WRITE lease, from the sender too. Only root may set `immutable`
     and `append_only`; the owner may set the rest. Raises EPERM, ENOENT, EINVAL, ENOTDIR.
@@ -266,7 +271,10 @@ class Protect(Op, frozen=True, kw_only=True, tag="protect"):
     append_only: bool | None = None
     sets_retention: bool = False
     retention: Retention | None = None
-    """With `sets_retention`: the new period; None removes it."""
+    """The file's new retention period, or None to remove it.
+
+    Used only if `sets_retention` is set.
+    """
     bypass_governance: bool = False
     legal_hold: bool | None = None
     anchor: bool = False
@@ -293,7 +301,10 @@ class Mutate(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     acked: int
     ops: tuple[ClientOp, ...]
     caller: Caller = Caller()
-    """Unused credentials, kept for older log entries and clients; operations carry theirs."""
+    """An unused credentials field, kept for compatibility with older log entries and clients.
+
+    Each operation carries its own credentials.
+    """
     chained: bool = False
     """Whether all operations after the first failed one fail with EIO."""
 
@@ -324,7 +335,10 @@ class MutateReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     at: int
     results: tuple[OpResult, ...]
     limits: int = 0
-    """The version of the set of quota domains; 0 if none ever existed. See `GetLimits`."""
+    """A change counter for the set of trees, users and groups that have quotas.
+
+    It is 0 if no quota ever existed. See `GetLimits`.
+    """
     full: bool = False
     """Whether the shard's disks are full, so the client must refuse changes needing space."""
 
@@ -346,7 +360,10 @@ class Lookup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     snapshot: int = 0
     """The epoch of the snapshot to read, or 0. Snapshots have no leases. Raises ESTALE."""
     on_behalf: int = 0
-    """The session for which another shard is planning a change; its leases are not recalled."""
+    """The client session on whose behalf another shard performs this lookup.
+
+    That shard is planning a change for the session, whose leases are not recalled.
+    """
 
 
 class LookupReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -364,7 +381,10 @@ class LookupReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class GetAttr(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Read attributes. `lease` may ask READ and OPEN, `on_behalf` as in `Lookup`. Raises ENOENT."""
+    """Read an inode's attributes, optionally requesting a lease on it.
+
+    `lease` may ask for READ and OPEN; `on_behalf` is as in `Lookup`. Raises ENOENT.
+    """
 
     shard: int
     session: int
@@ -375,7 +395,7 @@ class GetAttr(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class GetAttrReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The attributes and the lease modes now held."""
+    """An inode's attributes, and the lease modes that the client now holds on it."""
 
     at: int
     attr: Attr
@@ -383,7 +403,10 @@ class GetAttrReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class ReadDir(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """List up to `limit` entries after `cookie` (0: from the start), with attributes and leases."""
+    """List a directory's entries, with their attributes and leases.
+
+    Returns up to `limit` entries after `cookie` (0: from the start).
+    """
 
     shard: int
     session: int
@@ -397,7 +420,10 @@ class ReadDir(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class ReadDirReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Entries in cookie order; `lease`: modes held on the directory, `leased`: on each inode."""
+    """A batch of directory entries in readdir cookie order, with the leases granted.
+
+    `lease` has the modes held on the directory, `leased` those on each inode.
+    """
 
     at: int
     entries: tuple[Entry, ...]
@@ -407,7 +433,10 @@ class ReadDirReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Layout(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Read extents overlapping `[offset, offset + length)`; `lease` as in GetAttr, OPEN to open."""
+    """Read the extents of a file that overlap `[offset, offset + length)`.
+
+    `lease` is as in `GetAttr`; requesting OPEN opens the file.
+    """
 
     shard: int
     session: int
@@ -419,7 +448,7 @@ class Layout(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class LayoutReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Attributes and whole extents, inline bytes included, from `offset` on.
+    """A file's attributes and its unclipped extents from `offset` on, including inline data.
 
     A reply has a size limit. `end` is the file offset at which the next request continues.
     """
@@ -432,13 +461,13 @@ class LayoutReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class StatFs(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask a shard for its totals."""
+    """Ask a metadata shard for its inode and byte totals, for statfs."""
 
     shard: int
 
 
 class StatFsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Totals of one shard."""
+    """The inode and byte totals of one metadata shard."""
 
     inodes: int
     logical_bytes: int

@@ -92,16 +92,22 @@ class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Internal(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A command for a group's leader from another meta node: transactions, collection, packing."""
+    """A command that one metadata node sends to a Raft group's leader on another.
+
+    Used for transactions, garbage collection and packing.
+    """
 
     group: int
     command: bytes
     read: bool = False
-    """Whether to answer from the state after a read barrier instead of proposing."""
+    """Whether this is a linearizable read-only query rather than a command for the Raft log.
+
+    It is answered from the state after a read barrier.
+    """
 
 
 class InternalReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The encoded result."""
+    """The encoded result of a command between metadata nodes."""
 
     result: bytes
 

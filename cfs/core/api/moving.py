@@ -27,7 +27,9 @@ class Held(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class ListHeld(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """List fragments of some placement groups, in order after `(after, after_index)`.
+    """List a storage node's fragments in some placement groups, resuming after a cursor.
+
+    The fragments come in order after `(after, after_index)`.
 
     The number of fragments scanned is limited too, so a page before the last may be empty.
     """
@@ -39,7 +41,10 @@ class ListHeld(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class ListHeldReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A page of fragments; unless `end` is set, continue after `(after, after_index)`."""
+    """One batch of a storage node's fragment listing, with the cursor for the next.
+
+    Unless `end` is set, continue after `(after, after_index)`.
+    """
 
     fragments: tuple[Held, ...]
     end: bool
@@ -99,7 +104,7 @@ class FenceAt(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Proof(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A fragment to drop, and the digest of the same bytes as another node read them back."""
+    """A fragment to delete, with the digest of the copy that another node read back from disk."""
 
     segment: bytes
     index: int

@@ -34,7 +34,7 @@ class Retention(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Protection(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The protection of one inode. An inode without any has None instead."""
+    """An inode's chattr flags, retention and legal hold; None stands for no protection."""
 
     LEVEL: ClassVar[int] = PROTECTION_LEVEL
 
@@ -44,7 +44,7 @@ class Protection(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The retention period, which stays on record after it expires until it is removed."""
     legal_hold: bool = False
     anchored: bool = False
-    """A directory on the path to locked files: it cannot be renamed."""
+    """Whether this directory cannot be renamed because it lies above retention-locked files."""
 
     @property
     def flagged(self) -> bool:

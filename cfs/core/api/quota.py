@@ -10,7 +10,7 @@ from __future__ import annotations
 import msgspec
 
 TREE, USER, GROUP = 1, 2, 3
-"""The kinds of quota domain."""
+"""The kinds of subject that a quota can apply to: directory tree, user and group."""
 NAMES = {TREE: "tree", USER: "user", GROUP: "group"}
 UNLIMITED = -1
 
@@ -41,14 +41,17 @@ class GetLimits(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class GetLimitsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The domains with quotas; `version` increases on each change (`MutateReply.limits`)."""
+    """The directory trees, users and groups that have quotas.
+
+    `version` increases on each change (`MutateReply.limits`).
+    """
 
     version: int
     domains: tuple[Domain, ...]
 
 
 class QuotaNeed(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The bytes and inodes that an operation needs in one quota domain."""
+    """The bytes and inodes that an operation needs from one tree, user or group quota."""
 
     domain: Domain
     bytes: int

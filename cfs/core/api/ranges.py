@@ -26,7 +26,9 @@ class CopyRange(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
 
 
 class MakeOrphan(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="orphan"):
-    """Create an unnamed regular file in `parent`'s shard, which exists while it is pinned.
+    """Create an unnamed regular file that exists only while a client holds it open (pinned).
+
+    It is created in the shard of `parent`.
 
     `lease` is as in `Create` and includes OPEN. If `linkable`, `Link` may give the file its first
     name. Returns the inode. Raises ENOENT, ENOTDIR, EINVAL.

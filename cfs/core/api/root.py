@@ -25,7 +25,7 @@ class GetMap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class GetMapReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """`map` is None when nothing is newer than `have_epoch`."""
+    """The cluster map, or None if it is not newer than the caller's (`have_epoch`)."""
 
     map: ClusterMap | None
     root_leader: int | None = None
@@ -65,7 +65,9 @@ class GetVolumeKeysReply(msgspec.Struct, frozen=True, array_like=True, kw_only=T
 
 
 class Enrol(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Join with a token (its certificate has role ENROL): sign `csr` (DER) for `role`.
+    """Join the cluster with a token, asking the CA to sign a certificate request.
+
+    The token's certificate has role ENROL; `csr` (DER) is signed for `role`.
 
     Raises Refused when the token was used, revoked, expired or is for another role.
     """
@@ -103,7 +105,10 @@ class MasterKeys(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     keys: tuple[bytes, ...] = ()
     alone: bool = False
-    """Whether these keys unwrap every secret; a node unable to check then drops its others."""
+    """Whether the master keys in this message suffice to unwrap every stored secret.
+
+    A node that is unable to check then drops its other keys.
+    """
 
 
 class RenewCertificate(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -136,7 +141,7 @@ class WebCertificate(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
 
 
 class GroupLoad(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A Raft group replica as its host sees it."""
+    """The state of one Raft replica, as reported in its node's heartbeat."""
 
     group: int
     role: str
@@ -162,7 +167,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     meta_state_bytes: int = 0
     counters: dict[str, int] = {}
     full: str = ""
-    """Describes what a metadata node's disk has no free space for; otherwise empty."""
+    """The reason why a metadata node's disk counts as full; empty if it does not."""
     unreached: dict[int, str] = {}
     """Other nodes that this one cannot reach, and why; see `cfs.fs.membership.reach`."""
     now_ms: int = 0
@@ -172,11 +177,14 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     level: int = 1
     """The feature level that the node has adopted."""
     older_mounts: tuple[str, ...] = ()
-    """A sample of this metadata node's mounts that do not support feature level `newest`."""
+    """A sample of this metadata node's clients that do not support its newest feature level."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The leader's epoch: refresh the map when it is newer."""
+    """The reply to a heartbeat, with the leader's cluster map epoch.
+
+    The node refreshes its map when that epoch is newer.
+    """
 
     epoch: int
     ahead_ms: int = 0

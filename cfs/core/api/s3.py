@@ -43,4 +43,7 @@ class Access(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     keys: tuple[Key, ...] = ()
     buckets: tuple[Bucket, ...] = ()
     private: bool = False
-    """New buckets are private to their owner, and ACLs are enabled. Older releases skip it."""
+    """Whether new S3 buckets are private to their owner, with ACLs enabled.
+
+    Older releases skip this field.
+    """

@@ -24,7 +24,9 @@ class Finding(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class VerifyFragments(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Read and verify a node's fragments, in order after `(after, after_index)`.
+    """Read and verify a storage node's fragments, resuming after a cursor.
+
+    The fragments are visited in order after `(after, after_index)`.
 
     Stops after `bytes_max` bytes. With `repair`, damaged fragments are rebuilt from the others.
     Findings are also reported to the root group.
@@ -122,7 +124,7 @@ class ReportFindings(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
 
 
 class DigestOf(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask a metadata node for the state digests of its replica of a group.
+    """Ask a metadata node for the state digests of its replica of a Raft group.
 
     With `recount` it also reads every record it has on disk and compares; with `log` it reads its
     write-ahead log. Raises NotFound when it has no such replica.

@@ -9,7 +9,7 @@ import msgspec
 
 
 class Held(msgspec.Struct, frozen=True, array_like=True):
-    """A lease: inode and modes."""
+    """A lease that a client holds, as an inode number and its lease modes."""
 
     ino: int
     modes: int
@@ -38,7 +38,7 @@ class OpenSessionReply(msgspec.Struct, frozen=True, array_like=True, kw_only=Tru
 
     term_ms: int
     applied_seq: int
-    """Highest operation number of this session that took effect here."""
+    """The highest sequence number of the session's operations that took effect in this shard."""
     lost: tuple[int, ...] = ()
     opened: int = 0
     """The timestamp of the session's last opening in the shard; it changes after an expiry."""
@@ -47,7 +47,9 @@ class OpenSessionReply(msgspec.Struct, frozen=True, array_like=True, kw_only=Tru
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Renew a session in the shards that the callee leads; `drop` releases volatile leases.
+    """Renew a client session in all shards that the receiving node leads.
+
+    `drop` releases volatile leases.
 
     `end` closes the session: its leases and pins are dropped, and no leader waits for it again.
     """
@@ -59,7 +61,10 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class RenewReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The shards not renewed: the callee is not their leader, or lacks a live session."""
+    """The shards in which a client session could not be renewed.
+
+    The callee is not their leader, or lacks a live session.
+    """
 
     not_leader: tuple[int, ...] = ()
     unknown: tuple[int, ...] = ()
@@ -79,7 +84,10 @@ class Recall(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     session: int
     at: int
     leases: tuple[Held, ...]
-    """For each inode the modes that may stay (NONE or READ; OPEN is untouched)."""
+    """For each recalled inode, the lease modes that the client may keep: NONE or READ.
+
+    OPEN is untouched.
+    """
 
 
 class Empty(msgspec.Struct, frozen=True, array_like=True):

@@ -106,7 +106,7 @@ class FailbackProgress(msgspec.Struct, frozen=True, array_like=True, kw_only=Tru
     message: str = ""
     error: str = ""
     plan: dict[str, Any] = {}
-    """The result of a dry run that is done."""
+    """The plan that a finished dry run of a failback produced."""
 
 
 class GetSettings(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -18,11 +18,11 @@ One of them has the path `/` and, as its scope, a copy of the other site's root 
 `/.snapshots/NAME` shows that copy.
 """
 LOCAL = 1 << 31
-"""Set in the epoch of a local snapshot: one that belongs to this site and is not replicated."""
+"""The bit in a snapshot's epoch that marks it as site-local, that is, not replicated."""
 
 
 def is_local(epoch: int) -> bool:
-    """Return whether an epoch belongs to a local snapshot."""
+    """Return whether a snapshot epoch denotes a site-local (unreplicated) snapshot."""
     return epoch >= LOCAL
 
 
@@ -45,7 +45,7 @@ class Stage(enum.IntEnum):
     HIDE = 5
     """Block readers and recall their leases on the records that are about to change."""
     SEEN = 6
-    """Unblock readers."""
+    """The stage that unblocks a shard's readers again."""
 
 
 class RunStage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -28,7 +28,10 @@ class PutFragment(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The plaintext size of the segment's chunks, counted once for reduction statistics."""
     sealed_bytes: int = 0
     repair: bool = False
-    """Whether repair, compaction or packing sent the write, which may then use the reserve."""
+    """Whether this is a background write, which may use the disk's reserved space.
+
+    Repair, compaction and packing send such writes.
+    """
     replace: bool = False
     """Whether to overwrite the stored fragment with this one, which scrub has verified.
 
@@ -62,7 +65,7 @@ class FragmentInfo(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     parity: int
     segment_length: int
     length: int
-    """Bytes of the fragment."""
+    """The length of the fragment in bytes."""
     age_s: int = 0
     """The seconds since the fragment was written to this node."""
 
@@ -78,7 +81,10 @@ class DeleteSegments(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
 
 
 class ListFragments(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """List fragments in order after `(after, after_index)`, `limit` at most."""
+    """List up to `limit` of a storage node's fragments, resuming after a cursor.
+
+    The fragments come in order after `(after, after_index)`.
+    """
 
     after: bytes = b""
     after_index: int = 0
@@ -87,7 +93,7 @@ class ListFragments(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class ListFragmentsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A page of fragments."""
+    """One batch of a storage node's fragment listing."""
 
     fragments: tuple[FragmentInfo, ...]
     end: bool
@@ -136,7 +142,7 @@ class DiskStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Identifies the underlying file system, even if several nodes share it."""
     size: int
     free: int
-    """The free space above the reserve."""
+    """The disk's free bytes, excluding its reserved space."""
     reserve: int
     usable: bool = True
     """False if the disk has failed and accepts no writes."""
@@ -150,7 +156,7 @@ class StoreStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The free space for new fragments, excluding the reserve."""
     fragments: int = 0
     stored: int = 0
-    """Live fragment records, headers included."""
+    """The bytes that live fragments occupy on the node, including their headers."""
     allocated: int = 0
     """Blocks the volume logs occupy on disk."""
     index_bytes: int = 0
@@ -160,7 +166,7 @@ class StoreStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     Their sum over nodes is the deduplicated total.
     """
     sealed_bytes: int = 0
-    """The compressed and encrypted size of the segments counted in `raw_bytes`."""
+    """The compressed, encrypted size of the segments whose first fragment is on this node."""
     corrupt_reads: int = 0
     """The number of reads that failed a checksum since the node was created."""
     full: bool = False

@@ -8,7 +8,10 @@ from cfs.core.api.attr import Attr
 
 
 class ListTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """List up to `limit` entries of a shard's trash after `(stamp, ino)`, oldest first."""
+    """List up to `limit` deleted inodes in a shard's trash, oldest first.
+
+    The listing resumes after the cursor `(stamp, ino)`.
+    """
 
     shard: int
     stamp: int = 0

@@ -6,7 +6,7 @@ import msgspec
 
 
 class GetXattr(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Read one extended attribute; ENODATA."""
+    """Read one extended attribute. Raises ENODATA if it does not exist."""
 
     shard: int
     session: int

@@ -32,7 +32,7 @@ _NORMALISATION: Literal[2] = 2
 
 
 SEED_BYTES = 7
-"""The seed size, which both `pyfastcdc` and a signed 64-bit integer can hold."""
+"""The size of the chunking seed, which both `pyfastcdc` and a signed 64-bit integer can hold."""
 
 
 class Chunker:
@@ -54,7 +54,7 @@ class Chunker:
 
 
 def cut(data: bytes | bytearray | memoryview) -> Iterator[int]:
-    """Return the chunk lengths of `data` for seed 0."""
+    """Return the lengths of the content-defined chunks of `data`, using chunking seed 0."""
     return Chunker().cut(data)
 
 

@@ -89,7 +89,7 @@ class ChunkCipher:
         return True
 
     def prove(self, ref: ChunkRef) -> ChunkRef:
-        """Return the reference with its MAC added, if its key version is available."""
+        """Return a chunk reference with its MAC added, if its volume key version is available."""
         keys = self._subkeys.get(ref.key_version)
         return ref if keys is None else proof.prove(keys, ref)
 

@@ -78,7 +78,7 @@ def _acl_permits(inode: Subject, caller: Caller, want: int) -> bool:
 
 
 def in_group(caller: Caller, gid: int) -> bool:
-    """Return whether the caller is a member of a group."""
+    """Return whether the calling user is a member of a POSIX group."""
     return gid == caller.gid or gid in caller.groups
 
 

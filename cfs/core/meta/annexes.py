@@ -1,4 +1,6 @@
-"""Applying the operations on annexes; `cfs.core.api.annex` says what an annex is.
+"""Applies the operations on annexes, the hidden directories that hold gateway state.
+
+See `cfs.core.api.annex`.
 
 Directories in an annex carry the flag `IN_ANNEX`. The module `trash` says what becomes of the files
 that are removed from them.
@@ -21,7 +23,7 @@ from cfs.core.meta.namespace import new_inode
 
 
 def make(draft: Draft, _session: int, op: MakeAnnex) -> tuple[Attr, ...]:
-    """Create a directory's hidden annex for gateway state (`MakeAnnex`)."""
+    """Create the hidden subdirectory that holds a directory's gateway state (`MakeAnnex`)."""
     parent = links.open_directory(draft, op.parent)
     locks.check_name_free(draft, op.parent, ANNEX)
     if find(draft, op.parent, ANNEX) is not None:

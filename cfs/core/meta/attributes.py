@@ -19,7 +19,10 @@ from cfs.core.meta.results import Done
 
 
 def set_attributes(draft: Draft, _session: int, op: SetAttr) -> tuple[Attr, ...]:
-    """Apply `SetAttr`; ctime becomes the operation's time, with `size` mtime too if not given."""
+    """Change an inode's attributes (`SetAttr`) and set its ctime to the operation's time.
+
+    A size change also sets mtime, unless one is given.
+    """
     now = draft.stamp(op.time_ns)
     inode = draft.inode(op.ino)
     check(inode, op)

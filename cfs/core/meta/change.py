@@ -60,7 +60,9 @@ def entries(inode: Inode | Attr, now: int, *, came: int, subdirectories: int) ->
 def links(
     inode: Inode | Attr, now: int, difference: int, parent: int | None = None
 ) -> dict[str, Any]:
-    """Return an inode's changed fields after a link change; `parent` is a new `..`.
+    """Return the inode fields that change when a link is added, removed or moved.
+
+    `parent` is a new `..`.
 
     A directory loses its own `.` with its only name.
     """

@@ -1,4 +1,4 @@
-"""Paged fsck queries that list a shard's entries and inodes and verify extent maps.
+"""Paged fsck queries that list a shard's directory entries and inodes and verify extent maps.
 
 The leader reads each page in its event loop, so a page is limited to `ROWS_MAX` rows and
 `PAGES_MAX` extent pages. The caller does the cross-shard checks.
@@ -42,7 +42,10 @@ class EntryRows(msgspec.Struct, frozen=True, array_like=True):
 
 
 class InodePage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="inodepage"):
-    """Ask for the inodes after number `after`; `at` is the offset to resume in the first."""
+    """Ask a shard for the next batch of inodes for fsck.
+
+    The batch follows inode number `after`; `at` is the offset to resume in the first.
+    """
 
     after: int = 0
     at: int = 0
@@ -63,7 +66,7 @@ class InodeRow(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The allocated size recorded in the inode."""
     problem: str = ""
     cut: bool = False
-    """Whether the check of this file continues in the next page."""
+    """Whether fsck's check of this file's extents continues in the next reply."""
 
 
 class InodeRows(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -161,7 +164,10 @@ def _row(kv: Reader, ino: int, inode: Inode, begin: int, budget: int) -> tuple[I
 
 
 def _tiles(kv: Reader, ino: int, size: int, begin: int, budget: int) -> tuple[int, str, int, int]:
-    """Check extents from `begin`; return (allocated, problem, offset reached, pages read)."""
+    """Check a file's extents for fsck, starting at offset `begin`.
+
+    Returns (allocated, problem, offset reached, pages read).
+    """
     allocated, expected, used = 0, begin, 0
     for key, value in kv.scan(keys.page(ino, begin), keys.page(ino, max(size, begin))):
         if used >= max(budget, 1):

@@ -1,4 +1,4 @@
-"""A shard's part in garbage collection: condemned and deleted segments.
+"""A shard's part in garbage collection: tracks segments marked for deletion or deleted.
 
 A round condemns segments in every shard. Each shard then refuses new references to them and counts
 its existing ones. If all counts are zero and the round is still active everywhere, the segments are
@@ -29,7 +29,7 @@ def check_usable(draft: Draft, new: Iterable[Extent]) -> None:
 
 
 def check_segments(draft: Draft, segments: Iterable[bytes]) -> None:
-    """Raise `Condemned`, naming every segment that may not be referred to."""
+    """Raise `Condemned`, naming each of these segments that is deleted or marked for deletion."""
     if not draft.state.condemned and not draft.state.deleted:
         return
     refused = [
@@ -64,7 +64,7 @@ def condemn(draft: Draft, command: Condemn) -> Condemned:
 
 
 def withdraw(draft: Draft, command: Withdraw) -> Done:
-    """Close a garbage collection round and lift its condemnations (`Withdraw`)."""
+    """Cancel a garbage collection round, so its segments can be referenced again (`Withdraw`)."""
     for key in _condemned_keys(draft, command.round):
         draft.delete(key)
         draft.state.condemned -= 1
@@ -73,7 +73,7 @@ def withdraw(draft: Draft, command: Withdraw) -> Done:
 
 
 def standing(kv: Reader, number: int) -> CondemnedCount:
-    """Count the segments that a garbage collection round currently condemns."""
+    """Count the segments that a garbage collection round has marked for deletion."""
     return CondemnedCount(count=len(_condemned_keys(kv, number)))
 
 

@@ -97,13 +97,16 @@ class Attach(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="at
     replaces: int = 0
     exchange: bool = False
     heritage: bytes = b""
-    """The inherited attributes, which the directory must still pass on; empty accepts any."""
+    """The inheritable attributes that the parent directory is expected to still have.
+
+    Empty accepts any.
+    """
     project: int = -1
     """The quota tree that the directory must be in; -1 accepts any, as in other steps."""
 
 
 class Detach(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="detach"):
-    """Remove `name` from `parent`; it must be `ino`."""
+    """A transaction step that removes a directory entry, which must refer to inode `ino`."""
 
     parent: int
     name: bytes
@@ -112,7 +115,10 @@ class Detach(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="de
 
 
 class MakeInode(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="make"):
-    """Make a directory inode whose `parent` is in another shard; nlink 2."""
+    """A transaction step that creates a directory inode whose parent is in another shard.
+
+    Its link count is 2.
+    """
 
     parent: int
     mode: int
@@ -136,11 +142,11 @@ class Adjust(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="ad
     """The directory and name of the removed link, recorded in the trash."""
     project: int = -1
     keeps_versions: Annotated[bool, levels.Since(4)] = False
-    """Whether an S3 gateway sent the operation, so links of locked files may change."""
+    """Whether an S3 gateway sent the operation, so links of retention-locked files may change."""
 
 
 class Empty(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="empty"):
-    """Remove a directory: it must be empty and stays so."""
+    """A transaction step that removes an empty directory and blocks new entries meanwhile."""
 
     ino: int
     thrown_from: tuple[int, bytes] = (0, b"")
@@ -148,7 +154,7 @@ class Empty(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="emp
 
 
 class Stay(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="stay"):
-    """Hold a directory where it is: its parent must be `parent` and stays so.
+    """A transaction step that keeps a directory from being moved out of `parent`.
 
     A transaction that moves a directory names every ancestor of its new place, so no concurrent
     move can close a cycle.
@@ -169,14 +175,20 @@ Step: TypeAlias = Attach | Detach | MakeInode | Adjust | Empty | Stay | RenameLo
 
 
 class ClientOps(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="ops"):
-    """Operations of a session; see `cfs.core.api.meta.Mutate`."""
+    """A Raft log command that carries a batch of one client session's operations.
+
+    See `cfs.core.api.meta.Mutate`.
+    """
 
     session: int
     first_seq: int
     acked: int
     ops: tuple[ClientOp, ...]
     caller: Caller = Caller()
-    """Unused credentials, kept for older log entries and clients; operations carry theirs."""
+    """An unused credentials field, kept for compatibility with older log entries and clients.
+
+    Each operation carries its own credentials.
+    """
     chained: bool = False
 
 
@@ -187,7 +199,7 @@ class InitShard(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
 
 
 class OpenSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="open"):
-    """Open a session, or open an expired one again."""
+    """Open a client session, or open an expired one again."""
 
     session: int
     name: str = ""
@@ -207,7 +219,10 @@ class DropLeases(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag
 
 
 class Replay(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="replay"):
-    """Apply the commits of a journal's records, if it is open, and end it; see `journal`."""
+    """Apply the writes recorded in an fsync journal, if it is still open, and close it.
+
+    See `journal`.
+    """
 
     LEVEL: ClassVar[int] = 3
 
@@ -224,7 +239,7 @@ class Refuse(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="re
 
 
 class Reclaim(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="reclaim"):
-    """Remove at most `budget` records of an orphan, and the inode when they are gone."""
+    """Incrementally delete an unlinked inode: up to `budget` of its records, finally the inode."""
 
     ino: int
     budget: int = 256
@@ -249,7 +264,7 @@ class Relocate(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="
 
 
 class Reencrypt(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="reseal"):
-    """Point the given extent pages at chunks re-encrypted with a newer volume key.
+    """Point file extents at chunks re-encrypted with a newer volume key.
 
     `pages` holds page keys. `chunks` maps old chunk ids to new locations; see `reencryption`.
     """
@@ -261,7 +276,7 @@ class Reencrypt(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
 
 
 class RetireKeys(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="retirekeys"):
-    """Refuse new extents of a volume key version below this one."""
+    """Refuse new extents that are encrypted with a volume key older than the given version."""
 
     LEVEL: ClassVar[int] = 2
 
@@ -282,7 +297,7 @@ class Withdraw(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="
 
 
 class Standing(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="standing"):
-    """Ask, through the log, how many segments the round condemns here."""
+    """Count, through the Raft log, the segments a garbage collection round has marked here."""
 
     round: int
 
@@ -295,7 +310,10 @@ class Collected(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
 
 
 class TxnPrepare(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="prepare"):
-    """Validate `steps`, lock what they touch and remember them, all or nothing."""
+    """Prepare a shard's part of a two-phase commit: validate, lock and store its steps.
+
+    This is all or nothing.
+    """
 
     txid: bytes
     coordinator: int
@@ -338,7 +356,9 @@ class TxnFinish(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
 
 
 class TxnForget(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="forget"):
-    """Forget a transaction all of whose parts are finished: the coordinator first, then the rest.
+    """Delete the records of a cross-shard transaction that has finished in every shard.
+
+    The coordinator forgets it first, then the other shards.
 
     At the coordinator `answer` replaces the recorded answer to the client's operation, if given.
     """
@@ -413,7 +433,7 @@ Command: TypeAlias = (
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True):
-    """One Raft entry; `time_ns` is the proposer's wall clock."""
+    """The batch of commands in one Raft log entry; `time_ns` is the proposer's wall clock."""
 
     time_ns: int
     commands: tuple[Command, ...]
@@ -430,7 +450,7 @@ def encode_batch(batch: Batch) -> bytes:
 
 
 def decode_batch(entry: bytes) -> Batch:
-    """Read a Raft entry. Raises `Malformed`."""
+    """Decode a Raft log entry into its batch of shard commands. Raises `Malformed`."""
     try:
         return _decode_batch(entry)
     except UNREADABLE as error:
@@ -443,7 +463,7 @@ def encode_command(command: Command) -> bytes:
 
 
 def decode_command(command: bytes) -> Command:
-    """Read one command. Raises `Malformed`."""
+    """Decode one shard command. Raises `Malformed`."""
     try:
         return _decode_command.decode(command)
     except UNREADABLE as error:

@@ -1,4 +1,4 @@
-"""The inodes, entries and shards that an operation touches, for recalls and latches.
+"""The inodes, directory entries and shards that an operation touches, for recalls and latches.
 
 Computed from the state before the operation, under the leader's latches; conservative: an inode
 named here may turn out unchanged, one not named here is not changed.
@@ -27,7 +27,10 @@ class Touched(msgspec.Struct, frozen=True, array_like=True):
 
 
 def touched(kv: Reader, op: ClientOp) -> Touched:
-    """Return what an operation touches, seen from the shard of its first directory or inode."""
+    """Return the inodes, directory entries and shards that an operation touches.
+
+    They are seen from the shard of its first directory or inode.
+    """
     row = OPERATIONS[type(op)]
     names = row.names(op)
     inos = dict.fromkeys([parent for parent, _ in names])
@@ -44,7 +47,7 @@ def touched(kv: Reader, op: ClientOp) -> Touched:
 
 
 def inos_of(steps: Iterable[Step]) -> tuple[int, ...]:
-    """List the inodes whose attributes or entries the steps of one shard change."""
+    """List the inodes whose attributes or entries one shard's transaction steps change."""
     inos: dict[int, None] = {}
     for step in steps:
         if isinstance(step, (Attach, Detach)):

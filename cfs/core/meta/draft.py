@@ -39,7 +39,10 @@ from cfs.core.meta.records import (
 
 
 class Draft:
-    """A `Writer` over a batch's view, with the shard's state and decoded inodes."""
+    """A write buffer for one operation's key-value changes, with shard state and decoded inodes.
+
+    It is a `Writer` over the batch's view.
+    """
 
     def __init__(self, kv: Writer, site: int, shard: int, time_ns: int) -> None:
         self.kv = kv
@@ -72,7 +75,7 @@ class Draft:
         return self.now
 
     def commit(self, *, changed: bool = True) -> None:
-        """Write the operation's changes to the view and begin the next one.
+        """Write this operation's buffered changes to the batch's store view, and start the next.
 
         If `changed` is false, the operation is not counted as a change to the namespace.
         """
@@ -130,17 +133,17 @@ class Draft:
     # --- the view
 
     def get(self, key: bytes) -> bytes | None:
-        """See `Reader.get`; inodes are read with `inode`."""
+        """Return the value of `key`, or None. Inodes are read with `inode` instead."""
         if key in self._changes:
             return self._changes[key]
         return self.kv.get(key)
 
     def put(self, key: bytes, value: bytes) -> None:
-        """See `Writer.put`."""
+        """Buffer a write of a value under `key`."""
         self._changes[key] = value
 
     def delete(self, key: bytes) -> None:
-        """See `Writer.delete`."""
+        """Buffer the removal of `key`; a missing key is not an error."""
         self._changes[key] = None
 
     def repack(self, key: bytes, value: bytes) -> None:
@@ -151,7 +154,7 @@ class Draft:
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See `Reader.scan`; changes made during the scan may not show."""
+        """Yield the key-value pairs of a key range in order; concurrent changes may not show."""
         own = [key for key in self._changes if start <= key < end]
         if not own:
             return self.kv.scan(start, end, reverse=reverse)

@@ -1,4 +1,6 @@
-"""Directory entries, stored in slots under the hash of their name.
+"""Storage of directory entries, keyed by the hash of their name.
+
+Entries with the same hash occupy numbered slots.
 
 An entry keeps its slot for as long as it exists, so its readdir cookie is stable. A new entry takes
 the lowest free slot of its hash. The caller maintains entry and link counts.
@@ -22,7 +24,10 @@ RESERVED = DOTS | {SNAPSHOTS}
 
 
 def check_name(name: bytes) -> None:
-    """Validate the name of a new entry. Raises ENAMETOOLONG, EINVAL, EEXIST (`RESERVED`)."""
+    """Validate the name of a new directory entry.
+
+    Raises ENAMETOOLONG, EINVAL, EEXIST (`RESERVED`).
+    """
     if len(name) > NAME_BYTES_MAX:
         raise FsError(errno.ENAMETOOLONG, f"name has {len(name)} bytes, at most {NAME_BYTES_MAX}")
     if not name or b"/" in name or b"\0" in name:
@@ -53,7 +58,9 @@ def require(kv: Reader, parent: int, name: bytes) -> Slot:
 
 
 def set_entry(draft: Draft, parent: int, name: bytes, ino: int, kind: int) -> None:
-    """Create or replace a directory entry; a new one takes the lowest free slot.
+    """Create or replace a directory entry.
+
+    A new one takes the lowest free slot among the entries with its name hash.
 
     Raises ENOSPC when sixteen other names have the same 58-bit hash.
     """

@@ -15,7 +15,7 @@ from cfs.core.meta.commands import MakeInode
 from cfs.core.meta.records import INODE, Inode
 
 Sums = dict[Domain, tuple[int, int]]
-"""Bytes and inodes by quota domain."""
+"""Byte and inode totals for each tree, user or group that a quota can apply to."""
 
 
 def of_new(kv: Reader, op: Create | MakeOrphan, sums: Sums) -> None:
@@ -28,7 +28,7 @@ def of_new(kv: Reader, op: Create | MakeOrphan, sums: Sums) -> None:
 
 
 def of_annex(kv: Reader, op: MakeAnnex, sums: Sums) -> None:
-    """Add a new annex directory, owned by root, to the quota estimate."""
+    """Add a new hidden gateway state directory, owned by root, to the quota estimate."""
     parent = _inode(kv, op.parent)
     if parent is not None:
         _add(sums, _owned(parent.project, 0, 0), 0, 1)

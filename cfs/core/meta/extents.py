@@ -48,7 +48,7 @@ def cut(extent: Extent, start: int, stop: int) -> Extent:
 
 
 def overlay(tiles: Sequence[Extent], new: Iterable[Extent], origin: int = 0) -> list[Extent]:
-    """Overlay sorted, disjoint `new` extents on `tiles`; gaps from growth become holes.
+    """Overlay sorted, disjoint new extents on a file's extent list; gaps become holes.
 
     `origin` is where the tiles start when there are none.
     """

@@ -62,7 +62,7 @@ def apply(draft: Draft, session: int, op: Lock) -> tuple[Attr, ...]:
 
 
 def holders(kv: Reader, ino: int, *, flock: bool) -> Iterator[LockHolder]:
-    """Yield every lock of one flavour on a file."""
+    """Yield all locks of one type (flock or POSIX) on a file."""
     prefix = keys.file_locks(ino, flock=flock)
     for key, value in kv.scan(prefix, prefix_end(prefix)):
         session, owner = keys.number_at(key, 10), keys.number_at(key, 18)
@@ -84,7 +84,7 @@ def of_others(kv: Reader, ino: int, session: int) -> Iterator[LockHolder]:
 def conflicting(
     kv: Reader, ino: int, session: int, owner: int, start: int, end: int, kind: int, *, flock: bool
 ) -> Iterator[LockHolder]:
-    """Yield the locks of others that a lock conflicts with."""
+    """Yield the file locks of other owners that conflict with a requested lock."""
     for holder in holders(kv, ino, flock=flock):
         own = holder.session == session and holder.owner == owner
         if not own and overlaps(holder, start, end, kind):
@@ -119,7 +119,7 @@ def set_range(
 
 
 def drop_session(draft: Draft, session: int) -> None:
-    """Release every lock of a session."""
+    """Release every lock of a client session."""
     if not draft.state.file_locks:
         return
     prefix = b"K" + keys.u64(session)

@@ -30,17 +30,20 @@ from cfs.core.meta.draft import Draft
 from cfs.core.meta.records import INLINE, MARK, Inline, Inode, Mark
 
 SIZE_MAX = 16 << 40
-"""The largest file, as on ext4: EFBIG beyond. The formats would hold 8 EiB."""
+"""The maximum file size, as on ext4; larger sizes get EFBIG. The formats would hold 8 EiB."""
 INLINE_BYTES_MAX = 128 << 10
 """The largest encrypted inline chunk accepted: twice the most that a client inlines."""
 _GROUP_GAP_BYTES = 4 << 20
-"""The gap above which extents load their pages separately, skipping the pages between."""
+"""The gap between written extents above which the extent map between them is not loaded."""
 _HOLE, _CHUNK, _INLINE = ExtentKind.HOLE, ExtentKind.CHUNK, ExtentKind.INLINE
 _U32_MAX = (1 << 32) - 1
 
 
 def commit(draft: Draft, session: int, op: Commit) -> tuple[Attr, ...]:
-    """Apply `Commit`. Raises ENOENT, EISDIR, EINVAL, EFBIG, EPERM, ESTALE, Condemned."""
+    """Replace ranges of a file with newly written extents (`Commit`).
+
+    Raises ENOENT, EISDIR, EINVAL, EFBIG, EPERM, ESTALE, Condemned.
+    """
     inode = regular(draft, op.ino)
     if leases.holder(draft, op.ino) != session:
         raise FsError(errno.ESTALE, f"session {session} does not hold WRITE on inode {op.ino}")
@@ -89,7 +92,7 @@ def write_extents(
 
 
 def resize(draft: Draft, ino: int, inode: Inode, size: int) -> Inode:
-    """Truncate or extend a file; a large file's excess pages are trimmed later."""
+    """Truncate or extend a file; a large file's excess extents are removed later."""
     if size > inode.size:
         inode = trimming.trim_for_growth(draft, ino, inode, size)
         difference = _extend(draft, ino, inode.size, size)
@@ -112,7 +115,7 @@ def regular(draft: Draft, ino: int) -> Inode:
 
 
 def _drop(draft: Draft, ino: int, end: int, size: int) -> int:
-    """Remove the pages that start in `[size, end)`."""
+    """Remove the pages of a file's extent map that start in `[size, end)`."""
     scan = draft.scan(keys.page(ino, size), keys.page(ino, end))
     return sum(trimming.discard(draft, ino, key, value) for key, value in scan)
 

@@ -25,7 +25,7 @@ class SnapshotReader:
         self._epoch = epoch
 
     def get(self, key: bytes) -> bytes | None:
-        """See `Reader.get`."""
+        """Return the value that `key` has in the snapshot, or None."""
         value = self._kv.get(key)
         if not versions.is_versioned(key):
             return value
@@ -40,7 +40,7 @@ class SnapshotReader:
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See `Reader.scan`; all keys of the range are of one kind."""
+        """Yield the snapshot's key-value pairs in a key range, which must span one record type."""
         if not versions.is_versioned(start):
             yield from self._kv.scan(start, end, reverse=reverse)
             return

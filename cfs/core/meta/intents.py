@@ -20,7 +20,7 @@ from cfs.core.meta.records import Codec
 
 
 class Phase(enum.IntEnum):
-    """The state of one shard's part of a transaction."""
+    """The state of one shard's part of a cross-shard transaction."""
 
     PREPARED = 0
     COMMITTED = 1
@@ -28,20 +28,23 @@ class Phase(enum.IntEnum):
 
 
 class Intent(msgspec.Struct, frozen=True, array_like=True):
-    """A shard's part of a transaction."""
+    """A shard's part of a cross-shard transaction."""
 
     phase: Phase
     coordinator: int
     session: int
     steps: tuple[Step, ...]
     inos: tuple[int, ...]
-    """The inode that each step creates, or 0."""
+    """The inode number that each transaction step creates, or 0."""
     hlc: int
-    """The time of the last phase change; while PREPARED, also the preparation's token."""
+    """The hybrid logical time of the transaction's last phase change.
+
+    While PREPARED, it is also the preparation's token.
+    """
 
 
 class Decision(msgspec.Struct, frozen=True, array_like=True):
-    """The outcome of a transaction, made in shard `coordinator`."""
+    """The outcome of a cross-shard transaction, made in shard `coordinator`."""
 
     commit: bool
     session: int
@@ -55,12 +58,12 @@ DECISION = Codec(Decision)
 
 
 def intent(kv: Reader, txid: bytes) -> Intent | None:
-    """Return this shard's part of a transaction, or None."""
+    """Return this shard's part of a cross-shard transaction, or None."""
     value = kv.get(keys.intent(txid))
     return None if value is None else INTENT.decode(value)
 
 
 def decision(kv: Reader, txid: bytes) -> Decision | None:
-    """Return the outcome of a transaction decided in this shard, or None."""
+    """Return the outcome of a cross-shard transaction decided in this shard, or None."""
     value = kv.get(keys.decision(txid))
     return None if value is None else DECISION.decode(value)

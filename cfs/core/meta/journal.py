@@ -22,7 +22,10 @@ from cfs.core.meta.draft import Draft
 from cfs.core.meta.results import Done
 
 REPLAY_BYTES_MAX = 2 << 20
-"""The most bytes replayed per journal: four times a client's limit; fits one log entry."""
+"""The maximum number of bytes replayed from one fsync journal.
+
+It is four times a client's limit, and fits one log entry.
+"""
 
 
 def is_open(kv: Reader, journal: JournalId) -> bool:
@@ -61,7 +64,9 @@ def is_replayable(kv: Reader, record: JournalRecord) -> bool:
 
 
 def replays(kv: Reader, records: Iterable[JournalRecord]) -> list[Replay]:
-    """Return a command for each open journal: its records in order, up to the first gap.
+    """Build a replay command for each open fsync journal, with its records up to the first gap.
+
+    The records are in order.
 
     Records after a gap were never durable.
     """
@@ -76,7 +81,10 @@ def replays(kv: Reader, records: Iterable[JournalRecord]) -> list[Replay]:
 
 
 def replay(draft: Draft, command: Replay) -> Done:
-    """Replay a journal up to its first failing commit, which no leader would have accepted."""
+    """Apply an fsync journal's writes in order, stopping at the first that fails.
+
+    No leader would have accepted that commit.
+    """
     journal = command.journal
     if not is_open(draft, journal):
         return Done()

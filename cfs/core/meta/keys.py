@@ -61,7 +61,10 @@ from hashlib import blake2b
 BUCKET_SHIFT = 26
 BUCKET_BYTES = 5
 KEPT = 1 << 39
-"""The bucket flag for references from extent pages that only snapshots use."""
+"""The flag that marks a segment reference as coming from extents that only snapshots use.
+
+It is set in the bucket number of the reference's key.
+"""
 SLOTS_MAX = 16
 COOKIE_FIRST = 3
 OFFSET_MAX = (1 << 63) - 1
@@ -74,7 +77,7 @@ PASS = b"P"
 RENAME_LOCK = b"lR"
 LOCAL_SNAPSHOTS = b"M"
 KEPT_PAGES = (b"he", b"ve")
-"""Prefixes of pages that only snapshots show: replicated snapshots, then local ones."""
+"""Key prefixes of the extent map pages that only snapshots use: replicated, then site-local."""
 
 
 def u64(number: int) -> bytes:
@@ -88,7 +91,7 @@ def number_at(key: bytes, at: int) -> int:
 
 
 def inode(ino: int) -> bytes:
-    """Key of an inode."""
+    """Key of an inode's record in the shard's key-value store."""
     return b"i" + ino.to_bytes(8, "big")
 
 
@@ -103,7 +106,7 @@ def entries(parent: int, hash58: int) -> bytes:
 
 
 def entries_range(parent: int, hash58: int = 0) -> tuple[bytes, bytes]:
-    """Range of a directory's entries from a hash on."""
+    """Key range of a directory's entries, starting at a given name hash."""
     return entries(parent, hash58), b"d" + u64(parent) + b"\xff"
 
 
@@ -113,7 +116,7 @@ def cookie(hash58: int, slot: int) -> int:
 
 
 def page(ino: int, offset: int) -> bytes:
-    """Key of the page that starts at `offset`."""
+    """Key of the page of a file's extent map that starts at file offset `offset`."""
     return b"e" + ino.to_bytes(8, "big") + offset.to_bytes(8, "big")
 
 
@@ -128,18 +131,18 @@ def mark(inline_id: int, ino: int) -> bytes:
 
 
 def reference(segment: bytes, ino: int, bucket: int) -> bytes:
-    """Key of a reverse reference."""
+    """Key of a back reference from a segment to a file range that uses it."""
     return b"r" + segment + ino.to_bytes(8, "big") + bucket.to_bytes(BUCKET_BYTES, "big")
 
 
 def references_range(segment: bytes) -> tuple[bytes, bytes]:
-    """Range of a segment's reverse references."""
+    """Key range of the back references from a segment to the files that use it."""
     start = b"r" + segment
     return start, start + b"\xff" * (8 + BUCKET_BYTES + 1)
 
 
 def candidate(segment: bytes) -> bytes:
-    """Key of a segment nothing here refers to any more."""
+    """Key of a garbage collection candidate: a segment that this shard no longer references."""
     return b"z" + segment
 
 
@@ -149,12 +152,12 @@ def xattr(ino: int, name: bytes) -> bytes:
 
 
 def xattrs_range(ino: int) -> tuple[bytes, bytes]:
-    """Range of an inode's extended attributes."""
+    """Key range of an inode's extended attributes."""
     return xattr(ino, b""), b"x" + u64(ino + 1)
 
 
 def session(session_id: int) -> bytes:
-    """Key of a session."""
+    """Key of a client session."""
     return b"s" + session_id.to_bytes(8, "big")
 
 
@@ -169,12 +172,12 @@ def lease(ino: int) -> bytes:
 
 
 def lease_of(session_id: int, ino: int) -> bytes:
-    """Key of a WRITE lease, by session."""
+    """Key of a WRITE lease in the index by client session."""
     return b"W" + session_id.to_bytes(8, "big") + ino.to_bytes(8, "big")
 
 
 def leases_range(session_id: int) -> tuple[bytes, bytes]:
-    """Range of a session's WRITE leases."""
+    """Key range of a client session's WRITE leases."""
     return lease_of(session_id, 0), b"W" + u64(session_id) + b"\xff" * 9
 
 
@@ -184,7 +187,7 @@ def file_lock(ino: int, session_id: int, owner: int, *, flock: bool) -> bytes:
 
 
 def file_locks(ino: int, *, flock: bool) -> bytes:
-    """Prefix of the locks of one flavour on a file."""
+    """Key prefix of the locks of one type (flock or POSIX) on a file."""
     return b"k" + ino.to_bytes(8, "big") + (b"\1" if flock else b"\0")
 
 
@@ -194,22 +197,22 @@ def file_lock_of(session_id: int, ino: int, owner: int, *, flock: bool) -> bytes
 
 
 def orphan(ino: int) -> bytes:
-    """Key of an orphan."""
+    """Key that lists an unlinked inode as awaiting deletion."""
     return b"o" + ino.to_bytes(8, "big")
 
 
 def doomed(ino: int) -> bytes:
-    """Key that lists a truncated file whose excess pages await trimming."""
+    """Key that lists a truncated file whose excess extents are still to be removed."""
     return b"u" + ino.to_bytes(8, "big")
 
 
 def intent(txid: bytes) -> bytes:
-    """Key of a transaction's part in this shard."""
+    """Key of a cross-shard transaction's part in this shard."""
     return b"t" + txid
 
 
 def decision(txid: bytes) -> bytes:
-    """Key of a coordinator's decision."""
+    """Key of the coordinator's commit or abort decision for a cross-shard transaction."""
     return b"T" + txid
 
 
@@ -219,17 +222,17 @@ def name_lock(parent: int, name: bytes) -> bytes:
 
 
 def ino_lock(ino: int) -> bytes:
-    """Key of the lock of an inode."""
+    """Key of a cross-shard transaction's lock on an inode."""
     return b"li" + ino.to_bytes(8, "big")
 
 
 def pins(ino: int) -> bytes:
-    """Key of the pins of a directory."""
+    """Key of the transaction holds (pins) that keep a directory from being removed or moved."""
     return b"lp" + ino.to_bytes(8, "big")
 
 
 def condemned(segment: bytes) -> bytes:
-    """Key of a condemned segment."""
+    """Key of a segment that garbage collection has marked for deletion."""
     return b"c" + segment
 
 
@@ -239,32 +242,32 @@ def deleted(session_id: int, first: int) -> bytes:
 
 
 def version(key: bytes, until: int) -> bytes:
-    """Key of the saved version of a record that was current until epoch `until`."""
+    """Key of an old record version, kept for snapshots, that was current until epoch `until`."""
     return b"h" + key + until.to_bytes(4, "big")
 
 
 def of_version(version_key: bytes) -> tuple[bytes, int]:
-    """Split a version key into the original key and its `until` epoch."""
+    """Split the key of an old record version into the original key and the version's end epoch."""
     return version_key[1:-4], int.from_bytes(version_key[-4:], "big")
 
 
 def version_ended(until: int, key: bytes) -> bytes:
-    """Key that indexes a saved version by the epoch at which it ended."""
+    """Key that indexes an old record version by the snapshot epoch at which it was replaced."""
     return b"H" + until.to_bytes(4, "big") + key
 
 
 def local_version(key: bytes, until: int) -> bytes:
-    """Key of a record's saved version for local snapshots; `of_version` decodes it."""
+    """Key of an old record version kept for site-local snapshots; `of_version` decodes it."""
     return b"v" + key + until.to_bytes(4, "big")
 
 
 def local_version_index(until: int, key: bytes) -> bytes:
-    """Key that indexes a saved version by local snapshot number."""
+    """Key that indexes an old record version by the number of a site-local snapshot."""
     return b"j" + until.to_bytes(4, "big") + key
 
 
 def kept_page_ranges(ino: int, start: int, stop: int) -> list[tuple[bytes, bytes]]:
-    """Ranges of the pages that only snapshots show and that start in `[start, stop)` of a file."""
+    """Key ranges of a file's snapshot-only extent map pages that start in `[start, stop)`."""
     return [(kind + u64(ino) + u64(start), kind + u64(ino) + u64(stop)) for kind in KEPT_PAGES]
 
 
@@ -290,10 +293,10 @@ def kept_inline(inline_id: int, ino: int) -> bytes:
 
 
 def trim(epoch: int) -> bytes:
-    """Key of a deleted snapshot that is still to be trimmed."""
+    """Key of a deleted snapshot whose old record versions are still to be removed."""
     return b"g" + epoch.to_bytes(4, "big")
 
 
 def epoch_at(key: bytes, at: int) -> int:
-    """Decode the epoch at byte `at`."""
+    """Decode the snapshot epoch at byte offset `at` of a key."""
     return int.from_bytes(key[at : at + 4], "big")

@@ -70,5 +70,5 @@ def revoke(draft: Draft, session: int, ino: int) -> None:
 
 
 def held_by(kv: Reader, session: int) -> list[int]:
-    """List the inodes a session holds WRITE on."""
+    """List the inodes on which a client session holds a WRITE lease."""
     return [keys.number_at(key, 9) for key, _ in kv.scan(*keys.leases_range(session))]

@@ -39,7 +39,7 @@ class Ledger:
         return uses
 
     def take(self, uses: quota.Sums) -> None:
-        """Record a successful operation's usage and reservations, and begin the next one."""
+        """Record a successful operation's quota usage and reservations, and start the next."""
         sums = self._uses
         for owners, delta in uses.items():
             total = sums.get(owners)
@@ -62,7 +62,7 @@ class Ledger:
         self.enforced = False
 
     def usage(self, domain: Domain) -> Usage:
-        """Return a quota domain's usage before the current operation."""
+        """Return the quota usage of a tree, user or group before the current operation."""
         self._spread()
         usage = self._usages.get(domain)
         if usage is None:
@@ -70,7 +70,10 @@ class Ledger:
         return usage
 
     def set_usage(self, domain: Domain, usage: Usage) -> None:
-        """Set a domain's usage or caps immediately; the command must not fail afterwards."""
+        """Set the quota usage or limits of a tree, user or group immediately.
+
+        The command must not fail afterwards.
+        """
         self._spread()
         self._usages[domain] = usage
 

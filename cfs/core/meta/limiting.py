@@ -1,4 +1,6 @@
-"""Applies the quota commands and `Charge`; `quota` does the accounting.
+"""Applies the shard commands that set quota limits and reserve quota for file growth.
+
+`quota` does the accounting.
 
 A directory is marked with its quota tree before its contents. From then on, new inodes in it
 inherit the mark, and unmarked ones cannot be moved out. A paged top-down walk therefore reaches
@@ -22,7 +24,7 @@ from cfs.core.meta.records import ENTRIES, Inode, Slot, Usage
 from cfs.core.meta.results import Capped, CappedRow, Marked, Reclaimed
 
 AMPLE = 8
-"""A file's reservation exceeds its need by at most 1/AMPLE of the remaining quota."""
+"""Limits extra quota reserved for a growing file to 1/N of the remaining quota."""
 
 
 def charge(draft: Draft, session: int, op: Charge) -> tuple[Attr, ...]:
@@ -87,7 +89,10 @@ def _capped(usage: Usage, cap: Cap) -> Usage:
 
 
 def _cap(before: int, wanted: int, taken: int) -> tuple[int, int]:
-    """Return the new quota cap and the target it shrinks to as usage falls (-1 if reached)."""
+    """Return a shard's new quota limit and, if usage is too high for it, the eventual target.
+
+    The limit shrinks to the target as usage falls; the target is -1 if already reached.
+    """
     rises = before != UNLIMITED and wanted >= before
     if wanted == UNLIMITED or rises or wanted >= taken:
         return wanted, -1

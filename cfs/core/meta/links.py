@@ -82,7 +82,10 @@ def change_links(
 
 
 def adopt(draft: Draft, parent: Inode, ino: int) -> None:
-    """Pass the flag `IN_ANNEX` on to a directory that is created in or moved into `parent`."""
+    """Flag a directory as gateway state (`IN_ANNEX`) if its new parent has that flag.
+
+    This applies to a directory that is created in or moved into `parent`.
+    """
     if parent.flags & IN_ANNEX:
         inode = draft.inode(ino)
         draft.set_inode(ino, replace(inode, flags=inode.flags | IN_ANNEX))

@@ -21,13 +21,19 @@ from cfs.core.meta.records import COUNT, PAGE, SegmentRef, State, Tile, since_of
 from cfs.core.segment.container import ROW_BYTES
 
 WORK_MAX = 4096
-"""The work limit per reply: a reference costs 1 and an extent page `PAGE_WORK`."""
+"""The work limit for one reply to a live-chunk query.
+
+A reference costs 1 and an extent page `PAGE_WORK`.
+"""
 PAGE_WORK = 8
 KEPT_REACH = 16 << 20
-"""The most file data that one page can map: 64 extents of 256 KiB."""
+"""The most file data that one extent page can map: 64 extents of 256 KiB."""
 SEGMENTS_MAX = 512
 SMALL_BYTES_MAX = 64 << 10
-"""Segments up to this size are always reported: they are replicated and worth merging."""
+"""Segments up to this size are always reported to compaction.
+
+They are replicated and worth merging.
+"""
 _CHUNK = 1
 
 
@@ -66,7 +72,10 @@ class LiveReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     parts: tuple[Part, ...] = ()
     full: bytes = b""
-    """The sorted, concatenated ids of segments that this shard alone keeps mostly live."""
+    """The ids of segments that need no compaction because this shard uses most of their data.
+
+    The ids are sorted and concatenated.
+    """
     thin: tuple[Thin, ...] = ()
     after: bytes = b""
     changes: int = 0
@@ -82,7 +91,7 @@ def is_sparse(needed: int, segment_length: int) -> bool:
 
 
 def is_thin(shown: int, raw: int) -> bool:
-    """Return whether so little of a chunk is used that rewriting it is worthwhile."""
+    """Return whether at most three quarters of a chunk is used, so that rewriting it pays off."""
     return 4 * shown <= 3 * raw
 
 
@@ -125,7 +134,7 @@ _UsedExtent = tuple[SegmentRef, Tile, bool]
 
 
 class _Scan:
-    """The state of the scan that builds one reply."""
+    """The state of one scan for the chunks that a shard still references."""
 
     def __init__(self, kv: Reader, state: State) -> None:
         self._kv = kv
@@ -136,7 +145,7 @@ class _Scan:
         self._buckets: dict[tuple[int, int], dict[bytes, list[_UsedExtent]]] = {}
 
     def take(self, key: bytes, count: int, *, first: bool) -> None:
-        """Record the extents behind one reverse reference."""
+        """Record the file extents that one back reference from a segment points to."""
         self.work += 1
         segment, ino = key[1:17], keys.number_at(key, 17)
         bucket = int.from_bytes(key[25:], "big")
@@ -153,7 +162,10 @@ class _Scan:
             chunk.kept |= kept
 
     def _tiles(self, segment: bytes, ino: int, bucket: int, count: int) -> list[_UsedExtent]:
-        """Return the extents in a bucket that refer to a segment; `count` is their number."""
+        """Return the extents in one 64 MiB file range that refer to a segment.
+
+        `count` is their number.
+        """
         cached = self._buckets.get((ino, bucket))
         if cached is None:
             if not bucket & keys.KEPT:  # most files have one page
@@ -189,7 +201,7 @@ class _Scan:
     def _page(
         self, value: bytes, ino: int, offset: int, bucket: int
     ) -> dict[bytes, list[_UsedExtent]]:
-        """Group a page's extents within one bucket by segment."""
+        """Group by segment the extents of one extent map page that lie in one 64 MiB file range."""
         self.work += PAGE_WORK
         page, plain = PAGE.decode(value), bucket & ~keys.KEPT
         kept = bucket != plain or versions.needed(

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from cfs.core.meta.draft import Draft
 
 STEP_RECORDS = 512
-"""The number of saved versions that one log entry scans."""
+"""The number of old record versions that one Raft log entry scans during snapshot cleanup."""
 _ABSENT = b""
 _END = versions.EPOCH_MAX + 1
 _SAVED = frozenset(b"idexb")
@@ -97,7 +97,7 @@ def take(draft: Draft, command: TakeLocalSnapshot) -> Done:
 
 
 def drop(draft: Draft, command: DropLocalSnapshot) -> Scanned:
-    """Delete a local snapshot and the next batch of versions that only it needed."""
+    """Delete a site-local snapshot, and a batch of old record versions that only it needed."""
     number, kv = command.epoch - LOCAL, draft.kv
     if not 0 < number < _END:
         raise Refused(f"{command.epoch} is not the epoch of a local snapshot")
@@ -118,7 +118,7 @@ def drop(draft: Draft, command: DropLocalSnapshot) -> Scanned:
 
 
 def purge_retired(draft: Draft, command: PurgeRetired) -> Scanned:
-    """Erase the next batch of saved inline data that uses retired keys."""
+    """Erase a batch of site-local snapshots' inline data that uses retired volume keys."""
     start = command.after + b"\0" if command.after else b"vb"
     batch = list(itertools.islice(draft.kv.scan(start, prefix_end(b"vb")), STEP_RECORDS))
     floor = draft.state.key_floor
@@ -129,7 +129,10 @@ def purge_retired(draft: Draft, command: PurgeRetired) -> Scanned:
 
 
 class View:
-    """The records of one local snapshot, as a `Reader`. Raises ESTALE if there is no such one."""
+    """A read-only key-value view of one site-local snapshot.
+
+    Raises ESTALE if the snapshot does not exist.
+    """
 
     def __init__(self, kv: Reader, epoch: int) -> None:
         self._kv = kv
@@ -138,7 +141,7 @@ class View:
             raise FsError(errno.ESTALE, f"local snapshot {self._number} is gone")
 
     def get(self, key: bytes) -> bytes | None:
-        """See `Reader.get`."""
+        """Return the value that `key` has in the snapshot, or None."""
         if key[0] in _SAVED:
             for _, value in _versions(self._kv, key, self._number):
                 return value or None
@@ -147,7 +150,7 @@ class View:
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See `Reader.scan`; all keys of the range are of one kind."""
+        """Yield the snapshot's key-value pairs in a key range, which must span one record type."""
         live = self._kv.scan(start, end, reverse=reverse)
         both = heapq.merge(
             self._saved(start, end, reverse=reverse), live, key=_key, reverse=reverse
@@ -173,7 +176,10 @@ def _key(pair: tuple[bytes, bytes]) -> bytes:
 def _versions(
     kv: Reader, key: bytes, first: int = 0, stop: int = _END, *, reverse: bool = False
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the versions of one key whose `until` lies in `[first, stop)`."""
+    """Yield a key's old versions for a range of site-local snapshot numbers.
+
+    Their `until` lies in `[first, stop)`.
+    """
     start, end = keys.local_version(key, first), keys.local_version(key, stop)
     return (pair for pair in kv.scan(start, end, reverse=reverse) if len(pair[0]) == len(start))
 

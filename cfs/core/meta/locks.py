@@ -20,13 +20,13 @@ from cfs.core.meta.records import LOCK, PINS, Lock, Pin, Pins
 
 
 def held(kv: Reader, key: bytes) -> Lock | None:
-    """Return the transaction lock on an entry or inode, or None."""
+    """Return the transaction lock on a directory entry or inode, or None."""
     value = kv.get(key)
     return None if value is None else LOCK.decode(value)
 
 
 def pins_of(kv: Reader, ino: int) -> tuple[Pin, ...]:
-    """Return the transaction pins on a directory."""
+    """Return the transaction holds (pins) that keep a directory from being removed or moved."""
     value = kv.get(keys.pins(ino))
     return () if value is None else PINS.decode(value).pins
 
@@ -38,7 +38,7 @@ def check_name_free(draft: Draft, parent: int, name: bytes) -> None:
 
 
 def check_ino_free(draft: Draft, ino: int) -> None:
-    """Raise `Locked` when a transaction holds the inode."""
+    """Raise `Locked` when a cross-shard transaction holds the inode."""
     if draft.state.locks and (lock := held(draft, keys.ino_lock(ino))):
         raise _locked(lock, f"inode {ino}")
 
@@ -58,7 +58,7 @@ def check_removable(draft: Draft, ino: int) -> None:
 
 
 def check_movable(draft: Draft, ino: int) -> None:
-    """Raise `Locked` when a transaction holds the inode or needs the directory to stay."""
+    """Raise `Locked` if a transaction has locked the inode or forbids moving the directory."""
     check_ino_free(draft, ino)
     if draft.state.locks:
         for pin in pins_of(draft, ino):
@@ -73,7 +73,10 @@ def check_rename_lock_free(draft: Draft) -> None:
 
 
 def take(draft: Draft, key: bytes, lock: Lock) -> None:
-    """Take a lock that is free or held by the same transaction; retaking can add `shut`."""
+    """Take a transaction lock that is free or already held by the same transaction.
+
+    Retaking it can add `shut`, which blocks new entries in a directory.
+    """
     before = held(draft, key)
     if before is None:
         draft.state.locks += 1
@@ -92,7 +95,7 @@ def drop(draft: Draft, key: bytes, txid: bytes) -> None:
 
 
 def pin(draft: Draft, ino: int, new: Pin) -> None:
-    """Pin a directory for a transaction, unless an identical pin exists."""
+    """Keep a directory from being removed during a transaction, unless an identical pin exists."""
     pins = pins_of(draft, ino)
     if new in pins:
         return
@@ -101,7 +104,7 @@ def pin(draft: Draft, ino: int, new: Pin) -> None:
 
 
 def unpin(draft: Draft, ino: int, txid: bytes) -> None:
-    """Drop every pin of a transaction on a directory."""
+    """Release all holds (pins) that a transaction has on a directory."""
     pins = pins_of(draft, ino)
     rest = tuple(p for p in pins if p.txid != txid)
     draft.state.locks -= len(pins) - len(rest)

@@ -31,9 +31,12 @@ SHARED = frozenset(b"idebnxouhHNygqm")
 SERIAL_LEAP = 1 << 24
 """Inode numbers skipped at failover, since the old primary may already have used them."""
 EVICT_PAGES = 512
-"""The number of extent pages that one `Evict` scans."""
+"""The number of extent map pages that one command scans to free space at a full secondary."""
 _EVICTED = b"\xff" * 8
-"""The id prefix of the nonexistent segment to which evicted extents refer."""
+"""The id prefix of the placeholder segment for extents whose data a full secondary freed.
+
+No such segment exists.
+"""
 _PAGE, _STATE = ord("e"), ord("m")
 _PAGES = (b"e", b"he")
 _OWN = ("hlc", "locks", "file_locks", "condemned", "deleted", "round_closed", "changes")
@@ -46,17 +49,17 @@ def is_secondary(kv: Reader) -> bool:
 
 
 def showing(kv: Reader) -> bool:
-    """Return whether the shard is partway through applying its staged records."""
+    """Return whether the shard is partway through applying updates from the primary site."""
     return kv.get(keys.SHOWING) is not None
 
 
 def replaces_all(kv: Reader) -> bool:
-    """Return whether the staged records are a full copy that replaces all existing ones."""
+    """Return whether the pending updates from the primary site replace all existing metadata."""
     return kv.get(keys.STAGED) is not None
 
 
 def staged_inos(kv: Reader, most: int) -> set[int] | None:
-    """Return the inodes whose client-visible records have staged changes.
+    """Return the inodes that pending updates from the primary site change visibly for clients.
 
     None: there are more records than `most`.
     """
@@ -68,7 +71,10 @@ def staged_inos(kv: Reader, most: int) -> set[int] | None:
 
 
 def stage(draft: Draft, command: Stage) -> Done:
-    """Stage records from the primary. Raises Condemned if their chunks must be stored again."""
+    """Store metadata updates from the primary site without making them visible yet.
+
+    Raises Condemned if their chunks must be stored again.
+    """
     _check_pass(draft, command.number)
     kv = draft.kv
     segments: dict[bytes, None] = {}
@@ -88,7 +94,7 @@ def stage(draft: Draft, command: Stage) -> Done:
 
 
 def show(draft: Draft, command: Show) -> Shown:
-    """Make the next batch of staged records visible (`Show`)."""
+    """Make the next batch of pending updates from the primary site visible (`Show`)."""
     _check_pass(draft, command.number)
     kv, count = draft.kv, max(1, command.count)
     cursor = kv.get(keys.SHOWING) or b"\0"
@@ -107,7 +113,7 @@ def show(draft: Draft, command: Show) -> Shown:
 
 
 def unstage(draft: Draft, command: Unstage) -> Shown:
-    """Discard the next batch of staged records (`Unstage`)."""
+    """Discard the next batch of pending updates from the primary site (`Unstage`)."""
     _check_pass(draft, command.number)
     staged = draft.kv.scan(keys.STAGED, prefix_end(keys.STAGED))
     batch = [key for key, _ in itertools.islice(staged, max(1, command.count))]
@@ -117,7 +123,7 @@ def unstage(draft: Draft, command: Unstage) -> Shown:
 
 
 def evict(draft: Draft, command: Evict) -> Scanned:
-    """Release the data of a batch of pages that the staged records delete (`Evict`)."""
+    """Free a batch of file data that pending updates from the primary site delete (`Evict`)."""
     _check_pass(draft, command.number)
     kv, after = draft.kv, command.after + b"\0"
     scans = (kv.scan(max(p, after), prefix_end(p)) for p in _PAGES if after < prefix_end(p))
@@ -141,7 +147,7 @@ def follow(draft: Draft, _command: Follow) -> Done:
 
 
 def lead(draft: Draft, _command: Lead) -> Done:
-    """Make a secondary shard writable, discarding staged records (`Lead`)."""
+    """Make a secondary site's shard writable, discarding unapplied updates from the primary."""
     if is_secondary(draft.kv):
         assert not showing(draft.kv)
         _discard_staged(draft)
@@ -201,7 +207,10 @@ def _replace(draft: Draft, key: bytes, value: bytes | None) -> None:
 
 
 def _is_deleted(kv: Reader, key: bytes) -> bool:
-    """Return whether the staged records delete a page, rather than rewrite or move it."""
+    """Return whether the primary site's pending updates delete a page of an extent map.
+
+    Rewriting or moving the page does not count.
+    """
     if not _is_gone(kv, key):
         return False
     if key[0] != _PAGE:

@@ -16,7 +16,9 @@ STEP_RECORDS = 2000
 
 
 class Stage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="stage"):
-    """Stage records from the primary without making them visible; empty values delete.
+    """Store metadata updates from the primary site without making them visible yet.
+
+    An empty value deletes its record.
 
     `reset` first discards earlier staged records. `whole` marks a full copy: all other replicated
     records will be deleted. The shard becomes a secondary.
@@ -31,7 +33,7 @@ class Stage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="sta
 
 
 class Show(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="show"):
-    """Replace visible records with up to `count` staged ones."""
+    """Make up to `count` pending metadata updates from the primary site visible."""
 
     LEVEL: ClassVar[int] = 2
 
@@ -40,7 +42,10 @@ class Show(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="show
 
 
 class Unstage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="unstage"):
-    """Discard up to `count` staged records, before staging restarts or ends."""
+    """Discard up to `count` pending metadata updates from the primary site.
+
+    This happens before staging restarts or ends.
+    """
 
     LEVEL: ClassVar[int] = 2
 
@@ -49,7 +54,9 @@ class Unstage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="u
 
 
 class Evict(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="evict"):
-    """Release the data of files that the staged records delete or truncate, one batch of pages.
+    """Free the data of files that pending updates from the primary site delete or truncate.
+
+    One command handles one batch of extent pages.
 
     The files stay visible until the next recovery point is shown, but reading them fails.
     """
@@ -61,7 +68,7 @@ class Evict(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="evi
 
 
 class Lead(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="lead"):
-    """Make a secondary shard writable, discarding its staged records."""
+    """Make a secondary site's shard writable, discarding unapplied updates from the primary."""
 
     LEVEL: ClassVar[int] = 2
 

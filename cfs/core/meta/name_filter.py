@@ -25,7 +25,7 @@ class NameFilter:
         self._remaining = 0
 
     def add(self, name: bytes) -> None:
-        """Add a name to the filter."""
+        """Add a file name to the Bloom filter."""
         if not self._remaining:
             bits = FIRST_BITS + len(self._layers)
             self._layers.append(bytearray(1 << (bits - 3)))
@@ -38,7 +38,7 @@ class NameFilter:
             at = (at + step) & mask
 
     def __contains__(self, name: bytes) -> bool:
-        """Return whether the filter may contain a name; False is definite."""
+        """Return whether the Bloom filter may contain a name; False is definite."""
         return any(_has(layer, name) for layer in self._layers)
 
 
@@ -52,7 +52,7 @@ def _has(layer: bytearray, name: bytes) -> bool:
 
 
 def _probes(name: bytes, layer: bytearray) -> tuple[int, int, int]:
-    """Return a name's first bit position, its probe step, and the layer's bit mask."""
+    """Return a name's Bloom filter probes: first bit position, step, and the layer's bit mask."""
     mask = (len(layer) << 3) - 1
     hashed = name_hash(name)
     return hashed & mask, (hashed >> _STEP_SHIFT) | 1, mask

@@ -37,7 +37,10 @@ _KINDS = frozenset(
 
 
 def create(draft: Draft, session: int, op: Create) -> tuple[Attr, ...]:
-    """Create an inode and its entry; return the inode's and the directory's attributes."""
+    """Create an inode and its directory entry.
+
+    Returns the inode's and the directory's attributes.
+    """
     now = draft.stamp(op.time_ns)
     parent = links.open_directory(draft, op.parent)
     check_name(op.name)
@@ -176,7 +179,7 @@ def new_inode(
 
 
 def check_same(ino: int, expected: int, name: bytes) -> None:
-    """Raise ESTALE if an entry does not refer to the expected inode; 0 accepts any."""
+    """Raise ESTALE if a directory entry does not refer to the expected inode; 0 accepts any."""
     if expected not in {0, ino}:
         raise FsError(errno.ESTALE, f"{name!r} is inode {ino} now, not {expected}")
 

@@ -17,7 +17,7 @@ from cfs.core.meta.operations import OPERATIONS
 def lacking(
     kv: Reader, ops: Iterable[ClientOp], steps: Iterable[Step] = ()
 ) -> tuple[QuotaNeed, ...]:
-    """Return the needs of the quota domains whose remaining share is too small."""
+    """Return the operations' quota needs that exceed this shard's remaining share of a quota."""
     sums: estimates.Sums = {}
     for op in ops:
         OPERATIONS[type(op)].estimate_quota(kv, op, sums)

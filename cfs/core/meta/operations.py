@@ -86,15 +86,18 @@ class Operation(NamedTuple):
     """The properties of one type of client operation; omitted ones default to empty."""
 
     apply: Callable[[Draft, int, Any], tuple[Attr, ...] | int]
-    """Applies the operation; returns the changed inodes or the first reserved number."""
+    """The function that applies the operation to a shard.
+
+    It returns the changed inodes, or the first reserved inode number.
+    """
     about: Callable[[Any], tuple[int, ...]]
     """The inodes that the operation names."""
     names: Callable[[Any], tuple[Name, ...]] = _nothing
     """The directory entries that the operation changes, along with their directories."""
     leads: Callable[[Any], tuple[Name, ...]] = _nothing
-    """The changed entries whose inodes also change."""
+    """The changed directory entries whose inodes also change."""
     ends: Callable[[Any], tuple[Name, ...]] = _nothing
-    """The changed entries whose inodes may lose their last link."""
+    """The changed directory entries whose inodes may lose their last link."""
     changes: Callable[[Any], tuple[int, ...]] = _nothing
     """Other inodes whose data or attributes the operation changes."""
     claims: Callable[[Any], tuple[int, ...]] = _nothing
@@ -106,7 +109,10 @@ class Operation(NamedTuple):
     is_reading: Callable[[Any], bool] = lambda _op: False
     """Whether a read-only client may send the operation."""
     is_answer: Callable[[Any, OpResult, int], bool] = lambda _op, _result, _shard: True
-    """Whether a successful reply from the shard has the contents that `OpResult` specifies."""
+    """Checks that a successful reply has the contents expected for this type of operation.
+
+    `OpResult` specifies them.
+    """
 
 
 def _name(op: Any) -> tuple[Name, ...]:
@@ -151,7 +157,10 @@ def _has_both_files(op: CopyRange, result: OpResult, shard: int) -> bool:
 
 
 def _has_entry(_op: Create, result: OpResult, _shard: int) -> bool:
-    """Return whether a create's reply has both inode and directory, or (cross-shard) neither."""
+    """Return whether the reply to a create has a valid number of attribute sets.
+
+    It has those of both inode and directory, or (cross-shard) neither.
+    """
     return len(result.attrs) != 1
 
 
@@ -168,7 +177,7 @@ def _has_number(_op: ReserveInos, result: OpResult, shard: int) -> bool:
 
 
 def _on_inode(apply: Callable[[Draft, int, Any], tuple[Attr, ...]], **columns: Any) -> Operation:
-    """Build the table row of an operation that names one inode and returns its attributes."""
+    """Build the dispatch table row of an operation on one inode that returns its attributes."""
     return Operation(apply, _ino, is_answer=_has_inode, **columns)
 
 

@@ -1,4 +1,4 @@
-"""Incremental deletion of orphans: inodes that have no links and are no longer pinned.
+"""Incremental deletion of orphans: inodes that have no links and that no client holds open.
 
 Pins are volatile and the leader's: it proposes `Reclaim` only when it knows of none. The file
 shrinks from its end, so at every step what is left is a well-formed file.
@@ -19,7 +19,10 @@ from cfs.core.meta.results import Reclaimed
 
 
 def reclaim(draft: Draft, command: Reclaim) -> Reclaimed:
-    """Delete the next part of an orphan. Raises EBUSY if the inode has links, or `Locked`."""
+    """Delete the next part of an unlinked inode.
+
+    Raises EBUSY if the inode has links, or `Locked`.
+    """
     ino, budget = command.ino, max(1, command.budget)
     inode = draft.find(ino)
     if inode is None or inode.trashed:

@@ -22,7 +22,7 @@ from cfs.core.meta.results import Packed
 
 
 def pack(draft: Draft, command: Pack) -> Packed:
-    """Point inline extents at their packed copies.
+    """Point a file's inline extents at the copies of their chunks in a segment.
 
     Raises Condemned, ENOENT, or EINVAL for a mismatched chunk.
     """

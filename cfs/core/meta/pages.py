@@ -1,4 +1,4 @@
-"""Storage of a file's extents ("tiles") in pages.
+"""Storage of a file's extent map as pages: records of consecutive extents ("tiles").
 
 A page holds up to 64 consecutive tiles under the offset of its first; the pages of a file tile
 `[0, size)`, an empty file has none. A *window* is the run of whole pages a change touches. Storing
@@ -32,7 +32,10 @@ class Window:
 
 
 def load(kv: Reader, ino: int, start: int, stop: int) -> Window:
-    """Load the pages that overlap `[start, stop)`; beyond the end of the file, the last page."""
+    """Load the pages of a file's extent map that overlap `[start, stop)`.
+
+    Beyond the end of the file, this loads the last page.
+    """
     starts: list[int] = []
     tiles: list[Extent] = []
     first = next(kv.scan(keys.page(ino, 0), keys.page(ino, start + 1), reverse=True), None)
@@ -46,7 +49,7 @@ def load(kv: Reader, ino: int, start: int, stop: int) -> Window:
 
 
 def store(draft: Draft, ino: int, window: Window, tiles: Sequence[Extent]) -> int:
-    """Replace the extents of a page window and return the change in allocated bytes."""
+    """Replace a loaded range of a file's extent map; return the change in allocated bytes."""
     before = window.tiles
     difference = account(draft, ino, before, -1) + account(draft, ino, tiles, 1)
     appended = not before or not tiles or _end(tiles) > _end(before)
@@ -63,7 +66,7 @@ def store(draft: Draft, ino: int, window: Window, tiles: Sequence[Extent]) -> in
 
 
 def repack(draft: Draft, ino: int, start: int, change: Callable[[Extent], Extent]) -> int:
-    """Replace a page's extents with equivalent ones and return how many changed.
+    """Replace the extents in one extent map page with equivalent ones; return how many changed.
 
     The page keeps its epoch, so snapshots that share it see the change too.
     """
@@ -98,7 +101,7 @@ def read(kv: Reader, ino: int, start: int, stop: int) -> Iterable[Extent]:
 def kept(
     kv: Reader, ino: int, start: int = 0, stop: int = _RANGE_MAX
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the records of pages that only snapshots show and that start in `[start, stop)`."""
+    """Yield a file's snapshot-only extent map pages that start in `[start, stop)`."""
     for first, end in keys.kept_page_ranges(ino, start, stop):
         yield from ((key, value) for key, value in kv.scan(first, end) if value)
 
@@ -120,7 +123,7 @@ def backwards(kv: Reader, ino: int, inode: Inode) -> Iterator[tuple[bytes, bytes
 
 
 def encode(tiles: Sequence[Extent], since: int) -> bytes:
-    """Encode one page."""
+    """Encode one page of a file's extent map."""
     indexes: dict[tuple[bytes, int, int, int], int] = {}
     stored: list[Tile] = []
     for t in tiles:
@@ -142,7 +145,7 @@ def encode(tiles: Sequence[Extent], since: int) -> bytes:
 
 
 def decode_into(tiles: list[Extent], offset: int, value: bytes) -> None:
-    """Decode the page that starts at file offset `offset` and append its extents."""
+    """Decode the extent page that starts at file offset `offset` and append its extents."""
     page = PAGE.decode(value)
     segments = page.segments
     for t in page.tiles:
@@ -169,7 +172,10 @@ def decode_into(tiles: list[Extent], offset: int, value: bytes) -> None:
 
 
 def account(draft: Draft, ino: int, tiles: Sequence[Extent], sign: int) -> int:
-    """Add or subtract the references of extents; return their signed allocated bytes."""
+    """Adjust the reference counts of the data behind some extents, upwards or downwards.
+
+    Returns their signed allocated bytes.
+    """
     allocated = 0
     for tile in tiles:
         kind = tile.kind
@@ -184,7 +190,7 @@ def account(draft: Draft, ino: int, tiles: Sequence[Extent], sign: int) -> int:
 
 
 def _split(tiles: Sequence[Extent], *, appended: bool) -> Iterable[Sequence[Extent]]:
-    """Split extents into pages: full pages for an append, even ones for an overwrite."""
+    """Split extents into extent map pages: full ones for an append, equal ones for an overwrite."""
     count = len(tiles)
     if count <= TILES_MAX:
         if count:

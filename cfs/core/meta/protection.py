@@ -102,7 +102,7 @@ def permits_write(protection: Protection | None, *, appends: bool) -> bool:
 
 
 def check_write(ino: int, protection: Protection | None, *, appends: bool) -> None:
-    """Raise EPERM unless `permits_write`."""
+    """Raise EPERM if a file's chattr flags, retention or legal hold forbid the write."""
     if protection is not None and not permits_write(protection, appends=appends):
         raise _refusal(ino, protection)
 

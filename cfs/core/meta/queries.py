@@ -21,14 +21,20 @@ from cfs.core.meta.records import ENTRIES
 
 SEGMENTS_MAX = 4096
 REFERENCES_MAX = 64
-"""The most segments per reply; each of their pages costs the leader about 50 us."""
+"""The maximum number of segments in one reply to a query for referenced segments.
+
+Each of their extent pages costs the leader about 50 us.
+"""
 SEARCHED_MAX = 4096
 LISTED_MAX = 100_000
 """The most entries of one directory that are searched for an inode."""
 
 
 class Candidates(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="candidates"):
-    """Ask for up to `limit` segments after `after` that lost their last reference here."""
+    """Ask a shard for garbage collection candidates: segments that lost their last reference.
+
+    Returns up to `limit` segments after `after`.
+    """
 
     limit: int
     after: bytes = b""
@@ -41,7 +47,10 @@ class Unreferred(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag
 
 
 class Referred(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="referred"):
-    """Ask for the referenced segments after `after`, with their referenced chunks."""
+    """Ask a shard for the next batch of segments that it references, with the chunks in use.
+
+    The batch follows the segment `after`.
+    """
 
     limit: int
     after: bytes = b""
@@ -55,14 +64,16 @@ class Referrers(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
 
 
 class Name(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="name"):
-    """Ask for the name of an inode in a directory of this shard, and for that one's parent."""
+    """Ask for an inode's name in a directory of this shard, and for that directory's parent."""
 
     parent: int
     ino: int
 
 
 class Names(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="names"):
-    """Ask for a name of each of these inodes, among the next `SEARCHED_MAX` entries of the shard.
+    """Search the shard's next batch of directory entries for a name of each given inode.
+
+    A batch has `SEARCHED_MAX` entries.
 
     Only directories remember where they are; a file is searched for.
     """
@@ -72,7 +83,7 @@ class Names(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="nam
 
 
 class Reference(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A segment as the extents of a shard see it."""
+    """A segment's geometry and referenced chunks, according to one shard's file extents."""
 
     segment: bytes
     data: int
@@ -80,7 +91,7 @@ class Reference(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     segment_length: int
     chunks: tuple[Chunk, ...]
     counted: int
-    """The number of extents in the segment according to the reverse references."""
+    """The number of extents that refer to the segment, according to stored reference counts."""
     found: int
     """The number of extents that actually refer to the segment."""
 
@@ -114,7 +125,10 @@ class Named(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Found(msgspec.Struct, frozen=True, array_like=True):
-    """Matching entries as (inode, directory, name), and the next cursor (empty at the end)."""
+    """The directory entries found for some inodes, as (inode, directory, name).
+
+    The cursor for the next batch is empty at the end.
+    """
 
     names: tuple[tuple[int, int, bytes], ...]
     after: bytes
@@ -169,7 +183,7 @@ def decode_live(answer: bytes) -> live.LiveReply:
 
 
 def decode_old(answer: bytes) -> reencryption.OldReply:
-    """Decode the reply to a query for pages that use old volume keys."""
+    """Decode the reply to a query for extent pages that use old volume keys."""
     return msgspec.msgpack.decode(answer, type=reencryption.OldReply)
 
 

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from cfs.core.meta.draft import Draft
 
 ALL = (1 << 64) - 1
-"""`State.counted` of a shard that counts every inode."""
+"""The quota recount position (`State.counted`) which means that every inode is counted."""
 STEP_INODES = 256
 """The number of inodes that each log entry counts during an incremental recount."""
 _KIND, _DIRECTORY = 0o170000, stat.S_IFDIR
@@ -57,20 +57,23 @@ def domains(inode: Inode | Attr) -> tuple[Domain, ...]:
 
 
 def usage(kv: Reader, domain: Domain) -> Usage:
-    """Return a quota domain's usage and caps in this shard."""
+    """Return the quota usage and limits of a tree, user or group in this shard."""
     value = kv.get(keys.usage(domain.kind, domain.id))
     return Usage() if value is None else USAGE.decode(value)
 
 
 def usages(kv: Reader, after: Domain | None = None) -> Iterator[tuple[Domain, Usage]]:
-    """Yield the quota domains with usage or caps in this shard, in order after `after`."""
+    """Yield the trees, users and groups that have quota usage or limits in this shard.
+
+    They come in order after `after`.
+    """
     start = b"q" if after is None else keys.usage(after.kind, after.id) + b"\0"
     for key, value in kv.scan(start, prefix_end(b"q")):
         yield Domain(key[1], keys.number_at(key, 2)), USAGE.decode(value)
 
 
 def is_limited(current: Usage) -> bool:
-    """Return whether a quota domain has a cap."""
+    """Return whether a tree, user or group has a quota limit in this shard."""
     return current.cap_bytes != UNLIMITED or current.cap_inodes != UNLIMITED
 
 
@@ -109,7 +112,7 @@ def count(draft: Draft, changed: Mapping[int, Inode | None]) -> Sums:
 
 
 def spread(sums: Sums) -> dict[Domain, list[int]]:
-    """Convert usage by (tree, user, group) into usage by individual quota domain."""
+    """Split usage keyed by (tree, user, group) into separate totals per tree, user and group."""
     by_domain: dict[Domain, list[int]] = {}
     for (project, uid, gid), delta in sums.items():
         for domain in _owned(project, uid, gid):
@@ -121,7 +124,7 @@ def spread(sums: Sums) -> dict[Domain, list[int]]:
 
 
 def added(current: Usage, delta: list[int]) -> Usage:
-    """Return a domain's usage after applying a change."""
+    """Return the quota usage of a tree, user or group after applying a change."""
     updated = replace(
         current,
         bytes=current.bytes + delta[0],
@@ -133,7 +136,7 @@ def added(current: Usage, delta: list[int]) -> Usage:
 
 
 def shrink_caps(current: Usage) -> Usage:
-    """Lower quota caps towards their target shares as far as current usage allows."""
+    """Lower a shard's quota limits towards their targets, as far as current usage allows."""
     if current.share_bytes >= 0:
         taken = current.bytes + current.held
         cap, share = _lowered(current.cap_bytes, current.share_bytes, taken)
@@ -167,7 +170,7 @@ def check(usage_of: Callable[[Domain], Usage], sums: Sums, promised: Mapping[Dom
 
 
 def exceeded(domain: Domain, what: str) -> FsError:
-    """Return the EDQUOT error for a quota domain."""
+    """Return the EDQUOT error for a tree, user or group that is over its quota."""
     subject = f"{NAMES[domain.kind]} {domain.id}"
     return FsError(errno.EDQUOT, f"the quota of {subject} has no room for more {what}")
 
@@ -207,7 +210,7 @@ def _owned(project: int, uid: int, gid: int) -> tuple[Domain, ...]:
 
 
 def count_all(inodes: Iterable[Inode]) -> dict[Domain, tuple[int, int]]:
-    """Compute the bytes and inodes per quota domain from scratch, for verification."""
+    """Recount the bytes and inodes of each tree, user and group from scratch, for verification."""
     sums: Sums = {}
     for inode in inodes:
         _add_usage(sums, inode, 1)

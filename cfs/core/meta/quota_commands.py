@@ -11,7 +11,7 @@ KEEP = -2
 
 
 class Cap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A shard's share of a domain's quota; -1 means unlimited and -2 unchanged."""
+    """A shard's share of a tree, user or group quota; -1 means unlimited and -2 unchanged."""
 
     domain: Domain
     bytes: int = KEEP

@@ -52,7 +52,10 @@ locks_of_others = file_locks.of_others
 
 
 class InlineCandidate(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """An inline chunk ready for packing; `inline_id` is its commit time in nanoseconds."""
+    """An inline chunk that is ready to be moved into a segment.
+
+    `inline_id` is its commit time in nanoseconds.
+    """
 
     ino: int
     inline_id: int
@@ -76,7 +79,10 @@ class OpenTransaction(msgspec.Struct, frozen=True, array_like=True, kw_only=True
     inos: tuple[int, ...] = ()
     """The inodes of this shard that the in-doubt transaction will change."""
     token: int = 0
-    """The token that `TxnFinish` must carry for an in-doubt transaction."""
+    """The token that must be presented to commit or abort this in-doubt transaction.
+
+    `TxnFinish` carries it.
+    """
 
 
 def inode(kv: Reader, ino: int) -> Inode | None:
@@ -105,7 +111,7 @@ def lookup(kv: Reader, parent: int, name: bytes) -> Entry | None:
 def listing(
     kv: Reader, ino: int, cookie: int, limit: int, *, plain: bool = False
 ) -> tuple[tuple[Entry, ...], bool]:
-    """List up to `limit` entries after `cookie`; the flag says that none is left.
+    """List up to `limit` directory entries after `cookie`, and whether the listing is complete.
 
     `plain`: without attributes.
     A removed directory is empty. Raises ENOENT, ENOTDIR.
@@ -170,7 +176,7 @@ def xattr_names(kv: Reader, ino: int) -> tuple[bytes, ...]:
 
 
 def totals(kv: Reader) -> State:
-    """Return the shard's counters; treat them as read-only."""
+    """Return the metadata shard's counters; treat them as read-only."""
     value = kv.get(keys.STATE)
     return State() if value is None else STATE.decode(value)
 
@@ -203,12 +209,12 @@ def _creating_transaction(kv: Reader, ino: int) -> tuple[bytes, int] | None:
 
 
 def orphans(kv: Reader, after: int, limit: int) -> tuple[int, ...]:
-    """List orphans with a number above `after`."""
+    """List the unlinked inodes awaiting deletion whose number is above `after`."""
     return tuple(_numbers(kv, b"o", after, limit))
 
 
 def sessions(kv: Reader) -> dict[int, Session]:
-    """Return all sessions, including expired ones."""
+    """Return all client sessions, including expired ones."""
     return {
         keys.number_at(key, 1): SESSION.decode(value)
         for key, value in kv.scan(b"s", prefix_end(b"s"))
@@ -216,17 +222,17 @@ def sessions(kv: Reader) -> dict[int, Session]:
 
 
 def session(kv: Reader, session_id: int) -> Session | None:
-    """Return one session, or None."""
+    """Return one client session, or None."""
     return _sessions.find(kv, session_id)
 
 
 def leases_of(kv: Reader, session: int) -> tuple[int, ...]:
-    """List the inodes a session holds WRITE on."""
+    """List the inodes on which a client session holds a WRITE lease."""
     return tuple(leases.held_by(kv, session))
 
 
 def write_leases(kv: Reader, limit: int) -> tuple[int, ...]:
-    """List inodes on which any session holds WRITE."""
+    """List the inodes on which any client session holds a WRITE lease."""
     return tuple(_numbers(kv, b"w", -1, limit))
 
 
@@ -252,7 +258,7 @@ def inline_candidates(kv: Reader, older_than_ns: int, limit: int) -> tuple[Inlin
 
 
 def candidates(kv: Reader, limit: int, after: bytes = b"") -> tuple[bytes, ...]:
-    """List segments that lost their last reference here, in order after `after`."""
+    """List the segments that lost their last reference in this shard, in order after a cursor."""
     segments: list[bytes] = []
     start = b"z" + after + b"\0" if after else b"z"
     for key, _ in kv.scan(start, prefix_end(b"z")):
@@ -263,14 +269,14 @@ def candidates(kv: Reader, limit: int, after: bytes = b"") -> tuple[bytes, ...]:
 
 
 def condemned(kv: Reader) -> dict[bytes, int]:
-    """Return the segments condemned by garbage collection, each with its round."""
+    """Return the segments that garbage collection has marked for deletion, each with its round."""
     return {
         key[1:]: CONDEMNATION.decode(value).round for key, value in kv.scan(b"c", prefix_end(b"c"))
     }
 
 
 def standing(kv: Reader, number: int) -> int:
-    """Count the segments that a garbage collection round condemns."""
+    """Count the segments that a garbage collection round has marked for deletion."""
     return collection.standing(kv, number).count
 
 
@@ -303,7 +309,7 @@ def referrers(kv: Reader, segment: bytes) -> Iterator[tuple[int, Extent]]:
 
 
 def _kept_extents(kv: Reader, ino: int) -> Iterator[Extent]:
-    """Yield the extents of every page of a file that only snapshots show."""
+    """Yield a file's old extents that only snapshots still use."""
     for key, value in pages.kept(kv, ino):
         tiles: list[Extent] = []
         pages.decode_into(tiles, keys.number_at(keys.of_version(key)[0], 9), value)
@@ -316,7 +322,7 @@ def distinct_live(kv: Reader, segment: bytes) -> int:
 
 
 def open_transactions(kv: Reader) -> tuple[OpenTransaction, ...]:
-    """List the transactions on record: in doubt, finished or decided."""
+    """List the cross-shard transactions on record: in doubt, finished or decided."""
     by_txid: dict[bytes, OpenTransaction] = {}
     for key, value in kv.scan(b"t", prefix_end(b"t")):
         part = intents.INTENT.decode(value)

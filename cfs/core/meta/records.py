@@ -57,7 +57,7 @@ class Inode(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     hlc: int = 0
     """Hybrid logical stamp of the last change."""
     doomed: int = 0
-    """The end of the truncated range whose pages are still allocated; see `trimming`.
+    """The end of the truncated file range whose extents are still to be removed. See `trimming`.
 
     Pages that start in `[size, doomed)` are not part of the file.
     """
@@ -100,7 +100,7 @@ class Inode(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Slot(msgspec.Struct, frozen=True, array_like=True):
-    """A directory entry with its fixed slot number among entries of the same name hash."""
+    """A directory entry, with a fixed number that tells it from others of the same name hash."""
 
     slot: int
     name: bytes
@@ -115,7 +115,7 @@ class Entries(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SegmentRef(msgspec.Struct, frozen=True, array_like=True):
-    """An item of a page's segment table, to which its extents refer by index."""
+    """A segment listed once in an extent map page, so that extents can refer to it by index."""
 
     segment: bytes
     data: int
@@ -124,7 +124,10 @@ class SegmentRef(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Tile(msgspec.Struct, frozen=True, array_like=True):
-    """An extent in its page; its offset is the sum of the lengths before it."""
+    """The stored form of an extent, whose offset follows from the lengths of earlier extents.
+
+    The offset within its page is the sum of the lengths before it.
+    """
 
     length: int
     kind: int = 0
@@ -139,7 +142,7 @@ class Tile(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Page(msgspec.Struct, frozen=True, array_like=True):
-    """Up to 64 consecutive extents; at most about 8 KiB."""
+    """One page of a file's extent map: up to 64 consecutive extents, at most about 8 KiB."""
 
     segments: tuple[SegmentRef, ...]
     tiles: tuple[Tile, ...]
@@ -214,7 +217,10 @@ class Present(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Lock(msgspec.Struct, frozen=True, array_like=True):
-    """A transaction's hold on a name or inode; a `shut` directory takes no new entries."""
+    """A cross-shard transaction's lock on a directory entry or inode.
+
+    A `shut` directory takes no new entries.
+    """
 
     txid: bytes
     coordinator: int
@@ -222,7 +228,7 @@ class Lock(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Pin(msgspec.Struct, frozen=True, array_like=True):
-    """A transaction's hold on a directory's existence; with `stay` also on its parent."""
+    """A transaction's hold that keeps a directory from being removed or, with `stay`, moved."""
 
     txid: bytes
     coordinator: int
@@ -230,25 +236,28 @@ class Pin(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Pins(msgspec.Struct, frozen=True, array_like=True):
-    """All pins of one directory."""
+    """All transaction holds (pins) that keep one directory from being removed or moved."""
 
     pins: tuple[Pin, ...]
 
 
 class Condemnation(msgspec.Struct, frozen=True, array_like=True):
-    """The garbage collection round that condemned a segment."""
+    """The garbage collection round that marked a segment for deletion."""
 
     round: int
 
 
 class Deleted(msgspec.Struct, frozen=True, array_like=True):
-    """The last sequence of a range of deleted segments."""
+    """The last sequence number in a range of deleted segment ids."""
 
     last: int
 
 
 class Trim(msgspec.Struct, frozen=True, array_like=True):
-    """The cursor for cleaning up a deleted snapshot's versions that ended before `end`."""
+    """The cursor for removing the old record versions of a deleted snapshot.
+
+    It covers the versions that ended before the epoch `end`.
+    """
 
     end: int
     after: bytes
@@ -278,18 +287,21 @@ class Usage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     bytes: int = 0
     inodes: int = 0
     held: int = 0
-    """The bytes reserved for files beyond their size."""
+    """The quota bytes reserved for files to grow beyond their current size."""
     promised: int = 0
     """The inodes reserved for prepared transactions."""
     cap_bytes: int = -1
     cap_inodes: int = -1
     share_bytes: int = -1
     share_inodes: int = -1
-    """The targets to which the caps shrink as excess usage falls; -1 if already reached."""
+    """The targets to which this shard's quota limits shrink as usage falls; -1 if reached."""
 
 
 class State(msgspec.Struct, array_like=True, kw_only=True):
-    """The shard's own counters; the only record changed in place, by the draft that owns it."""
+    """The shard-wide counters of a metadata shard.
+
+    This is the only record changed in place, by the draft that owns it.
+    """
 
     serial: int = 0
     """The last inode serial number allocated."""
@@ -310,7 +322,10 @@ class State(msgspec.Struct, array_like=True, kw_only=True):
     changes: int = 0
     """The number of operations that have taken effect."""
     doomed: int = 0
-    """The number of files with pages awaiting trimming; each log entry trims a few pages."""
+    """The number of truncated files whose excess extents are still to be removed.
+
+    Each log entry trims a few extent pages.
+    """
     file_locks: int = 0
     """The number of (file, owner) lock records; lock scans are skipped while it is 0."""
     snapshots: tuple[int, ...] = ()
@@ -318,19 +333,22 @@ class State(msgspec.Struct, array_like=True, kw_only=True):
     versions: int = 0
     """The number of old record versions kept for snapshots."""
     trims: int = 0
-    """Deleted snapshots that are still to be trimmed."""
+    """The number of deleted snapshots whose old record versions are still to be removed."""
     trash_s: int = 0
     """The trash retention time in seconds; 0 means that the trash is disabled."""
     trashed: int = 0
     """Inodes in the trash."""
     counted: int = 0
-    """Inodes up to this number count in their quotas."""
+    """The highest inode number that quota accounting covers so far."""
     limits: int = 0
-    """The version of the set of quota domains; 0 if none ever existed."""
+    """A change counter for the set of trees, users and groups that have quotas.
+
+    It is 0 if no quota ever existed.
+    """
     quota_term: int = 0
     """The term of the last root leader to set quota caps; older terms are refused."""
     key_floor: Annotated[int, levels.Since(2)] = 0
-    """Extents of volume keys below this version are refused."""
+    """The oldest volume key version that new extents may be encrypted with."""
 
 
 class Codec(Generic[RecordT]):
@@ -351,7 +369,7 @@ class Codec(Generic[RecordT]):
         return self._pack(record)
 
     def decode(self, value: bytes) -> RecordT:
-        """Read a stored value. Raises `Corrupt`, `Newer`."""
+        """Decode a stored metadata record. Raises `Corrupt`, `Newer`."""
         try:
             if value[0] == VERSION:
                 return self._decode(value[HEAD_BYTES:])

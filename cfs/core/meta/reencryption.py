@@ -28,29 +28,35 @@ from cfs.core.meta.records import INLINE, since_of
 from cfs.core.meta.results import Done, Reencrypted
 
 SCANNED_MAX = 512
-"""The most pages scanned per reply; each costs the leader about 50 us."""
+"""The most extent pages scanned per reply; each costs the leader about 50 us."""
 FOUND_BYTES_MAX = 4 << 20
-"""The plaintext size at which a reply ends; one page is always included."""
+"""The total plaintext size at which a listing of extents to re-encrypt is cut off.
+
+One extent page is always included.
+"""
 PAGES_MAX = 64
-"""The most pages per re-encryption command; each may have 64 extents."""
+"""The most extent pages per re-encryption command; each may have 64 extents."""
 
 
 class OldKeyQuery(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="old"):
-    """Ask for the extent pages after key `after` that use a key version below `below`."""
+    """Ask a shard for the next extents that are encrypted with an old volume key version.
+
+    Returns the extent pages after key `after` that use a version below `below`.
+    """
 
     below: int
     after: bytes = b""
 
 
 class OldPage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A page's extents that use old volume keys, including their inline ciphertext."""
+    """The extents of one extent map page that use old volume keys, with any inline ciphertext."""
 
     key: bytes
     extents: tuple[Extent, ...]
 
 
 class OldReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A batch of pages that use old volume keys, and the next cursor (empty at the end)."""
+    """A batch of extent pages that use old volume keys, and the next cursor (empty at the end)."""
 
     pages: tuple[OldPage, ...]
     after: bytes = b""
@@ -75,7 +81,10 @@ def old_pages(kv: Reader, query: OldKeyQuery) -> OldReply:
 
 
 def reencrypt(draft: Draft, command: Reencrypt) -> Reencrypted:
-    """Point pages at re-encrypted chunks. Raises Condemned, or EINVAL for an invalid reference."""
+    """Point extent pages at re-encrypted chunks.
+
+    Raises Condemned, or EINVAL for an invalid reference.
+    """
     refs = dict(command.chunks)
     for ref in refs.values():
         _check(ref)
@@ -123,7 +132,7 @@ def check_keys(draft: Draft, new: tuple[Extent, ...] | list[Extent]) -> None:
 
 
 def _reencrypt_kept(draft: Draft, key: bytes, change: Callable[[Extent], Extent]) -> int:
-    """Replace the extents of a page that only snapshots use."""
+    """Point extents that only snapshots use at their re-encrypted chunks."""
     value = draft.get(key)
     assert value is not None
     ino, offset = keys.page_position(key)
@@ -147,7 +156,7 @@ def _reencrypt_kept(draft: Draft, key: bytes, change: Callable[[Extent], Extent]
 
 
 def _pages(kv: Reader, after: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Yield pages after a key: live ones, then those that snapshots keep.
+    """Yield the extent map pages after a key: those of live files, then those of snapshots.
 
     In this order a page that is overwritten during the scan is still found.
     """

@@ -26,11 +26,17 @@ from cfs.core.meta.records import since_of
 from cfs.core.meta.results import Relocated
 
 REFERENCES_MAX = 64
-"""The most 64 MiB file ranges per command; each may have a thousand extents to rewrite."""
+"""The maximum number of 64 MiB file ranges that one chunk relocation command updates.
+
+Each may have a thousand extents to rewrite.
+"""
 
 
 def relocate(draft: Draft, command: Relocate) -> Relocated:
-    """Apply `Relocate`. Raises Condemned (a new segment), EINVAL (an impossible reference)."""
+    """Point extents at the new locations of their chunks (`Relocate`).
+
+    Raises Condemned (a new segment), EINVAL (an impossible reference).
+    """
     refs = {ref.chunk_id: ref for ref in command.refs}
     for ref in command.refs:
         _check(ref, command.segment)
@@ -51,7 +57,7 @@ def relocate(draft: Draft, command: Relocate) -> Relocated:
 def _relocate_in(
     draft: Draft, segment: bytes, refs: dict[bytes, ChunkRef], ino: int, bucket: int
 ) -> int:
-    """Relocate the live or snapshot extents in one bucket of a file; return their number."""
+    """Repoint the live or snapshot extents in one 64 MiB file range; return their number."""
     change = functools.partial(_changed, segment, refs)
     if bucket & keys.KEPT:
         return _relocate_kept(draft, ino, bucket & ~keys.KEPT, change)

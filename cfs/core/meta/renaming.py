@@ -26,7 +26,7 @@ _DEPTH_MAX = 1 << 20
 
 
 def rename(draft: Draft, _session: int, op: Rename) -> tuple[Attr, ...]:
-    """Rename an entry; return the moved inode, both directories, and any replaced inode."""
+    """Rename a directory entry; return the moved inode, both parents, and any replaced inode."""
     if op.flags not in {0, NOREPLACE, EXCHANGE}:
         raise FsError(errno.EINVAL, f"rename flags {op.flags} are unknown or contradict")
     now = draft.stamp(op.time_ns)
@@ -70,7 +70,7 @@ def check_renamed(name: bytes) -> None:
 
 
 def check_kinds(source: int, target: int, name: bytes) -> None:
-    """Raise ENOTDIR or EISDIR when one of two kinds is a directory and the other is not."""
+    """Raise ENOTDIR or EISDIR if only one of a rename's source and target is a directory."""
     if source == stat.S_IFDIR != target:
         raise FsError(errno.ENOTDIR, f"{name!r} is not a directory, what would replace it is")
     if target == stat.S_IFDIR != source:

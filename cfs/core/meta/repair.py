@@ -1,4 +1,4 @@
-"""Repairs of inode counts and dangling entries for fsck, revalidated when applied."""
+"""Repairs of inode counts and dangling directory entries for fsck, revalidated when applied."""
 
 from __future__ import annotations
 

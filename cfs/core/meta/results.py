@@ -16,7 +16,7 @@ from cfs.core.formats import UNREADABLE
 
 
 class Failed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="failed"):
-    """Refused; nothing changed. `error` is `CfsError.to_wire()`."""
+    """The result of a refused command, which changed nothing; `error` is `CfsError.to_wire()`."""
 
     error: list[Any]
 
@@ -35,7 +35,7 @@ class Opened(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="op
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="refused"):
-    """The reply on record for the refused operation's sequence number."""
+    """The result of recording a refusal: the reply now stored for that client operation."""
 
     answer: OpResult
 
@@ -53,13 +53,16 @@ class Emptied(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="e
 
 
 class Packed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="packed"):
-    """How many of the inline chunks were still there and are packed now."""
+    """The number of inline chunks that still existed and have been moved into a segment."""
 
     replaced: int
 
 
 class Shown(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="shown"):
-    """The result of processing staged records; `left` means that more may remain."""
+    """The result of processing one batch of pending updates from the primary site.
+
+    `left` means that more may remain.
+    """
 
     left: bool
 
@@ -85,13 +88,16 @@ class Reencrypted(msgspec.Struct, frozen=True, array_like=True, kw_only=True, ta
 
 
 class Condemned(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="condemned"):
-    """Each segment's reference count; -1 if another round holds it or this one has ended."""
+    """The reference count of each segment that garbage collection asked to mark for deletion.
+
+    It is -1 if another round holds the segment or this round has ended.
+    """
 
     live: tuple[int, ...]
 
 
 class CondemnedCount(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="stands"):
-    """The number of segments that a garbage collection round condemns."""
+    """The number of segments that a garbage collection round has marked for deletion."""
 
     count: int
 
@@ -122,13 +128,16 @@ class Decided(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="d
 
 
 class Finished(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="finished"):
-    """The inode that each committed step changed; empty if the part was already finished."""
+    """The inode that each committed transaction step changed.
+
+    Empty if this shard's part was already finished.
+    """
 
     attrs: tuple[Attr | None, ...] = ()
 
 
 class CappedRow(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A quota domain's usage, reservations and caps in one shard."""
+    """The quota usage, reservations and limits of a tree, user or group in one shard."""
 
     domain: Domain
     bytes: int
@@ -140,7 +149,7 @@ class CappedRow(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Capped(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="capped"):
-    """The resulting quota state, in the order of the requested caps."""
+    """A shard's quota usage and limits after setting limits, in the order of the request."""
 
     rows: tuple[CappedRow, ...]
 

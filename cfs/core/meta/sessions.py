@@ -56,11 +56,14 @@ ANSWERS_MAX = 1 << 14
 
 ANSWER = Codec(OpResult)
 SKIPPED = FsError(errno.EIO, "an operation before it failed").to_wire()
-"""The error of an operation in a chained request that was not attempted, so had no effect."""
+"""The error for an operation skipped because an earlier one in its chained request failed.
+
+It was not attempted, so it had no effect.
+"""
 
 
 def find(kv: Reader, session: int) -> Session | None:
-    """Return a session's record, or None."""
+    """Return a client session's record, or None."""
     value = kv.get(keys.session(session))
     return None if value is None else SESSION.decode(value)
 
@@ -72,7 +75,7 @@ def answer(kv: Reader, session: int, seq: int) -> OpResult | None:
 
 
 def run(draft: Draft, command: ClientOps) -> list[OpResult]:
-    """Apply `ClientOps`, committing the draft after every operation."""
+    """Apply a client session's batch of operations, committing each one's changes separately."""
     session = find(draft, command.session)
     if session is None or not session.open:
         error = SessionExpired(f"session {command.session} is not open in this shard").to_wire()
@@ -117,13 +120,13 @@ def run(draft: Draft, command: ClientOps) -> list[OpResult]:
 
 
 def is_open(kv: Reader, session_id: int, seq: int) -> bool:
-    """Return whether a sequence number is still open: neither answered nor acknowledged."""
+    """Return whether a client operation's sequence number is neither answered nor acknowledged."""
     session = find(kv, session_id)
     return session is not None and seq >= session.acked and answer(kv, session_id, seq) is None
 
 
 def record(draft: Draft, session_id: int, seq: int, result: OpResult) -> None:
-    """Record the answer to an operation whose number is open."""
+    """Store the reply to a client operation that is not yet answered or acknowledged."""
     session = find(draft, session_id)
     assert session is not None
     since = draft.state.epoch

@@ -94,7 +94,7 @@ class Shard:
         self.shard = shard
 
     def apply(self, kv: Writer, index: int, command: bytes) -> list[Any]:
-        """Apply one log entry and return one result per command."""
+        """Apply one Raft log entry and return one result per command."""
         batch = decode_committed(decode_batch, command, index)
         draft = Draft(kv, self.site, self.shard, batch.time_ns)
         results: list[Any] = []

@@ -24,7 +24,7 @@ class DropSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, t
 class TakeLocalSnapshot(
     msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="local_snapshot"
 ):
-    """Take the local snapshot `epoch`. Refused when a later one was taken or dropped."""
+    """Take the site-local snapshot `epoch`. Refused when a later one was taken or dropped."""
 
     LEVEL: ClassVar[int] = SITE_CONTROLS
 
@@ -34,7 +34,7 @@ class TakeLocalSnapshot(
 class DropLocalSnapshot(
     msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="drop_local_snapshot"
 ):
-    """Delete a local snapshot, and the next batch of versions that only it needed."""
+    """Delete a site-local snapshot, and a batch of old record versions that only it needed."""
 
     LEVEL: ClassVar[int] = SITE_CONTROLS
 
@@ -43,7 +43,7 @@ class DropLocalSnapshot(
 
 
 class PurgeRetired(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="purge_retired"):
-    """Erase the next batch of inline data that local snapshots saved under retired keys."""
+    """Erase a batch of site-local snapshots' inline data that uses retired volume keys."""
 
     LEVEL: ClassVar[int] = SITE_CONTROLS
 

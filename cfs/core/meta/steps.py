@@ -28,7 +28,7 @@ from cfs.core.meta.renaming import check_kinds
 
 
 def check(draft: Draft, step: Step) -> None:
-    """Validate a transaction step.
+    """Validate a cross-shard transaction step.
 
     Raises its errno, `Locked`, or `Unavailable` if the expected state has changed.
     """
@@ -78,7 +78,7 @@ def hold(draft: Draft, txid: bytes, coordinator: int, step: Step) -> int:
 
 
 def release(draft: Draft, txid: bytes, step: Step) -> None:
-    """Release a transaction step's locks and quota reservation."""
+    """Release a cross-shard transaction step's locks and quota reservation."""
     match step:
         case Attach() | Detach():
             locks.drop(draft, keys.name_lock(step.parent, step.name), txid)
@@ -96,7 +96,7 @@ def release(draft: Draft, txid: bytes, step: Step) -> None:
 
 
 def apply(draft: Draft, step: Step, new_ino: int) -> int | None:
-    """Apply a transaction step and return the number of the inode that it changed."""
+    """Apply a cross-shard transaction step and return the number of the inode that it changed."""
     match step:
         case Attach():
             return _attach(draft, step)

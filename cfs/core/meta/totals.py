@@ -17,19 +17,19 @@ DOMAINS_MAX = 4096
 
 
 class UsageOf(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="usageof"):
-    """Ask for the usage of the given quota domains."""
+    """Ask a shard for the quota usage of the given trees, users and groups."""
 
     domains: tuple[Domain, ...]
 
 
 class UsagePage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="usagepage"):
-    """Ask for the usage of the quota domains after `after`."""
+    """Ask a shard for the next batch of quota usage by tree, user and group, after a cursor."""
 
     after: Domain = Domain(0, 0)
 
 
 class UsageRow(msgspec.Struct, frozen=True, array_like=True):
-    """The usage of one quota domain."""
+    """The quota usage of one tree, user or group."""
 
     domain: Domain
     bytes: int
@@ -62,7 +62,7 @@ class CountRows(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 def usage_of(kv: Reader, query: UsageOf) -> UsageRows:
-    """Return the stored usage of the requested quota domains."""
+    """Return the stored quota usage of the requested trees, users and groups."""
     rows = []
     for domain in query.domains:
         usage = quota.usage(kv, domain)

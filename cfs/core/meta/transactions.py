@@ -24,7 +24,7 @@ TXID_BYTES_MAX = 64
 
 
 def prepare(draft: Draft, command: TxnPrepare) -> Prepared:
-    """Validate and lock this shard's part of a transaction.
+    """Validate and lock this shard's part of a cross-shard transaction.
 
     Raises a failing step's errno, `Locked`, `Unavailable` (the expected state has changed; plan
     again) or `Refused` (the transaction has ended).
@@ -53,7 +53,7 @@ def prepare(draft: Draft, command: TxnPrepare) -> Prepared:
 
 
 def decide(draft: Draft, command: TxnDecide) -> Decided:
-    """Decide a transaction's outcome at its coordinator.
+    """Decide a cross-shard transaction's outcome at its coordinator.
 
     A failing part leaves the client's operation open. The driver decides whether the refusal is the
     reply or only means that the plan is out of date.
@@ -94,7 +94,9 @@ def decide(draft: Draft, command: TxnDecide) -> Decided:
 
 
 def finish(draft: Draft, command: TxnFinish) -> Finished:
-    """Commit or abort this shard's part; an abort that precedes the prepare is recorded.
+    """Commit or abort this shard's part of a cross-shard transaction.
+
+    An abort that precedes the prepare is recorded.
 
     A commit of one that is not here is a repeat: a decision to commit follows every preparation,
     so the part was finished and forgotten.
@@ -113,7 +115,10 @@ def finish(draft: Draft, command: TxnFinish) -> Finished:
 
 
 def forget(draft: Draft, command: TxnForget) -> Done:
-    """Apply `TxnForget`. Raises `Refused` while this shard's part is in doubt."""
+    """Delete this shard's records of a finished cross-shard transaction (`TxnForget`).
+
+    Raises `Refused` while this shard's part is in doubt.
+    """
     part = intent(draft, command.txid)
     if part is not None:
         if part.phase is Phase.PREPARED:

@@ -25,7 +25,7 @@ from cfs.core.meta.records import STATE, TRASHED, Inode, Trashed
 from cfs.core.meta.results import Done, Emptied
 
 EMPTIED_MAX = 256
-"""The most inodes that one log entry purges from the trash."""
+"""The most inodes that one Raft log entry purges from the trash."""
 
 
 class TrashRow(msgspec.Struct, frozen=True, array_like=True):
@@ -57,7 +57,10 @@ def move_to_trash(draft: Draft, ino: int, parent: int, name: bytes) -> None:
 
 
 def _annex_ancestors(draft: Draft, ino: int) -> list[int]:
-    """List a directory in an annex and its ancestors up to the annex's parent, or nothing."""
+    """List a directory and its ancestors if it lies in a gateway's hidden state directory.
+
+    The list ends at the parent of that annex, and is empty for any other directory.
+    """
     chain = [ino]
     while draft.is_local(ino) and (inode := draft.find(ino)) and inode.flags & IN_ANNEX:
         ino = inode.parent

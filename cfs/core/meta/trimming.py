@@ -20,21 +20,27 @@ from cfs.core.meta.draft import Draft
 from cfs.core.meta.records import PRESENT, Inode, Present
 
 LAZY_PAGES_MIN = 64
-"""A truncate drops up to this many pages immediately: 47 us each, 3 ms in all."""
+"""The most extent map pages that a truncate removes immediately: 47 us each, 3 ms in all."""
 STEP_PAGES = 32
-"""The number of truncated pages that each log entry removes, which takes 1.5 ms."""
+"""The number of truncated extent map pages removed per Raft log entry, which takes 1.5 ms."""
 GROWTH_PAGES_MAX = 4096
-"""The most truncated pages that one extension removes (0.2 s); larger ones must wait."""
+"""The most leftover extent map pages that regrowing a truncated file removes at once.
+
+That takes 0.2 s; larger extensions must wait.
+"""
 
 
 def is_long(draft: Draft, ino: int, inode: Inode, size: int) -> bool:
-    """Return whether truncating to `size` drops enough pages to do it incrementally."""
+    """Return whether truncating to `size` drops so many extents that it is done incrementally."""
     scan = draft.scan(keys.page(ino, size), keys.page(ino, inode.size))
     return next(itertools.islice(scan, LAZY_PAGES_MIN, None), None) is not None
 
 
 def doom(draft: Draft, ino: int, inode: Inode, size: int) -> Inode:
-    """Set a file's size, at a page boundary, and queue the pages beyond it for trimming."""
+    """Set a truncated file's size and queue the extents beyond it for later removal.
+
+    The size lies at the boundary of an extent page.
+    """
     if not inode.doomed:
         draft.state.doomed += 1
         draft.put(keys.doomed(ino), PRESENT.encode(Present(draft.now), draft.state.epoch))
@@ -42,7 +48,7 @@ def doom(draft: Draft, ino: int, inode: Inode, size: int) -> Inode:
 
 
 def trim_for_growth(draft: Draft, ino: int, inode: Inode, size: int) -> Inode:
-    """Remove the leftover truncated pages that growing a file to `size` would overlap.
+    """Remove the extents left by an earlier truncate that growing to `size` would overlap.
 
     Raises Unavailable when they are too many for one entry; later they are fewer.
     """
@@ -59,7 +65,7 @@ def trim_for_growth(draft: Draft, ino: int, inode: Inode, size: int) -> Inode:
 
 
 def step(draft: Draft) -> None:
-    """Remove a batch of truncated pages, if any remain; runs after every log entry."""
+    """Remove a batch of the extents left by truncates; runs after every Raft log entry."""
     if not draft.state.doomed:
         return
     first = next(draft.scan(b"u", prefix_end(b"u")), None)
@@ -87,7 +93,7 @@ def discard(draft: Draft, ino: int, key: bytes, value: bytes) -> int:
 
 
 def forget(draft: Draft, ino: int) -> None:
-    """Remove an inode from the list of files awaiting trimming."""
+    """Remove an inode from the list of truncated files that still have extents to remove."""
     draft.delete(keys.doomed(ino))
     draft.state.doomed -= 1
 

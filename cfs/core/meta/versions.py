@@ -38,10 +38,16 @@ if TYPE_CHECKING:
     from cfs.core.meta.draft import Draft
 
 EPOCH_MAX = (1 << 24) - 1
-"""The highest snapshot epoch; a zero first byte keeps one key's versions adjacent."""
+"""The highest possible snapshot epoch.
+
+Its zero first byte keeps one key's versions adjacent.
+"""
 SNAPSHOTS_MAX = 1024
 STEP_VERSIONS = 64
-"""The number of saved versions that each log entry checks and removes if unneeded."""
+"""The number of old record versions that snapshot cleanup checks per Raft log entry.
+
+Unneeded ones are removed.
+"""
 _PAGE = ord("e")
 _VERSIONED = frozenset(b"idex")
 

@@ -38,7 +38,10 @@ def check_space(name: bytes) -> None:
 
 
 def set_xattr(draft: Draft, _session: int, op: SetXattr) -> tuple[Attr, ...]:
-    """Apply `SetXattr`. Raises ERANGE (name), E2BIG (value), EEXIST, ENODATA, EINVAL, ENOENT."""
+    """Set an extended attribute (`SetXattr`).
+
+    Raises ERANGE (name), E2BIG (value), EEXIST, ENODATA, EINVAL, ENOENT.
+    """
     inode = draft.inode(op.ino)
     protection.check_xattr(inode, op)
     check(inode, op)
@@ -56,7 +59,7 @@ def set_xattr(draft: Draft, _session: int, op: SetXattr) -> tuple[Attr, ...]:
 
 
 def remove_xattr(draft: Draft, _session: int, op: RemoveXattr) -> tuple[Attr, ...]:
-    """Apply `RemoveXattr`. Raises ENODATA, ENOENT."""
+    """Remove an extended attribute (`RemoveXattr`). Raises ENODATA, ENOENT."""
     inode = draft.inode(op.ino)
     protection.check_xattr(inode, op)
     check(inode, op)

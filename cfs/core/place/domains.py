@@ -1,4 +1,4 @@
-"""The failure domain hierarchy, and how many members of a group each unit may hold.
+"""The failure domain hierarchy, and how many members of a placement group each domain may hold.
 
 A node's *failure domain* is a path with the largest unit first: `zone1/rack2/host3`. A single name
 is a path of one unit, so domains from before paths existed keep their meaning.
@@ -34,11 +34,11 @@ class Unit:
         self.parts: dict[str, Unit] = {}
         self.nodes: list[int] = []
         self.capacity = 0
-        """How many members of one placement list this unit could hold."""
+        """How many members of one placement group this failure domain could hold."""
         self.limit = 0
 
     def bound(self, limit: int) -> None:
-        """Set the member limits of this unit and its descendants."""
+        """Set how many placement group members this failure domain and its subdomains may hold."""
         self.limit = limit
         most = 0
         while self.parts and sum(min(part.capacity, most) for part in self.parts.values()) < limit:
@@ -47,19 +47,19 @@ class Unit:
             part.bound(min(part.capacity, most))
 
     def measure(self) -> int:
-        """Compute the capacities of this unit and its descendants."""
+        """Compute how many placement group members fit in this failure domain and each child."""
         parts = sum(part.measure() for part in self.parts.values())
         self.capacity = parts if self.parts else min(1, len(self.nodes))
         return self.capacity
 
 
 class Domains:
-    """The failure domain tree of a set of nodes, for lists of up to `total` members."""
+    """The failure domain tree of a set of nodes, for placement groups of up to `total` members."""
 
     def __init__(self, paths: Mapping[int, str], usable: Collection[int], total: int) -> None:
         larger = {name for path in paths.values() for name in _above(path)}
         self.units = {node: _units_of(path, larger) for node, path in paths.items()}
-        """Each node's enclosing units, largest first; the last is its full path."""
+        """Each node's enclosing failure domains, largest first; the last is its full path."""
         self.root = Unit("")
         self.limits: dict[str, int] = {}
         every: dict[str, Unit] = {}
@@ -70,7 +70,7 @@ class Domains:
             if node in usable:
                 unit.nodes.append(node)
         self.length = min(total, self.root.measure())
-        """The longest placement list that these failure domains allow."""
+        """The most members that a placement group can have with these failure domains."""
         self.root.bound(self.length)
         self.limits = {name: unit.limit for name, unit in every.items()}
 
@@ -83,7 +83,7 @@ class Domains:
         return counts
 
     def crowding(self, node: int, counts: Mapping[str, int]) -> int:
-        """Score how much adding `node` to a list would exceed the failure domain limits.
+        """Score how far adding `node` to a placement group would exceed failure domain limits.
 
         The score is 0 if no limit is exceeded, and higher for larger units.
         """
@@ -94,7 +94,7 @@ class Domains:
         return score
 
     def overfull(self, counts: Mapping[str, int]) -> set[str]:
-        """Return the failure domain units that exceed their member limit."""
+        """Return the failure domains that hold too many members of a placement group."""
         return {unit for unit, count in counts.items() if count > self.limits[unit]}
 
 
@@ -116,7 +116,9 @@ def check(path: str) -> str:
 def exposure(
     lists: Iterable[tuple[int, ...]], paths: Mapping[int, str]
 ) -> list[tuple[int, str, int]]:
-    """Return (unit count, first unit, most members of a list in one unit) per domain level.
+    """Return how concentrated placement groups are at each failure domain level, such as racks.
+
+    Each level has (unit count, first unit, most members of a list in one unit).
 
     The largest level comes first. A shorter path counts as the same unit at deeper levels.
     """
@@ -136,6 +138,6 @@ def _above(path: str) -> tuple[str, ...]:
 
 
 def _units_of(path: str, larger: Collection[str]) -> tuple[str, ...]:
-    """Return a node's enclosing units, including its own path if other nodes nest below it."""
+    """Return a node's enclosing failure domains, with its own if other nodes nest below it."""
     own = path + SEPARATOR
     return (*_above(path), *((own,) if own in larger else ()), path)

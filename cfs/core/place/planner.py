@@ -49,7 +49,10 @@ def domains_of(targets: Iterable[Target], total: int) -> Domains:
 
 
 def fresh(targets: Sequence[Target], count: int, total: int) -> list[tuple[int, ...]]:
-    """Plan all placement lists from scratch, with exact quotas and hashed positions."""
+    """Assign nodes to all placement groups from scratch, giving each node its exact share.
+
+    Positions within a group are hashed.
+    """
     state = _State([()] * count, targets, total)
     for group in range(count):
         members: list[int] = []
@@ -67,7 +70,7 @@ def fresh(targets: Sequence[Target], count: int, total: int) -> list[tuple[int, 
 
 
 def fill(lists: Lists, targets: Sequence[Target], total: int) -> Changes:
-    """Append nodes to placement lists that are too short, without moving any member.
+    """Add nodes to placement groups that have too few members, without moving any member.
 
     A domain already in a list, even by a node that is no target any more, is not used again:
     give the domains of such nodes as targets of weight 0.
@@ -95,7 +98,7 @@ def replace(
     moves_max: int,
     silent: Collection[int] = (),
 ) -> Moves:
-    """Replace `leaving` nodes in at most `moves_max` groups, one member each.
+    """Replace `leaving` nodes in at most `moves_max` placement groups, one member each.
 
     Pass the leaving nodes as targets of weight 0. Groups with the most leaving or unresponsive
     (`silent`) members go first, because they are most at risk. A group for which no target fits is
@@ -119,7 +122,7 @@ def replace(
 
 
 def even(lists: Lists, targets: Sequence[Target], total: int, moves_max: int) -> Moves:
-    """Plan one rebalance round, moving one member in each of at most `moves_max` groups.
+    """Plan one rebalance round: move one member in each of up to `moves_max` placement groups.
 
     Only groups whose members are all usable targets change. Members of crowded units move first,
     then members on nodes above their quota. Returns nothing if the placement is balanced.
@@ -130,7 +133,7 @@ def even(lists: Lists, targets: Sequence[Target], total: int, moves_max: int) ->
 
 
 def crowded(lists: Lists, targets: Sequence[Target], total: int) -> int:
-    """Count the healthy placement lists with too many members in one unit, such as a rack."""
+    """Count the healthy placement groups with too many members in one failure domain."""
     domains = domains_of(targets, total)
     usable = {t.node_id for t in targets if t.weight > 0}
     whole = (domains.count(members) for members in lists if usable.issuperset(members))
@@ -138,18 +141,21 @@ def crowded(lists: Lists, targets: Sequence[Target], total: int) -> int:
 
 
 def quotas(targets: Sequence[Target], total: int, count: int) -> dict[int, float]:
-    """Return each node's exact share of placement slots, before rounding."""
+    """Return each node's fair share of placement group memberships, before rounding."""
     return shares.exact(domains_of(targets, total), {t.node_id: t.weight for t in targets}, count)
 
 
 class _State:
-    """Lists, loads and whole-number quotas of one planning run."""
+    """The state of one placement planning run: member lists, node loads and target loads.
+
+    The target loads ("quotas") are whole numbers.
+    """
 
     def __init__(self, lists: list[tuple[int, ...]], targets: Sequence[Target], total: int) -> None:
         self.lists = lists
         self.domains = domains_of(targets, total)
         self.counts = [self.domains.count(members) for members in lists]
-        """Each placement list's member count per failure domain unit."""
+        """Each placement group's member count per failure domain."""
         self.usable = sorted(t.node_id for t in targets if t.weight > 0)
         self.load = dict.fromkeys(self.domains.units, 0)
         for members in lists:
@@ -160,25 +166,25 @@ class _State:
         ideal = shares.exact(self.domains, weights, len(lists))
         self.quota = shares.whole(self.domains, ideal, self.load, len(lists))
         self._deficit = dict.fromkeys(self.domains.limits, 0)
-        """The number of slots by which each unit's nodes are below their quotas."""
+        """How many placement group memberships each failure domain lacks of its fair share."""
         for node in self.usable:
             for unit in self.domains.units[node]:
                 self._deficit[unit] += self.quota[node] - self.load[node]
 
     def take(self, node: int, count: int) -> None:
-        """Count slots that a node gained or lost."""
+        """Record that a node gained or lost placement group memberships."""
         if node in self.load:
             self.load[node] += count
             for unit in self.domains.units[node]:
                 self._deficit[unit] -= count
 
     def put(self, group: int, members: tuple[int, ...]) -> None:
-        """Replace a placement list; the caller updates the node loads."""
+        """Replace a placement group's member list; the caller updates the node loads."""
         self.lists[group] = members
         self.counts[group] = self.domains.count(members)
 
     def replace(self, group: int, leaving: int, node: int) -> None:
-        """Put `node` where `leaving` is."""
+        """Replace the member `leaving` of a placement group with `node`."""
         self.put(group, tuple(node if m == leaving else m for m in self.lists[group]))
         self.take(node, 1)
         self.take(leaving, -1)
@@ -225,7 +231,10 @@ class _State:
 
 
 def _spread_crowded(state: _State, bound: int) -> Moves:
-    """Move one member of each list out of units over their limit, as after a domain change."""
+    """Move one member per placement group out of failure domains that hold too many.
+
+    This is needed after a domain change, for example.
+    """
     usable = set(state.usable)
     moves: Moves = []
     for group, members in enumerate(state.lists):
@@ -251,7 +260,10 @@ def _spread_crowded(state: _State, bound: int) -> Moves:
 
 
 def _move_surplus(state: _State, bound: int, moved: Collection[int] = ()) -> Moves:
-    """Move members from nodes above their quota to others; not in groups that `moved` already."""
+    """Move placement group members from nodes above their fair share to other nodes.
+
+    Groups that have `moved` already are skipped.
+    """
     usable = set(state.usable)
     groups_of: dict[int, list[int]] = {node: [] for node in state.usable}
     for group, members in enumerate(state.lists):
@@ -279,7 +291,9 @@ def _move_surplus(state: _State, bound: int, moved: Collection[int] = ()) -> Mov
 def _path_to_deficit(
     state: _State, groups_of: Mapping[int, list[int]], start: int
 ) -> list[tuple[int, int, int]]:
-    """Find the shortest chain of moves from `start` to a node below quota, last move first.
+    """Find the shortest chain of placement moves from node `start` to an underloaded node.
+
+    The last move comes first.
 
     Shortest: so every exchange leaves those before it in the chain possible, in the same list too.
     """

@@ -61,7 +61,7 @@ def lacking(
 def owner_of(
     copies: Copies, index: int, members: Sequence[int], non_member: int
 ) -> tuple[int, int]:
-    """Return the `(member, index)` to verify before a non-member's fragment may be dropped.
+    """Return the node and fragment index to verify before a misplaced fragment may be deleted.
 
     `(0, 0)`: no member can hold it, so it stays.
     """

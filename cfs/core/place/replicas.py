@@ -162,7 +162,10 @@ def _spread_leaders(
 def _leader_path(
     voters: dict[int, list[int]], leaders: dict[int, int], leads: dict[int, int]
 ) -> list[tuple[int, int]]:
-    """Find the shortest chain of handovers from a node to one that leads two groups fewer."""
+    """Find the shortest chain of Raft leadership transfers from a node to a less loaded one.
+
+    That node leads two groups fewer.
+    """
     for start in sorted(leads, key=lambda n: (-leads[n], n)):
         previous: dict[int, tuple[int, int]] = {start: (-1, 0)}
         queue = [start]

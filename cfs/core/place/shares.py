@@ -1,4 +1,4 @@
-"""Computes how many placement slots each storage node should fill.
+"""Computes how many placement groups each storage node should belong to.
 
 Slots are divided by weight, within the failure domain limits; other units absorb what one cannot
 take. Shares are rounded top-down, a unit's total before its parts, and rounded up where the load
@@ -12,11 +12,14 @@ from collections.abc import Mapping, Sequence
 from cfs.core.place.domains import Domains, Unit
 
 _EPSILON = 1e-6
-"""A tolerance above floating-point error and below any real fraction of a slot."""
+"""The floating-point tolerance for nodes' fractional shares of placement groups.
+
+It is above rounding error and below any real fraction of a slot.
+"""
 
 
 def exact(domains: Domains, weights: Mapping[int, float], count: int) -> dict[int, float]:
-    """Return each node's share of the slots in `count` placement lists, before rounding."""
+    """Return each node's fair share of the memberships in `count` placement groups, unrounded."""
     shares = dict.fromkeys(domains.units, 0.0)
     _divide(domains.root, float(count * domains.length), weights, count, shares)
     return shares
@@ -25,7 +28,7 @@ def exact(domains: Domains, weights: Mapping[int, float], count: int) -> dict[in
 def whole(
     domains: Domains, shares: Mapping[int, float], loads: Mapping[int, int], count: int
 ) -> dict[int, int]:
-    """Round shares to whole slots."""
+    """Round the nodes' fractional shares of placement groups to whole numbers."""
     result = dict.fromkeys(domains.units, 0)
     _round(domains.root, count * domains.length, shares, loads, count, result)
     return result
@@ -55,7 +58,10 @@ def _divide(
 def _taken(
     unit: Unit, level: float, weights: Mapping[int, float], count: int
 ) -> tuple[float, float]:
-    """Return a unit's slots at `level` slots per weight, and its weight not yet capped."""
+    """Return a failure domain's placement group memberships at a given load per unit of weight.
+
+    `level` is that load. Also returns the domain's weight that is not yet capped.
+    """
     slots = weight = 0.0
     if unit.parts:
         for part in unit.parts.values():
@@ -90,7 +96,10 @@ def _sums(unit: Unit, shares: Mapping[int, float], loads: Mapping[int, int]) -> 
 
 
 def _round_all(wanted: Sequence[tuple[float, int, int]], slots: int) -> list[int]:
-    """Round each `(share, load, most)` down or up so that the sum is `slots`."""
+    """Round each node's fractional share up or down so that the shares sum to a given total.
+
+    Each item is `(share, load, most)`, and the total is `slots`.
+    """
     result = [int(share + _EPSILON) for share, _, _ in wanted]
     missing = slots - sum(result)
     open_ones = [n for n, (_, _, most) in enumerate(wanted) if result[n] < most]

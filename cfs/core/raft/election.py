@@ -41,7 +41,7 @@ from cfs.core.raft.replica import Replica
 from cfs.core.raft.settings import Settings
 
 TERMS_LOST_MAX = 1 << 20
-"""The most terms that a lost log tail can span.
+"""The most Raft terms that the lost tail of a replica's log is assumed to span.
 
 Each term takes a round of voting, and a tail covers only milliseconds.
 """
@@ -97,7 +97,10 @@ class ElectionTimer:
         return 0 if self._fresh else now_ms - max(self.heard_ms, self._stepped_down_ms)
 
     def terms_lost_max(self) -> int:
-        """Draw the number of terms to skip, at least as many as a lost log tail can span."""
+        """Pick a random number of Raft terms for a replica to skip after losing its log tail.
+
+        It is at least as many as the lost tail can span.
+        """
         return TERMS_LOST_MAX + self._next_random() % TERMS_LOST_MAX
 
     def _next_random(self) -> int:
@@ -172,7 +175,7 @@ class Campaign:
         self.silent_ms = 0 if transfer else silent_ms
         """The shortest time without a leader among the voters that granted their vote."""
         self.own_save_number = 0
-        """The number of the `Save` that makes the candidate's own vote durable."""
+        """The sequence number of the disk write that makes the candidate's own vote durable."""
         if pre:
             replica.leader = None
             self._grant_own()
@@ -182,7 +185,7 @@ class Campaign:
         self._request_votes(transfer=transfer)
 
     def own_vote_saved(self, number: int) -> None:
-        """Count the candidate's own vote once the `Save` that holds it is durable."""
+        """Count the candidate's own vote once it is durable on disk."""
         if not self.pre and number >= self.own_save_number:
             self._grant_own()
 
@@ -206,7 +209,10 @@ class Campaign:
 
     @property
     def waits_for(self) -> tuple[int, ...]:
-        """The voters still needed when a recovering replica's grant makes unanimity necessary."""
+        """The voters whose votes are still missing in an election that must be unanimous.
+
+        A grant from a replica that lost its log tail makes unanimity necessary.
+        """
         votes = self._votes
         if not any(votes[voter] for voter in self._doubtful):
             return ()

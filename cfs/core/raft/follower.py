@@ -11,14 +11,14 @@ from cfs.core.raft.replica import Replica
 
 
 class Follower:
-    """The following side of a replica."""
+    """The follower role of a Raft replica."""
 
     __slots__ = ("_acknowledge", "_replica")
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._acknowledge: tuple[int, int] | None = None
-        """Leader and index of the one AppendReply this step will give."""
+        """The pending append acknowledgement, as (leader, log index); one is sent per step."""
 
     def append(self, message: Append) -> None:
         """Append the leader's entries, or reject them with a hint of where the logs may match."""
@@ -65,7 +65,10 @@ class Follower:
         )
 
     def beat(self, message: Beat) -> None:
-        """Reply to a heartbeat immediately; the lease promise needs only the timer, no save."""
+        """Reply to a leader's heartbeat immediately, without waiting for a disk write.
+
+        The lease promise needs only the timer.
+        """
         replica = self._replica
         if message.commit > replica.commit:
             replica.commit_to(min(message.commit, replica.log.last_index))
@@ -84,7 +87,10 @@ class Follower:
         self._reject(sender, self._replica.log.last_index, 0)
 
     def acknowledge(self, leader: int, index: int) -> None:
-        """Promise `leader`, once this step's Save is durable, that the logs agree to `index`."""
+        """Queue an acknowledgement to the leader that the logs match up to `index`.
+
+        It is sent once this step's Save is durable.
+        """
         if self._acknowledge is not None and self._acknowledge[0] == leader:
             index = max(index, self._acknowledge[1])
         self._acknowledge = (leader, index)

@@ -68,7 +68,7 @@ class Leadership:
         """
         self.reads = Reads(replica)
         self.resigned = False
-        """The machine must make this replica a follower."""
+        """Whether this leader has stepped down, so that the replica must become a follower."""
         self.transfer_to: int | None = None
         self._transfer_deadline_ms = 0
         self._lease_void = False
@@ -84,7 +84,7 @@ class Leadership:
     # --- requests from the host
 
     def propose(self, event: Propose) -> None:
-        """Append a command, or drop it."""
+        """Append a proposed command to the leader's Raft log, or reject the proposal."""
         replica = self._replica
         over = self._uncommitted_bytes >= replica.settings.uncommitted_bytes_max
         if over or self.transfer_to is not None:
@@ -94,7 +94,10 @@ class Leadership:
         replica.notices.append(Proposed(token=event.token, index=index, term=replica.term))
 
     def propose_config(self, event: ProposeConfig) -> None:
-        """Append the first step to another membership, or drop it: one change at a time."""
+        """Append the first step of a Raft membership change to the log, or reject the proposal.
+
+        Only one change runs at a time.
+        """
         replica = self._replica
         config = next_config(replica.config, event.voters, event.learners)
         settled = replica.commit >= max(self._own_from, replica.membership.current_index)
@@ -106,7 +109,10 @@ class Leadership:
         self._follow_config()
 
     def transfer(self, peer: int) -> None:
-        """Hand over to a voter: no new proposals, and `TimeoutNow` once it has the whole log."""
+        """Start transferring Raft leadership to another voter.
+
+        New proposals are refused, and `TimeoutNow` is sent once the voter has the whole log.
+        """
         replica = self._replica
         if peer == replica.node or peer not in replica.config.voters or peer == self.transfer_to:
             return
@@ -186,13 +192,16 @@ class Leadership:
             progress.snapshot_ended(ok=ok)
 
     def backfill(self, event: Backfill) -> None:
-        """Send compacted entries that the host has kept; the replies count like any others."""
+        """Send a lagging peer log entries that left memory but were retained on disk.
+
+        The replies count like any others.
+        """
         if event.peer in self.peers:
             previous_index = event.entries[0].index - 1
             self._send_entries(event.peer, previous_index, event.previous_term, event.entries)
 
     def advance(self) -> None:
-        """Commit the entries that a quorum holds durably."""
+        """Commit the Raft log entries that a quorum holds durably."""
         replica = self._replica
         index = joint_value(replica.config, self._match_index)
         if index <= replica.commit or replica.log.term_at(index) != replica.term:
@@ -238,7 +247,7 @@ class Leadership:
         return replica.now_ms - acked_ms < lease_ms
 
     def needed_after(self) -> int:
-        """Return the index after which some peer still needs the log."""
+        """Return the log index after which some peer still needs the log."""
         return min((p.needs_after() for p in self.peers.values()), default=self._replica.applied)
 
     # --- internals
@@ -322,7 +331,10 @@ class Leadership:
             progress.sent(entries[-1].index if entries else 0, size)
 
     def _probe_pipeline(self, peer: int, progress: Progress) -> None:
-        """Find out whether the pipeline was lost: an empty Append at its end is rejected then."""
+        """Detect lost pipelined appends by sending the peer an empty append after them.
+
+        The peer rejects it if they were lost.
+        """
         if progress.next_index <= self._replica.log.base_index:
             progress.rejected(progress.match_index)
         else:

@@ -19,7 +19,10 @@ def entry_bytes(entry: Entry) -> int:
 
 
 class Log:
-    """Entries after `base_index`, whose term is known but whose entry is gone."""
+    """The in-memory part of a Raft log: the entries after the last compacted one.
+
+    That one is at `base_index`; its term is known but the entry is gone.
+    """
 
     __slots__ = ("_entries", "base_index", "base_term", "bytes_size", "last_index", "last_term")
 
@@ -29,7 +32,7 @@ class Log:
 
     @property
     def first_index(self) -> int:
-        """Index of the first entry in the window, present or to come."""
+        """The index of the first Raft log entry in memory or, if there is none, of the next."""
         return self.base_index + 1
 
     def reset(self, base_index: int, base_term: int) -> None:
@@ -40,7 +43,7 @@ class Log:
         self.bytes_size = 0
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Add entries that follow the last one."""
+        """Add Raft log entries that follow the last one."""
         last_index, last_term = self.last_index, self.last_term
         size = 0
         for entry in entries:
@@ -53,7 +56,7 @@ class Log:
         self.bytes_size += size
 
     def truncate(self, index: int) -> None:
-        """Remove the entries from `index` on."""
+        """Remove the Raft log entries from `index` on."""
         assert index > self.base_index, (index, self.base_index)
         position = index - self.base_index - 1
         self.bytes_size -= sum(map(entry_bytes, self._entries[position:]))
@@ -62,7 +65,10 @@ class Log:
         self.last_term = self._entries[-1].term if self._entries else self.base_term
 
     def compact(self, index: int) -> None:
-        """Discard the entries up to `index`; does nothing if they are already compacted."""
+        """Discard the Raft log entries up to `index`.
+
+        Does nothing if they are already compacted.
+        """
         if index <= self.base_index:
             return
         term = self.term_at(index)
@@ -73,20 +79,26 @@ class Log:
         self.base_index, self.base_term = index, term
 
     def term_at(self, index: int) -> int | None:
-        """Return the term of the entry at `index` (or of the base); None outside the window."""
+        """Return the term of the Raft log entry at `index`, or None if it is not in memory.
+
+        The term of the last compacted entry (the base) is known too.
+        """
         position = index - self.base_index - 1
         if position >= 0:
             return self._entries[position].term if position < len(self._entries) else None
         return self.base_term if position == -1 else None
 
     def between(self, start: int, end: int) -> tuple[Entry, ...]:
-        """Return the entries with `start <= index < end`, all within the window."""
+        """Return the Raft log entries with `start <= index < end`, which must all be in memory."""
         assert start > self.base_index, (start, self.base_index)
         first = self.base_index + 1
         return tuple(self._entries[start - first : end - first])
 
     def batch(self, start: int, bytes_max: int) -> tuple[tuple[Entry, ...], int]:
-        """Return entries from `start` on within `bytes_max` (at least one), and their bytes."""
+        """Return Raft log entries from `start` up to a byte limit, and their total size.
+
+        At least one entry is returned.
+        """
         position = start - self.base_index - 1
         assert position >= 0, (start, self.base_index)
         end, size, entries = position, 0, self._entries
@@ -106,7 +118,9 @@ class Log:
         return None
 
     def last_at_most(self, index: int, term: int) -> tuple[int, int]:
-        """Return the last `(index, term)` within both bounds, where two logs may still match.
+        """Return the last log position not above a given index and term, to resolve a conflict.
+
+        It is the last `(index, term)` at which two logs may still match.
 
         Never goes below the base: what is there is committed or unknown.
         """
@@ -119,7 +133,7 @@ class Log:
         return self.base_index, self.base_term
 
     def tail_start(self, index: int, bytes_max: int) -> int:
-        """Return the lowest start for which the entries `start..index` fit into `bytes_max`."""
+        """Return the lowest log index from which the entries up to `index` fit into `bytes_max`."""
         size = 0
         position = min(index, self.last_index) - self.base_index - 1
         while position >= 0:

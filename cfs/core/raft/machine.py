@@ -106,7 +106,7 @@ class Machine(View):
         self._reported_config: Config | None = None
 
     def entries_after(self, index: int) -> tuple[Entry, ...]:
-        """Return the log entries after `index`, which must not precede the log's base."""
+        """Return the log entries after `index`, which must not precede the compaction point."""
         log = self._replica.log
         return log.between(index + 1, log.last_index + 1)
 
@@ -116,7 +116,7 @@ class Machine(View):
         return self._flush()
 
     def step_many(self, events: Iterable[Event]) -> list[Effect]:
-        """Process several events, combining them into one Save and one Append per peer."""
+        """Process several Raft events, batched into one disk write and one append per peer."""
         for event in events:
             self._take(event)
         return self._flush()
@@ -294,7 +294,7 @@ class Machine(View):
         return reply.term == self._replica.term
 
     def _from_leader(self, message: Append | Beat) -> bool:
-        """Follow the sender of an Append or Beat; tell one of an earlier term to resign."""
+        """Accept the sender of an append or heartbeat as leader, or notify it that it is stale."""
         replica = self._replica
         if message.term < replica.term:
             self._follower.refuse(message.sender)
@@ -340,7 +340,10 @@ class Machine(View):
     # --- effects --------------------------------------------------------------------------------
 
     def _flush(self) -> list[Effect]:
-        """Return the effects: notices, immediate sends, Apply, Save, then dependent sends."""
+        """Return the actions that this Raft step requires of the host, in execution order.
+
+        The order is: notices, immediate sends, Apply, Save, then dependent sends.
+        """
         replica = self._replica
         if self._leadership is not None:
             self._leadership.flush()

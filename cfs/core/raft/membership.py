@@ -64,12 +64,12 @@ def next_config(
 
 
 def leave_joint(config: Config) -> Config:
-    """Return the configuration that follows a joint configuration."""
+    """Return the Raft configuration that follows a joint configuration."""
     return Config(voters=config.voters, learners=config.learners)
 
 
 def voters_of(config: Config) -> set[int]:
-    """Return all voters in either half of a configuration."""
+    """Return all voters of a Raft configuration, both old and new during joint consensus."""
     return {*config.voters, *config.outgoing}
 
 
@@ -79,7 +79,7 @@ def members_of(config: Config) -> set[int]:
 
 
 class Membership:
-    """The configurations in the log, each with the index at which it takes effect."""
+    """The Raft configurations in the log, each with the index at which it takes effect."""
 
     __slots__ = ("_history",)
 
@@ -88,37 +88,37 @@ class Membership:
 
     @property
     def current(self) -> Config:
-        """The current membership configuration."""
+        """The current Raft membership configuration."""
         return self._history[-1][1]
 
     @property
     def current_index(self) -> int:
-        """The log index of the current configuration."""
+        """The log index of the current Raft configuration."""
         return self._history[-1][0]
 
     def at(self, index: int) -> Config:
-        """Return the configuration as of `index`, which must not precede the log's base."""
+        """Return the Raft membership as of `index`, which must not precede the compaction point."""
         for start, config in reversed(self._history):
             if start <= index:
                 return config
         raise AssertionError((index, self._history))
 
     def append(self, entries: tuple[Entry, ...]) -> None:
-        """Note the configurations among entries that were appended."""
+        """Record any membership changes among newly appended Raft log entries."""
         for entry in entries:
             if entry.kind is EntryKind.CONFIG:
                 self._history.append((entry.index, decode_config(entry.data)))
 
     def truncate(self, index: int) -> None:
-        """Forget the configurations from `index` on."""
+        """Forget the Raft configurations from `index` on."""
         while len(self._history) > 1 and self._history[-1][0] >= index:
             self._history.pop()
 
     def compact(self, index: int) -> None:
-        """Discard the configurations that were already superseded at `index`."""
+        """Discard the Raft configurations that were already superseded at `index`."""
         while len(self._history) > 1 and self._history[1][0] <= index:
             del self._history[0]
 
     def reset(self, index: int, config: Config) -> None:
-        """Start over from a snapshot's configuration."""
+        """Reset the Raft membership history to a snapshot's configuration."""
         self._history = [(index, config)]

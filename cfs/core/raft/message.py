@@ -34,9 +34,12 @@ class EntryKind(enum.IntEnum):
     CONFIG = 1
     EMPTY = 2
     LEVEL = 3
-    """Raises the group's feature level to the value of the data byte."""
+    """A log entry that raises the Raft group's feature level to the value of its data byte."""
     MARK = 4
-    """Marks the recovery point whose number is in the data; see `fs.meta.state.tracker`."""
+    """A log entry that marks a site replication recovery point, whose number is its data.
+
+    See `fs.meta.state.tracker`.
+    """
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
@@ -49,7 +52,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Config(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Membership. `outgoing` is not empty during joint consensus."""
+    """The membership of a Raft group; `outgoing` holds the old voters during joint consensus."""
 
     voters: tuple[int, ...] = ()
     learners: tuple[int, ...] = ()
@@ -78,7 +81,10 @@ class HardState(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=True):
-    """Base: group, sender, receiver and the sender's term (for PreVote: the term it would use)."""
+    """The base class of Raft messages: Raft group, sender, receiver and the sender's term.
+
+    For PreVote, the term is the one that the sender would use.
+    """
 
     group: int
     sender: int
@@ -95,7 +101,10 @@ class PreVote(Message, frozen=True, kw_only=True, tag=1):
 
 
 class PreVoteReply(Message, frozen=True, kw_only=True, tag=2):
-    """The answer to a pre-vote. `doubtful`: from a log that lost its tail (see `election`)."""
+    """The reply to a Raft pre-vote request.
+
+    `doubtful` means that the voter's log lost its tail; see `election`.
+    """
 
     granted: bool
     doubtful: bool = False
@@ -110,7 +119,9 @@ class Vote(Message, frozen=True, kw_only=True, tag=3):
 
 
 class VoteReply(Message, frozen=True, kw_only=True, tag=4):
-    """The answer to a vote request. `doubtful`: from a log that lost its tail (see `election`).
+    """The reply to a Raft vote request.
+
+    `doubtful` means that the voter's log lost its tail; see `election`.
 
     `silent_ms`: for how long, at least, the voter had neither heard a leader nor been one.
     """
@@ -121,7 +132,10 @@ class VoteReply(Message, frozen=True, kw_only=True, tag=4):
 
 
 class Append(Message, frozen=True, kw_only=True, tag=5):
-    """Entries after `(previous_index, previous_term)`; empty ones probe."""
+    """Raft's AppendEntries request; one without entries probes where the logs match.
+
+    The entries follow `(previous_index, previous_term)`.
+    """
 
     previous_index: int
     previous_term: int
@@ -138,7 +152,10 @@ class AppendReply(Message, frozen=True, kw_only=True, tag=6):
 
 
 class Beat(Message, frozen=True, kw_only=True, tag=7):
-    """Heartbeat; `round` numbers it for leases and ReadIndex. `commit` never exceeds the match."""
+    """A Raft leader's heartbeat, numbered by `round` for leader leases and ReadIndex.
+
+    `commit` never exceeds the receiver's match index.
+    """
 
     commit: int
     round: int
@@ -168,7 +185,7 @@ def encode(message: AnyMessage) -> bytes:
 
 
 def decode(data: bytes) -> AnyMessage:
-    """Read a message; raises `msgspec.DecodeError` on anything else."""
+    """Decode a Raft message. Raises `msgspec.DecodeError` for any other input."""
     message: AnyMessage = _DECODER.decode(data)
     return message
 
@@ -177,7 +194,7 @@ def decode(data: bytes) -> AnyMessage:
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True):
-    """Base of the events."""
+    """The base class of the input events of a Raft state machine."""
 
 
 class Tick(Event, frozen=True, kw_only=True):
@@ -198,7 +215,10 @@ class Received(Event, frozen=True, kw_only=True):
 
 
 class Propose(Event, frozen=True, kw_only=True):
-    """Replicate `data`. Effects hold `Proposed` or `Dropped` with the same `token`."""
+    """A request to replicate a command through the Raft log.
+
+    The effects hold `Proposed` or `Dropped` with the same `token`.
+    """
 
     token: int
     data: bytes
@@ -206,7 +226,7 @@ class Propose(Event, frozen=True, kw_only=True):
 
 
 class ProposeConfig(Event, frozen=True, kw_only=True):
-    """Change the membership to exactly these (joint consensus when needed)."""
+    """A request to change the Raft membership to the given nodes, by joint consensus if needed."""
 
     token: int
     voters: tuple[int, ...]
@@ -220,7 +240,7 @@ class Read(Event, frozen=True, kw_only=True):
 
 
 class Saved(Event, frozen=True, kw_only=True):
-    """The `Save` with this number, and all before it, are durable."""
+    """Reports that the numbered Raft log write (`Save`), and all earlier ones, are durable."""
 
     number: int
 
@@ -242,7 +262,9 @@ class SnapshotSent(Event, frozen=True, kw_only=True):
 
 
 class Backfill(Event, frozen=True, kw_only=True):
-    """Send `peer` these committed entries, which the log no longer holds. Ignored unless leading.
+    """A request to send a lagging peer committed entries that were compacted out of the log.
+
+    It is ignored unless this replica leads.
 
     `previous_term` is the term of the entry before the first. The host paces and repeats them.
     """
@@ -270,11 +292,11 @@ class Transfer(Event, frozen=True, kw_only=True):
 
 
 class Effect(msgspec.Struct, frozen=True, kw_only=True):
-    """Base of the effects."""
+    """The base class of the actions that a Raft state machine asks its host to perform."""
 
 
 class Save(Effect, frozen=True, kw_only=True):
-    """Make durable: the hard state, then `entries`.
+    """Instructs the host to persist the Raft hard state and then new log entries.
 
     Entries replace everything from their first index on; `truncate_from` is set when the old tail
     goes without replacement, too.
@@ -287,14 +309,17 @@ class Save(Effect, frozen=True, kw_only=True):
 
 
 class Send(Effect, frozen=True, kw_only=True):
-    """Send to `message.receiver`. `after_save`: only when every earlier `Save` is durable."""
+    """Instructs the host to send a Raft message to its receiver.
+
+    With `after_save`, it is sent only when every earlier `Save` is durable.
+    """
 
     message: AnyMessage
     after_save: bool
 
 
 class Apply(Effect, frozen=True, kw_only=True):
-    """These entries are committed: apply them in order."""
+    """These Raft log entries are committed: apply them in order."""
 
     entries: tuple[Entry, ...]
 
@@ -337,13 +362,13 @@ class RoleChanged(Effect, frozen=True, kw_only=True):
 
 
 class ConfigChanged(Effect, frozen=True, kw_only=True):
-    """The group's current membership has changed."""
+    """The Raft group's current membership has changed."""
 
     config: Config
 
 
 class SendSnapshot(Effect, frozen=True, kw_only=True):
-    """Stream state as of at least the compacted index to `peer`."""
+    """Instructs the host to send a peer a Raft snapshot that covers the compacted log."""
 
     peer: int
     term: int

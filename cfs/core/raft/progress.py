@@ -47,11 +47,14 @@ class Progress:
         self.next_index = next_index
         self.state = ProgressState.PROBE
         self.probing = False
-        """A probe, or the answer to a snapshot, is awaited."""
+        """Whether the leader awaits the peer's reply to a log probe or to a snapshot."""
         self.quiet = False
         """No reply to an Append came since the last reply to a heartbeat."""
         self.snapshot_index = 0
-        """Base of the log when the snapshot was asked for: entries after it will be needed."""
+        """The log's compaction point when a snapshot for this peer was requested.
+
+        The peer will need the entries after it.
+        """
         self.heard_ms = now_ms
         self.acked_ms = NEVER_MS
         """When the latest heartbeat that the peer answered was *sent*."""
@@ -99,7 +102,7 @@ class Progress:
         return advanced
 
     def rejected(self, index: int) -> None:
-        """Note that the logs can agree at `index` at most: probe there.
+        """Record that the peer's log matches at most up to `index`, and probe there next.
 
         A second rejection of the same pipeline names a place that is being probed already, or a
         later one; it is stale and changes nothing.
@@ -113,7 +116,7 @@ class Progress:
         self._become(ProgressState.PROBE, index + 1)
 
     def beat_answered(self) -> bool:
-        """Note a reply to a heartbeat; True: a lost Append must be repeated.
+        """Record a peer's heartbeat reply; return whether a lost append must be resent.
 
         True when an Append is awaited and no reply came between two replies to heartbeats.
         """
@@ -126,7 +129,10 @@ class Progress:
         return True
 
     def snapshot_started(self, base_index: int) -> None:
-        """Stop sending: the host streams a snapshot of at least `base_index`."""
+        """Pause log replication to the peer while it receives a snapshot.
+
+        The snapshot covers at least `base_index`.
+        """
         self._become(ProgressState.SNAPSHOT, self.next_index)
         self.snapshot_index = base_index
 
@@ -139,7 +145,7 @@ class Progress:
         self.probing = True
 
     def needs_after(self) -> int:
-        """Return the index after which this peer needs the log."""
+        """Return the log index after which this peer needs the log."""
         if self.state is ProgressState.SNAPSHOT:
             return max(self.match_index, self.snapshot_index)
         return self.match_index

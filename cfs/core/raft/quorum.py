@@ -33,7 +33,7 @@ def majority_value(voters: tuple[int, ...], value_of: Callable[[int], int]) -> i
 
 
 def joint_value(config: Config, value_of: Callable[[int], int]) -> int:
-    """Return the highest value that a quorum of `config` has reached; both halves must."""
+    """Return the highest value reached by a quorum, of both voter sets during joint consensus."""
     value = majority_value(config.voters, value_of)
     if config.outgoing:
         return min(value, majority_value(config.outgoing, value_of))
@@ -41,7 +41,10 @@ def joint_value(config: Config, value_of: Callable[[int], int]) -> int:
 
 
 def majority_vote(voters: Iterable[int], votes: Mapping[int, bool]) -> Outcome:
-    """Count `votes` (True: granted; absent: not yet answered) of a majority; no voters: won."""
+    """Return the outcome of an election by simple majority; an empty voter set wins.
+
+    In `votes`, True means granted and an absent voter has not answered yet.
+    """
     voters = tuple(voters)
     needed = len(voters) // 2 + 1
     granted = sum(votes.get(voter) is True for voter in voters)
@@ -52,12 +55,15 @@ def majority_vote(voters: Iterable[int], votes: Mapping[int, bool]) -> Outcome:
 
 
 def unanimous(config: Config, votes: Mapping[int, bool]) -> bool:
-    """Return whether every voter in both halves of a configuration granted its vote."""
+    """Return whether every voter, both old and new during joint consensus, granted its vote."""
     return all(votes.get(voter) for half in (config.voters, config.outgoing) for voter in half)
 
 
 def joint_vote(config: Config, votes: Mapping[int, bool]) -> Outcome:
-    """Count `votes` in both halves: won when both are, lost when either is."""
+    """Return the outcome of an election that needs a majority of both old and new voters.
+
+    It is won when both halves are won, and lost when either is lost.
+    """
     outcomes = {majority_vote(config.voters, votes), majority_vote(config.outgoing, votes)}
     if Outcome.LOST in outcomes:
         return Outcome.LOST

@@ -15,7 +15,7 @@ from cfs.core.raft.replica import Replica
 
 
 class Reads:
-    """The reads a leader has not answered."""
+    """The queue of linearizable reads that a Raft leader has not answered yet."""
 
     __slots__ = ("_count", "_new", "_replica", "_waiting")
 
@@ -27,7 +27,7 @@ class Reads:
 
     @property
     def count(self) -> int:
-        """The number of pending reads."""
+        """The number of pending linearizable reads."""
         return self._count
 
     @property
@@ -37,11 +37,11 @@ class Reads:
 
     @property
     def has_waiting(self) -> bool:
-        """Whether any reads are waiting for a heartbeat round."""
+        """Whether any linearizable reads are waiting for a heartbeat round."""
         return bool(self._waiting)
 
     def add(self, token: int) -> None:
-        """Queue a read, or fail it if too many are pending."""
+        """Queue a linearizable read, or fail it if too many are pending."""
         if self._count >= self._replica.settings.reads_max:
             self._replica.notices.append(ReadFailed(token=token, leader=self._replica.leader))
             return
@@ -49,7 +49,7 @@ class Reads:
         self._new.append(token)
 
     def answer_new(self) -> None:
-        """Answer the new reads immediately under the leader's lease."""
+        """Answer the new linearizable reads immediately under the leader's lease."""
         index = self._replica.commit
         self._count -= len(self._new)
         self._replica.notices += [ReadReady(token=token, index=index) for token in self._new]
@@ -61,7 +61,7 @@ class Reads:
         self._new = []
 
     def confirmed(self, number: int) -> None:
-        """Answer the reads whose round, or a later one, a quorum has answered."""
+        """Answer the reads whose heartbeat round, or a later one, a quorum has acknowledged."""
         while self._waiting and self._waiting[0][0] <= number:
             _, index, tokens = self._waiting.popleft()
             self._count -= len(tokens)

@@ -68,19 +68,22 @@ class Replica:
         self.sends_after_save: list[Effect] = []
         self._pending_saves: deque[tuple[int, int]] = deque()
         self.saving_ms = 0
-        """When a pending `Save` was last finished, or handed out after none was pending."""
+        """The time of the last progress on pending log writes, for detecting a stalled disk.
+
+        That is when a `Save` last finished, or was handed out while none was pending.
+        """
         self._unsaved_from = self.log.last_index + 1
         self._truncated_from: int | None = None
         self._saved_state = (state.term, state.vote)
 
     @property
     def config(self) -> Config:
-        """The current membership configuration."""
+        """The current Raft membership configuration."""
         return self.membership.current
 
     @property
     def is_voter(self) -> bool:
-        """Whether this replica is a voter."""
+        """Whether this Raft replica is a voter."""
         return self.node in voters_of(self.membership.current)
 
     @property
@@ -93,7 +96,7 @@ class Replica:
 
     @property
     def saves_pending(self) -> int:
-        """Saves handed out and not yet durable."""
+        """The number of Raft log writes that were requested and are not yet durable."""
         return len(self._pending_saves)
 
     @property
@@ -108,12 +111,12 @@ class Replica:
         outbox.append(Send(message=message, after_save=after_save))
 
     def enter_term(self, term: int, vote: int = 0) -> None:
-        """Go to a later term, with a vote in it or none yet."""
+        """Advance to a later Raft term, optionally recording a vote in it."""
         assert term > self.term, (term, self.term)
         self.term, self.vote, self.leader = term, vote, None
 
     def doubt(self, terms_lost_max: int) -> None:
-        """Record the loss of the log's tail, and skip every term in which it may have voted."""
+        """Record that the log lost its tail, and skip every term this replica may have voted in."""
         self.doubtful = True
         self.enter_term(self.term + terms_lost_max)
 
@@ -153,7 +156,7 @@ class Replica:
         self.membership.compact(self.log.base_index)
 
     def restore(self, meta: SnapshotMeta) -> None:
-        """Take over a durable snapshot.
+        """Reset the replica's log to a Raft snapshot that was durably installed.
 
         Entries behind it that agree with it may have been acknowledged: they stay and are saved
         again. Without agreement the log restarts empty.
@@ -176,14 +179,14 @@ class Replica:
         self._pending_saves = deque((n, meta.index) for n, _ in self._pending_saves)
 
     def saved(self, number: int) -> None:
-        """Note that a `Save`, and all before it, are durable."""
+        """Record that a Raft log write (`Save`), and all earlier ones, are durable."""
         pending = self._pending_saves
         self.saving_ms = self.now_ms
         while pending and pending[0][0] <= number:
             self.durable = max(self.durable, pending.popleft()[1])
 
     def take_save(self) -> Save | None:
-        """Return a `Save` with the changes since the previous one, or None."""
+        """Return a request to persist the unsaved Raft log and hard state changes, or None."""
         last_index, start = self.log.last_index, self._unsaved_from
         cut = self._truncated_from
         state = (self.term, self.vote)
@@ -204,7 +207,7 @@ class Replica:
         )
 
     def take_apply(self) -> Apply | None:
-        """Return the committed, locally durable entries that have not been applied yet."""
+        """Return the committed, locally durable Raft log entries that have not been applied yet."""
         end = min(self.commit, self.durable)
         if end <= self.applied:
             return None
@@ -213,7 +216,10 @@ class Replica:
         return Apply(entries=entries)
 
     def meta_at(self, index: int) -> SnapshotMeta:
-        """Describe a snapshot of the state at `index`, within the log's window or its base."""
+        """Return the Raft snapshot metadata for the state at log position `index`.
+
+        The index must be that of an entry in memory or of the log's compacted base.
+        """
         term = self.log.term_at(index)
         assert term is not None, (index, self.log.base_index, self.log.last_index)
         return SnapshotMeta(index=index, term=term, config=self.membership.at(index))
@@ -222,7 +228,7 @@ class Replica:
 def _check_restart(
     group: int, snapshot: SnapshotMeta, entries: tuple[Entry, ...], applied: int
 ) -> None:
-    """Refuse a log and a state that do not belong together."""
+    """Refuse to restart from a Raft log and a stored state that are inconsistent."""
     first = entries[0].index if entries else snapshot.index + 1
     last = snapshot.index + len(entries)
     if first != snapshot.index + 1 or (entries and entries[-1].index != last):

@@ -9,7 +9,7 @@ import msgspec
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """Timing and bounds of a machine; every replica of a group must use the same times."""
+    """The timeouts and limits of a Raft replica; all replicas must use the same timeouts."""
 
     heartbeat_ms: int = 200
     """The heartbeat interval; several fit into the shortest election timeout."""
@@ -18,7 +18,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     election_ms_max: int = 2000
     """Election timeouts are drawn from min to max; a leader without a quorum resigns after max."""
     lease_margin_ms: int = 250
-    """A lease ends this much before `election_ms_min`: clock drift and the age of the last Tick."""
+    """How long before the minimum election timeout a leader lease ends.
+
+    The margin covers clock drift and the age of the last Tick.
+    """
     save_ms_max: int = 5000
     """How long a replica's disk may stall before it stops leading or campaigning.
 

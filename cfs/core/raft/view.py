@@ -35,22 +35,22 @@ class View:
 
     @property
     def term(self) -> int:
-        """The current term."""
+        """The current Raft term."""
         return self._replica.term
 
     @property
     def leader(self) -> int | None:
-        """The leader of the current term, if known."""
+        """The leader of the current Raft term, if known."""
         return self._replica.leader
 
     @property
     def commit(self) -> int:
-        """Highest index known to be committed."""
+        """Highest log index known to be committed."""
         return self._replica.commit
 
     @property
     def applied(self) -> int:
-        """Highest index handed out by `Apply`."""
+        """The highest Raft log index that was passed to the host to be applied."""
         return self._replica.applied
 
     @property
@@ -70,21 +70,24 @@ class View:
 
     @property
     def base(self) -> SnapshotMeta:
-        """The compacted base of the log; pass it as `snapshot` after a restart."""
+        """The compaction point of the Raft log; pass it as `snapshot` after a restart."""
         return self._replica.meta_at(self._replica.log.base_index)
 
     def meta_at(self, index: int) -> SnapshotMeta:
-        """Return the snapshot metadata for `index`, which must not precede the log's base."""
+        """Return the Raft snapshot metadata for the state at log position `index`.
+
+        The index must be that of an entry in memory or of the log's compacted base.
+        """
         return self._replica.meta_at(index)
 
     @property
     def config(self) -> Config:
-        """The current membership configuration."""
+        """The current Raft membership configuration."""
         return self._replica.config
 
     @property
     def config_settled(self) -> bool:
-        """Whether the current membership is committed and not joint."""
+        """Whether the current Raft membership is committed and not joint."""
         replica = self._replica
         return replica.membership.current_index <= replica.commit and not replica.config.outgoing
 
@@ -95,7 +98,10 @@ class View:
 
     @property
     def waits_for(self) -> tuple[int, ...]:
-        """Voters whose grant this candidate lacks, when lost tails make it need everyone's."""
+        """The voters whose votes this candidate still lacks in an election that must be unanimous.
+
+        Lost log tails make unanimity necessary.
+        """
         return self._campaign.waits_for if self._campaign is not None else ()
 
     def match(self, peer: int) -> int:
@@ -117,7 +123,10 @@ class View:
 
     @property
     def others_over_ms(self) -> int:
-        """The Tick time by which all earlier leaders had stopped serving reads; at worst, now."""
+        """The monotonic time by which all earlier leaders had stopped serving reads.
+
+        At worst it is the time of the last Tick.
+        """
         leadership = self._leadership
         return self._replica.now_ms if leadership is None else leadership.others_over_ms
 
@@ -128,10 +137,10 @@ class View:
 
     @property
     def saves_pending(self) -> int:
-        """Saves handed out and not yet durable."""
+        """The number of Raft log writes that were requested and are not yet durable."""
         return self._replica.saves_pending
 
     @property
     def reads_pending(self) -> int:
-        """Reads not answered yet."""
+        """The number of linearizable reads that are not answered yet."""
         return self._leadership.reads.count if self._leadership is not None else 0

@@ -6,4 +6,4 @@ import msgspec
 
 
 class Command(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=True):
-    """Base of the commands."""
+    """The base class of the commands in the root Raft group's log."""

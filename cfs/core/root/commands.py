@@ -54,13 +54,13 @@ class CreateCluster(Command, frozen=True, kw_only=True, tag="create"):
     ca_bundle: bytes
     created_ms: int
     node: Node
-    """The first meta node: sole voter of every group."""
+    """The first metadata node, which starts as the only voter of every Raft group."""
     certificate_expires_ms: int
     secrets: dict[str, bytes]
     volume_key: bytes
     """Version 1 of the volume key, wrapped with the master key."""
     others: tuple[CertificateRecord, ...] = ()
-    """Certificates issued beside the first node's: the first administrator's."""
+    """Further certificates issued when the cluster is created: the first administrator's."""
 
 
 class MintToken(Command, frozen=True, kw_only=True, tag="mint"):
@@ -120,13 +120,16 @@ class RevokeCertificates(Command, frozen=True, kw_only=True, tag="revoke"):
 
 
 class StateChange(msgspec.Struct, frozen=True, array_like=True):
-    """Move a node from one state to another; refused when it is not in `old`."""
+    """Change a node's lifecycle state; refused unless its current state is `old`."""
 
     node_id: int
     old: str
     new: str
     settled: bool = True
-    """False for a temporary state; the node resumes its last settled one when it returns."""
+    """Whether the node's new state is lasting rather than temporary.
+
+    After a temporary state, the node resumes its last settled one when it returns.
+    """
 
 
 class SetStates(Command, frozen=True, kw_only=True, tag="states"):
@@ -148,7 +151,7 @@ class SetNode(Command, frozen=True, kw_only=True, tag="node"):
 
 
 class Place(Command, frozen=True, kw_only=True, tag="place"):
-    """Set placement lists, planned from `placement_epoch`.
+    """Set the storage nodes of placement groups, as planned at epoch `placement_epoch`.
 
     Once a client had a session data may exist: from then on members are only appended to a list.
     """
@@ -167,7 +170,7 @@ class PlaceGroups(Command, frozen=True, kw_only=True, tag="groups"):
 
 
 class SetDisks(Command, frozen=True, kw_only=True, tag="disks"):
-    """Record a storage node's disks and its latest repaired loss (`NodeRecord`)."""
+    """Record a storage node's disks and its latest repaired fragment loss (`NodeRecord`)."""
 
     node_id: int
     disks: tuple[bytes, ...]
@@ -204,7 +207,7 @@ class SetProfile(Command, frozen=True, kw_only=True, tag="profile"):
 
 
 class Set(Command, frozen=True, kw_only=True, tag="set"):
-    """Change one setting (a field of `SettingsRecord`)."""
+    """Change one cluster setting (a field of `SettingsRecord`)."""
 
     name: str
     value: float
@@ -226,19 +229,22 @@ class BeginMoves(Command, frozen=True, kw_only=True, tag="begin"):
 
 
 class SwitchMoves(Command, frozen=True, kw_only=True, tag="switch"):
-    """Switch these placement lists to their move targets. Returns the epoch of the switch."""
+    """Replace the old members of these placement groups with the targets of their moves.
+
+    Returns the epoch of the switch.
+    """
 
     groups: tuple[int, ...]
 
 
 class CutLists(Command, frozen=True, kw_only=True, tag="cut"):
-    """Start removing the last member of placement lists longer than the profile needs."""
+    """Start removing the last member of placement groups wider than the erasure profile."""
 
     groups: tuple[int, ...]
 
 
 class TurnMoves(Command, frozen=True, kw_only=True, tag="turn"):
-    """Reverse member moves because the target is lost or the departing node is needed."""
+    """Reverse placement group moves because the target is lost or the departing node is needed."""
 
     groups: tuple[int, ...]
 
@@ -309,7 +315,9 @@ class OpenRound(Command, frozen=True, kw_only=True, tag="open"):
 
 
 class AdvanceRound(Command, frozen=True, kw_only=True, tag="advance"):
-    """Advance a garbage collection round to DELETING, WITHDRAWING or OWED.
+    """Advance a garbage collection round to its next phase.
+
+    The phase is DELETING, WITHDRAWING or OWED.
 
     For DELETING, `pending` lists the nodes that must delete fragments.
     """
@@ -333,7 +341,7 @@ class CloseRound(Command, frozen=True, kw_only=True, tag="close"):
 
 
 class StartJob(Command, frozen=True, kw_only=True, tag="job"):
-    """Record a new running job and return its number.
+    """Record a new running background job and return its number.
 
     Refused while another job that is not over has the same `key` (not empty).
     """

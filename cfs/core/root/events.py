@@ -35,7 +35,7 @@ class EventRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Last(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The number of the latest event, and the latest time that was seen."""
+    """The number of the newest event in the cluster's event log, and the latest timestamp seen."""
 
     number: int = 0
     at_ms: int = 0
@@ -69,12 +69,15 @@ def last_number(kv: Reader) -> int:
 
 
 def note_event(kv: Writer, command: commands.NoteEvent) -> int:
-    """Record an event that does not derive from another command."""
+    """Add an explicitly reported event to the cluster's event log.
+
+    Such an event does not derive from another command.
+    """
     return _add(kv, command.kind, command.text, command.now_ms)
 
 
 def follow(kv: Writer, command: Any, value: int) -> None:
-    """Record the events that derive from a successful command."""
+    """Add the events that a successful command implies to the cluster's event log."""
     now_ms = getattr(command, "now_ms", 0)
     for kind, text in _events_of(kv, command, value):
         _add(kv, kind, text, now_ms)

@@ -32,7 +32,7 @@ class FindingState(enum.StrEnum):
 
 
 class FindingRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """One fault of one object."""
+    """One problem that scrub or fsck found in one object."""
 
     key: str
     kind: str
@@ -48,7 +48,7 @@ class FindingRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Overflow(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Findings that were not kept because too many are open."""
+    """The count of scrub findings that were dropped because too many are unresolved."""
 
     count: int = 0
 
@@ -58,17 +58,17 @@ records.add_kind(Overflow)
 
 
 def read_findings(kv: Reader) -> list[FindingRecord]:
-    """Return all stored findings, sorted by key."""
+    """Return all stored scrub and fsck findings, sorted by key."""
     return records.get_all(kv, FindingRecord, FINDING_PREFIX)
 
 
 def overflow(kv: Reader) -> int:
-    """Count the findings that were not kept."""
+    """Count the scrub findings that were dropped because too many are unresolved."""
     return (records.get(kv, Overflow, OVERFLOW_KEY) or Overflow()).count
 
 
 def note(kv: Writer, command: commands.NoteFindings) -> int:
-    """Store findings and return how many were new."""
+    """Store scrub or fsck findings and return how many were new."""
     if len(command.findings) > BATCH_MAX:
         raise Malformed(f"{len(command.findings)} findings at once")
     stored = {f.key: f for f in read_findings(kv)}

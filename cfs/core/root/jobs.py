@@ -22,7 +22,7 @@ OVER_KEPT = 64
 SPEC_BYTES_MAX = 64 << 10
 CURSOR_BYTES_MAX = 64 << 10
 TEXT_MAX = 500
-"""Characters of a message or an error that are kept."""
+"""The maximum stored length of a job's message or error, in characters."""
 
 _OVER = (JobState.DONE, JobState.CANCELLED)
 _ENDS = (JobState.DONE, JobState.FAILED)
@@ -36,12 +36,12 @@ _CONTROL: dict[JobState, tuple[JobState, ...]] = {
 
 
 def read_jobs(kv: Reader) -> list[JobRecord]:
-    """Return all stored jobs, oldest first."""
+    """Return all stored background jobs, oldest first."""
     return records.get_all(kv, JobRecord, records.JOB_PREFIX)
 
 
 def read_job(kv: Reader, number: int) -> JobRecord:
-    """Return one job. Raises NotFound."""
+    """Return one background job. Raises NotFound."""
     record = get(kv, JobRecord, long_key(records.JOB_PREFIX, number)) if number > 0 else None
     if record is None:
         raise NotFound(f"there is no job {number}; see cfs admin jobs")
@@ -49,7 +49,7 @@ def read_job(kv: Reader, number: int) -> JobRecord:
 
 
 def is_over(record: JobRecord) -> bool:
-    """Return whether a job is in a final state: done or cancelled."""
+    """Return whether a background job is in a final state: done or cancelled."""
     return record.state in _OVER
 
 
@@ -64,7 +64,7 @@ def refuse_duplicate(jobs: list[JobRecord], key: str) -> None:
 
 
 def start(kv: Writer, command: commands.StartJob) -> int:
-    """Record a new job and discard the oldest finished ones."""
+    """Record a new background job and discard the oldest finished ones."""
     if len(msgspec.msgpack.encode(command.spec)) > SPEC_BYTES_MAX or command.rate < 0:
         raise Malformed(f"the {command.kind} job has oversized parameters or a negative rate")
     jobs = read_jobs(kv)
@@ -97,7 +97,7 @@ def start(kv: Writer, command: commands.StartJob) -> int:
 
 
 def report(kv: Writer, command: commands.ReportJob) -> int:
-    """Record a job's progress, completion or failure."""
+    """Record a background job's progress, completion or failure."""
     record = read_job(kv, command.number)
     if is_over(record):
         raise Refused(f"job {record.number} is {record.state}")

@@ -55,7 +55,10 @@ _NODE_ROLES = (Role.META.value, Role.STORAGE.value)
 
 
 class RootMachine:
-    """Applies commands (`cfs.core.machine.StateMachine`)."""
+    """The state machine that applies the commands of the root Raft group.
+
+    See `cfs.core.machine.StateMachine`.
+    """
 
     def apply(self, kv: Writer, index: int, command: bytes) -> Result:
         """Apply one command and return its value or its refusal as a `Result`.

@@ -45,7 +45,7 @@ def begin(kv: Writer, command: commands.BeginMoves) -> int:
 
 
 def switch(kv: Writer, command: commands.SwitchMoves) -> int:
-    """Switch placement lists to their move targets, skipping those already switched."""
+    """Replace placement groups' old members with their move targets, unless already done."""
     epoch = records.get_counters(kv).epoch + 1
     changed: dict[int, PlacementRecord] = {}
     for number in command.groups:
@@ -65,7 +65,7 @@ def switch(kv: Writer, command: commands.SwitchMoves) -> int:
 
 
 def cut(kv: Writer, command: commands.CutLists) -> int:
-    """Atomically start removing the last member of placement lists that are too long."""
+    """Atomically start removing the last member of placement groups that have too many."""
     cluster = get(kv, records.ClusterRecord, records.CLUSTER_KEY)
     assert cluster is not None
     epoch = records.get_counters(kv).epoch + 1
@@ -83,7 +83,10 @@ def cut(kv: Writer, command: commands.CutLists) -> int:
 
 
 def turn(kv: Writer, command: commands.TurnMoves) -> int:
-    """Reverse switched moves; a source keeps its data until that is verified elsewhere."""
+    """Reverse placement group moves whose target has already replaced the source.
+
+    A source keeps its data until that is verified elsewhere.
+    """
     epoch = records.get_counters(kv).epoch + 1
     changed: dict[int, PlacementRecord] = {}
     for number in command.groups:

@@ -40,7 +40,7 @@ _SETTINGS = {
     "quiet_rate": (0.0, float(1 << 40)),
     "site_period_s": (1.0, 86_400.0),
 }
-"""Every setting with its bounds."""
+"""The allowed range of each cluster setting."""
 
 
 def set_states(kv: Writer, command: commands.SetStates) -> int:
@@ -87,7 +87,7 @@ def set_node(kv: Writer, command: commands.SetNode) -> int:
 
 
 def place(kv: Writer, command: commands.Place) -> int:
-    """Set placement lists."""
+    """Set the storage nodes of placement groups."""
     counters = _check_plan(kv, command.placement_epoch)
     cluster = get(kv, ClusterRecord, records.CLUSTER_KEY)
     assert cluster is not None
@@ -115,7 +115,10 @@ def place(kv: Writer, command: commands.Place) -> int:
 def _check_members(
     by_id: dict[int, Node], number: int, members: tuple[int, ...], held: int
 ) -> None:
-    """Validate a list's new members; the first `held` may have come to share a domain."""
+    """Check that a placement group's new members are storage nodes in distinct failure domains.
+
+    The first `held` members may have come to share a domain.
+    """
     nodes = [by_id.get(m) for m in members]
     if any(n is None or n.role != Role.STORAGE for n in nodes):
         raise NotFound(f"placement group {number} would hold an unknown storage node")
@@ -242,7 +245,10 @@ def set_profile(kv: Writer, command: commands.SetProfile) -> int:
 
 
 def whole(kv: Writer, command: commands.Whole) -> int:
-    """Clear the degraded marker, unless it was set again after the command's epoch."""
+    """Record that all segments match the erasure profile again.
+
+    The degraded marker stays if it was set again after the command's epoch.
+    """
     if command.epoch == degraded_since(kv):
         kv.delete(records.DEGRADED_KEY)
     return command.epoch
@@ -260,7 +266,7 @@ def _note_degraded(kv: Writer) -> None:
 
 
 def set_setting(kv: Writer, command: commands.Set) -> int:
-    """Change a setting."""
+    """Change a cluster setting."""
     settings = read_settings(kv)
     if command.name not in _SETTINGS:
         raise NotFound(f"there is no setting {command.name!r}; choose from {', '.join(_SETTINGS)}")

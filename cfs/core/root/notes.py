@@ -14,7 +14,10 @@ class NoteFindings(Command, frozen=True, kw_only=True, tag="found"):
 
 
 class NoteEvent(Command, frozen=True, kw_only=True, tag="event"):
-    """Record a cluster event that does not derive from another command."""
+    """Add an explicitly reported event to the cluster's event log.
+
+    Such an event does not derive from another command.
+    """
 
     kind: str
     text: str
@@ -22,7 +25,9 @@ class NoteEvent(Command, frozen=True, kw_only=True, tag="event"):
 
 
 class CloseFindings(Command, frozen=True, kw_only=True, tag="unfound"):
-    """Close the findings of these kinds not seen by a full check begun at `before_ms`.
+    """Close the scrub findings of these kinds that a full check did not reproduce.
+
+    The check began at `before_ms`.
 
     `where` names the nodes that were checked; empty means all.
     """

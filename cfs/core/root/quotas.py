@@ -54,7 +54,7 @@ class QuotaRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The time at which usage exceeded the soft limit, or 0 if it is within the limit."""
     inodes_over_ms: int = 0
     version: int = 0
-    """Rises with every change of the record."""
+    """A version number that increases with every change of this quota record."""
 
 
 class PutQuota(Command, frozen=True, kw_only=True, tag="quota"):
@@ -66,13 +66,16 @@ class PutQuota(Command, frozen=True, kw_only=True, tag="quota"):
 
 
 class ForgetQuota(Command, frozen=True, kw_only=True, tag="unquota"):
-    """Forget a quota that is cleared."""
+    """Delete the record of a quota whose removal has finished."""
 
     domain: Domain
 
 
 class RaiseTerm(Command, frozen=True, kw_only=True, tag="quotaterm"):
-    """Raise the offset of quota terms, since shards may have seen later ones after a restore."""
+    """Raise the offset added to the Raft term that fences quota commands to shards.
+
+    After a restore, shards may have seen later terms.
+    """
 
     base: int
 
@@ -182,7 +185,7 @@ def limits_something(record: QuotaRecord) -> bool:
 
 
 def noted(record: QuotaRecord, used: tuple[int, int], now_ms: int) -> QuotaRecord:
-    """Return the record with the times at which its soft limits were exceeded updated."""
+    """Return a quota record with updated timestamps of when its soft limits were exceeded."""
     over = {
         "bytes_over_ms": _over(used[0], record.bytes_soft, record.bytes_over_ms, now_ms),
         "inodes_over_ms": _over(used[1], record.inodes_soft, record.inodes_over_ms, now_ms),

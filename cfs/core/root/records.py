@@ -99,7 +99,7 @@ class Counters(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     placement_epoch: int = 1
     """The epoch of the last change to nodes or placement, used to reject stale plans."""
     written: bool = False
-    """A client was given a session: data may exist from then on."""
+    """Whether any client was ever given a session, so that file data may exist."""
     next_job: int = 1
     next_snapshot: int = 1
     quota_version: int = 0
@@ -121,11 +121,14 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     disks: tuple[bytes, ...] = ()
     """The ids of the node's disks; a missing one triggers a repair."""
     mended_ms: int = 0
-    """The `StoreStat.lost_ms` of the latest fragment loss that was repaired."""
+    """The timestamp (`StoreStat.lost_ms`) of the node's latest fragment loss that was repaired."""
 
 
 class MoveRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A member that is being replaced, or (target 0) leaves; see `cfs.core.api.cluster.Move`."""
+    """A placement group member that is being replaced or, if the target is 0, removed.
+
+    See `cfs.core.api.cluster.Move`.
+    """
 
     position: int
     source: int
@@ -138,7 +141,7 @@ class PlacementRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True
 
     members: tuple[int, ...]
     epoch: int = 0
-    """The map epoch at which `members` last changed."""
+    """The cluster map epoch at which the placement group's members last changed."""
     move: MoveRecord | None = None
 
 
@@ -182,11 +185,14 @@ class Phase(enum.IntEnum):
     CONDEMNING = 0
     """Some or all shards refuse new references to the segments; nothing is deleted yet."""
     DELETING = 1
-    """Every shard has confirmed the round, and fragments are being deleted irreversibly."""
+    """Every shard has confirmed that the segments are garbage; deletion is now irreversible."""
     WITHDRAWING = 2
-    """The round is being cancelled because a shard still references one of its segments."""
+    """The garbage collection round is being cancelled because a segment is still referenced."""
     OWED = 3
-    """All shards have finished, but the offline `pending` nodes must still delete."""
+    """Garbage collection is done except on offline storage nodes, which must still delete.
+
+    All shards have finished; `pending` lists the nodes.
+    """
 
 
 class RoundRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -205,7 +211,10 @@ class SettingsRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     grace_s: float = 600.0
     """How long a node may be down before its data is rebuilt elsewhere."""
     share_max: float = 0.34
-    """The fraction of a role's nodes down above which a partition is assumed: no rebuild."""
+    """The fraction of nodes down above which a network partition is assumed and nothing rebuilt.
+
+    It applies to the nodes of each role separately.
+    """
     repair_rate: int = 100 << 20
     """The default rate limit of repair jobs, in bytes per second."""
     move_rate: int = 50 << 20
@@ -233,7 +242,7 @@ class JobState(enum.StrEnum):
     RUNNING = "running"
     PAUSED = "paused"
     FAILED = "failed"
-    """Stopped by an error: resume it, or cancel it to dismiss it."""
+    """The job was stopped by an error; an operator can resume it, or cancel it to dismiss it."""
     DONE = "done"
     CANCELLED = "cancelled"
 
@@ -254,7 +263,7 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     rate: int = 0
     """The rate limit in bytes per second; 0 means unlimited."""
     unit: str = "bytes"
-    """The unit of `done` and `total`."""
+    """The unit in which the job's completed and total work are counted."""
     done: int = 0
     total: int = 0
     """The total amount of work, or 0 if it is not known yet."""
@@ -277,7 +286,7 @@ class SnapshotPhase(enum.IntEnum):
 
 
 class SnapshotRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A snapshot."""
+    """The root group's stored record of a snapshot and its lifecycle phase."""
 
     snapshot: Snapshot
     phase: SnapshotPhase
@@ -322,7 +331,7 @@ def encode(record: object) -> bytes:
 
 
 def decode(kind: type[_T], value: bytes) -> _T:
-    """Read a record. Raises Corrupt, Newer."""
+    """Decode a stored record of the root group. Raises Corrupt, Newer."""
     if not value:
         raise Corrupt(f"root record {kind.__name__} is empty")
     if value[:1] != _VERSION_BYTE:
@@ -337,12 +346,12 @@ def number_key(prefix: bytes, number: int) -> bytes:
 
 
 def long_key(prefix: bytes, number: int) -> bytes:
-    """Key of a certificate, a round, a job or a schedule."""
+    """Key of a certificate, garbage collection round, job or snapshot schedule."""
     return prefix + number.to_bytes(8, "big")
 
 
 def get(kv: Reader, kind: type[_T], key: bytes) -> _T | None:
-    """Read one record, or None."""
+    """Read and decode the root group's record under a key; return None if there is none."""
     value = kv.get(key)
     return None if value is None else decode(kind, value)
 
@@ -353,7 +362,7 @@ def get_all(kv: Reader, kind: type[_T], prefix: bytes) -> list[_T]:
 
 
 def get_counters(kv: Reader) -> Counters:
-    """Read the counters, or their initial values if the cluster is not created yet."""
+    """Read the cluster-wide counters, or their initial values before the cluster is created."""
     return get(kv, Counters, COUNTERS_KEY) or Counters()
 
 
@@ -367,12 +376,12 @@ def bump(kv: Writer, *, placed: bool = False, **fields: Any) -> None:
 
 
 def put_counters(kv: Writer, counters: Counters) -> None:
-    """Store the counters."""
+    """Store the cluster-wide counters."""
     kv.put(COUNTERS_KEY, encode(counters))
 
 
 def put_node(kv: Writer, record: NodeRecord) -> None:
-    """Store a node."""
+    """Store a node's record in the root group's state."""
     kv.put(number_key(NODE_PREFIX, record.node.node_id), encode(record))
 
 
@@ -382,12 +391,15 @@ def put_group(kv: Writer, group: ShardPlacement) -> None:
 
 
 def put_list(kv: Writer, number: int, record: PlacementRecord) -> None:
-    """Store a placement list."""
+    """Store the member list of a placement group."""
     kv.put(number_key(PLACEMENT_PREFIX, number), encode(record))
 
 
 def read_secrets(kv: Reader) -> dict[str, bytes]:
-    """Read every secret, by name; one that names another site is not wrapped."""
+    """Read all stored secrets of the cluster, by name.
+
+    One that names another site is not wrapped.
+    """
     return {
         key[len(SECRET_PREFIX) :].decode(): decode(SecretRecord, value).blob
         for key, value in kv.scan(SECRET_PREFIX, prefix_end(SECRET_PREFIX))
@@ -400,7 +412,7 @@ def put_secret(kv: Writer, name: str, blob: bytes) -> None:
 
 
 def put_token(kv: Writer, token: TokenRecord) -> None:
-    """Store a token."""
+    """Store a join token."""
     kv.put(TOKEN_PREFIX + token.token_id, encode(token))
 
 

@@ -23,11 +23,14 @@ class ReplicationRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
     LEVEL: ClassVar[int] = SITE_CONTROLS
 
     paused_term: int = 0
-    """The site term in which replication was paused, or 0. A failover ends the pause."""
+    """The failover count (site term) at which replication was paused, or 0.
+
+    A failover ends the pause.
+    """
     rate: int = 0
     """The replication rate limit in bytes per second; 0 means unlimited."""
     evicted_moment: int = 0
-    """The last recovery point from which a full secondary evicted data.
+    """The last recovery point whose data a secondary site partly deleted to free space.
 
     See `cfs.fs.root.sites.space`.
     """
@@ -37,7 +40,10 @@ records.add_kind(ReplicationRecord)
 
 
 class SetReplication(Command, frozen=True, kw_only=True, tag="replication"):
-    """Change the fields of `ReplicationRecord` that are not None."""
+    """Change the pause state or other controls of site replication; None leaves one unchanged.
+
+    The fields are those of `ReplicationRecord`.
+    """
 
     LEVEL: ClassVar[int] = SITE_CONTROLS
 

@@ -68,7 +68,7 @@ def advance(kv: Writer, command: commands.AdvanceRound) -> int:
 
 
 def deleted(kv: Writer, command: commands.RoundDeleted) -> int:
-    """Record that nodes have deleted a round's fragments; return how many nodes remain."""
+    """Record nodes' deletion of garbage fragments; return how many nodes must still delete."""
     record = _require(kv, command.number)
     if record.phase not in (Phase.DELETING, Phase.OWED):
         raise Refused(f"round {record.number} is {record.phase.name}: nothing is deleted in it")

@@ -49,9 +49,15 @@ class PromotionPhase(enum.IntEnum):
 
     DONE = 0
     DECIDED = 1
-    """No shard is writable yet, and the common recovery point must still be marked."""
+    """Promotion to primary is decided, but no shard is writable yet.
+
+    The common recovery point must still be marked.
+    """
     ALONE = 2
-    """As DECIDED, but in a forced failover, so the common recovery point must be retained."""
+    """A forced failover is decided, but no shard is writable yet.
+
+    Unlike in DECIDED, the common recovery point must be retained.
+    """
     MARKED = 3
     """The common recovery point is marked, and some shards may already be writable."""
 
@@ -68,13 +74,16 @@ class SiteRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     moment: int = 0
     """The last recovery point that both sites have."""
     moment_ms: int = 0
-    """A lower bound on the recovery point's local time: when the secondary requested it."""
+    """The local time at which the secondary requested the current recovery point.
+
+    It is a lower bound on the time of that recovery point.
+    """
     arrived_ms: int = 0
     """The local time at which the recovery point became visible here."""
     common: int = 0
     """The epoch of the snapshot of the last common recovery point, after a forced failover."""
     showing: int = 0
-    """A recovery point that is fully staged but partly applied; it must be finished first."""
+    """A recovery point that is fully received but only partly applied; it must finish first."""
     handed: int = 0
     """The final recovery point of a planned failover, until the peer continues from it."""
     opening: int = 0
@@ -117,7 +126,7 @@ def is_new(kv: Reader) -> bool:
 
 
 def follows(kv: Reader) -> str:
-    """Return the primary site's name if that is the peer, otherwise an empty string."""
+    """Return the primary site's name if the peer site is the primary, else an empty string."""
     site = read_site(kv)
     return site.peer if site is not None and site.role != SiteRole.WRITES else ""
 

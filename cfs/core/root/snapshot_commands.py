@@ -20,7 +20,7 @@ class BeginSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, 
 
 
 class BeginLocalSnapshot(BeginSnapshot, frozen=True, kw_only=True, tag="local_snapshot"):
-    """Start a local snapshot; other commands recognise it as local by its epoch."""
+    """Start a site-local (unreplicated) snapshot; its epoch identifies it as local."""
 
     LEVEL: ClassVar[int] = SITE_CONTROLS
 

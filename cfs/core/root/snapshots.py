@@ -35,10 +35,16 @@ from cfs.core.root.records import (
 )
 
 SNAPSHOTS_MAX = 1000
-"""The most snapshots; below a shard's limit, which includes those being deleted."""
+"""The maximum number of snapshots in the cluster.
+
+It is below a shard's limit, which includes those being deleted.
+"""
 SCHEDULES_MAX = 256
 SLOTS = 4096
-"""The epochs of coexisting snapshots differ modulo this; see `cfs.fs.client.numbers`."""
+"""The modulus under which the epochs of all existing snapshots must be distinct.
+
+See `cfs.fs.client.numbers`.
+"""
 TRASH_S_MAX = 3650 * 86_400
 NAME_MAX = 128
 PERIODS_S = {"minutely": 60, "hourly": 3600, "daily": 86_400, "weekly": 7 * 86_400}
@@ -182,7 +188,7 @@ def trash(kv: Reader) -> TrashRecord:
 
 
 def due(kv: Reader, now_ms: int, *, local: bool = False) -> list[tuple[ScheduleRecord, str]]:
-    """List the schedules, each with a period, that have no snapshot of the present period."""
+    """List the (schedule, period) pairs for which a snapshot is due in the current period."""
     existing = read_snapshots(kv, local=local)
     selected: list[tuple[ScheduleRecord, str]] = []
     for plan in read_schedules(kv, local=local):

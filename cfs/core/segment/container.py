@@ -44,7 +44,7 @@ _ROW = struct.Struct(f">{CHUNK_ID_BYTES}sIIIII")
 _CRC = struct.Struct(">I")
 _VERSION_AT = len(MAGIC)
 PREFIX_BYTES = _HEADER.size
-"""The number of leading segment bytes that `table_length` needs."""
+"""The number of leading bytes of a segment needed to compute its chunk table's length."""
 ROW_BYTES = _ROW.size
 
 
@@ -90,7 +90,7 @@ def table_length(prefix: bytes | memoryview) -> int:
 
 
 def parse_table(head: bytes | memoryview) -> list[Row]:
-    """Read the table from the first `table_length` bytes. Raises Corrupt, Newer."""
+    """Decode a segment's chunk table from its first `table_length` bytes. Raises Corrupt, Newer."""
     count, length = _parse_header(head)
     end = built_length(count, 0)
     if len(head) < end:

@@ -64,13 +64,16 @@ _FORMAT = Format(
 )
 ALIGNMENT = 4096
 BLOCK_BYTES = 1 << 16
-"""Payload bytes under one checksum."""
+"""The number of payload bytes that each checksum in a volume log record covers."""
 HEADER_BYTES = 64
-"""Fixed part of the header."""
+"""The size in bytes of the fixed part of a volume log record's header."""
 HEADER_BYTES_MAX = ALIGNMENT
 """The largest record header, so that one aligned read covers it."""
 PAYLOAD_BYTES_MAX = 32 << 20
-"""32 MiB: 512 block checksums, a header of 2,112 bytes. Segments are up to 4 MiB."""
+"""The maximum payload of a volume log record: 32 MiB.
+
+That takes 512 block checksums and a header of 2,112 bytes. Segments are up to 4 MiB.
+"""
 RECORD_VERSION = _FORMAT.version
 RECORD_MAGIC = b"CFSr"
 TOMBSTONES_MAX = PAYLOAD_BYTES_MAX // 30
@@ -94,7 +97,7 @@ _KINDS = {int(kind): kind for kind in RecordKind}
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
-    """A decoded record header, without the payload."""
+    """A decoded volume log record header, without the payload."""
 
     kind: RecordKind
     segment: SegmentId = SegmentId(bytes(SEGMENT_ID_BYTES))
@@ -111,17 +114,17 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def payload_start(self) -> int:
-        """Bytes before the payload."""
+        """The offset of the payload within a volume log record."""
         return HEADER_BYTES + len(self.block_crcs)
 
     @property
     def length(self) -> int:
-        """Bytes of header and payload."""
+        """The length in bytes of the on-disk record's header and payload, without padding."""
         return HEADER_BYTES + len(self.block_crcs) + self.payload_length
 
     @property
     def span(self) -> int:
-        """Bytes the record occupies, its padding included."""
+        """The bytes that the record occupies in its volume log, including padding."""
         return aligned(self.length)
 
 
@@ -135,17 +138,17 @@ class Tombstone(msgspec.Struct, frozen=True):
 
 
 def aligned(length: int) -> int:
-    """Round up to the alignment."""
+    """Round a byte count up to the alignment of volume log records."""
     return -(-length // ALIGNMENT) * ALIGNMENT
 
 
 def record_length(payload_length: int) -> int:
-    """Return the length of a record, header included, for a given payload length."""
+    """Return the length of a volume log record, header included, for a given payload length."""
     return HEADER_BYTES + 4 * -(-payload_length // BLOCK_BYTES) + payload_length
 
 
 def place_of(disk_id: bytes, volume: int, offset: int) -> bytes:
-    """Encode a record's location, which the header checksum covers."""
+    """Encode a volume log record's location, which the header checksum covers."""
     return _place.pack(disk_id, volume, offset)
 
 
@@ -166,7 +169,7 @@ def blocks_match(crcs: bytes, first: int, data: bytes | bytearray | memoryview) 
 
 
 def encode_header(record: Record, place: bytes) -> bytes:
-    """Encode a record header, including its block checksums."""
+    """Encode a volume log record header, including its block checksums."""
     assert len(record.block_crcs) == 4 * -(-record.payload_length // BLOCK_BYTES)
     assert record.payload_length <= PAYLOAD_BYTES_MAX
     fixed = _header.pack(

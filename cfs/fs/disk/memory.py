@@ -103,7 +103,7 @@ class _Content:
 
 
 class MemoryDirectory:
-    """`port.Directory` in memory.
+    """An in-memory directory of files with fault injection; implements `port.Directory`.
 
     `calls` counts every call on the directory and its files; `capacity` is in bytes.
     """
@@ -122,7 +122,10 @@ class MemoryDirectory:
         self.spares: Chance | None = None
 
     def open(self, name: str, *, create: bool = False) -> MemoryFile:
-        """See `Directory.open`."""
+        """Open a file for reading and appending.
+
+        Raises FileNotFoundError for a missing file unless `create` is set.
+        """
         self.touch()
         content = self._names.get(name)
         if content is None:
@@ -133,19 +136,19 @@ class MemoryDirectory:
         return MemoryFile(self, content)
 
     def names(self) -> list[str]:
-        """See `Directory.names`."""
+        """List the names of the directory's regular files, sorted."""
         self.touch()
         return sorted(self._names)
 
     def remove(self, name: str) -> None:
-        """See `Directory.remove`."""
+        """Remove a file from the directory."""
         self.touch()
         self._find(name)
         del self._names[name]
         self._record_entries()
 
     def rename(self, name: str, new_name: str) -> None:
-        """See `Directory.rename`."""
+        """Rename a file within the directory, replacing any existing target."""
         self.touch()
         content = self._find(name)
         del self._names[name]
@@ -153,7 +156,7 @@ class MemoryDirectory:
         self._record_entries()
 
     def write_whole(self, name: str, data: bytes) -> None:
-        """See `Directory.write_whole`."""
+        """Replace a small file, atomically and durably."""
         self.touch()
         content = _Content()
         self.reserve(content, len(data))
@@ -164,22 +167,22 @@ class MemoryDirectory:
         self.sync()
 
     def sync(self) -> None:
-        """See `Directory.sync`."""
+        """Make the directory's entries durable."""
         self.touch()
         self._durable_names = dict(self._names)
         self._pending.clear()
 
     def device(self) -> str:
-        """See `Directory.device`."""
+        """Return the identifier of the simulated file system."""
         return f"memory {id(self):x}"
 
     def usage(self) -> tuple[int, int]:
-        """See `Directory.usage`."""
+        """Return the total and the free bytes of the simulated disk."""
         self.touch()
         return self.capacity, max(0, self.capacity - self._used())
 
     def close(self) -> None:
-        """Match `RealDirectory.close`; nothing is held."""
+        """Do nothing, since an in-memory directory holds no resources to close."""
 
     # --- faults --------------------------------------------------------------------------------
 
@@ -198,7 +201,10 @@ class MemoryDirectory:
         self.heal()
 
     def fail(self, nth: int, code: int, *, for_ever: bool = False) -> None:
-        """Make the nth call from now (1: the next) raise `code`; `for_ever`: all after, too."""
+        """Inject a disk error: make the nth call from now (1 is the next) fail with errno `code`.
+
+        With `for_ever`, all later calls fail too.
+        """
         assert nth > 0
         self._fail_at = self.calls + nth
         self._fail_errno = code
@@ -209,7 +215,7 @@ class MemoryDirectory:
         self._fail_sync = True
 
     def heal(self) -> None:
-        """Clear the faults set by `fail` and `fail_sync`."""
+        """Clear the injected disk faults set by `fail` and `fail_sync`."""
         self._fail_at = 0
         self._fail_sync = False
 
@@ -264,7 +270,7 @@ class MemoryDirectory:
 
 
 class MemoryFile:
-    """`port.File` in memory."""
+    """An in-memory file with fault injection; implements `port.File`."""
 
     def __init__(self, directory: MemoryDirectory, content: _Content) -> None:
         self._directory = directory
@@ -273,13 +279,13 @@ class MemoryFile:
         self._closed = False
 
     def append(self, parts: Sequence[bytes | bytearray | memoryview]) -> int:
-        """See `File.append`."""
+        """Append all the given buffers or raise; return the file offset at which they start."""
         start = len(self._content.now)
         self.write_at(start, parts)
         return start
 
     def write_at(self, offset: int, parts: Sequence[bytes | bytearray | memoryview]) -> None:
-        """See `File.write_at`."""
+        """Write buffers at `offset`, beyond which the file must contain only zeroes."""
         self._touch()
         data = b"".join(parts)
         zeroes = len(self._content.now) - offset
@@ -290,12 +296,12 @@ class MemoryFile:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def pread(self, offset: int, length: int) -> bytes:
-        """See `File.pread`."""
+        """Read a byte range; the result is short only at the end of the file."""
         self._touch()
         return bytes(self._content.now[offset : offset + length])
 
     def read_stored(self, offset: int, length: int) -> bytes:
-        """See `File.read_stored`."""
+        """Read a byte range from the simulated disk, bypassing the simulated page cache."""
         self._touch()
         return bytes(self._content.stored()[0][offset : offset + length])
 
@@ -306,17 +312,20 @@ class MemoryFile:
         self._content.evict()
 
     def sync(self) -> None:
-        """See `File.sync`."""
+        """Make the file's data durable on the simulated disk, like fdatasync."""
         self._require_open()
         self._directory.sync_content(self._content)
 
     def punch(self, offset: int, length: int) -> None:
-        """See `File.punch`."""
+        """Punch a hole: free the range's full blocks and zero it, keeping the file size."""
         self._touch()
         self._content.change(("punch", offset, length))
 
     def allocate(self, offset: int, length: int) -> None:
-        """See `File.allocate`; the range must not start beyond the allocated blocks."""
+        """Preallocate blocks for a byte range without changing the file size.
+
+        The range must not start beyond the allocated blocks.
+        """
         content = self._content
         missing = offset + length - max(len(content.now), content.reserved)
         if missing > self._directory.usage()[1]:
@@ -324,23 +333,23 @@ class MemoryFile:
         content.reserved = max(content.reserved, offset + length)
 
     def truncate(self, size: int) -> None:
-        """See `File.truncate`."""
+        """Set the file size."""
         self._touch()
         self._content.reserved = 0
         self._content.change(("truncate", size, 0))
 
     def size(self) -> int:
-        """See `File.size`."""
+        """Return the file size in bytes."""
         self._touch()
         return len(self._content.now)
 
     def allocated(self) -> int:
-        """See `File.allocated`."""
+        """Return the bytes of disk space that the file occupies."""
         self._touch()
         return self._content.allocated()
 
     def close(self) -> None:
-        """See `File.close`."""
+        """Close the file without syncing it."""
         self._closed = True
 
     def _touch(self) -> None:
@@ -377,7 +386,7 @@ def _change(data: bytearray, holes: set[int], operation: _Write | _RangeOp) -> N
 
 
 def _zero_pages(data: bytes, spares: Chance | None) -> bytes:
-    """Return `data` with its pages zeroed, except those that `spares` picks."""
+    """Simulate lost writes by zeroing the pages of `data`, except those that `spares` selects."""
     stored = bytearray(len(data))
     for page in range(0, len(data) if spares is not None else 0, BLOCK):
         if spares is not None and spares(2):

@@ -20,7 +20,7 @@ class File(Protocol):
     """An open file."""
 
     def append(self, parts: list[bytes | memoryview]) -> int:
-        """Append all of `parts` or raise; return the offset at which they start.
+        """Append all the given buffers or raise; return the file offset at which they start.
 
         On an error the file may hold part of them: the caller truncates or marks the tail.
         """
@@ -71,11 +71,14 @@ class Directory(Protocol):
     """A directory that this process has locked exclusively."""
 
     def open(self, name: str, *, create: bool = False) -> File:
-        """Open for reading and appending. FileNotFoundError unless `create`."""
+        """Open a file for reading and appending.
+
+        Raises FileNotFoundError for a missing file unless `create` is set.
+        """
         ...
 
     def names(self) -> list[str]:
-        """List the plain files, sorted."""
+        """List the names of the directory's regular files, sorted."""
         ...
 
     def remove(self, name: str) -> None:

@@ -31,7 +31,10 @@ _FALLOC_FL_KEEP_SIZE = 1
 _FALLOC_FL_PUNCH_HOLE = 2
 
 _RWF_NOWAIT: int | None = getattr(os, "RWF_NOWAIT", None)
-"""Python builds for old versions of glibc, such as conda-forge's, have no preadv2(2)."""
+"""The flag for non-blocking reads with preadv2(2), if this Python build has it.
+
+Builds for old versions of glibc, such as conda-forge's, have no preadv2(2).
+"""
 _NOT_NOW = frozenset({errno.EAGAIN, errno.EOPNOTSUPP, errno.EBADF})
 _libc = ctypes.CDLL(None, use_errno=True)
 _fallocate = _libc.fallocate64 if hasattr(_libc, "fallocate64") else _libc.fallocate
@@ -40,7 +43,7 @@ _fallocate.restype = ctypes.c_int
 
 
 class RealFile:
-    """`port.File` on a descriptor."""
+    """An open file on a real file system; implements `port.File`."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -48,13 +51,16 @@ class RealFile:
         """The O_DIRECT descriptor; None if not yet opened, -1 if unsupported."""
 
     def append(self, parts: Sequence[bytes | bytearray | memoryview]) -> int:
-        """See `File.append`."""
+        """Append all the given buffers or raise; return the file offset at which they start."""
         start = self.size()
         self.write_at(start, parts)
         return start
 
     def write_at(self, offset: int, parts: Sequence[bytes | bytearray | memoryview]) -> None:
-        """See `File.write_at`; usually a single pwritev."""
+        """Write buffers at `offset`, beyond which the file must contain only zeroes.
+
+        This is usually a single pwritev.
+        """
         for first in range(0, len(parts), IOV_MAX):
             pending = parts[first : first + IOV_MAX]
             end = offset + sum(map(len, pending))
@@ -65,7 +71,7 @@ class RealFile:
                     pending = _skip([memoryview(part).cast("B") for part in pending], written)
 
     def pread(self, offset: int, length: int) -> bytes:
-        """See `File.pread`."""
+        """Read a byte range; the result is short only at the end of the file."""
         data = os.pread(self._descriptor, length, offset)
         if len(data) == length or not data:
             return data
@@ -112,15 +118,21 @@ class RealFile:
         os.posix_fadvise(self._descriptor, offset, length, os.POSIX_FADV_DONTNEED)
 
     def sync(self) -> None:
-        """See `File.sync`."""
+        """Make the file's data durable with fdatasync; `port` explains what an error means."""
         os.fdatasync(self._descriptor)
 
     def punch(self, offset: int, length: int) -> None:
-        """See `File.punch`. Raises EOPNOTSUPP if the file system lacks support."""
+        """Punch a hole: free the range's full blocks and zero it, keeping the file size.
+
+        Raises EOPNOTSUPP if the file system lacks support.
+        """
         self._fallocate(_FALLOC_FL_PUNCH_HOLE | _FALLOC_FL_KEEP_SIZE, offset, length)
 
     def allocate(self, offset: int, length: int) -> None:
-        """See `File.allocate`. Raises EOPNOTSUPP if the file system lacks support."""
+        """Preallocate blocks for a byte range without changing the file size.
+
+        Raises EOPNOTSUPP if the file system lacks support.
+        """
         self._fallocate(_FALLOC_FL_KEEP_SIZE, offset, length)
 
     def _fallocate(self, mode: int, offset: int, length: int) -> None:
@@ -130,15 +142,15 @@ class RealFile:
                 raise OSError(code, os.strerror(code))
 
     def truncate(self, size: int) -> None:
-        """See `File.truncate`."""
+        """Set the file size."""
         os.ftruncate(self._descriptor, size)
 
     def size(self) -> int:
-        """See `File.size`."""
+        """Return the file size in bytes."""
         return os.fstat(self._descriptor).st_size
 
     def allocated(self) -> int:
-        """See `File.allocated`."""
+        """Return the bytes of disk space that the file occupies."""
         return os.fstat(self._descriptor).st_blocks * 512
 
     def close(self) -> None:
@@ -152,7 +164,9 @@ class RealFile:
 
 
 class RealDirectory:
-    """`port.Directory` on a path, created when missing (unless `make` is False).
+    """A locked directory on a real file system; implements `port.Directory`.
+
+    It is created when missing, unless `make` is False.
 
     Raises Refused when another process (or another object of this one) has it, OSError.
     """
@@ -178,27 +192,30 @@ class RealDirectory:
             raise
 
     def open(self, name: str, *, create: bool = False) -> RealFile:
-        """See `Directory.open`."""
+        """Open a file for reading and appending.
+
+        Raises FileNotFoundError for a missing file unless `create` is set.
+        """
         flags = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
         if create:
             flags |= os.O_CREAT
         return RealFile(os.open(name, flags, 0o600, dir_fd=self._descriptor))
 
     def names(self) -> list[str]:
-        """See `Directory.names`."""
+        """List the names of the directory's regular files, sorted."""
         with os.scandir(self._descriptor) as entries:
             return sorted(e.name for e in entries if e.is_file(follow_symlinks=False))
 
     def remove(self, name: str) -> None:
-        """See `Directory.remove`."""
+        """Remove a file from the directory."""
         os.unlink(name, dir_fd=self._descriptor)
 
     def rename(self, name: str, new_name: str) -> None:
-        """See `Directory.rename`."""
+        """Rename a file within the directory, replacing any existing target."""
         os.rename(name, new_name, src_dir_fd=self._descriptor, dst_dir_fd=self._descriptor)
 
     def write_whole(self, name: str, data: bytes) -> None:
-        """See `Directory.write_whole`."""
+        """Replace a small file, atomically and durably."""
         temporary = _TEMPORARY + name
         descriptor = os.open(
             temporary,
@@ -217,16 +234,16 @@ class RealDirectory:
         self.sync()
 
     def sync(self) -> None:
-        """See `Directory.sync`."""
+        """Make the directory's entries durable."""
         os.fsync(self._descriptor)
 
     def device(self) -> str:
-        """See `Directory.device`."""
+        """Return a unique identifier of the underlying file system."""
         info = os.fstatvfs(self._descriptor)
         return f"{_machine()} {os.fstat(self._descriptor).st_dev:x} {info.f_fsid:x}"
 
     def usage(self) -> tuple[int, int]:
-        """See `Directory.usage`."""
+        """Return the file system's total bytes and the bytes available to non-root users."""
         info = os.fstatvfs(self._descriptor)
         return info.f_blocks * info.f_frsize, info.f_bavail * info.f_frsize
 

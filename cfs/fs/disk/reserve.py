@@ -13,16 +13,16 @@ from contextlib import suppress
 from cfs.fs.disk.port import File
 
 _PARTS_OF_DISK = 16
-"""A reserve takes at most 1/N of a small disk."""
+"""Limits a file's preallocated space to 1/N of a small disk."""
 _STEPS = 8
-"""A reserve is refilled after 1/N of it is used, and is nearly spent with 1/N left."""
+"""Preallocated space is refilled after 1/N of it is used, and is nearly spent with 1/N left."""
 
 Usage = Callable[[], tuple[int, int]]
 """Returns the total and free bytes of a file system."""
 
 
 class Reserve:
-    """The reserve of one file, of up to `bytes_max`; 0 disables it."""
+    """The disk space preallocated beyond one file's end, up to `bytes_max`; 0 disables it."""
 
     def __init__(self, usage: Usage, bytes_max: int) -> None:
         self._usage = usage
@@ -31,7 +31,7 @@ class Reserve:
         self._low = False
 
     def is_low(self) -> bool:
-        """Return whether the disk has too little free space to replace the reserve.
+        """Return whether the disk has too little free space to renew the file's preallocation.
 
         It then stays low until a little more than that is free, so that the answer does not flap.
         """
@@ -42,11 +42,11 @@ class Reserve:
         return self._low
 
     def is_nearly_spent(self, end: int) -> bool:
-        """Return whether the reserve is almost used up for a file that ends at `end`."""
+        """Return whether the preallocated space is almost used up for a file that ends at `end`."""
         return self._allocated_to - end < self.size // _STEPS
 
     def refill(self, file: File, end: int) -> None:
-        """Allocate the reserve beyond `end`, as far as the disk has space. Blocks."""
+        """Preallocate space beyond the file offset `end`, as far as the disk allows. Blocks."""
         start = max(end, self._allocated_to)
         missing = end + self.size - start
         if missing <= self.size // _STEPS:
@@ -57,5 +57,5 @@ class Reserve:
                 self._allocated_to = start + length
 
     def forget(self) -> None:
-        """Note that nothing is allocated: the file was truncated, or replaced by another."""
+        """Record that the preallocated space is gone because the file was truncated or replaced."""
         self._allocated_to = 0

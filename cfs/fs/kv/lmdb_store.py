@@ -55,12 +55,15 @@ MAP_BYTES_MAX = 1 << 40
 """Maximum LMDB map size. This is address space; only written pages use the disk."""
 _READERS_MAX = 1024
 _BATCH_PAIRS_FIRST = 8
-"""Many scans want only the first few pairs."""
+"""The size of a scan's first batch; small, because many scans want only a few key-value pairs."""
 _BATCH_PAIRS = 256
-"""Pairs a scan reads under the lock before it yields: bounds how long it holds up a resize."""
+"""The key-value pairs that a scan reads per batch, which bounds how long it delays a resize.
+
+A batch is read under the lock, before the scan yields.
+"""
 _BATCH_BYTES = 1 << 18
 _WRITE_BYTES_MAX = 1 << 20
-"""A disk with more free space than this did not cut a write short."""
+"""The free space above which a failed LMDB write is not attributed to a full disk."""
 _DISK_ERRORS = (errno.EIO, errno.ENOSPC, errno.EROFS, errno.EACCES, errno.EPERM, errno.ENOMEM)
 
 _pack_crc: Callable[[int], bytes] = struct.Struct("<I").pack
@@ -138,7 +141,7 @@ class LmdbStore:
             self._examination.continue_in_background(self._on_damage)
 
     def get(self, key: bytes) -> bytes | None:
-        """See `Reader.get`."""
+        """Return the value stored under `key`, or None."""
         if self._damage:
             raise self._damaged(self._damage)
         try:
@@ -154,7 +157,10 @@ class LmdbStore:
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See `Reader.scan`; the scan is a consistent snapshot unless the map grows."""
+        """Yield the key-value pairs of a key range in order.
+
+        The scan is a consistent snapshot unless the LMDB map grows.
+        """
         return self._scan(start, end, reverse=reverse, expire=False)
 
     def view(self) -> View:
@@ -162,7 +168,7 @@ class LmdbStore:
         return View(self)
 
     def write(self, changes: Iterable[tuple[bytes, bytes | None]], *, sync: bool) -> None:
-        """See `Store.write`."""
+        """Apply puts and deletes (value None) atomically; durable on return if `sync` is set."""
         batch = [
             (key, None if value is None else _pack_crc(_crc(key, value)) + value)
             for key, value in changes
@@ -192,12 +198,12 @@ class LmdbStore:
                 self._env.sync(True)
 
     def bytes_used(self) -> int:
-        """See `Store.bytes_used`."""
+        """Return the number of bytes that the LMDB store occupies on disk."""
         info = self._file.stat()
         return min(info.st_size, info.st_blocks * 512) if self._blocks else info.st_blocks * 512
 
     def is_low(self) -> bool:
-        """See `ViewableStore.is_low`."""
+        """Return whether the disk's free space is nearly down to the store's reserved space."""
         return self._reserve.is_low()
 
     def close(self) -> None:
@@ -325,7 +331,7 @@ class View:
             store._open.add(self._cursor)  # noqa: SLF001
 
     def get(self, key: bytes) -> bytes | None:
-        """See `Reader.get`."""
+        """Return the value stored under `key`, or None."""
         store = self._store
         with store._lock:  # noqa: SLF001
             if self._cursor.txn is None:
@@ -336,7 +342,7 @@ class View:
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See `Reader.scan`."""
+        """Yield the key-value pairs with `start <= key < end`, in forward or reverse order."""
         return self._store._scan(  # noqa: SLF001
             start, end, reverse=reverse, expire=True, txn=self._cursor
         )
@@ -367,7 +373,7 @@ class _Cursor:
 
 
 def largest_map_bytes() -> int:
-    """Return an initial map size with which the map never grows, so that no `View` expires.
+    """Return an LMDB map size so large that no resize ever invalidates an open read view.
 
     Where address space is limited, return the usual small size instead.
     """
@@ -417,7 +423,7 @@ def _check(file: Path, key: bytes, stored: bytes) -> bytes:
 
 
 def _map_size(file: Path, wanted: int, limit: int) -> int:
-    """Return a map size that fits the current file with space to grow."""
+    """Return an LMDB map size that fits the current file with space to grow."""
     size = min(wanted, limit)
     used = file.stat().st_size if file.exists() else 0
     while size < used * 2 and size < limit:

@@ -54,7 +54,7 @@ class _Meta(NamedTuple):
     free_pages: int
     """The number of pages that hold the free list, excluding overflow pages."""
     used: int
-    """Pages of both trees and the meta pages."""
+    """The number of LMDB pages in use: the data tree, the free list tree and the meta pages."""
     last: int
     transaction: int
 
@@ -106,7 +106,7 @@ def miscount_of(file: Path) -> str:
 
 
 def _newest(descriptor: int) -> _Meta:
-    """Return the current meta page."""
+    """Return the current meta page of an LMDB file."""
     candidates = [_meta_at(descriptor, 0)]
     if candidates[0] is not None:
         candidates.append(_meta_at(descriptor, candidates[0].page_bytes))
@@ -143,7 +143,7 @@ def _meta_at(descriptor: int, offset: int) -> _Meta | None:
 
 
 def _free_pages(descriptor: int, meta: _Meta) -> Iterator[int]:
-    """Yield the pages that the free list names."""
+    """Yield the page numbers on an LMDB file's free list."""
     waiting = [] if meta.free_root == _NONE else [meta.free_root]
     for _ in range(meta.free_pages):
         if not waiting:

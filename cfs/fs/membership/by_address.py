@@ -95,7 +95,7 @@ class _Search:
         """The leader's node id, according to the last NotLeader error."""
 
     async def leader(self, needless: Callable[[root.GetMapReply], bool]) -> tuple[str, int] | None:
-        """Fetch the map from one node and return the leader's address according to it."""
+        """Fetch the cluster map from one node and return the leader's address according to it."""
         address = self._addresses.get(self.hint or 0)
         if address is None:
             address = self.candidates[self._next_index % len(self.candidates)]

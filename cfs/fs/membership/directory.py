@@ -99,7 +99,7 @@ class NodeDirectory:
         return Identity.load(self.identity_path)
 
     def write_identity(self, membership: Membership, identity: Identity) -> None:
-        """Write an identity durably, with the `member` file last."""
+        """Durably write a node's key, certificate and membership, the `member` file last."""
         _make_directory(self.path)
         identity.save(self.identity_path)
         level = _level_of(_read(self.identity_path / "member") or b"")
@@ -119,7 +119,7 @@ class NodeDirectory:
     # --- other node state
 
     def load_map(self) -> ClusterMap | None:
-        """Read the last known map; None when there is none. Raises Corrupt, Newer."""
+        """Read the last known cluster map; None when there is none. Raises Corrupt, Newer."""
         data = _read(self.path / "map")
         if data is None:
             return None
@@ -206,7 +206,7 @@ class NodeDirectory:
         sync_directory(self.path)
 
     def rebuilding(self) -> dict[int, int]:
-        """Return the term of each group whose replica must be rebuilt from its peers."""
+        """Return the term of each Raft group whose replica must be rebuilt from its peers."""
         data = _read(self.path / "rebuild")
         return {} if data is None else msgspec.msgpack.decode(data, type=dict[int, int])
 

@@ -36,7 +36,7 @@ class ReplicaHost(Protocol):
 
     @property
     def groups(self) -> Mapping[int, Any]:
-        """This node's replicas, by group number."""
+        """This node's replicas, by Raft group number."""
         ...
 
     @property
@@ -108,14 +108,14 @@ class HeartbeatSender:
         return self._logged_event == REJECTED_EVENT
 
     def _on_reply(self) -> None:
-        """Record a reply, and log the recovery if an error was logged before."""
+        """Record a heartbeat reply, and log the recovery if an error was logged before."""
         self._last_reply_at = trio.current_time()
         if self._logged_event:
             LOG.info("root_reached_again")
             self._logged_event = ""
 
     def _on_failure(self, error: Exception) -> None:
-        """Log a rejection immediately and an outage after `SILENCE_S`, each only once."""
+        """Log a failed heartbeat, once: a rejection immediately, an outage after `SILENCE_S`."""
         if isinstance(error, CfsError) and error.is_outdated:
             raise levels.Newer(
                 (
@@ -173,7 +173,10 @@ _VOTING = ("follower", "candidate")
 
 
 def load_of(number: int, group: Any) -> GroupLoad:
-    """Describe a replica. A voter that may have lost its log tail has the role `doubtful`."""
+    """Describe a Raft replica for a heartbeat.
+
+    A voter that may have lost its log tail has the role `doubtful`.
+    """
     return GroupLoad(
         group=number,
         role="doubtful" if group.doubtful and group.role in _VOTING else group.role,

@@ -47,7 +47,7 @@ class RootLeader:
     async def begin(
         self, group: int, method: str, request: Any, *, timeout_s: float, attempt_s: float
     ) -> tuple[int, Any]:
-        """Call a group's leader. Return its node id, for follow-up calls, and the reply."""
+        """Call a Raft group's leader. Return its node id, for follow-up calls, and the reply."""
         deadline = trio.current_time() + timeout_s
         reply = await self._leaders.call(
             group, method, request, deadline=deadline, attempt_s=attempt_s

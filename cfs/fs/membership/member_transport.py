@@ -1,4 +1,4 @@
-"""A TLS transport that admits returning members and renews its own certificate before use.
+"""A TLS transport that lets peers with expired certificates return, and renews its own first.
 
 An expired certificate proves that its holder is a member that was offline (`docs/keys.md`). It
 grants:
@@ -137,7 +137,7 @@ class MemberTransport(TlsTransport):
         return None if reply is None else (key, reply)
 
     async def _interim_identity(self, addresses: Addresses) -> Identity:
-        """Get an interim certificate for an older leader, which rejects expired ones."""
+        """Get a temporary certificate for an older release's leader, which rejects expired ones."""
         key = new_key()
         request = root.RenewCertificate(csr=make_request(key), interim=True)
         plain = TlsTransport(self.identity, self.counters, clock=self.clock)

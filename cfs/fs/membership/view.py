@@ -49,7 +49,7 @@ class ClusterView:
         self._wanted = 0
         self._saved_epoch = cluster_map.epoch
         self.kept_level = cluster_map.level
-        """Feature level of the map stored on disk."""
+        """Feature level of the cluster map stored on disk."""
         self._wake = trio.Event()
         self._fetching: trio.Event | None = None
         self._next_index = node_id
@@ -66,12 +66,12 @@ class ClusterView:
 
     @property
     def map(self) -> ClusterMap:
-        """The newest map seen."""
+        """The newest cluster map seen."""
         return self._map
 
     @property
     def epoch(self) -> int:
-        """The epoch of the current map."""
+        """The epoch of the current cluster map."""
         return self._map.epoch
 
     def node(self, node_id: int) -> Node | None:
@@ -111,7 +111,7 @@ class ClusterView:
     # --- updating
 
     def attach(self, calls: Calls) -> None:
-        """Set the connection pool, which can only be created after the view."""
+        """Set the connection pool used to fetch cluster maps; it is created after this object."""
         self._calls = calls
 
     def on_epoch(self, epoch: int) -> None:
@@ -121,7 +121,7 @@ class ClusterView:
             self._wake.set()
 
     def offer(self, cluster_map: ClusterMap | None, leader: int | None = None) -> bool:
-        """Adopt a map if it is newer, and return whether it was."""
+        """Adopt a cluster map if it is newer, and return whether it was."""
         if leader is not None:
             self.root_leader = leader
         if cluster_map is None or cluster_map.epoch <= self._map.epoch:
@@ -137,7 +137,7 @@ class ClusterView:
         return True
 
     async def refresh(self) -> None:
-        """Fetch the map from the metadata nodes, trying each in turn.
+        """Fetch the cluster map from the metadata nodes, trying each in turn.
 
         Concurrent calls share one request. Raises Unavailable if no node responds. A newer map may
         arrive by another route during the wait.
@@ -153,7 +153,7 @@ class ClusterView:
             self._fetching = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Fetch newer maps and store them on disk, until cancelled.
+        """Fetch newer cluster maps and store them on disk, until cancelled.
 
         A node also probes whether it can reach other nodes.
         """
@@ -190,7 +190,7 @@ class ClusterView:
                 await self._wake.wait()
 
     async def settle(self) -> None:
-        """Fetch the map if a newer epoch has been seen, and store it on disk.
+        """Fetch the cluster map if a newer epoch has been seen, and store it on disk.
 
         This is for short commands that do not `run` the view, which would otherwise know only the
         nodes that existed when they enrolled. After a failure, the next command tries again.
@@ -204,7 +204,7 @@ class ClusterView:
                 LOG.debug("map_refresh_failed", error=str(error))
 
     async def hold(self, epoch: int) -> None:
-        """Ensure that a map of at least this epoch is on disk. Raises Unavailable."""
+        """Ensure that a cluster map of at least this epoch is on disk. Raises Unavailable."""
         self.on_epoch(epoch)
         for _ in range(HOLD_TRIES):
             if self._map.epoch >= epoch:

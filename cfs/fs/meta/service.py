@@ -453,7 +453,7 @@ def _while_primary(
 
 
 def _session(leader: ShardLeader, session: int, context: Context) -> Session | None:
-    """Find the caller's session; 0 reads without leases."""
+    """Find the caller's client session; session id 0 means reading without leases."""
     return leader.table.require_session(session, context.peer) if session else None
 
 

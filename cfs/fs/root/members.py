@@ -36,7 +36,7 @@ HANDOVER_PAUSE_S = 3.0
 HANDOVER_RETRY_S = 30.0
 """Delay after a failed leadership transfer, which blocks proposals for an election timeout."""
 CREATES_AT_ONCE = 8
-"""Replicas created per pass. Each blocks the event loop for one log sync."""
+"""The most Raft replicas created per pass; each blocks the event loop for one log sync."""
 CHANGES_AT_ONCE = 8
 """Maximum number of concurrent membership changes; each may stream a snapshot."""
 LAG_MAX = 256
@@ -44,7 +44,7 @@ LAG_MAX = 256
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True):
-    """A group's next membership, or the target of a leadership transfer."""
+    """A Raft group's next membership, or the target of a leadership transfer."""
 
     voters: tuple[int, ...] = ()
     learners: tuple[int, ...] = ()
@@ -55,7 +55,9 @@ def next_step(
     *, me: int, config: Config, wanted: ShardPlacement, caught_up: frozenset[int],
     up: frozenset[int],
 ) -> Step | None:  # fmt: skip
-    """Return the next step for a group that `me` leads, or None if there is nothing to do now.
+    """Return the next membership change or leadership transfer for a Raft group led here.
+
+    Returns None if there is nothing to do now.
 
     `caught_up` holds the members whose logs are nearly current. Leadership transfers come last.
     """
@@ -97,7 +99,7 @@ class Members:
         self._disk_full = False
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Reconcile group membership until cancelled."""
+        """Reconcile Raft group membership until cancelled."""
         async with trio.open_nursery() as nursery:
             task_status.started()
             while True:

@@ -24,7 +24,7 @@ CALL_TIMEOUT_S = 5.0
 CONCURRENCY = 16
 DEPTH_MAX = 256
 PAGES_MAX = 250
-"""Pages searched per shard: one million directory entries."""
+"""The most result pages per shard in a search for inodes' names: a million directory entries."""
 
 
 class Paths:

@@ -23,7 +23,7 @@ class Machine(Protocol):
 
     @property
     def config_settled(self) -> bool:
-        """Whether the membership is committed and not in joint consensus."""
+        """Whether the Raft membership is committed and not in joint consensus."""
         ...
 
     @property
@@ -46,7 +46,7 @@ class Group(Protocol):
 
     @property
     def is_leader(self) -> bool:
-        """Whether this replica is the leader."""
+        """Whether this Raft replica is the leader."""
         ...
 
     @property
@@ -91,7 +91,7 @@ class Group(Protocol):
 
     @property
     def state(self) -> Reader:
-        """The applied state."""
+        """The replica's key-value state as of its last applied Raft entry."""
         ...
 
     @property
@@ -100,7 +100,7 @@ class Group(Protocol):
         ...
 
     async def raise_level(self, level: int) -> None:
-        """Raise the group to at least this feature level. Raises NotLeader, Unavailable."""
+        """Raise the Raft group to at least this feature level. Raises NotLeader, Unavailable."""
         ...
 
     async def propose(self, data: bytes) -> tuple[int, Any]:
@@ -112,7 +112,7 @@ class Group(Protocol):
         ...
 
     async def change_config(self, voters: tuple[int, ...], learners: tuple[int, ...]) -> None:
-        """Change the membership. Raises NotLeader, Unavailable."""
+        """Change the Raft membership. Raises NotLeader, Unavailable."""
         ...
 
     async def transfer(self, peer: int) -> None:
@@ -125,7 +125,7 @@ class Host(Protocol):
 
     @property
     def groups(self) -> Mapping[int, Any]:
-        """This node's replicas, by group number."""
+        """This node's replicas, by Raft group number."""
         ...
 
     @property
@@ -134,11 +134,11 @@ class Host(Protocol):
         ...
 
     def create(self, group: int, voters: tuple[int, ...]) -> Any:
-        """Create a replica durably. Without voters, it waits for a leader to contact it."""
+        """Create a Raft replica durably. Without voters, it waits for a leader to contact it."""
         ...
 
     async def remove(self, group: int) -> None:
-        """Delete a replica and its state."""
+        """Delete a Raft replica and its state."""
         ...
 
 

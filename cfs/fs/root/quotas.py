@@ -42,7 +42,10 @@ POLL_S = 1.0
 CALL_TIMEOUT_S = 8.0
 SHARDS_AT_ONCE = 64
 FREEZE_ID_BASE = 1 << 40
-"""Base of the freeze ids used for quotas; above every snapshot epoch, so they never collide."""
+"""The first id used when freezing shards for a quota change.
+
+It is above every snapshot epoch, so they never collide.
+"""
 
 WhileFrozen = Callable[[int, Callable[[], Awaitable[None]]], Awaitable[None]]
 
@@ -74,7 +77,10 @@ class Quotas:
     # --- enforcement
 
     async def enforce(self, record: QuotaRecord) -> QuotaRecord:
-        """Start enforcing a quota that is in the LIMITING phase. Raises Retryable."""
+        """Start enforcing a quota's limits in all shards.
+
+        The quota must be in the LIMITING phase. Raises Retryable.
+        """
         version = get_counters(self._replica.state).quota_version
         epoch = FREEZE_ID_BASE + version
         limits = quotas.limits(record, self._now_ms())
@@ -92,7 +98,7 @@ class Quotas:
         return await self.put(record, phase=QuotaPhase.ACTIVE)
 
     async def lift(self, domain: Domain) -> None:
-        """Remove a quota domain's caps from all shards."""
+        """Remove the quota limits of a tree, user or group from all shards."""
         async with self._sharing:
             version = get_counters(self._replica.state).quota_version
             cap = Cap(domain=domain, bytes=UNLIMITED, inodes=UNLIMITED)
@@ -164,7 +170,7 @@ class Quotas:
     # --- usage
 
     async def used(self, domains: Sequence[Domain]) -> dict[Domain, tuple[int, int, int]]:
-        """Return each domain's total bytes, inodes and bytes reserved for writers."""
+        """Return the bytes, inodes and reserved bytes that each tree, user or group uses."""
         usage = dict.fromkeys(domains, (0, 0, 0))
         query = totals.UsageOf(domains=tuple(domains))
         for answer in await self._query_all(query, totals.UsageRows):
@@ -206,7 +212,7 @@ class Quotas:
         self, domain: Domain, caps: Sequence[Cap], *, version: int = 0, epoch: int = 0,
         known: Sequence[CappedRow] = (),
     ) -> Sequence[CappedRow]:  # fmt: skip
-        """Set one domain's caps in all shards; return each shard's resulting usage and caps.
+        """Set every shard's share of one quota; return each shard's resulting usage and limits.
 
         Shards whose `known` caps are already correct are skipped.
         """
@@ -234,7 +240,7 @@ class Quotas:
         return [rows[shard] for shard in range(self._count)]
 
     async def _raise_term(self, error: Refused, term: int) -> None:
-        """Raise the quota term above a later one that shards may remember after a restore.
+        """Raise the fencing term of quota commands above any that shards kept through a restore.
 
         A successful proposal proves that no later leader exists.
         """
@@ -267,7 +273,7 @@ class Quotas:
 
 
 def add_up(usage: dict[Domain, tuple[int, int, int]], rows: Sequence[totals.UsageRow]) -> None:
-    """Add one shard's bytes, inodes and reserved bytes to the totals of each domain."""
+    """Add one shard's bytes, inodes and reserved bytes to each tree, user or group's totals."""
     for row in rows:
         count, inodes, held = usage.get(row.domain, (0, 0, 0))
         usage[row.domain] = count + row.bytes, inodes + row.inodes, held + row.held
@@ -288,7 +294,7 @@ def _as_wanted(row: CappedRow, cap: Cap) -> bool:
 
 
 def _lower(before: int, wanted: int) -> int:
-    """Return the lower of two caps, treating UNLIMITED as the highest."""
+    """Return the lower of two quota limits, treating UNLIMITED as the highest."""
     if UNLIMITED in {before, wanted}:
         return wanted if before == UNLIMITED else before
     return min(before, wanted)

@@ -46,7 +46,7 @@ class RootReplica:
 
     @property
     def group(self) -> Group | None:
-        """The replica, if this node holds one."""
+        """This node's replica of the root Raft group, if it holds one."""
         group: Group | None = self._host.groups.get(ROOT_GROUP)
         return group
 
@@ -64,7 +64,9 @@ class RootReplica:
         return leader if leader is not None else self._view.root_leader
 
     def require(self, *, made: bool = True) -> Group:
-        """Return the replica. Raises NotLeader unless it leads, Unavailable if it is not ready.
+        """Return this node's replica of the root Raft group, which must be the leader.
+
+        Raises NotLeader unless it leads, Unavailable if it is not ready.
 
         With `made`, the cluster must already exist; only the command that creates it waives that.
         """
@@ -79,7 +81,10 @@ class RootReplica:
 
     @property
     def state(self) -> Reader:
-        """The applied state. Raises NotLeader where there is no replica."""
+        """The applied key-value state of the root Raft group.
+
+        Raises NotLeader where there is no replica.
+        """
         group = self.group
         if group is None:
             raise NotLeader("this node holds no replica of the root group", leader=self.leader)
@@ -132,7 +137,10 @@ class RootReplica:
     # --- the map
 
     def sync(self) -> None:
-        """Pass the applied map to the view if it is newer; otherwise this costs one read."""
+        """Update this process's cached cluster map from the applied state, if that is newer.
+
+        Otherwise this costs one read.
+        """
         group = self.group
         if group is None or group.applied == self._seen_index:
             return
@@ -144,7 +152,7 @@ class RootReplica:
         self._view.offer(newer, leader)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Keep the view in sync with the applied state, until cancelled."""
+        """Keep this process's cluster map in sync with the applied state, until cancelled."""
         task_status.started()
 
         async def step() -> None:
@@ -161,7 +169,7 @@ class RootReplica:
         return group.term
 
     async def until_lost(self, term: int, then: Callable[[], None]) -> None:
-        """Call `then` once this node no longer leads `term`."""
+        """Run a callback once this node is no longer the Raft leader of the given term."""
         while self.leads and (group := self.group) is not None and group.term == term:  # noqa: ASYNC110 - likewise
             await trio.sleep(POLL_S / 2)
         then()

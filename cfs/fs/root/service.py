@@ -40,7 +40,10 @@ from cfs.net.rpc import Context, Handler
 
 _CLIENT_NAME_MAX = 256
 INTERIM_S = 300
-"""Lifetime of an interim certificate: enough for a renewal, but short as revocations miss it."""
+"""The lifetime of a temporary certificate that is issued only to allow a renewal.
+
+It is short because revocations miss it.
+"""
 _WAITING_MAX = 100
 """Maximum number of members remembered as waiting for `cfs node readmit`."""
 
@@ -87,7 +90,7 @@ class RootService:
         self._admin_commands = admin
         self._clock = clock
         self._joining = trio.Lock()
-        """The lock held while a member name is checked and claimed."""
+        """The lock held while a cluster member name is checked and claimed."""
         self._forgotten: dict[tuple[str, str], Subject] = {}
         admin.add(api.Readmit, self._readmit)
         self.handlers: Mapping[str, Handler] = {
@@ -236,7 +239,7 @@ class RootService:
         return root.WebCertificate(certificate=certificate)
 
     async def _issue_interim(self, peer: Any, csr: bytes, now_ms: int) -> root.EnrolReply:
-        """Issue an interim certificate with which the peer can renew at an older leader.
+        """Issue a temporary certificate so that a peer can renew at a leader of an older release.
 
         It is not recorded and expires in minutes. Raises Refused if the peer must not be renewed.
         """
@@ -261,7 +264,10 @@ class RootService:
         return api.Readmitted(serial=f"{subject.serial:x}")
 
     def _node_id(self, role: str, name: str) -> int:
-        """Return a node's id, or 0. For a reused name this is the newer node; the other is out."""
+        """Return the id of the node with this name, or 0.
+
+        For a reused name this is the newer node; the other is out.
+        """
         nodes = [r.node for r in self._replica.nodes()]
         return max((n.node_id for n in nodes if (n.role, n.name) == (role, name)), default=0)
 

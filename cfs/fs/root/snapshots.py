@@ -34,7 +34,10 @@ _LOG = structlog.get_logger()
 
 ATTEMPTS = 3
 STAGE_S = 20.0
-"""Timeout of a snapshot stage; longer than a shard's freeze, whose own error is clearer."""
+"""The timeout for one stage of taking a snapshot in a shard.
+
+It is longer than a shard's freeze, whose own error is clearer.
+"""
 THAW_S = 3.0
 DROP_S = 15.0
 POLL_S = 5.0
@@ -97,7 +100,7 @@ class Snapshots:
         raise AssertionError
 
     def require_local(self) -> None:
-        """Raise Refused below the feature level of local snapshots."""
+        """Raise Refused if the cluster's feature level is too low for site-local snapshots."""
         feature = "a local snapshot"
         if primary := sites.follows(self._replica.state):
             feature = (
@@ -113,7 +116,7 @@ class Snapshots:
 
     @asynccontextmanager
     async def _at_recovery_point(self) -> AsyncIterator[None]:
-        """Hold the lock for taking snapshots at a time when all shards show the same point."""
+        """Hold the snapshot lock at a time when all shards show the same recovery point."""
         deadline = trio.current_time() + SWITCH_S
         while trio.current_time() < deadline:
             async with self._taking:
@@ -180,7 +183,7 @@ class Snapshots:
         await self._maintain(local=True)
 
     async def _maintain(self, *, local: bool) -> None:
-        """Clean up, expire and take the snapshots of one kind."""
+        """Clean up, expire and take either the site-local or the replicated snapshots."""
         state = self._replica.state
         for record in snapshots.read_snapshots(state, local=local):
             epoch = record.snapshot.epoch

@@ -25,7 +25,7 @@ CHECKPOINT_S = 1.0
 
 
 class Committer:
-    """The queue of one disk and the tasks that serve it."""
+    """The group commit queue of one storage disk, and the tasks that serve it."""
 
     def __init__(self, disk: Disk, threads: Threads) -> None:
         self.disk = disk
@@ -60,7 +60,7 @@ class Committer:
         return peak
 
     async def run(self) -> None:
-        """Commit queued jobs until cancelled, then fail the remaining ones."""
+        """Commit queued fragment puts and deletes until cancelled, then fail the remaining ones."""
         try:
             while True:
                 if not self._queue:
@@ -75,7 +75,7 @@ class Committer:
             self._queue.clear()
 
     async def run_checkpoints(self) -> None:
-        """Checkpoint the index when due and rebuild it when damaged, until cancelled."""
+        """Checkpoint the fragment index when due and rebuild it when damaged, until cancelled."""
         disk = self.disk
         while True:
             with trio.move_on_after(CHECKPOINT_S):

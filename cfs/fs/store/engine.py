@@ -109,7 +109,10 @@ class Disk:
     # --- reading -------------------------------------------------------------------------------
 
     def find(self, segment: bytes, index: int) -> tuple[int, Entry] | None:
-        """Find a fragment; `index` -1: any one of the segment. Raises IndexDamaged."""
+        """Look up a fragment on this disk; an `index` of -1 matches any fragment of the segment.
+
+        Raises IndexDamaged.
+        """
         fragments = self._readable()
         if index < 0:
             entries = fragments.of_segment(segment)
@@ -156,7 +159,10 @@ class Disk:
         raise Corrupt(f"fragment {segment.hex()}.{index} on {self.name}: {reason}")
 
     def damage_of(self, segment: bytes, index: int) -> tuple[Entry | None, str]:
-        """Return a stored fragment's entry and its damage, or "". Raises IndexDamaged."""
+        """Verify a stored fragment; return its index entry and a description of any damage.
+
+        The description is empty if the fragment is intact. Raises IndexDamaged.
+        """
         return damage_of(self._readable(), self._log, self.disk_id, segment, index)
 
     def after(
@@ -173,7 +179,10 @@ class Disk:
 
     @property
     def index(self) -> FragmentIndex:
-        """The index, for the dedupe entries. Raises IndexDamaged during a rebuild."""
+        """The disk's index, for access to its deduplication entries.
+
+        Raises IndexDamaged during a rebuild.
+        """
         return self._readable()
 
     @property
@@ -183,17 +192,17 @@ class Disk:
 
     @property
     def damaged(self) -> bool:
-        """Whether the index must be rebuilt."""
+        """Whether the fragment index must be rebuilt."""
         return self._index.damaged
 
     @property
     def checkpoint_due(self) -> bool:
-        """Whether enough index changes are pending to need a checkpoint."""
+        """Whether enough fragment index changes are pending to need a checkpoint."""
         return self._index.pending > PENDING_MAX
 
     @property
     def dirty(self) -> bool:
-        """Whether a checkpoint would change anything."""
+        """Whether the fragment index has anything to checkpoint."""
         return bool(self._index.pending or self._index.dead)
 
     def counts(self) -> FragmentIndex:
@@ -216,7 +225,7 @@ class Disk:
     # --- changing ------------------------------------------------------------------------------
 
     def commit(self, puts: Sequence[Put], deletes: Sequence[Delete]) -> None:
-        """Commit a group of jobs; those whose `error` is None are durable on return."""
+        """Write a batch of fragment puts and deletes; those without an error are then durable."""
         with self._write_lock:
             jobs: list[Put | Delete] = [*puts, *deletes]
             try:
@@ -260,7 +269,7 @@ class Disk:
             self._checkpoint()
 
     def rebuild(self) -> None:
-        """Rebuild a damaged index from the logs. Blocks for a long time."""
+        """Rebuild a damaged fragment index from the logs. Blocks for a long time."""
         with self._checkpointing, self._write_lock:
             self._rebuilding = True
             unread = False
@@ -274,7 +283,7 @@ class Disk:
                 self._rebuilding = unread
 
     def close(self) -> None:
-        """Checkpoint the index and close all files."""
+        """Checkpoint the fragment index and close all files."""
         if self.usable:
             self.checkpoint()
         self._index.close()
@@ -307,7 +316,10 @@ class Disk:
         punch_dead(self._log, self._index, PUNCHES_MAX)
 
     def _admit(self, puts: Sequence[Put]) -> tuple[list[tuple[Put, Record]], list[Tombstone]]:
-        """Return the puts that are new and fit, and tombstones for the records they replace."""
+        """Select the fragment writes that are new and fit on the disk.
+
+        Also returns tombstones for the records that they replace.
+        """
         free = self._directory.usage()[1] if puts else 0
         if self._index.unpunched and free < self.reserve_bytes + sum(
             len(put.payload) + HEADER_BYTES_MAX + ALIGNMENT for put in puts

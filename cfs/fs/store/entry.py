@@ -23,17 +23,17 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def payload_at(self) -> int:
-        """Offset of the payload in the volume."""
+        """Offset of the payload in the volume log."""
         return self.offset + HEADER_BYTES + len(self.block_crcs)
 
     @property
     def length(self) -> int:
-        """Bytes of the record, padding not counted."""
+        """The length in bytes of the on-disk record's header and payload, without padding."""
         return HEADER_BYTES + len(self.block_crcs) + self.payload_length
 
     @property
     def span(self) -> int:
-        """Bytes of the record, padding counted."""
+        """The bytes that the record occupies in its volume log, including padding."""
         return aligned(self.length)
 
     @staticmethod
@@ -54,7 +54,10 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Use(msgspec.Struct, frozen=True):
-    """Live data in a volume or on a disk. `raw` and `sealed` count only fragment 0."""
+    """The amount of live data in a volume log or on a disk.
+
+    `raw` and `sealed` count only fragment 0.
+    """
 
     fragments: int = 0
     stored: int = 0

@@ -42,7 +42,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     check: int = 0
 
     def checksum(self) -> int:
-        """Compute the expected value of `check`."""
+        """Compute the checksum of a disk's identity file."""
         text = f"{self.format},{self.cluster_id},{self.node_id},{self.disk_id}"
         return int(crc32c(text.encode()))
 

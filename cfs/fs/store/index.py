@@ -48,7 +48,7 @@ from cfs.fs.store.entry import Entry, Use
 
 _FORMAT = Format("the fragment index", "the disk stays as it is, out of use")
 PENDING_MAX = 20_000
-"""Changes to hold before a commit is due: 10 MB at 500 bytes each."""
+"""The number of buffered index changes at which a commit is due: 10 MB at 500 bytes each."""
 
 _entry = struct.Struct(">BIQIHHIQQQ")
 _use = struct.Struct(">IQQQ")
@@ -90,7 +90,7 @@ class FragmentIndex:
             for key, value in self._scan(b"P", b"Q")
         }
         self.unpunched = dict(self.dead)
-        """The dead records that have not been punched since the index was opened."""
+        """The deleted log records whose blocks were not hole-punched since the index was opened."""
         self.total = Use(
             *(sum(getattr(use, name) for use in self.volumes.values()) for name in _USE_FIELDS)
         )
@@ -98,7 +98,7 @@ class FragmentIndex:
     # --- fragments -----------------------------------------------------------------------------
 
     def get(self, segment: bytes, index: int) -> Entry | None:
-        """Find a fragment."""
+        """Look up a fragment's location in the disk's index."""
         value = self._get(b"F" + segment + _u16.pack(index))
         return None if value is None else _decode(value)
 
@@ -109,7 +109,10 @@ class FragmentIndex:
         return [(_u16.unpack_from(key, 17)[0], _decode(value)) for key, value in rows]
 
     def after(self, segment: bytes, index: int) -> Iterator[tuple[bytes, int, Entry]]:
-        """Yield fragments in order after `(segment, index)`; all from `(b"", 0)` on."""
+        """Yield the disk's fragments in order after the cursor `(segment, index)`.
+
+        The cursor `(b"", 0)` yields all of them.
+        """
         start = b"F" + segment + _u16.pack(index) + b"\0" if segment else b"F"
         for key, value in self._scan(start, b"G"):
             yield key[1:17], _u16.unpack_from(key, 17)[0], _decode(value)
@@ -125,7 +128,10 @@ class FragmentIndex:
     def remove(
         self, segment: bytes, index: int, *, keep: tuple[int, int] | None = None
     ) -> Entry | None:
-        """Remove and return a fragment's entry; its record becomes dead unless at `keep`."""
+        """Remove and return a fragment's index entry, marking its disk space for reclamation.
+
+        The log record is not marked as dead if it lies at `keep`.
+        """
         entry = self.get(segment, index)
         if entry is None:
             return None
@@ -137,13 +143,13 @@ class FragmentIndex:
         return entry
 
     def add_dead(self, volume: int, offset: int, length: int) -> None:
-        """Mark a record as dead, so that its blocks are freed."""
+        """Mark a volume log record as deleted, so that its disk blocks are freed."""
         with self._lock:
             self.dead[volume, offset] = self.unpunched[volume, offset] = length
             self._pending[b"P" + _location.pack(volume, offset)] = _u32.pack(length)
 
     def drop_dead(self, locations: Iterable[tuple[int, int]]) -> None:
-        """Forget dead records whose blocks are durably free."""
+        """Stop tracking deleted volume log records whose disk blocks are durably freed."""
         with self._lock:
             for location in locations:
                 self.unpunched.pop(location, None)
@@ -151,7 +157,7 @@ class FragmentIndex:
                     self._pending[b"P" + _location.pack(*location)] = None
 
     def drop_volume(self, volume: int) -> None:
-        """Forget a volume without fragments."""
+        """Forget a volume log without fragments."""
         with self._lock:
             self.volumes.pop(volume, None)
             self._pending[b"V" + _u32.pack(volume)] = None
@@ -205,7 +211,7 @@ class FragmentIndex:
                 self._pending[b"R" + ref.segment + ref.chunk_id] = b""
 
     def entries(self, after: bytes, limit: int) -> list[tuple[bytes, list[ChunkRef]]]:
-        """List segments after `after` that dedupe entries point to, and those entries."""
+        """List the dedupe index entries by segment, starting after the segment `after`."""
         rows: list[tuple[bytes, list[ChunkRef]]] = []
         for key, _ in self._scan(b"R" + after + b"\xff" * 33 if after else b"R", b"S"):
             segment, ref = key[1:17], self.find(key[17:])
@@ -232,11 +238,11 @@ class FragmentIndex:
 
     @property
     def pending(self) -> int:
-        """The number of index changes that are only in memory."""
+        """The number of fragment index changes that are only in memory."""
         return len(self._pending) + len(self._frozen)
 
     def freeze(self, volume: int, offset: int) -> None:
-        """Gather the changes up to a log position for `commit`; call it between mutations."""
+        """Freeze the index changes up to a log position for writing; call it between mutations."""
         with self._lock:
             if (volume, offset) != self.position:
                 self.position = volume, offset
@@ -248,7 +254,10 @@ class FragmentIndex:
             self._pending = SortedDict()
 
     def commit(self) -> None:
-        """Durably write the frozen changes, which stay frozen on an error. Blocks."""
+        """Durably write the index changes frozen for a checkpoint. Blocks.
+
+        They stay frozen on an error.
+        """
         with self._commit_lock:
             frozen = self._frozen
             if frozen:
@@ -260,7 +269,7 @@ class FragmentIndex:
                 self._frozen = SortedDict()
 
     def bytes_used(self) -> int:
-        """Return the bytes of disk space that the index occupies."""
+        """Return the bytes of disk space that the fragment index occupies."""
         return self._store.bytes_used()
 
     def close(self) -> None:

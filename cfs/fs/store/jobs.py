@@ -34,7 +34,7 @@ class Put(msgspec.Struct, kw_only=True):
 
 
 class Delete(msgspec.Struct, kw_only=True):
-    """Segments to delete, dedupe entries included, and single fragments.
+    """A request to delete whole segments, with their dedupe entries, and individual fragments.
 
     `error` tells how it went once `commit` returned.
     """

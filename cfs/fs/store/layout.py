@@ -22,7 +22,7 @@ from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.store.index import FragmentIndex
 
 OpenStore = Callable[[bool], Store]
-"""Opens the index's store; with True, replaces it with an empty one."""
+"""A function that opens a disk's index store or, if passed True, replaces it with an empty one."""
 
 
 class DiskHandle(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,7 +63,7 @@ def lock_disk(path: Path, *, make: bool = True) -> DiskHandle:
 
 
 def open_index(open_store: OpenStore, *, fresh: bool = False) -> FragmentIndex:
-    """Open a disk's index. Raises Corrupt, IndexDamaged, lmdb.Error, OSError."""
+    """Open a disk's fragment index. Raises Corrupt, IndexDamaged, lmdb.Error, OSError."""
     store = open_store(fresh)
     try:
         return FragmentIndex(store)
@@ -73,7 +73,7 @@ def open_index(open_store: OpenStore, *, fresh: bool = False) -> FragmentIndex:
 
 
 def open_empty_index(open_store: OpenStore) -> FragmentIndex:
-    """Replace a disk's index with an empty one. Raises OSError."""
+    """Replace a disk's fragment index with an empty one. Raises OSError."""
     try:
         return open_index(open_store, fresh=True)
     except (CfsError, lmdb.Error) as error:

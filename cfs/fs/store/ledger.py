@@ -58,11 +58,11 @@ class DiskProbe(msgspec.Struct, frozen=True, kw_only=True):
     what: str = "nothing"
     """Describes a path without a disk, for messages: `nothing`, `an empty directory`, ..."""
     unusable: str = ""
-    """Why the path is unusable regardless of the list: another owner, or I/O errors."""
+    """Why the disk path cannot be used at all: it has another owner, or I/O errors."""
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of comparing the disk list with the configured paths."""
+    """The result of comparing a node's recorded disks with its configured disk paths."""
 
     refused: dict[str, str]
     """The paths that must not be used, each with a message that explains why."""
@@ -101,7 +101,10 @@ class Ledger:
 def check_disks(
     owned: Sequence[OwnedDisk] | None, probes: Sequence[DiskProbe], *, served: bool, directory: str
 ) -> Verdict:
-    """Compare the disk list with the probed paths. `served`: the node had disks before."""
+    """Compare a node's recorded disks with the disks found at its configured paths.
+
+    `served` means that the node had disks before.
+    """
     if owned is None:
         owned = unlisted(probes) if served else ()
     refused = {probe.path: probe.unusable for probe in probes if probe.unusable}

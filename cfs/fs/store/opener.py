@@ -29,7 +29,10 @@ _LOG = structlog.get_logger()
 
 
 class DiskOpener:
-    """Opens a node's disks. Without a `ledger`, any disk without another owner is accepted."""
+    """Opens the disks of a storage node.
+
+    Without a `ledger` (disk list), any disk without another owner is accepted.
+    """
 
     def __init__(
         self,
@@ -57,9 +60,9 @@ class DiskOpener:
         self.failed: dict[str, str] = {}
         """An error message for each disk path that is not in use."""
         self._broken: dict[str, str] = {}
-        """The failed paths that had I/O errors."""
+        """The disk paths that are not in use because of I/O errors."""
         self._too_new: dict[str, str] = {}
-        """The failed paths that a newer release wrote to."""
+        """The disk paths that are not in use because a newer release wrote to them."""
 
     async def open(self) -> list[Disk]:
         """Open all permitted disks that are not yet open, and return them.

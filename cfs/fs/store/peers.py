@@ -62,7 +62,10 @@ class Peers:
         ]
 
     async def get(self, node: int, segment: bytes, index: int) -> bytes:
-        """Read a whole fragment (`index` -1: whichever). Raises NotFound, Corrupt, Unavailable."""
+        """Read a whole fragment from a node; an `index` of -1 accepts any of the segment.
+
+        Raises NotFound, Corrupt, Unavailable.
+        """
         request = GetFragment(segment=segment, index=index)
         _, payload = await self._call(node, "store.get", request)
         return bytes(payload)

@@ -27,7 +27,10 @@ from cfs.fs.store.jobs import Delete
 from cfs.fs.store.volume import VolumeLog
 
 PUNCHES_MAX = 32
-"""Holes to punch while puts wait: 0.15 to 3 ms each of 2 MiB (ext4, mounted with discard)."""
+"""The maximum number of holes punched in one batch while fragment writes wait.
+
+Each hole of 2 MiB takes 0.15 to 3 ms (ext4, mounted with discard).
+"""
 
 _NOTHING = Use()
 
@@ -38,7 +41,7 @@ SMALL_SHARE = 8
 
 
 def reserve_of(total: int) -> int:
-    """Return the space that puts leave free on a disk: 1%, but at least 64 MiB.
+    """Return a disk's reserved space, which client writes leave free: 1%, at least 64 MiB.
 
     It is capped at an eighth, so that a small disk can still store data.
     """
@@ -97,7 +100,7 @@ def append_tombstones(
 
 
 def apply_tombstones(index: FragmentIndex, tombstones: Iterable[Tombstone]) -> None:
-    """Remove the fragments with durable tombstones from the index."""
+    """Remove the fragments with durable tombstones from the fragment index."""
     for tombstone in tombstones:
         entry = index.get(tombstone.segment, tombstone.index)
         location = tombstone.volume, tombstone.offset
@@ -106,7 +109,7 @@ def apply_tombstones(index: FragmentIndex, tombstones: Iterable[Tombstone]) -> N
 
 
 def punch_dead(log: VolumeLog, index: FragmentIndex, limit: int | None = None) -> None:
-    """Free the blocks of dead records that were not punched yet. Raises OSError."""
+    """Punch holes over deleted volume log records that still occupy disk blocks. Raises OSError."""
     for location, length in list(index.unpunched.items())[:limit]:
         try:
             log.punch(*location, length)
@@ -120,7 +123,10 @@ def punch_dead(log: VolumeLog, index: FragmentIndex, limit: int | None = None) -
 
 
 def list_empty(log: VolumeLog, index: FragmentIndex) -> list[int]:
-    """List the volumes that hold nothing but tombstones; none while a dead record has blocks."""
+    """List the volume logs that hold only tombstones and can be removed.
+
+    The list is empty while a dead record still has blocks.
+    """
     if index.unpunched:
         return []
     return [
@@ -131,7 +137,7 @@ def list_empty(log: VolumeLog, index: FragmentIndex) -> list[int]:
 
 
 def sync_volumes(log: VolumeLog, volumes: Iterable[int]) -> None:
-    """Sync volumes to make their punched holes durable. Raises OSError."""
+    """Sync volume logs to make their punched holes durable. Raises OSError."""
     for volume in sorted(set(volumes)):
         try:
             log.sync(volume)
@@ -140,7 +146,7 @@ def sync_volumes(log: VolumeLog, volumes: Iterable[int]) -> None:
 
 
 def remove_volumes(log: VolumeLog, index: FragmentIndex, volumes: list[int]) -> None:
-    """Remove empty volumes. Raises OSError."""
+    """Remove empty volume logs. Raises OSError."""
     for volume in volumes:
         log.remove(volume)
         index.drop_volume(volume)

@@ -41,7 +41,7 @@ _WINDOW_BYTES = 1 << 20
 
 
 class PositionLost(Corrupt):
-    """The index refers to log data that is missing, and must be rebuilt from scratch."""
+    """The fragment index refers to log data that is missing, and must be rebuilt from scratch."""
 
 
 def recover(log: VolumeLog, index: FragmentIndex, *, now_ms: int, synced: bool = False) -> None:
@@ -105,7 +105,7 @@ def _replay_volume(
     verify: bool,
     now_ms: int,
 ) -> int:
-    """Replay one volume and return the end of its last intact record.
+    """Replay one volume log and return the end of its last intact record.
 
     In a rebuild, data known to be synced needs no `verify`, because its headers suffice. Other data
     is read past the page cache; see `engine` on failed syncs.
@@ -159,7 +159,7 @@ def _end_active(
     end: int,
     damage: dict[tuple[int, int], int],
 ) -> bool:
-    """Truncate the active volume at `end`; return whether the tail held damage."""
+    """Truncate the active volume log at `end`; return whether the tail held damage."""
     volume = log.active
     torn = [p for p in damage if p[0] == volume and p[1] >= end]
     for location in torn:
@@ -171,7 +171,7 @@ def _end_active(
 
 
 class _Reader:
-    """Reads one volume; with `stored`, in large windows that bypass the page cache.
+    """Reads one volume log; with `stored`, in large windows that bypass the page cache.
 
     With `tolerant` an unreadable block reads as 0xff: no record, no hole.
     """

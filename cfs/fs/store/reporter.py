@@ -40,7 +40,7 @@ class Reporter:
         self._wake = trio.Event()
 
     def add(self, findings: Iterable[Finding]) -> None:
-        """Log findings and queue them for the root leader."""
+        """Log scrub findings and queue them for the root leader."""
         for finding in findings:
             log = _LOG.warning if finding.repaired else _LOG.error
             log("scrub_finding", kind=finding.kind, what=finding.key, where=finding.where,
@@ -49,7 +49,7 @@ class Reporter:
         self._wake.set()
 
     async def run(self) -> None:
-        """Send queued findings until cancelled."""
+        """Send queued scrub findings until cancelled."""
         while True:
             if not self._queue:
                 self._wake = trio.Event()

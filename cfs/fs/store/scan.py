@@ -29,11 +29,11 @@ _CHUNK_BYTES = 1 << 20
 _ZEROES = bytes(_CHUNK_BYTES)
 
 Read = Callable[[int, int], bytes]
-"""`read(offset, length)` of one volume; short only at its end."""
+"""A function that reads `(offset, length)` of a volume log; short only at the log's end."""
 
 
 class ScannedRecord(msgspec.Struct, frozen=True):
-    """A record found by the scan; `payload` is set only for tombstones."""
+    """A volume log record found by the scan; `payload` is set only for tombstones."""
 
     offset: int
     record: Record
@@ -41,13 +41,13 @@ class ScannedRecord(msgspec.Struct, frozen=True):
 
 
 class Gap(msgspec.Struct, frozen=True):
-    """A byte range without a valid record; `damaged` if it is not all zeroes."""
+    """A byte range without a valid volume log record; `damaged` if it is not all zeroes."""
 
     offset: int
     length: int
     damaged: bool
     headed: bool = False
-    """Whether the gap is a fragment with a valid header and a corrupt payload."""
+    """Whether the damaged range is a fragment with a valid header and a corrupt payload."""
 
 
 def scan_volume(
@@ -92,7 +92,7 @@ def _payload(read: Read, record: Record, offset: int, *, verify: bool) -> bytes 
 
 
 def _gap_at(read: Read, disk_id: bytes, volume: int, offset: int, size: int) -> Gap:
-    """Return the gap that extends from `offset` to the next valid record."""
+    """Return the gap that extends from `offset` to the next valid volume log record."""
     damaged = False
     at = offset
     while at < size:

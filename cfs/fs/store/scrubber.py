@@ -44,7 +44,7 @@ STEP_BYTES_MAX = 256 << 20
 """Maximum bytes read by one `store.verify` call: a few seconds of disk time."""
 PAGE = 128
 FRESH_S = 3600
-"""Fragments younger than this are left to the next pass.
+"""Fragments younger than this are left to the next scrub pass.
 
 They were verified on arrival, and reading them from disk would evict them from the cache.
 """
@@ -59,7 +59,7 @@ class ScrubProgress(msgspec.Struct, array_like=True, kw_only=True):
     """The scrubber's progress and counters, saved across restarts."""
 
     began_ms: int = 0
-    """When the current pass started, or 0 between passes."""
+    """When the current scrub pass started, or 0 between passes."""
     segment: bytes = b""
     index: int = 0
     verified: int = 0

@@ -110,7 +110,10 @@ class StorageService:
         self.suspect: Callable[[bytes, int], object] = lambda *_: None
         """A callback for fragments that failed verification on a read."""
         self.may_replace: Callable[[Disk, bytes, int, str], Awaitable[None]] = _refuse_replacement
-        """Raises Refused unless another node may replace a fragment: `replacing`."""
+        """A callback that raises Refused unless another node may overwrite a local fragment.
+
+        See `replacing`.
+        """
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Open the disks, serve until cancelled, then close them.
@@ -133,7 +136,10 @@ class StorageService:
                 await self._opener.close()
 
     def committers(self) -> list[Committer]:
-        """Return the committers of the open disks. Raises Unavailable if there are none."""
+        """Return the group commit queues of the open disks.
+
+        Raises Unavailable if there are none.
+        """
         if not self._committers:
             raise Unavailable("the disks are not open")
         return self._committers

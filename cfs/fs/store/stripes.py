@@ -222,7 +222,7 @@ class StripeVerifier:
 
 
 def choose(stripe: Stripe, profile: Profile, good: Mapping[Location, bytes]) -> _Choice | None:
-    """Find fragments that decode to an intact segment; return its table and encoding."""
+    """Find fragments that decode to an intact segment; return its chunk table and encoding."""
     if profile.data == 1:
         candidates: Iterable[bytes] = dict.fromkeys(good.values())
     else:

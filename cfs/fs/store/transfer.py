@@ -62,14 +62,17 @@ FETCHES_AT_ONCE = 4
 GET_S = 10.0
 DIGEST_BYTES = 16
 _HOP_BYTES = 256 << 10
-"""Rebuilding below this costs less than handing it to a thread."""
+"""The size below which a fragment is rebuilt on the event loop, as a thread would cost more."""
 
 Buffer = bytes | bytearray | memoryview
 _Key = tuple[bytes, int]
 
 
 class Transfers:
-    """The handlers `store.held`, `store.fetch`, `store.seal`, `store.drop`."""
+    """The RPC handlers that list, fetch, fence and drop fragments when placement groups move.
+
+    They are `store.held`, `store.fetch`, `store.seal` and `store.drop`.
+    """
 
     def __init__(
         self,
@@ -181,7 +184,7 @@ class Transfers:
         return b""
 
     async def _obtain(self, wanted: Fetch) -> Buffer:
-        """Copy a fragment from a holder, or rebuild it from those of its segment."""
+        """Copy a fragment from a node that has it, or rebuild it from the segment's other ones."""
         profile = Profile(wanted.data, wanted.parity)
         failed: list[CfsError] = []
         for node, index in wanted.holders:
@@ -288,7 +291,10 @@ class Transfers:
 
 
 def page_of(disk: Disk, request: ListHeld) -> tuple[list[Held], _Key | None]:
-    """List a disk's fragments of some groups: a page and where it stopped (None: at the end)."""
+    """List one batch of a disk's fragments in some placement groups, with the next cursor.
+
+    The cursor is None at the end.
+    """
     groups = frozenset(request.groups)
     rows: list[Held] = []
     sound = disk.usable

@@ -16,7 +16,9 @@ from cfs.fs.store.volume import VolumeLog
 def damage_of(
     index: FragmentIndex, log: VolumeLog, disk_id: bytes, segment: bytes, number: int
 ) -> tuple[Entry | None, str]:
-    """Return the entry of a segment's fragment and a description of its damage, or "".
+    """Verify a stored fragment; return its index entry and a description of any damage.
+
+    The description is empty if the fragment is intact.
 
     The entry is None if the fragment is no longer stored. Raises IndexDamaged.
     """

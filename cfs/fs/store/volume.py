@@ -37,7 +37,7 @@ from cfs.fs.disk.port import Directory, File
 
 VOLUME_BYTES_MAX = 1 << 30
 OPEN_FILES_MAX = 256
-"""Open volumes per disk; three disks stay below the usual 1,024 descriptors."""
+"""The most open volume log files per disk; three disks stay below the usual 1,024 descriptors."""
 
 CACHE_BYTES = 128 << 20
 """How many recently written bytes per disk stay in the page cache.
@@ -56,7 +56,7 @@ _READ_ATTEMPTS = 4
 
 
 class _Run:
-    """A written range of a volume that is still in the page cache."""
+    """A written range of a volume log that is still in the page cache."""
 
     __slots__ = ("length", "offset", "volume")
 
@@ -91,7 +91,7 @@ class VolumeLog:
         """The offset of the next record; recovery sets it after truncating the tail."""
 
     def numbers(self) -> list[int]:
-        """List the volumes."""
+        """List the numbers of the disk's volume log files."""
         return sorted(self._numbers)
 
     def append(self, records: Sequence[tuple[Record, bytes | memoryview]]) -> list[tuple[int, int]]:
@@ -127,7 +127,7 @@ class VolumeLog:
         return locations
 
     def cut(self, end: int | None = None) -> None:
-        """Truncate the active volume at `end`; by default, undo a failed append."""
+        """Truncate the active volume log at `end`; by default, undo a failed append."""
         end = self.end if end is None else end
         try:
             self._file(self.active).truncate(end)
@@ -137,7 +137,7 @@ class VolumeLog:
             self.end = end
 
     def repair_end(self, end: int) -> None:
-        """Make the active volume end at `end`, durably. Raises OSError."""
+        """Make the active volume log end at `end`, durably. Raises OSError."""
         file = self._file(self.active)
         if file.size() != end:
             file.truncate(end)
@@ -145,7 +145,7 @@ class VolumeLog:
         self.end = end
 
     def sync(self, volume: int | None = None) -> None:
-        """Sync a volume's appends and holes; by default those of the active volume."""
+        """Sync a volume log's appends and holes; by default those of the active volume."""
         self._file(self.active if volume is None else volume).sync()
 
     def release(self) -> None:
@@ -160,11 +160,11 @@ class VolumeLog:
                     forget(run.offset, run.length)
 
     def read_stored(self, volume: int, offset: int, length: int) -> bytes:
-        """Read a range of a volume like `read`, but bypass the page cache."""
+        """Read a range of a volume log like `read`, but bypass the page cache."""
         return self._file(volume).read_stored(offset, length)
 
     def read(self, volume: int, offset: int, length: int) -> bytes:
-        """Read a range of a volume; short at its end. Raises NotFound or OSError."""
+        """Read a range of a volume log; short at its end. Raises NotFound or OSError."""
         for _ in range(_READ_ATTEMPTS):
             try:
                 return self._file(volume).pread(offset, length)
@@ -193,7 +193,7 @@ class VolumeLog:
         self._allocated.pop(volume, None)
 
     def remove(self, volume: int) -> None:
-        """Remove a volume without live records; durable after `sync_names`."""
+        """Remove a volume log without live records; durable after `sync_names`."""
         assert volume != self.active
         self._directory.remove(_name(volume))
         self._numbers.discard(volume)
@@ -204,15 +204,15 @@ class VolumeLog:
             file.close()
 
     def sync_names(self) -> None:
-        """Make volume removals durable."""
+        """Sync the directory, so that the removal of volume log files is durable."""
         self._directory.sync()
 
     def size(self, volume: int) -> int:
-        """Return a volume's size in bytes, including holes."""
+        """Return a volume log's size in bytes, including holes."""
         return self._file(volume).size()
 
     def allocated(self) -> int:
-        """Return the bytes of disk space that all volumes occupy."""
+        """Return the bytes of disk space that all volume logs occupy."""
         total = 0
         for number in self.numbers():
             try:
@@ -228,7 +228,7 @@ class VolumeLog:
         return total
 
     def close(self) -> None:
-        """Close the files."""
+        """Close all open volume log files."""
         with self._lock:
             files = list(self._files.values())
             self._files.clear()

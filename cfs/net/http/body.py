@@ -39,14 +39,14 @@ class StreamBody:
         return not self._left and not self._chunked
 
     async def receive_into(self, buffer: memoryview) -> int:
-        """See `Body.receive_into`."""
+        """Read at least one byte of the request body into a buffer; return 0 at its end."""
         try:
             return await self._receive(buffer)
         except Gone as error:
             raise _to_bad_request(error) from None
 
     async def line(self, limit: int) -> bytes:
-        """See `Body.line`."""
+        """Read one line of the request body, with its terminator, up to `limit` bytes."""
         if self._chunked:
             return await self._slow_line(limit)
         limit = min(limit, self._left)
@@ -65,14 +65,14 @@ class StreamBody:
         return line
 
     async def _slow_line(self, limit: int) -> bytes:
-        """Read byte by byte: chunks may end within the line."""
+        """Read a line of the body byte by byte, because HTTP chunks may end within the line."""
         line, byte = bytearray(), memoryview(bytearray(1))
         while len(line) < limit and not line.endswith(b"\n") and await self.receive_into(byte):
             line += byte
         return bytes(line)
 
     async def read(self, limit: int) -> bytes:
-        """See `Body.read`."""
+        """Return the entire request body. Raises BadRequest, also if it exceeds `limit` bytes."""
         if (self.length or 0) > limit:
             raise BadRequest(413, f"the body has {self.length} bytes; the limit is {limit}")
         data = bytearray(min(self.length if self.length is not None else 4096, limit) + 1)

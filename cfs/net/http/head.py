@@ -28,7 +28,10 @@ CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 _END = re.compile(rb"\n\r?\n")
 _INVALID_IN_HEAD = re.compile(rb"[\0\v\f]|\r[^\n]")
-"""Control characters; h11 also rejects them, but takes quadratic time after spaces."""
+"""The control characters that are invalid in HTTP request headers.
+
+h11 also rejects them, but takes quadratic time after spaces.
+"""
 _INVALID_IN_VALUE = re.compile(r"[\0\r\n]")
 
 

@@ -38,7 +38,10 @@ class Body(Protocol):
     """The body length in bytes, or None for a chunked body."""
 
     async def receive_into(self, buffer: memoryview) -> int:
-        """Read at least one byte; 0 at the end. Raises BadRequest when it is cut off or slow."""
+        """Read at least one byte of the request body into a buffer; return 0 at its end.
+
+        Raises BadRequest when it is cut off or slow.
+        """
         ...
 
     async def line(self, limit: int) -> bytes:
@@ -52,7 +55,7 @@ class Body(Protocol):
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class Request:
-    """One request; `path` and `query` as they were sent, without the question mark."""
+    """An HTTP request; `path` and `query` are as sent, without the question mark."""
 
     id: str
     method: str

@@ -48,7 +48,7 @@ class Stream:
         self.received = 0
         self.sent = 0
         self.waited_s = 0.0
-        """Time spent waiting for the peer since `begin`."""
+        """The time spent waiting for the peer since the transfer rate measurement began."""
         self._moved_before = 0
         self._grace_s = STALL_S
         self._calls = 0
@@ -63,7 +63,10 @@ class Stream:
         self._moved_before = self.received + self.sent
 
     async def receive_into(self, buffer: memoryview, timeout_s: float = STALL_S) -> int:
-        """Read at least one byte; 0 at the end. Raises Gone."""
+        """Read at least one byte from the socket; return 0 at the end of the stream.
+
+        Raises Gone.
+        """
         count = await self._transfer(self._read, buffer, timeout_s)
         self.received += count
         return count
@@ -113,7 +116,7 @@ class Stream:
         self._read = self._sock.recv_into  # bypass TLS, which the shutdown has ended
 
     def close(self) -> None:
-        """Close at once."""
+        """Close the socket immediately."""
         trio.lowlevel.notify_closing(self._sock)
         self._sock.close()
 

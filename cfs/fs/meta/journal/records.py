@@ -20,9 +20,11 @@ from cfs.fs.meta.log.wal_format import Kind, Record
 from cfs.fs.meta.state.state import GroupState
 
 BYTES_MAX = 6 << 20
-"""Journal bytes per replica, limited so that all records fit in one frame."""
+"""The limit on fsync journal bytes per replica, so that all its records fit in one RPC frame."""
 MEMBER_BYTES_MAX = REPLAY_BYTES_MAX
-"""Journal bytes per member, so that others have space and each journal fits one replay.
+"""The limit on fsync journal bytes per client on one replica.
+
+It applies per cluster member, so that others have space and each journal fits one replay.
 
 Above either limit, clients fall back to a commit.
 """
@@ -37,7 +39,10 @@ class _Entry(NamedTuple):
 
 
 class Records:
-    """One replica's journal records; `logged` has those recovered from the log, by serial."""
+    """The fsync journal records that one replica holds.
+
+    `logged` has those recovered from the log, by serial.
+    """
 
     def __init__(
         self, state: GroupState, writer: LogWriter, logged: Mapping[int, JournalRecord]
@@ -46,7 +51,7 @@ class Records:
         self._writer = writer
         self._entries: dict[int, _Entry] = {}
         self._bytes: Counter[str] = Counter()
-        """Journal bytes in use, by member."""
+        """The fsync journal bytes in use, by cluster member."""
         self._serial = max(logged, default=0)
         for serial, record in logged.items():
             self._insert(serial, _Entry(record, "", len(_encode(record))))
@@ -56,7 +61,10 @@ class Records:
         return {serial: entry.record for serial, entry in self._entries.items()}
 
     def add(self, record: JournalRecord, member: str) -> None:
-        """Add a record, durable with the next log batch. Raises Unavailable if full."""
+        """Add an fsync journal record, which is durable after the next log sync.
+
+        Raises Unavailable if full.
+        """
         size = len(_encode(record))
         if not self._has_space(member, size):
             self.sweep()
@@ -67,7 +75,7 @@ class Records:
         self._writer.add(Record(Kind.JOURNAL, self._state.group, (self._serial, record)))
 
     def sweep(self) -> None:
-        """Drop the records of journals that have ended."""
+        """Drop the records of fsync journals that are closed."""
         state = self._state
         still_open: dict[JournalId, bool] = {}
         ended = []

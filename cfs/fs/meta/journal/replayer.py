@@ -1,4 +1,4 @@
-"""Replays journal records into the Raft log before anything could end their journals.
+"""Replays fsync journal records into the Raft log before any command could invalidate them.
 
 A record is durable only with the leader's acknowledgement, so a leader has all records of its own
 term. It collects those of earlier terms from a majority and replays them once. Until then it
@@ -34,18 +34,27 @@ _LOG = structlog.get_logger()
 
 EVERY_SESSION = 0
 POLL_S = 1.0
-"""Poll interval. A journal open at two polls is replayed; live clients commit sooner."""
+"""The interval between checks for fsync journals that their client has not committed.
+
+A journal that is open at two polls is replayed; live clients commit sooner.
+"""
 RETRY_S = 0.1
-"""Delay before asking an unresponsive replica for its records again."""
+"""Delay before asking an unresponsive replica for its fsync journal records again."""
 COLLECT_S = 5.0
-"""After this long, a pending collection is logged and its waiters get Unavailable."""
+"""How long a leader may collect journal records from replicas before waiters get Unavailable.
+
+The pending collection is then logged.
+"""
 
 FetchRecords = Callable[[int, Collect], Awaitable[Collected]]
 """Fetches the journal records of a node, which may be this one."""
 
 
 def ended_by(batch: Sequence[commands.Command]) -> int | None:
-    """Return the session whose journals these commands could end unreplayed, or None."""
+    """Return the session whose fsync journals must be replayed before these commands, or None.
+
+    The commands could otherwise end those journals unreplayed.
+    """
     sessions = set()
     for command in batch:
         match command:
@@ -66,9 +75,9 @@ class Replayer:
         self._term = group.term
         self._propose = propose
         self._blocked: Counter[int] = Counter()
-        """Sessions whose new records are blocked, with a count of the blocks."""
+        """Sessions that may not add fsync journal records now, each with a nesting count."""
         self._abandoned: Counter[int] = Counter()
-        """Blocks held for abandoned commands, which may still be applied."""
+        """Sessions barred from new journal records because an abandoned command may still apply."""
         self._collected = trio.Event()
         if group.level < levels.JOURNALS:
             self._collected.set()
@@ -87,7 +96,7 @@ class Replayer:
 
     @asynccontextmanager
     async def replayed(self, session: int = EVERY_SESSION) -> AsyncIterator[None]:
-        """Replay a session's durable records, and block new ones within the context.
+        """Replay a session's durable fsync journal records, and block new ones in this context.
 
         Raises Retryable.
         """
@@ -109,7 +118,7 @@ class Replayer:
         self._blocked -= block
 
     async def run(self, fetch: FetchRecords) -> None:
-        """Replay the records of earlier terms, then uncommitted journals, until cancelled."""
+        """Replay earlier Raft terms' fsync journals, then any left uncommitted, until cancelled."""
         while not self._collected.is_set():
             try:
                 await self._replay(await self._collect(fetch))
@@ -152,7 +161,10 @@ class Replayer:
             self._blocked -= abandoned
 
     async def _collect(self, fetch: FetchRecords) -> list[JournalRecord]:
-        """Return the records of as many voters as an election needs: see `raft.election`."""
+        """Fetch the fsync journal records from as many voters as a Raft election needs.
+
+        See `raft.election`.
+        """
         group, config = self._group.group, self._group.config
         voters = sorted(voters_of(config))
         replies: dict[int, Collected] = {}

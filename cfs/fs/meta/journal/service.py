@@ -25,7 +25,7 @@ from cfs.net.periodic import run_periodically
 from cfs.net.tasks import run_all
 
 POLL_S = 0.3
-"""How often to drop obsolete records and check on recovering replicas."""
+"""How often to drop obsolete fsync journal records and check on recovering replicas."""
 
 
 class JournalService:
@@ -46,10 +46,10 @@ class JournalService:
         }
 
     async def run(self, leaders: Leaders) -> None:
-        """Drop obsolete records and finish replicas' recovery, until cancelled."""
+        """Drop obsolete fsync journal records and finish replicas' recovery, until cancelled."""
 
         async def finish_recovery(group: Group) -> None:
-            """Ask the leader to replay all journals, so that this replica's losses are moot."""
+            """Ask the leader to replay all fsync journals, as this replica may have lost some."""
             request = ReplayAll(shard=shard_of_group(GroupId(group.group)), term=group.term)
             await leaders.call(group.group, "meta.replay", request, timeout_s=CALL_S)
             group.end_doubt()

@@ -46,7 +46,10 @@ class Latches:
         self._latches: dict[Key, _Latch] = {}
 
     def try_take(self, keys: Mapping[Key, bool]) -> bool:
-        """Take all latches (key to exclusive flag) without waiting, or none of them."""
+        """Take all the requested latches without waiting, or none of them.
+
+        The argument maps each key to whether its latch is exclusive.
+        """
         for key, exclusive in keys.items():
             latch = self._latches.get(key)
             if latch and (latch.waiters or not latch.admits(exclusive=exclusive)):
@@ -56,7 +59,7 @@ class Latches:
         return True
 
     async def take(self, keys: Mapping[Key, bool]) -> None:
-        """Take all `keys`, waiting in sorted order. On cancellation none is held."""
+        """Take the latches for all `keys` in sorted order; on cancellation none is held."""
         if self.try_take(keys):
             return
         held: list[Key] = []

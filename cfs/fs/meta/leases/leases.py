@@ -66,14 +66,16 @@ class Session:
 
 
 def not_owned(session: int, peer: Peer) -> Refused:
-    """Return the error for a request that uses another member's session."""
+    """Return the error for a request that uses another cluster member's session."""
     return Refused(
         f"session {session} does not belong to {peer.role} {peer.name}", foreign_session=True
     )
 
 
 def grace_ends(now: float, others_over: float) -> float:
-    """Return the trio time at which volatile leases that are not reasserted have expired.
+    """Return when the grace period for reclaiming leases from a new leader ends, in trio time.
+
+    Volatile leases that are not reasserted have expired by then.
 
     Every renewal was answered under a leader's lease, so none later than `others_over`, when all
     earlier leaders' leases had ended; the election has used up a part of the term since.
@@ -83,7 +85,7 @@ def grace_ends(now: float, others_over: float) -> float:
 
 
 class LeaseTable:
-    """Volatile leases of one shard, for one term of leadership."""
+    """The in-memory (unreplicated) leases of one shard, for one term of leadership."""
 
     def __init__(self) -> None:
         self.sessions: dict[int, Session] = {}
@@ -92,13 +94,16 @@ class LeaseTable:
         self.asserted = trio.Event()
         self._readers: dict[int, tuple[int, ...]] = {}
         self._openers: dict[int, tuple[int, ...]] = {}
-        """Sessions by pinned inode; usually one, for which a tuple takes 48 bytes and a set 216."""
+        """The client sessions that hold each inode open.
+
+        There is usually one, for which a tuple takes 48 bytes and a set 216.
+        """
         self._pending: dict[int, list[int]] = {}
 
     # --- sessions
 
     def require_session(self, session: int, peer: Peer) -> Session:
-        """Return a session that is open with this leader.
+        """Return a client session that is open with this leader.
 
         Raises SessionUnknown, SessionExpired, or Refused if it belongs to another member.
         """
@@ -112,7 +117,10 @@ class LeaseTable:
         return entry
 
     def open(self, session: int, peer: Peer, held: Iterable[Held]) -> Session:
-        """Register or reconnect a session; `held` applies only to a new one."""
+        """Register a client session with this leader, or attach it to a new connection.
+
+        The leases in `held` apply only to a new session.
+        """
         entry = self.sessions.get(session)
         if entry is None:
             entry = self.sessions[session] = Session(session, peer, trio.current_time())
@@ -138,7 +146,7 @@ class LeaseTable:
             self.asserted = trio.Event()
 
     def forget(self, session: int) -> set[int]:
-        """Drop a session and its leases; return the inodes that it had open."""
+        """Drop a client session and its leases; return the inodes that it had open."""
         self.settle(session)
         entry = self.sessions.pop(session, None)
         if entry is None:
@@ -153,7 +161,7 @@ class LeaseTable:
     # --- leases
 
     def grant(self, entry: Session, ino: int, modes: int) -> int:
-        """Grant as many of `modes` as possible; return the session's volatile modes."""
+        """Grant as many requested lease modes as possible; return the unreplicated modes held."""
         free = all(s == entry.session for s in self._pending.get(ino, ()))
         granted = modes & (Lease.OPEN | Lease.READ if free else Lease.OPEN)
         if granted:
@@ -167,15 +175,15 @@ class LeaseTable:
         self._remove(entry, ino, modes)
 
     def readers(self, ino: int, but: int) -> list[int]:
-        """List the sessions other than `but` that hold READ."""
+        """List the sessions that hold a READ lease on an inode, except the session `but`."""
         return [s for s in self._readers.get(ino, ()) if s != but]
 
     def read_inos(self) -> list[int]:
-        """List the inodes of which any session holds READ."""
+        """List the inodes on which any client session holds a READ lease."""
         return list(self._readers)
 
     def openers(self, ino: int) -> list[int]:
-        """List the sessions that pin the inode."""
+        """List the client sessions that hold the inode open."""
         return list(self._openers.get(ino, ()))
 
     def free(self, ino: int, session: int) -> bool:
@@ -184,7 +192,7 @@ class LeaseTable:
         return not self.readers(ino, session) and all(s == session for s in others)
 
     def opened(self, ino: int) -> bool:
-        """Return whether any session pins the inode."""
+        """Return whether any client session holds the inode open."""
         return ino in self._openers
 
     def mark_pending(self, session: int, inos: Iterable[int]) -> None:
@@ -193,7 +201,7 @@ class LeaseTable:
             self._pending.setdefault(ino, []).append(session)
 
     def clear_pending(self, session: int, inos: Iterable[int]) -> None:
-        """Undo one `mark_pending`."""
+        """Allow leases on these inodes to be granted again, undoing one `mark_pending`."""
         for ino in inos:
             marks = self._pending[ino]
             marks.remove(session)

@@ -64,7 +64,7 @@ class DeadlockDetector:
         return LockGraphReply(victims=tuple(v for v in victims if v in mine))
 
     def _victims(self) -> set[Wait]:
-        """Return the wait with the largest session and ticket in each cycle."""
+        """Choose each deadlock's victim: the lock wait with the largest session and ticket."""
         graph: dict[Owner, list[tuple[Wait, Owner, _Report]]] = {}
         for report in self._reports.values():
             for wait, owner, holder in report.lasting:

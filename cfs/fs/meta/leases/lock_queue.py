@@ -47,7 +47,7 @@ LONG_POLL_S = 2.0
 POLL_S = 0.5
 """How often a waiter checks for dead lock holders and expired queue positions."""
 POSITION_TTL_S = 3.0
-"""How long a waiter keeps its queue position after its last poll."""
+"""How long a lock waiter keeps its queue position after its last poll."""
 WAITERS_MAX = 16_384
 """Limit on lock waiters per shard; further ones get ENOLCK."""
 GRAPH_MAX = 10_000
@@ -78,7 +78,7 @@ class Waiter:
         self.asking = 0
         self.deadlocked = False
         self.recalled = False
-        """Whether the file's WRITE lease was recalled, publishing client-local locks."""
+        """Whether the file's WRITE lease was recalled, making its holder report its local locks."""
         self.event = trio.Event()
 
     @property
@@ -88,14 +88,14 @@ class Waiter:
 
     @property
     def requested_lock(self) -> LockHolder:
-        """The requested lock."""
+        """The file lock that this waiter requests."""
         return LockHolder(
             session=self.session, owner=self.owner, start=self.start, end=self.end, kind=self.kind,
             pid=0, flock=self.flock,
         )  # fmt: skip
 
     def expired(self, now: float) -> bool:
-        """Return whether the waiter's queue position has expired."""
+        """Return whether the lock waiter's queue position has expired."""
         return not self.asking and self.leave_at <= now
 
     def conflicts(self, other: Waiter | Lock) -> bool:
@@ -124,7 +124,10 @@ class LockQueue:
     # --- waiting
 
     async def wait(self, request: LockWait) -> LockWaitReply:
-        """Serve `meta.lockwait`. If it is cancelled, the queue position expires later."""
+        """Wait in the queue for a file lock (`meta.lockwait`).
+
+        If the wait is cancelled, the queue position expires later.
+        """
         if not self._group.readable():
             await self._group.read_barrier()
         waiter = self._find(request)
@@ -227,14 +230,14 @@ class LockQueue:
         self.changed(op.ino)
 
     def changed(self, ino: int | None = None) -> None:
-        """Wake the waiters whose turn has come, on one file or on all files."""
+        """Wake the lock waiters whose turn has come, on one file or on all files."""
         for file_ino in list(self._queues) if ino is None else (ino,):
             for waiter in self._queues.get(file_ino, ()):
                 if waiter.asking and not self._is_held(waiter) and not self._is_behind(waiter):
                     waiter.event.set()
 
     def sweep(self) -> None:
-        """Remove waiters whose queue positions have expired."""
+        """Remove lock waiters whose queue positions have expired."""
         now = trio.current_time()
         self._sweep_at = now + POLL_S / 2
         lapsed = [w for queue in self._queues.values() for w in queue if w.expired(now)]

@@ -33,7 +33,7 @@ _LOG = structlog.get_logger()
 RECALL_S_MAX = 20.0
 TRY_RECALL_S_MAX = 15.0
 SPECULATIVE_S_MAX = 1.0
-"""Timeout of a speculative recall; it ends before the client's lease can expire."""
+"""The timeout of a best-effort lease recall; it ends before the client's lease can expire."""
 CALL_TIMEOUT_S = 5.0
 """Timeout of one recall attempt on one connection."""
 AWAKE_S = 3 * TICK_S
@@ -70,9 +70,12 @@ class Recalls:
         outliving: Callable[..., Awaitable[Any]],
         on_unpinned: Callable[[], None],
     ) -> None:
-        """`outliving` runs a function to completion even if its caller is cancelled."""
+        """Set up the lease recalls of one shard leader.
+
+        `outliving` runs a function to completion even if its caller is cancelled.
+        """
         self.term_over_at = grace_ends(trio.current_time(), group.others_over_s)
-        """When the volatile leases of sessions that have not reasserted expire."""
+        """When the previous leader's unreplicated leases expire unless clients reclaim them."""
         self._shard = shard
         self._group = group
         self._table = table
@@ -230,7 +233,7 @@ class Recalls:
     async def _recall_until_done(
         self, recall: _Recall, session: int, inos: list[int], keep: int
     ) -> bool:
-        """Recall until answered; False when the session must be expired instead."""
+        """Repeat a lease recall until the client answers; False if its session must be expired."""
         confirmed = False
         while True:
             now = trio.current_time()

@@ -27,7 +27,7 @@ from cfs.core.raft.message import Entry
 from cfs.fs.disk.port import Directory
 
 BATCH_BYTES = 256 << 10
-"""Size of a backlog batch, which is sent as one Raft Append."""
+"""The size of one batch of log entries retained for a lagging replica: one Raft Append."""
 _NAME = "backlog"
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -43,11 +43,11 @@ class _Batch(NamedTuple):
 
 
 class Backlog:
-    """Consecutive entries of one group."""
+    """A file of consecutive Raft log entries, retained for one Raft group's lagging replicas."""
 
     def __init__(self, directory: Directory) -> None:
         self.end = 0
-        """The bytes appended so far."""
+        """The number of bytes appended to the file of retained Raft log entries so far."""
         self._batches: list[_Batch] = []
         self._file = directory.open(_NAME, create=True)
         try:
@@ -58,17 +58,23 @@ class Backlog:
 
     @property
     def size(self) -> int:
-        """The bytes that have not been discarded."""
+        """The size in bytes of the retained Raft log entries that are not yet discarded."""
         return self.end - self.offset_after(0)
 
     def offset_after(self, index: int) -> int:
-        """Return the offset of the first batch with an entry after `index`, or else `end`."""
+        """Return the file offset of the first retained batch with a log entry after `index`.
+
+        Returns `end` if there is none.
+        """
         batches = self._batches
         position = bisect_right(batches, index, key=_last_index)
         return batches[position].offset if position < len(batches) else self.end
 
     def append(self, previous_term: int, entries: Sequence[Entry]) -> None:
-        """Add entries that follow the last one, whose term is `previous_term`."""
+        """Append Raft log entries to the backlog file kept for lagging replicas.
+
+        They must follow the last entry, whose term is `previous_term`.
+        """
         assert not self._batches or entries[0].index == self._batches[-1].last_index + 1
         start = size = 0
         for end, entry in enumerate(entries, 1):
@@ -81,7 +87,9 @@ class Backlog:
                 start, size, previous_term = end, 0, entry.term
 
     def read(self, index: int, size: int) -> list[tuple[int, tuple[Entry, ...]]]:
-        """Return the batches that follow `index` and begin within `size` bytes. Raises Corrupt.
+        """Read retained batches of Raft log entries after `index`, up to about `size` bytes.
+
+        Every batch that begins within `size` bytes is returned. Raises Corrupt.
 
         Each is the term of the preceding entry, and its entries.
         """
@@ -106,7 +114,7 @@ class Backlog:
         return entries[skip - 1].term if skip else term, entries[skip:]
 
     def discard(self, index: int) -> None:
-        """Free the batches that end at or before `index`."""
+        """Free the retained batches of Raft log entries that end at or before `index`."""
         count = bisect_right(self._batches, index, key=_last_index)
         if not count:
             return

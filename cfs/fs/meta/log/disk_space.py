@@ -26,11 +26,14 @@ from cfs.net.ports import Threads
 _LOG = structlog.get_logger()
 
 SILENT_MS = 3000
-"""A voter that has not answered for this long is no help, however much space it has."""
+"""How long a Raft voter may be silent before its free disk space no longer counts."""
 
 
 class DiskSpace:
-    """The free space of `node`. `is_low` tells whether its log or state is down to its reserve."""
+    """Tracks whether a metadata node's disk is full.
+
+    `is_low` tells whether the log or state of `node` is down to its reserve.
+    """
 
     def __init__(
         self, node: int, writer: LogWriter, is_low: Callable[[], bool] = lambda: False
@@ -47,7 +50,7 @@ class DiskSpace:
 
     @property
     def blocked(self) -> str:
-        """The write that waits for space; empty if there is none."""
+        """A description of the write that is waiting for disk space; empty if there is none."""
         return self._writer.full or self._state
 
     @property
@@ -63,7 +66,7 @@ class DiskSpace:
             self.full_peers.discard(peer)
 
     def is_full(self, group: Group) -> bool:
-        """Return whether a group that this node leads can commit only by using a reserve."""
+        """Return whether a Raft group led here can commit only by using reserved disk space."""
         voters = group.config.voters
         if not self.full_reason and self.full_peers.isdisjoint(voters):
             return False
@@ -87,7 +90,10 @@ class DiskSpace:
         state.end_flush()
 
     def poll(self, groups: Iterable[Group]) -> None:
-        """Check the disk and log a change. While it is full, transfer leadership away."""
+        """Check this node's free disk space, and transfer Raft leaderships away while it is full.
+
+        A change is logged.
+        """
         self._low = self._is_low()
         reason = self.full_reason
         if bool(reason) != self._logged_full:
@@ -104,7 +110,10 @@ class DiskSpace:
                 group.enqueue(Transfer(peer=successor))
 
     def _successors(self, group: Group) -> list[int]:
-        """List the voters that would lead better. A transfer that fails holds up all writes."""
+        """List the voters that could take over Raft leadership from this node, whose disk is full.
+
+        A transfer that fails holds up all writes.
+        """
         with_space = self._peers_with_space(group)
         if self.blocked:
             return with_space or [v for v in group.config.voters if v != self._node]

@@ -33,7 +33,7 @@ NOTE_NAME = "log.json"
 
 
 class LogOwner(msgspec.Struct, frozen=True, kw_only=True):
-    """The owner file in a write-ahead log's directory."""
+    """The file that records which cluster and node own a write-ahead log directory."""
 
     cluster_id: str
     node_id: int
@@ -41,7 +41,7 @@ class LogOwner(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StateOwner(msgspec.Struct, frozen=True, kw_only=True):
-    """The owner file in an applied state's directory."""
+    """The file that records which cluster and node own a metadata state directory."""
 
     cluster_id: str
     node_id: int
@@ -115,7 +115,7 @@ def require_own_state(file: StateFile, *, owner: tuple[bytes, int], name: str) -
 
 
 def votes(cluster_map: ClusterMap, node_id: int) -> bool:
-    """Return whether a node is a voter of any group."""
+    """Return whether a node is a voter of any Raft group."""
     return any(node_id in group.voters for group in cluster_map.groups)
 
 

@@ -32,14 +32,14 @@ _LOCK_S = 0.1
 
 
 class Saver(Protocol):
-    """A replica that requested a save; it is passed back to the `done` callback."""
+    """A replica that requested a log write; it is passed back to the completion callback."""
 
     @property
     def group(self) -> int: ...
 
 
 class _Batch:
-    """Records to write together, with the saves and waiters that they complete."""
+    """Write-ahead log records for one group commit, with the replicas and tasks awaiting it."""
 
     __slots__ = ("records", "saves", "waiters")
 
@@ -50,7 +50,9 @@ class _Batch:
 
 
 class LogWriter:
-    """Writes one batch at a time and then calls `done(saves, error)` in the event loop.
+    """Writes the write-ahead log one batch at a time and reports completion to the event loop.
+
+    It reports by calling `done(saves, error)`.
 
     The simulator passes `inline` to write in the loop without a thread. Each write first runs a
     no-op on `inline`, which simulates the disk's latency.
@@ -78,13 +80,16 @@ class LogWriter:
         self._inline_error: LogFailed | None = None
         self._filling = _Batch()
         self._in_flight_waiters: list[trio.Event] = []
-        """The waiters of the batch in flight."""
+        """The tasks waiting for the write-ahead log batch that is being written."""
         self._busy = False
         self.writes = Histogram()
-        """The latency histogram of batch writes."""
+        """The latency histogram of write-ahead log batch writes."""
 
     def start(self, nursery: trio.Nursery) -> None:
-        """Start the thread (or use the nursery, inline); call in the loop."""
+        """Start the log writer thread; call this from the event loop.
+
+        In inline mode the nursery is used instead of a thread.
+        """
         self._token = trio.lowlevel.current_trio_token()
         self._nursery = nursery
         if self._inline is None:
@@ -92,7 +97,7 @@ class LogWriter:
             self._thread.start()
 
     def save(self, group: Saver, save: Save) -> None:
-        """Add a Raft machine's save to the next batch."""
+        """Add a Raft replica's new entries and hard state to the next write-ahead log batch."""
         records = self._filling.records
         number, entries, cut = group.group, save.entries, save.truncate_from
         if cut is not None and (not entries or cut < entries[0].index):
@@ -103,7 +108,7 @@ class LogWriter:
         self._filling.saves[group] = save.number
 
     def add(self, record: Record) -> None:
-        """Add a record to the next batch."""
+        """Add a record to the next write-ahead log batch."""
         self._filling.records.append(record)
 
     def submit(self) -> None:
@@ -146,7 +151,10 @@ class LogWriter:
             raise Unavailable("the log of this metadata node has stopped")
 
     def write_now(self, records: Sequence[Record]) -> None:
-        """Write in the caller's thread, after the batch in flight. Raises LogFailed, LogFull."""
+        """Write log records synchronously in the caller's thread, after the batch in flight.
+
+        Raises LogFailed, LogFull.
+        """
         self._commit_inline()
         with self._free_log():
             self._wal.write(records)
@@ -183,7 +191,10 @@ class LogWriter:
             waiter.set()
 
     def write_rest(self) -> None:
-        """Write the unsubmitted records after `stop`. Raises LogFailed, LogFull."""
+        """Write the log records still pending after the writer thread has stopped.
+
+        Raises LogFailed, LogFull.
+        """
         self.write_now(self._filling.records)
         self._filling = _Batch()
 
@@ -216,7 +227,7 @@ class LogWriter:
         self._ended(batch, self._inline_error)
 
     def _commit_inline(self) -> bool:
-        """Commit the pending inline batch, if any; return True if the disk is full."""
+        """Write any pending log batch without the writer thread; return True on a full disk."""
         if self._inline_batch is None:
             return False
         try:
@@ -231,7 +242,7 @@ class LogWriter:
         return False
 
     def _commit(self, prepared: Prepared) -> LogFailed | None:
-        """Commit a batch in the writer thread, retrying until the disk has space."""
+        """Commit a log batch in the writer thread, retrying until the disk has space."""
         try:
             while True:
                 try:
@@ -245,7 +256,7 @@ class LogWriter:
             self._wal_lock.release()
 
     def _try(self, prepared: Prepared) -> LogFailed | None:
-        """Commit a batch once and return a fatal error, if any. Raises LogFull."""
+        """Commit a write-ahead log batch once and return a fatal error, if any. Raises LogFull."""
         began = time.perf_counter()
         try:
             self._wal.commit(prepared)

@@ -51,11 +51,17 @@ __all__ = ["LogFailed", "LogFull", "Replayed", "Wal"]
 
 SEGMENT_BYTES = 64 << 20
 SEGMENTS_MAX = 3
-"""Number of segments to keep, which limits the log's disk use and replay time."""
+"""The number of write-ahead log segments to keep, which limits disk use and replay time."""
 COPY_BYTES_MAX = 16 << 20
-"""Live entry bytes to copy to free a segment; with more, it stays until the next roll."""
+"""The most bytes of live Raft entries that are copied forward to free an old log segment.
+
+A segment with more stays until the next roll.
+"""
 PADDING = bytes(256 << 10)
-"""Zeroes written ahead of journal records: syncs are over twice as fast without growth."""
+"""Zeroes that pre-extend the write-ahead log, so that journal syncs do not grow the file.
+
+Syncs are over twice as fast without growth.
+"""
 
 
 class LogFailed(CfsError):
@@ -67,7 +73,10 @@ class LogFull(CfsError):
 
 
 class Prepared(NamedTuple):
-    """A batch ready to commit; `parts` is None if it opens a segment and is encoded then."""
+    """A batch of write-ahead log records that is ready to be written.
+
+    `parts` is None if the batch opens a segment and is encoded then.
+    """
 
     records: Sequence[Record]
     parts: list[bytes | memoryview] | None
@@ -100,9 +109,12 @@ class Wal:
         self._sequence = 0
         self._offset = 0
         self._padded_to = 0
-        """From `_offset` up to here the segment has zeroes."""
+        """The offset up to which the current log segment is pre-filled with zeroes.
+
+        The zeroes start at `_offset`.
+        """
         self._opened_with = 0
-        """The size of the last segment after its first batch."""
+        """The size of the last write-ahead log segment after its first batch."""
         self._low = False
         self._batch = 1
         self._failed = False
@@ -111,7 +123,7 @@ class Wal:
         self.torn: str | None = None
         """A description of the torn tail that was truncated, or None."""
         self.replayed: dict[int, Replayed] = {}
-        """Each group's log as replayed at open; the host takes ownership of it."""
+        """Each Raft group's log as replayed at open; the host takes ownership of it."""
         try:
             self._reserve = Reserve(directory.usage, reserve_bytes)
             self._replay()
@@ -121,7 +133,7 @@ class Wal:
             ) from error
 
     def prepare(self, records: Sequence[Record]) -> Prepared:
-        """Encode a batch for `commit`, which must follow before the next `prepare`.
+        """Encode a batch of write-ahead log records, which must be committed before the next.
 
         Does not block. Encoding here keeps the committing thread's use of the GIL short.
         """
@@ -131,7 +143,10 @@ class Wal:
         return Prepared(records, self._encode(records, self._offset))
 
     def commit(self, prepared: Prepared) -> None:
-        """Make a batch durable. Blocks. Raises LogFull, or LogFailed, which is permanent."""
+        """Make a write-ahead log batch durable.
+
+        Blocks. Raises LogFull, or LogFailed, which is permanent.
+        """
         if self._failed:
             raise LogFailed("the write-ahead log failed before: restart the node")
         try:
@@ -155,7 +170,7 @@ class Wal:
         self._failed = True
 
     def write(self, records: Sequence[Record]) -> None:
-        """Prepare and commit a batch; nothing happens when it is empty."""
+        """Prepare and commit a write-ahead log batch; nothing happens when it is empty."""
         if records:
             self.commit(self.prepare(records))
 
@@ -190,7 +205,10 @@ class Wal:
 
     @property
     def reserve_spent(self) -> bool:
-        """Whether the reserve is nearly used up on a full disk, and `renew` would free space."""
+        """Whether a full disk's log reserve is nearly used up and rewriting the log would help.
+
+        `renew` would then free space.
+        """
         reserve, written = self._reserve, self._offset - self._opened_with
         return self._low and reserve.is_nearly_spent(self._offset) and written > reserve.size // 4
 
@@ -200,12 +218,12 @@ class Wal:
         return self._directory
 
     def bytes_used(self) -> int:
-        """Return the total size of all segments."""
+        """Return the total size of all write-ahead log segments."""
         return sum(self._sizes.values())
 
     @property
     def segment_count(self) -> int:
-        """How many segment files there are."""
+        """The number of write-ahead log segment files."""
         return len(self._sizes)
 
     def close(self) -> None:
@@ -255,7 +273,7 @@ class Wal:
         self._reserve.refill(self._file, self._offset)
 
     def _open_segment(self, records: Sequence[Record]) -> None:
-        """Write the first batch of a segment, then remove segments it made superfluous."""
+        """Start a new log segment with its first batch, then remove the segments now obsolete."""
         if self._file is None or self._offset:
             self._roll()
         checkpoint, obsolete = self._checkpoint()
@@ -309,7 +327,7 @@ class Wal:
         return records, obsolete
 
     def _copies(self, sequence: int) -> list[Record]:
-        """Read back the live entries of a segment; raises Corrupt when it no longer has them."""
+        """Read the still needed Raft entries of a log segment. Raises Corrupt if they are gone."""
         wanted = {
             group: [s for s in live.spans if s.sequence == sequence]
             for group, live in self._live.items()
@@ -335,7 +353,7 @@ class Wal:
         return records
 
     def _track(self, record: Record, sequence: int) -> None:
-        """Update the live record tracking for a durable record."""
+        """Update the index of still needed log contents after a record has become durable."""
         if record.kind is Kind.REMOVE:
             self._live.pop(record.group, None)
             return

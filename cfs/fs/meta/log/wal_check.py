@@ -13,7 +13,10 @@ from cfs.fs.meta.log.wal_format import SegmentReader
 
 
 def log_damage(directory: Directory, sizes: Mapping[str, tuple[int, int]]) -> str:
-    """Describe any damage in the segments `name: (sequence, durable bytes)`, or return ""."""
+    """Describe any damage in the given write-ahead log segments, or return "".
+
+    The segments are given as `name: (sequence, durable bytes)`.
+    """
     for name, (sequence, size) in sizes.items():
         try:
             file = directory.open(name)

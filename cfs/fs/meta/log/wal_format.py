@@ -113,7 +113,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Record(NamedTuple):
-    """One change to a group's log; the module docstring lists the `body` types."""
+    """One change to a Raft group's log; the module docstring lists the `body` types."""
 
     kind: Kind
     group: int
@@ -124,7 +124,7 @@ PADDED = Record(Kind.PADDED, 0, True)
 
 
 def segment_header(sequence: int) -> bytes:
-    """Return the encoded header of a segment."""
+    """Return the encoded header of a write-ahead log segment."""
     head = _SEGMENT.pack(SEGMENT_MAGIC, sequence)
     return head + _CRC.pack(crc32c(head)) + bytes(4)
 
@@ -170,13 +170,13 @@ class SegmentReader:
         self.torn_bytes = 0
         """The length of the torn tail, without padding."""
         self.is_short = False
-        """Whether the tail is a batch that is merely incomplete.
+        """Whether the log's torn tail is only an incompletely written batch.
 
         Bytes are then missing but none are wrong, except possibly the last record's length.
         """
 
     def batches(self) -> Iterator[list[Record]]:
-        """Yield the segment's complete batches.
+        """Yield the complete batches of records in a write-ahead log segment.
 
         Raises Corrupt, with file and offset, if damaged data had been durable; also Newer.
         """
@@ -210,7 +210,7 @@ class SegmentReader:
         return parsed
 
     def _fetch(self, offset: int, length: int) -> bool:
-        """Read a piece; False when there is nothing at `offset`."""
+        """Read more of the log segment into the buffer; False if there is nothing at `offset`."""
         length = min(length, self._size - offset)
         if length <= 0:
             return False
@@ -245,7 +245,9 @@ class _Parsed(NamedTuple):
 
 
 def _record_at(view: memoryview, at: int, sequence: int, view_at: int) -> _Parsed | None:
-    """Return the valid record at `at` in `view`, which starts at segment offset `view_at`.
+    """Decode the write-ahead log record at a position in a buffer, if it is valid.
+
+    The position is `at` in `view`, which starts at segment offset `view_at`.
 
     Raises Newer for one that only later software can read.
     """
@@ -268,7 +270,7 @@ def _record_at(view: memoryview, at: int, sequence: int, view_at: int) -> _Parse
 
 
 def _length_at(view: memoryview, at: int) -> int:
-    """Return the declared length of the record at `at`, with its header; 0 if invalid."""
+    """Return a log record's declared length, including its header; 0 if it is invalid."""
     if at + RECORD_HEADER_BYTES > len(view):
         return 0
     magic, length = _RECORD.unpack_from(view, at)[:2]
@@ -278,7 +280,7 @@ def _length_at(view: memoryview, at: int) -> int:
 
 
 def _ends_inside(tail: bytes, batch: int) -> bool:
-    """Return whether the file ends before or inside a plausible record of `batch`."""
+    """Return whether the log file ends before or inside a plausible record of a given batch."""
     if len(tail) < RECORD_HEADER_BYTES:
         return _MAGIC_BYTES.startswith(tail[:4])
     magic, length, of_batch, _, kind, _ = _RECORD.unpack_from(tail)

@@ -1,4 +1,4 @@
-"""Tracks the log records that each group still needs, and their segments.
+"""Tracks the log records that each Raft group still needs, and their segments.
 
 The log keeps one `Live` per group, changed by every durable record in order. A new segment repeats
 state, mark and journal records from it; entries in a segment about to go are found by it.
@@ -16,7 +16,7 @@ NO_SNAPSHOT = SnapshotMeta(index=0, term=0, config=Config())
 
 
 class Span(msgspec.Struct):
-    """Live entries `first..last` of a group, in one segment."""
+    """A range of one Raft group's still needed entries that lies in one log segment."""
 
     first: int
     last: int
@@ -24,7 +24,10 @@ class Span(msgspec.Struct):
 
 
 class Live(msgspec.Struct):
-    """A group's state for the next checkpoint, and its entries' segments in index order."""
+    """The part of the write-ahead log that one Raft group still needs.
+
+    It holds the state for the next checkpoint, and the entries' segments in index order.
+    """
 
     state: HardState = HardState()
     snapshot: SnapshotMeta = NO_SNAPSHOT
@@ -33,7 +36,7 @@ class Live(msgspec.Struct):
     journals: dict[int, JournalRecord] = {}
 
     def note(self, record: Record, sequence: int) -> None:  # noqa: C901 - one branch a kind
-        """Take a durable record of segment `sequence` into account."""
+        """Update a Raft group's live log contents for a record written to segment `sequence`."""
         body = record.body
         match record.kind:
             case Kind.STATE:
@@ -63,7 +66,7 @@ class Live(msgspec.Struct):
 
 
 def _cut(spans: list[Span], start: int) -> None:
-    """Remove the entries from index `start` on from the spans."""
+    """Stop tracking the Raft log entries from index `start` on."""
     while spans and spans[-1].first >= start:
         spans.pop()
     if spans and spans[-1].last >= start:
@@ -71,7 +74,7 @@ def _cut(spans: list[Span], start: int) -> None:
 
 
 def _drop(spans: list[Span], index: int) -> None:
-    """Remove the entries up to `index` from the spans."""
+    """Stop tracking the Raft log entries up to `index`."""
     gone = 0
     while gone < len(spans) and spans[gone].last <= index:
         gone += 1

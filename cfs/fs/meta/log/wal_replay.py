@@ -14,7 +14,7 @@ from cfs.fs.meta.log.wal_live import NO_SNAPSHOT
 
 
 class Replayed(msgspec.Struct, kw_only=True):
-    """One group's Raft state and entries, as recovered from the log."""
+    """One Raft group's hard state and entries, as recovered from the write-ahead log."""
 
     state: HardState = HardState()
     snapshot: SnapshotMeta = NO_SNAPSHOT
@@ -26,7 +26,7 @@ class Replayed(msgspec.Struct, kw_only=True):
 
 
 class Replay:
-    """Accumulates one group's records during replay."""
+    """Accumulates one Raft group's records during replay."""
 
     def __init__(self) -> None:
         self.result = Replayed()
@@ -34,12 +34,12 @@ class Replay:
         self.last = 0
 
     def add(self, entries: Sequence[Entry]) -> None:
-        """Add entries without truncating later ones."""
+        """Add Raft log entries without truncating later ones."""
         self.entries.update((entry.index, entry) for entry in entries)
         self.last = max(self.last, entries[-1].index)
 
     def forget(self, start: int) -> None:
-        """Drop everything from index `start` on."""
+        """Discard the replayed Raft log entries from index `start` on."""
         for index in range(start, self.last + 1):
             self.entries.pop(index, None)
         self.last = min(self.last, start - 1)
@@ -58,7 +58,7 @@ class Replay:
 def replay_record(  # noqa: C901 - one branch a kind
     replays: dict[int, Replay], record: Record
 ) -> None:
-    """Apply the next log record to its group's replay."""
+    """Apply the next log record to its Raft group's replay."""
     kind, group, body = record
     if kind is Kind.REMOVE:
         replays.pop(group, None)

@@ -1,4 +1,4 @@
-"""Applies committed entries to a group's state, or adopts the leader's outcome.
+"""Applies committed Raft entries, by executing them or by adopting the leader's write set.
 
 Executing entries is most of a metadata node's work. The leader executes an entry before any
 follower learns that it is committed, so it sends the resulting changes, the *outcome*, with the
@@ -29,19 +29,25 @@ from cfs.fs.meta.state.state import GroupState, State
 
 OWN_EVERY = 16
 COMMAND_BYTES_MAX = 32 << 10
-"""No outcome is sent for a longer command.
+"""The largest command whose resulting write set the leader sends to its followers.
 
 It holds file data, which is cheaper to apply than to send again. A full request of creates is 10
 KiB.
 """
 OUTCOME_BYTES_MAX = 256 << 10
-"""Longer outcomes are not sent; that of a full request of creates is half this size."""
+"""The size limit of the write set that a leader sends to followers for one Raft entry.
+
+Longer ones are not sent; that of a full request of creates is half this size.
+"""
 EXPECTED_MAX = 16
-"""Outcomes kept until their entries are committed here; as a rule there is one."""
+"""How many write sets from the leader a follower keeps until their Raft entries commit.
+
+As a rule there is one.
+"""
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True):
-    """The record changes that an entry makes to the state with digest `before`."""
+    """The write set of one Raft entry: its key-value changes to the state with digest `before`."""
 
     group: int
     index: int
@@ -57,7 +63,7 @@ _decode = msgspec.msgpack.Decoder(Outcome).decode
 
 
 def decode_outcome(data: bytes) -> Outcome:
-    """Decode an entry's outcome. Raises Malformed."""
+    """Decode the write set that a leader sent for a Raft entry. Raises Malformed."""
     try:
         return _decode(data)
     except UNREADABLE as error:
@@ -65,14 +71,14 @@ def decode_outcome(data: bytes) -> Outcome:
 
 
 class Node(Protocol):
-    """The part of `Host` that an applier uses."""
+    """The interface that applying Raft entries needs from the node's replica host (`Host`)."""
 
     state: State
     outbox: Outbox
 
 
 class Applier:
-    """Applies the committed entries of one replica."""
+    """Applies the committed Raft log entries of one replica."""
 
     def __init__(
         self, host: Node, state: GroupState, commands: StateMachine, waiters: Waiters
@@ -86,7 +92,7 @@ class Applier:
         self._expected: dict[int, Outcome] = {}
 
     def expect(self, outcome: Outcome) -> None:
-        """Store the leader's outcome of an entry that may soon be committed here."""
+        """Store the leader's write set for a Raft entry that may soon be committed here."""
         expected = self._expected
         if outcome.index > self._state.applied:
             expected[outcome.index] = outcome
@@ -94,7 +100,7 @@ class Applier:
                 del expected[next(iter(expected))]
 
     def apply(self, entries: Sequence[Entry], peers: Collection[int]) -> None:
-        """Apply entries in order, wake their waiters and send the outcomes to `peers`."""
+        """Apply Raft entries in order, wake their waiters and send the write sets to `peers`."""
         if self.held or self._host.state.full:
             self.held += entries
             return
@@ -116,13 +122,13 @@ class Applier:
         self._waiters.applied(state.applied)
 
     def apply_held(self, peers: Collection[int]) -> None:
-        """Apply the held entries unless the in-memory state is still full."""
+        """Apply the committed entries deferred for lack of memory, unless it is still short."""
         if self.held and not self._host.state.full:
             held, self.held = self.held, []
             self.apply(held, peers)
 
     def _run(self, entry: Entry, peers: Collection[int]) -> Any:
-        """Execute a command and return its result, or adopt its outcome and return None."""
+        """Execute a command and return its result, or adopt the leader's write set (None)."""
         state, index = self._state, entry.index
         outcome = self._expected.pop(index, None) if self._expected else None
         if (

@@ -36,7 +36,7 @@ from cfs.net.ports import Threads
 _LOG = structlog.get_logger()
 
 TIMEOUT_S = 30.0
-"""Nothing is retained for a peer that is silent, or accepts none of its backlog, for this long."""
+"""How long a leader retains its log for a peer that is silent or accepts no entries."""
 WRITE_SHARE = 0.75
 """Bytes that clients may write per byte of backlog that a catching-up peer accepts."""
 WRITE_BYTES_PER_S_MIN = 64 << 10
@@ -49,7 +49,7 @@ _POLL_S = 0.01
 
 
 class Node(Protocol):
-    """The part of a `Host` that is used here."""
+    """The interface that replica catch-up needs from the node's replica host (`Host`)."""
 
     log: Wal
     disk_space: DiskSpace
@@ -57,12 +57,12 @@ class Node(Protocol):
     threads: Threads
 
     def step_now(self, group: Group, events: list[raft.Event]) -> None:
-        """Step a group at once."""
+        """Deliver events to a Raft group's state machine immediately."""
         ...
 
 
 class _Retention:
-    """The log that one group retains in one term."""
+    """The log entries that one Raft group's leader retains for lagging peers in one term."""
 
     def __init__(self, term: int) -> None:
         self.term = term
@@ -71,7 +71,7 @@ class _Retention:
 
 
 class _Feed:
-    """The progress of one peer through a backlog."""
+    """The progress of one lagging peer through the Raft log entries retained for it."""
 
     def __init__(self, backlog: Backlog, position: int, *, resend_s: float) -> None:
         self.sent = position
@@ -84,24 +84,27 @@ class _Feed:
 
     @property
     def stalled_s(self) -> float:
-        """The time since the peer last accepted entries."""
+        """The time since the peer last accepted Raft log entries."""
         return trio.current_time() - self._progress_at
 
     @property
     def in_flight_bytes(self) -> int:
-        """The bytes that were sent and are not confirmed."""
+        """The bytes of Raft log entries sent to a lagging peer and not yet acknowledged."""
         return self._backlog.offset_after(self.sent) - self._backlog.offset_after(self._confirmed)
 
     @property
     def is_outpaced(self) -> bool:
-        """Whether clients have written more than their share since the feed began."""
+        """Whether clients have been writing too fast for this lagging peer to catch up.
+
+        That is, they have written more than their share since the feed began.
+        """
         accepted = self._backlog.offset_after(self._confirmed) - self._began_offset
         elapsed_s = trio.current_time() - self._began_at
         allowed = WRITE_SHARE * accepted + WRITE_BYTES_PER_S_MIN * elapsed_s
         return self._backlog.end - self._began_end > allowed and self.stalled_s < STALL_S
 
     def note(self, position: int) -> None:
-        """Note how far the peer has confirmed; after a pause, go back to send the rest again."""
+        """Record how much of the log a lagging peer has acknowledged; after a stall, resend."""
         if position > self._confirmed:
             self._confirmed, self.sent = position, max(self.sent, position)
             self._progress_at, self._resend_s = trio.current_time(), self._first_resend_s
@@ -111,20 +114,23 @@ class _Feed:
 
 
 class CatchUp:
-    """The retained logs of all groups that a host leads."""
+    """Retains log entries for the lagging replicas of all Raft groups that this node leads."""
 
     def __init__(self, host: Node) -> None:
         self._host = host
         self._retentions: dict[Group, _Retention] = {}
         self._backlogs: dict[Group, Backlog] = {}
         self._feeds: dict[tuple[Group, int], _Feed] = {}
-        """The feeds for which clients may be slowed down, by group and peer."""
+        """The catch-up transfers for which clients may be throttled, by Raft group and peer."""
         self._lock = trio.Lock()
-        """Held while a backlog is used, and from evicting entries until they are in it."""
+        """The lock that guards the files of Raft log entries retained for lagging peers.
+
+        It is held while a backlog is used, and from evicting entries until they are in it.
+        """
 
     @property
     def backlog_bytes(self) -> int:
-        """The disk space that backlogs take."""
+        """The disk space taken by Raft log entries that are retained for lagging peers."""
         return sum(backlog.size for backlog in self._backlogs.values())
 
     def retain(self, group: Group, peer: int, index: int) -> None:
@@ -136,16 +142,19 @@ class CatchUp:
         retention.after[peer] = index
 
     def release(self, group: Group, peer: int) -> None:
-        """Stop retaining entries for `peer`."""
+        """Stop retaining Raft log entries for `peer`."""
         self._retained(group).pop(peer, None)
 
     def covers(self, group: Group, peer: int) -> bool:
-        """Return whether `peer` has confirmed a log that the retained entries continue."""
+        """Return whether the retained log entries suffice for `peer` to catch up.
+
+        They must continue the log that the peer has confirmed.
+        """
         after = self._retained(group).get(peer)
         return after is not None and 0 < after <= group.machine.match(peer)
 
     async def compact(self, group: Group) -> None:
-        """Evict flushed entries from memory; those that a peer needs go to the backlog."""
+        """Evict flushed Raft entries from memory, saving to disk those a lagging peer needs."""
         async with self._lock:
             if group.paused or group.removed:
                 return
@@ -163,7 +172,7 @@ class CatchUp:
                 await self._abandon(group, error)
 
     async def trim(self) -> None:
-        """Free the entries that no peer needs any more."""
+        """Free the Raft log entries that no peer needs any more."""
         for group in list(self._retentions):
             if not self._retained(group):
                 del self._retentions[group]
@@ -183,7 +192,9 @@ class CatchUp:
                     await self._abandon(group, error)
 
     async def send(self, group: Group, peer: int, *, throttle: bool) -> None:
-        """Send the backlog until `peer` is within the log in memory. Raises Unavailable.
+        """Send a lagging peer the entries retained on disk, until it reaches the in-memory log.
+
+        Raises Unavailable.
 
         With `throttle`, clients are slowed down while the peer does not gain on them.
         """
@@ -211,7 +222,10 @@ class CatchUp:
             self._feeds.pop((group, peer), None)
 
     async def admit(self, group: Group) -> None:
-        """Delay a client's request, by `DELAY_S_MAX` at most, while a peer loses ground."""
+        """Throttle a client's request while a catching-up replica is falling further behind.
+
+        The delay is at most `DELAY_S_MAX`.
+        """
         if self._feeds:
             with trio.move_on_after(DELAY_S_MAX):
                 while self._is_throttled(group):  # noqa: ASYNC110 - it depends on the time
@@ -221,12 +235,12 @@ class CatchUp:
         return any(feed.is_outpaced for (fed, _), feed in self._feeds.items() if fed is group)
 
     def close(self) -> None:
-        """Free all backlogs when the host has stopped."""
+        """Free all log entries retained for lagging peers, once the node has stopped."""
         while self._backlogs:
             self._backlogs.popitem()[1].close()
 
     def _retained(self, group: Group) -> dict[int, int]:
-        """Return the current retention of each peer, without those whose retention has ended."""
+        """Return the index after which the log is retained for each peer that still needs it."""
         retention, machine = self._retentions.get(group), group.machine
         if retention is None or group.removed or retention.term != group.term:
             return {}
@@ -265,7 +279,7 @@ class CatchUp:
         await host.threads.run(self._backlogs[group].append, term, entries)
 
     def _check_space(self) -> None:
-        """Raise NoSpace once backlogs take half of the space that would be free without them."""
+        """Raise NoSpace once retained log entries take half of the otherwise free disk space."""
         if (
             self._host.disk_space.full_reason
             or self.backlog_bytes > self._host.log.directory.usage()[1]

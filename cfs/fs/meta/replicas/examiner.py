@@ -18,7 +18,10 @@ from cfs.net.handlers import Context, Handler
 
 
 class Examiner:
-    """Answers `meta.digest` and `meta.rebuild`."""
+    """Serves the RPCs that return a replica's state digests and that rebuild a replica.
+
+    They are `meta.digest` and `meta.rebuild`.
+    """
 
     def __init__(self, host: Host, marker: RebuildMarker) -> None:
         self._host = host

@@ -42,12 +42,18 @@ if TYPE_CHECKING:
     from cfs.fs.meta.replicas.host import Host
 
 TICK_STALE_MS_MAX = 75
-"""The leader lease needs a Tick at most this old; `lease_margin_ms` covers the gap."""
+"""The maximum age of the last clock tick for which the Raft leader lease is trusted.
+
+`lease_margin_ms` covers the gap.
+"""
 _EVENTS_MAX = 65536
-"""Messages that wait for a paused group; more are dropped, as a network might."""
+"""The most messages queued for a paused Raft replica; more are dropped, as a network might."""
 _HELD_LOGS_MAX = 4
-"""While applying waits for a flush, a follower's log in memory grows to this multiple of
-`Settings.log_bytes_max`. Further Appends are dropped, and the leader sends them again."""
+"""How far a follower's in-memory log may grow while applying waits for a flush.
+
+The limit is this multiple of `Settings.log_bytes_max`. Further Appends are dropped, and the leader
+sends them again.
+"""
 
 
 class Group:
@@ -68,7 +74,10 @@ class Group:
         """Whether the log lost its tail and no leader has yet made up for the loss."""
         self.journals = Records(state, host.writer, journals)
         self.replayed: Callable[[], AbstractAsyncContextManager[None]] = self._not_served
-        """A context in which all synced journal records are in the log; see `Replayer`."""
+        """Opens a context in which all synced fsync journal records are in the Raft log.
+
+        See `Replayer`.
+        """
         self.stopped: Callable[[float], None] = lambda _seconds: None
         """A callback that receives how long this process was suspended."""
         self._host = host
@@ -94,17 +103,17 @@ class Group:
 
     @property
     def term(self) -> int:
-        """The current term."""
+        """The current Raft term."""
         return self.machine.term
 
     @property
     def leader(self) -> int | None:
-        """Node id of the leader of the term, if known."""
+        """Node id of the leader of the Raft term, if known."""
         return self.machine.leader
 
     @property
     def is_leader(self) -> bool:
-        """Whether this replica is leader; another may already lead a later term."""
+        """Whether this Raft replica is leader; another may already lead a later term."""
         return self.machine.role == "leader"
 
     @property
@@ -114,27 +123,27 @@ class Group:
 
     @property
     def applied(self) -> int:
-        """The index of the last entry applied to `state`."""
+        """The index of the last Raft log entry applied to `state`."""
         return self.state.applied
 
     @property
     def level(self) -> int:
-        """The group's feature level; see `cfs.core.levels`."""
+        """The Raft group's feature level; see `cfs.core.levels`."""
         return self.state.level
 
     @property
     def has_journals(self) -> bool:
-        """Whether clients may have sent journal records to this group's replicas."""
+        """Whether clients may have sent journal records to this Raft group's replicas."""
         return self.group != ROOT_GROUP and self.state.level >= levels.JOURNALS
 
     @property
     def config(self) -> raft.Config:
-        """The current membership."""
+        """The current Raft membership."""
         return self.machine.config
 
     @property
     def commit(self) -> int:
-        """Highest index known committed."""
+        """Highest log index known committed."""
         return self.machine.commit
 
     @property
@@ -144,7 +153,7 @@ class Group:
 
     @property
     def digest(self) -> bytes:
-        """Multiset hash of all records at `applied`, 16 bytes; equal on equal replicas."""
+        """The 16-byte multiset hash of the replica's applied state; equal on equal replicas."""
         return self.state.digest
 
     # --- interface for services
@@ -168,7 +177,7 @@ class Group:
         return result
 
     async def raise_level(self, level: int) -> None:
-        """Raise the group's feature level to at least `level`.
+        """Raise the Raft group's feature level to at least `level`.
 
         Raises NotLeader, or Unavailable if the outcome is unknown.
         """
@@ -180,7 +189,7 @@ class Group:
             )
 
     async def mark(self, number: int) -> None:
-        """Mark a recovery point in the log; see `tracker`.
+        """Mark a site replication recovery point in the Raft log. See `tracker`.
 
         Raises NotLeader, Unavailable, or Refused if the feature level is too low.
         """
@@ -191,7 +200,7 @@ class Group:
         await self._submit(lambda token: raft.Propose(token=token, data=data, kind=EntryKind.MARK))
 
     def readable(self) -> bool:
-        """Return whether `state` is current: the leader lease holds and all is applied."""
+        """Return whether a local read is current: the leader lease holds and all is applied."""
         if not self.ready or self.paused:
             return False
         now_ms = self._host.now_ms()
@@ -215,7 +224,10 @@ class Group:
         return self.state.applied
 
     async def change_config(self, voters: tuple[int, ...], learners: tuple[int, ...]) -> None:
-        """Change the membership; return when it is committed. Raises NotLeader, Unavailable."""
+        """Change the Raft membership; return when it is committed.
+
+        Raises NotLeader, Unavailable.
+        """
         wanted = raft.Config(voters=tuple(sorted(voters)), learners=tuple(sorted(learners)))
         if self.machine.role != "leader":
             raise self._not_leader(self.machine.leader)
@@ -250,13 +262,16 @@ class Group:
             raise host.state.damaged(error) from error
 
     def end_doubt(self) -> None:
-        """Clear `doubtful`, once nothing that this replica may have lost still matters."""
+        """End recovery from a lost log tail, once nothing that may have been lost still matters.
+
+        This clears `doubtful`.
+        """
         if self.doubtful and not self.removed:
             self.doubtful = False
             self._host.lift_doubt(self)
 
     def watch(self, callback: Callable[[Group], None]) -> None:
-        """Call `callback` whenever role, term, leader or `ready` has changed."""
+        """Register a callback for changes of the replica's Raft role, term, leader or readiness."""
         self._watchers.append(callback)
 
     # --- interface for the host
@@ -268,7 +283,7 @@ class Group:
             self._host.schedule(self)
 
     def enqueue(self, event: raft.Event) -> None:
-        """Queue a Raft event for the host's next turn."""
+        """Queue a Raft event for the node's next processing round."""
         if not isinstance(event, raft.Received) or self._can_queue(event.message):
             self._push(event)
 
@@ -280,7 +295,7 @@ class Group:
         return len(self._inbox) < _EVENTS_MAX
 
     def run(self) -> None:
-        """Step all queued events; called in the host's turn."""
+        """Feed all queued events to the Raft state machine; the host calls this in each round."""
         self._scheduled = False
         if self.paused or self.removed:
             return
@@ -296,7 +311,7 @@ class Group:
             self.step(events)
 
     def saved(self, number: int) -> None:
-        """Record that a save is durable and execute the effects that waited for it."""
+        """Record that a Raft log write is durable, and run the actions that waited for it."""
         self._durable_save = number
         deferred = self._deferred
         while deferred and deferred[0][0] <= number:
@@ -307,7 +322,7 @@ class Group:
         self._push(raft.Saved(number=number))
 
     def resume(self, event: raft.Event | None) -> None:
-        """End a pause; `event` is stepped before everything that came in meanwhile."""
+        """Resume a paused Raft replica, processing `event` before the events queued meanwhile."""
         self.paused = False
         if event is not None:
             self._inbox.insert(0, event)
@@ -315,7 +330,7 @@ class Group:
             self.wake()
 
     def wake(self) -> None:
-        """Schedule `run` for the next turn."""
+        """Schedule this Raft replica to process its queued events in the node's next round."""
         if not self._scheduled:
             self._scheduled = True
             self._host.schedule(self)
@@ -369,7 +384,10 @@ class Group:
         self._notice_role()
 
     def _caught_up(self) -> None:
-        """Clear `doubtful`, unless journal records may be lost too; see `journal.service`."""
+        """End recovery from a lost log tail, unless fsync journal records may be lost too.
+
+        See `journal.service`.
+        """
         if self.state.term == self.machine.term and not self.has_journals:
             self.end_doubt()
 
@@ -417,7 +435,7 @@ class Group:
             self._host.want_flush()
 
     def _peers(self) -> frozenset[int]:
-        """Return the nodes to send outcomes to: the other members, if this replica leads."""
+        """Return the nodes that get this replica's write sets: the other members, if it leads."""
         machine = self.machine
         if machine.role != "leader":
             return frozenset()

@@ -60,7 +60,9 @@ _MASK = (1 << 64) - 1
 
 
 class Host:
-    """The replicas of node `node`. `machines(group)` makes a group's state machine.
+    """Runs all Raft replicas of one metadata node.
+
+    `machines(group)` makes a group's state machine.
 
     Takes over what `log` replayed; raises Corrupt when log and state do not belong together.
     `inline_log` writes the log in the loop, at the pace of `threads`: for the simulator.
@@ -85,11 +87,14 @@ class Host:
         self.threads = threads
         self.sender = send
         self.flush_lock = trio.Lock()
-        """Serialises flushes, snapshot installs and removals, which change LMDB's groups."""
+        """The lock that serialises LMDB flushes, Raft snapshot installs and replica removals."""
         self.stopped = False
         self.nursery: trio.Nursery | None = None
         self.log = log
-        """The write-ahead log, exposed for its sizes and `torn`; only the host writes it."""
+        """The node's write-ahead log, exposed so that others can read its size and torn tail.
+
+        Only the host writes it.
+        """
         self._machines = machines
         self._seed = seed
         self.writer = LogWriter(log, self._written, inline=threads if inline_log else None)
@@ -112,7 +117,7 @@ class Host:
 
     @property
     def groups(self) -> Mapping[int, Group]:
-        """The replicas of this node by group."""
+        """This node's replicas, by Raft group number."""
         return self._groups
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -146,7 +151,7 @@ class Host:
                     await self.flush()
 
     def create(self, group: int, voters: tuple[int, ...]) -> Group:
-        """Durably create a replica, blocking the loop for one sync.
+        """Durably create a Raft replica, blocking the loop for one sync.
 
         Without voters it waits for a leader. An existing replica is returned unchanged. Raises
         NoSpace, in which case nothing was created.
@@ -170,7 +175,7 @@ class Host:
         return self.begin(group, Replayed(snapshot=snapshot), new=waits)
 
     async def remove(self, group: int) -> None:
-        """Durably remove a replica and its state."""
+        """Durably remove a Raft replica and its state."""
         replica = self._groups.get(group)
         if replica is None:
             return
@@ -214,7 +219,7 @@ class Host:
         return alone
 
     def on_raft_messages(self, context: Any, request: RaftMessages, payload: Any) -> Empty:
-        """Deliver a peer's Raft messages to their groups. Raises Malformed."""
+        """Deliver a peer's Raft messages to their Raft groups. Raises Malformed."""
         del context, payload
         if self.nursery is None:
             return Empty()
@@ -246,13 +251,13 @@ class Host:
     # --- for groups and transfers
 
     def schedule(self, group: Group) -> None:
-        """Schedule `group.run` for the next turn."""
+        """Schedule a Raft replica to process its queued events in the next round."""
         self._scheduled.append(group)
         if not self._turning:
             self._wake_pump()
 
     def now_ms(self) -> int:
-        """Monotonic time as machines see it."""
+        """Return the monotonic time in milliseconds that the Raft state machines are given."""
         return int(trio.current_time() * 1000)
 
     def next_token(self) -> int:
@@ -265,20 +270,20 @@ class Host:
         self.writer.add(Record(Kind.DOUBT, group.group, False))
 
     def reset_log(self, group: Group, meta: raft.SnapshotMeta) -> None:
-        """Restart a group's log after a snapshot; ordered before whatever it saves next."""
+        """Restart a Raft group's log after a snapshot; ordered before whatever it saves next."""
         self.writer.add(Record(Kind.RESET, group.group, meta))
         self._marked[group.group] = meta.index
 
     def stream(self, group: Group, peer: int) -> None:
-        """Send a snapshot, in a task."""
+        """Start a task that sends a Raft snapshot to a peer."""
         try_start(self.nursery, self._transfers.send, group, peer)
 
     def want_flush(self) -> None:
-        """Flush without waiting for the interval."""
+        """Request a flush of the applied state to LMDB ahead of the regular interval."""
         self._flush_now.set()
 
     def step_now(self, group: Group, events: list[raft.Event]) -> None:
-        """Step a group outside a turn, for an answer that must not wait."""
+        """Deliver events to a Raft group immediately, for a reply that must not wait."""
         try:
             group.step(events)
             self._submit_output()
@@ -286,7 +291,7 @@ class Host:
             self.fail(bug)
 
     def fail(self, error: BaseException) -> None:
-        """Stop the node: `run` raises `error`."""
+        """Stop the metadata node with a fatal error, which `run` then raises."""
         if self._failure is None:
             self._failure = error
         self.stopped = True
@@ -299,7 +304,10 @@ class Host:
             await self.flush_locked()
 
     async def flush_locked(self) -> None:
-        """Flush while already holding `flush_lock`. Raises NoSpace, which changes nothing."""
+        """Flush the applied state to LMDB; the caller already holds the flush lock.
+
+        Raises NoSpace, which changes nothing.
+        """
         await self.disk_space.flush(self.state, self.threads)
 
     # --- the loop
@@ -325,7 +333,10 @@ class Host:
             trio.lowlevel.reschedule(self._pump)
 
     def _turn(self, saves: Mapping[Group, int] | None = None) -> None:
-        """Complete `saves`, step every scheduled group, then send messages and write the log."""
+        """Run one round of Raft processing for all scheduled replicas of this node.
+
+        It completes `saves`, steps each group, then sends messages and writes the log.
+        """
         if self.stopped:
             return
         self._turning = True
@@ -403,7 +414,7 @@ class Host:
             self.begin(number, replayed)
 
     def begin(self, number: int, replayed: Replayed, *, new: bool = False) -> Group:
-        """Start the replica of a group in `state.groups`, replacing any existing one.
+        """Start the replica of a Raft group whose state exists, replacing any running one.
 
         `new` is passed to `Machine`.
         """

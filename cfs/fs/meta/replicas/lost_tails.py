@@ -15,7 +15,7 @@ from cfs.fs.meta.replicas.group import Group
 _LOG = structlog.get_logger()
 
 WARN_INTERVAL_S = 5.0
-"""Minimum interval between warnings about the same group."""
+"""Minimum interval between warnings about the same Raft group."""
 
 
 class TornLogReport:
@@ -25,7 +25,10 @@ class TornLogReport:
         self._warned_s: dict[int, float] = {}
 
     def opened(self, group: Group, torn: str | None) -> None:
-        """Warn that a replica lost its log tail; `torn` is None if it was before this start."""
+        """Warn that a Raft replica lost its log tail.
+
+        `torn` is None if the loss happened before this start.
+        """
         _LOG.warning("group_doubtful", group=group.group, term=group.term, torn=torn)
 
     def check(self, groups: Iterable[Group], now_s: float) -> None:

@@ -19,18 +19,24 @@ from cfs.net import frame
 SNAPSHOT_PIECE_S_MAX = 30.0
 """Timeout for a snapshot piece: one LMDB transaction, plus the install for the last."""
 MESSAGE_BYTES_MAX = 4 << 20
-"""Larger batches are split, so that one frame never delays a heartbeat for long."""
+"""The size at which a batch of Raft messages is split, so that it cannot delay heartbeats long."""
 FRAME_BYTES_MAX = frame.MESSAGE_BYTES_MAX - 4096
-"""Size limit for a batch plus its outcomes; outcomes that do not fit are dropped."""
+"""The size limit for a batch of Raft messages plus piggybacked write sets.
+
+Write sets (outcomes) that do not fit are dropped.
+"""
 OUTCOMES_MAX = 16
-"""Outcomes queued per node; they travel with the commit notice in the next batch."""
+"""The maximum number of Raft entries' write sets that are queued for one follower node.
+
+They travel with the commit notice in the next batch.
+"""
 
 
 class Sender(Protocol):
-    """The network interface that a host uses."""
+    """The interface through which a node's Raft replicas send messages and snapshots."""
 
     def send(self, node: int, messages: list[bytes], outcomes: Sequence[bytes] = ()) -> None:
-        """Send encoded Raft messages and outcomes without waiting; they may be lost."""
+        """Send encoded Raft messages and write sets without waiting; they may be lost."""
         ...
 
     async def send_snapshot(self, node: int, chunk: SnapshotChunk, payload: bytes) -> None:
@@ -39,10 +45,10 @@ class Sender(Protocol):
 
 
 class Link(Protocol):
-    """The part of `cfs.net.pool.Pool` that is used here."""
+    """The interface that sending Raft messages needs from the connection pool."""
 
     def post(self, node: int, method: str, request: Any, payload: bytes = b"") -> None:
-        """Send one way. Raises Unavailable."""
+        """Send a one-way message to a node. Raises Unavailable."""
         ...
 
     async def call(
@@ -53,18 +59,18 @@ class Link(Protocol):
 
 
 class Outbox:
-    """Collects one turn's outgoing Raft messages into one batch per node."""
+    """Collects the outgoing Raft messages of one processing round into one batch per node."""
 
     def __init__(self) -> None:
         self._messages: dict[int, list[bytes]] = {}
         self._outcomes: dict[int, list[bytes]] = {}
 
     def add(self, message: raft.AnyMessage) -> None:
-        """Put a message into its receiver's batch."""
+        """Add a Raft message to the outgoing batch for its destination node."""
         self._messages.setdefault(message.receiver, []).append(raft.encode(message))
 
     def add_outcome(self, nodes: Iterable[int], outcome: bytes) -> None:
-        """Send an outcome along with the next batch to each node."""
+        """Piggyback an applied entry's write set on the next Raft message batch to each node."""
         for node in nodes:
             waiting = self._outcomes.setdefault(node, [])
             waiting.append(outcome)
@@ -72,7 +78,7 @@ class Outbox:
                 del waiting[0]
 
     def flush(self, sender: Sender) -> None:
-        """Send all batches."""
+        """Send each node its pending batch of Raft messages."""
         if self._messages:
             batches, self._messages = self._messages, {}
             for node, messages in batches.items():
@@ -80,7 +86,10 @@ class Outbox:
 
 
 class PoolSender:
-    """A `Sender` over a pool; `node` is the sender's own id, `disk_full` the state of its disk."""
+    """Sends Raft messages and snapshots through the connection pool.
+
+    `node` is the sender's own id, `disk_full` the state of its disk.
+    """
 
     def __init__(
         self, *, node: int, pool: Link, disk_full: Callable[[], bool] = lambda: False
@@ -92,7 +101,7 @@ class PoolSender:
         """The number of messages dropped because they could not be sent, for metrics."""
 
     def send(self, node: int, messages: list[bytes], outcomes: Sequence[bytes] = ()) -> None:
-        """See `Sender.send`."""
+        """Send encoded Raft messages and write sets without waiting; they may be lost."""
         for batch in _split(messages):
             attached: tuple[bytes, ...] = ()
             if outcomes and _size(batch) + _size(outcomes) <= FRAME_BYTES_MAX:
@@ -109,7 +118,7 @@ class PoolSender:
                 self.dropped += len(batch)
 
     async def send_snapshot(self, node: int, chunk: SnapshotChunk, payload: bytes) -> None:
-        """See `Sender.send_snapshot`."""
+        """Send one piece of a Raft snapshot to a node and wait for its reply."""
         await self._pool.call(node, "raft.snapshot", chunk, payload, timeout_s=SNAPSHOT_PIECE_S_MAX)
 
 

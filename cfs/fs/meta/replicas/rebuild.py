@@ -33,19 +33,22 @@ EMPTY = SnapshotMeta(index=0, term=0, config=Config())
 
 
 class RebuildMarker(Protocol):
-    """Persists the list of groups being rebuilt; implemented by `NodeDirectory`."""
+    """Persists the list of Raft groups being rebuilt; implemented by `NodeDirectory`."""
 
     def rebuilding(self) -> dict[int, int]:
-        """Return the groups being rebuilt, with their terms."""
+        """Return the Raft groups being rebuilt, with their terms."""
         ...
 
     def write_rebuilding(self, terms: dict[int, int]) -> None:
-        """Durably store the groups being rebuilt, with their terms."""
+        """Durably store the Raft groups being rebuilt, with their terms."""
         ...
 
 
 def begin_empty(log: Wal, state: State, terms: dict[int, int]) -> None:
-    """Reset these groups to empty and doubtful, before a `Host` is created. Blocks."""
+    """Empty these Raft replicas and mark them as having lost their logs.
+
+    Call this before a `Host` is created. Blocks.
+    """
     for group, term in terms.items():
         replayed = log.replayed.get(group, Replayed())
         hard = HardState(term=max(term, replayed.state.term), vote=0, commit=0)
@@ -111,7 +114,7 @@ async def _replace(host: Host, group: Group, marker: RebuildMarker) -> None:
 
 
 def _empty(hard: HardState, journals: dict[int, JournalRecord]) -> Replayed:
-    """Return the replay result of a log that was reset by `_records`."""
+    """Return the replay result of a Raft log that was emptied for a rebuild."""
     return Replayed(state=hard, snapshot=EMPTY, doubtful=True, journals=journals)
 
 

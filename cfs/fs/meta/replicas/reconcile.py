@@ -16,7 +16,7 @@ from cfs.fs.meta.state.state import State
 
 
 def reconcile(log: Wal, state: State) -> dict[int, Replayed]:
-    """Return each group's log for its Raft machine, and give `state` the same groups.
+    """Reconcile the applied state's Raft groups with the log, and return each group's log.
 
     Blocks. Takes `log.replayed` over.
     """
@@ -35,7 +35,7 @@ def reconcile(log: Wal, state: State) -> dict[int, Replayed]:
 
 
 def _log_lacks(replayed: Replayed, flushed: SnapshotMeta) -> bool:
-    """Return whether the log lacks the entry at which the state was flushed."""
+    """Return whether the Raft log lacks the entry at which the state was flushed."""
     position = flushed.index - replayed.snapshot.index - 1
     if position < -1:
         return False

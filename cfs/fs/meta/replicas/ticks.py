@@ -15,7 +15,7 @@ LATE_S = 0.25
 
 
 async def send_ticks(groups: Mapping[int, Group]) -> None:
-    """Send periodic ticks to all groups until cancelled."""
+    """Send periodic ticks to all Raft groups until cancelled."""
     due = trio.current_time()
     while True:
         now = trio.current_time()

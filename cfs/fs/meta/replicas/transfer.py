@@ -54,7 +54,7 @@ class Transfers:
         self._limit: trio.CapacityLimiter | None = None
 
     async def send(self, group: Group, peer: int) -> None:
-        """Bring `peer` up to the log that `group` has in memory; tell its machine the result."""
+        """Bring a lagging peer up to the leader's in-memory log, and report the result to Raft."""
         key = (group.group, peer)
         if key in self._sending:
             return
@@ -115,7 +115,7 @@ class Transfers:
             self._forget(group.group, stream)
 
     def close(self) -> None:
-        """Drop incoming streams; their staged records are wiped at the next start."""
+        """Abort incoming Raft snapshots; their partial data is wiped at the next start."""
         self._streams.clear()
 
     # --- private
@@ -155,7 +155,7 @@ class Transfers:
     async def _begin(
         self, group: Group, chunk: SnapshotChunk, key: tuple[int, int, int]
     ) -> _Stream | None:
-        """Open a stream; None when this replica needs no such snapshot."""
+        """Start receiving a Raft snapshot; return None if this replica does not need it."""
         state = self._host.state
         if chunk.term < group.term:
             raise Unavailable(f"group {group.group}: term {chunk.term} is over")
@@ -213,7 +213,7 @@ class Transfers:
         try_start(self._host.nursery, release)
 
     async def _release(self, slot: int) -> None:
-        """Wipe an unused state slot and make it available again."""
+        """Wipe an LMDB key range (slot) that no replica uses, and make it available again."""
         state = self._host.state
         if any(group.slot == slot for group in state.groups.values()):
             return

@@ -13,7 +13,7 @@ import trio
 
 
 class Waiters:
-    """The tasks parked at one group."""
+    """The tasks that wait for proposals or reads of one Raft replica."""
 
     def __init__(self) -> None:
         self.tasks: dict[int, trio.lowlevel.Task] = {}
@@ -22,7 +22,7 @@ class Waiters:
         self._reads: list[tuple[int, int]] = []
 
     async def park(self, token: int) -> Any:
-        """Wait for the result of `token`; return its value or raise its error."""
+        """Wait for the proposal or read with this token; return its value or raise its error."""
         self.tasks[token] = trio.lowlevel.current_task()
 
         def abort(_raise_cancel: Any) -> trio.lowlevel.Abort:
@@ -46,7 +46,7 @@ class Waiters:
         heapq.heappush(self._reads, (index, token))
 
     def applied(self, index: int) -> None:
-        """Answer the reads that waited for up to `index`."""
+        """Answer the linearizable reads that waited for log entries up to `index` to be applied."""
         reads = self._reads
         while reads and reads[0][0] <= index:
             self.complete(heapq.heappop(reads)[1], None)
@@ -61,7 +61,7 @@ class Waiters:
             self.refuse(token, error)
 
     def fail_all(self, error: Exception) -> None:
-        """Fail every waiter, because the replica is stopping."""
+        """Fail every waiter, because the Raft replica is stopping."""
         self.fail_taken(error)
         for token in list(self.tasks):
             self.refuse(token, error)

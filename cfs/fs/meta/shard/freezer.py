@@ -32,7 +32,10 @@ FREEZE_S_MAX = 15.0
 LEASES_AT_ONCE = 512
 POLL_S = 0.01
 HOLD_S = 0.03
-"""Maximum wait for requests in flight; short, as recovery points are frequent."""
+"""How long pausing a shard for a recovery point waits for requests in flight.
+
+It is short because recovery points are frequent.
+"""
 HOLD_POLL_S = 0.001
 
 
@@ -50,7 +53,7 @@ class Freezer:
         self._recalls = recalls
         self._propose = propose
         self.epoch = 0
-        """The snapshot for which the shard is being frozen; 0: it is open."""
+        """The epoch of the snapshot for which the shard is being frozen; 0 if it is not frozen."""
         self._stopped = False
         self._marking = trio.Lock()
         self._in_flight = 0
@@ -97,7 +100,7 @@ class Freezer:
     # --- the stages
 
     async def freeze(self, leader: Term, epoch: int) -> None:
-        """Stop the shard for a snapshot. Raises Refused when that takes too long."""
+        """Quiesce the shard's mutations for a snapshot. Raises Refused when that takes too long."""
         if self.epoch != epoch:
             self.thaw(self.epoch)
             self.epoch = epoch
@@ -114,7 +117,10 @@ class Freezer:
                 raise Refused("clients did not commit their writes in time; try again")
 
     async def hold(self, leader: Term, epoch: int) -> None:
-        """Stop the shard without recalling leases. Raises Refused if it does not quiesce."""
+        """Pause the shard's mutations without recalling leases.
+
+        Raises Refused if it does not quiesce.
+        """
         if self.epoch != epoch:
             self.thaw(self.epoch)
             self.epoch = epoch
@@ -128,7 +134,7 @@ class Freezer:
             await trio.sleep(HOLD_POLL_S)
 
     async def mark_recovery_point(self, number: int) -> None:
-        """Mark a recovery point for site replication in a stopped shard. Raises Refused."""
+        """Mark a recovery point for site replication in a quiesced shard. Raises Refused."""
         while self._holds(number) and _in_doubt(self._group):  # noqa: ASYNC110 - as in `mark`
             await trio.sleep(HOLD_POLL_S)
         async with self._marking, self._group.replayed():
@@ -137,7 +143,7 @@ class Freezer:
             await self._group.mark(number)
 
     async def mark(self, epoch: int) -> None:
-        """Take the snapshot of a shard that is stopped for it, durably. Raises Refused."""
+        """Durably take the snapshot for which the shard was quiesced. Raises Refused."""
         while self._holds(epoch) and _in_doubt(self._group):  # noqa: ASYNC110 - applied state
             await trio.sleep(POLL_S)
         async with self._marking:
@@ -160,7 +166,7 @@ class Freezer:
         return self.epoch == epoch and self._stopped
 
     def thaw(self, epoch: int) -> None:
-        """Open the shard again, if it is frozen for this snapshot."""
+        """Resume the shard's mutations, if it is frozen for this snapshot."""
         if epoch and self.epoch == epoch:
             self.epoch = 0
             self._stopped = False

@@ -17,7 +17,10 @@ from cfs.core.meta import commands, read
 
 
 def needs_space(state: Reader, op: Any) -> bool:
-    """Return whether an operation that is not queued adds records."""
+    """Return whether an operation adds metadata and so must be refused on a full disk.
+
+    Operations that a client has queued do not count.
+    """
     match op:
         case meta.Create() | meta.Link():
             try:

@@ -65,7 +65,7 @@ LINGER_S = 3.0
 """How long an unlinked inode is kept: longer than a busy client takes from lookup to use."""
 LINGERING_MAX = 4096
 FREE_S = 0.05
-"""How long a request waits for speculative recalls before using the inodes that are free."""
+"""How long a request waits for best-effort lease recalls before skipping contended inodes."""
 
 Resolve = Callable[[bytes, int, int], Awaitable[None]]
 Belongs = Callable[[int, str, str], bool]
@@ -118,15 +118,15 @@ class ShardLeader:
         self.deadlock_detector = DeadlockDetector()
         """The cross-shard deadlock detector; used only on shard 0."""
         self.orphans: set[int] = set()
-        """Unlinked inodes, to be reclaimed once no session pins them."""
+        """Unlinked inodes, to be deleted once no client session holds them open."""
         self.lingering: dict[int, float] = {}
-        """Recently unlinked inodes, and when each becomes one of `orphans`."""
+        """Recently unlinked inodes, each with the time at which it may be reclaimed."""
         self.reap = trio.Event()
         self._reaping: dict[int, trio.Event] = {}
         self.open_parts: dict[bytes, tuple[int, ...]] = {}
-        """Prepared transactions: the inodes that are pending until they are finished."""
+        """The inodes that each prepared transaction keeps pending until it is finished."""
         self.driving: dict[bytes, trio.Event] = {}
-        """The transactions that this leader is currently coordinating."""
+        """The cross-shard transactions that this leader is currently coordinating."""
         self.driven = 0
         """The count of transactions started in this term, which makes their ids unique."""
         self.unlocked: dict[bytes, trio.Event] = {}
@@ -149,7 +149,7 @@ class ShardLeader:
                 self.table.mark_pending(0, part.inos)
 
     def end_lingering(self) -> None:
-        """Move the inodes that have lingered long enough, or are too many, to `orphans`."""
+        """Queue unlinked inodes for deletion once their grace period ends or too many wait."""
         now = trio.current_time()
         while self.lingering:
             ino, until = next(iter(self.lingering.items()))
@@ -159,7 +159,7 @@ class ShardLeader:
             self.orphans.add(ino)
 
     async def run(self, *workers: Callable[[ShardLeader], Awaitable[None]]) -> None:
-        """Run this term's workers until cancelled."""
+        """Run this Raft term's workers until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
@@ -170,11 +170,11 @@ class ShardLeader:
             self._nursery = None
 
     def background(self, function: Callable[..., Awaitable[None]], *args: Any) -> bool:
-        """Start a background task for this term; return False if the term has ended."""
+        """Start a background task for this Raft term; return False if the term has ended."""
         return try_start(self._nursery, function, *args)
 
     async def outliving(self, function: Callable[..., Awaitable[Any]], *args: Any) -> Any:
-        """Run a function to completion within this term, even if the caller is cancelled.
+        """Run a function to completion within this Raft term, even if the caller is cancelled.
 
         Returns its result or raises its error. Raises Unavailable if the term ends first.
         """
@@ -203,7 +203,7 @@ class ShardLeader:
     # --- proposing
 
     async def propose(self, *batch: commands.Command) -> tuple[int, list[Any]]:
-        """Replicate commands as one entry; return (index, their results) once applied.
+        """Replicate commands as one Raft log entry; return (index, their results) once applied.
 
         Journals that they could end are replayed first. Raises NotLeader, Unavailable (the outcome
         is unknown).
@@ -262,7 +262,7 @@ class ShardLeader:
     # --- reads
 
     def serve_read(self, now: Callable[[], _T]) -> Any:
-        """Return `now()` immediately if the read need not wait, else an awaitable of it."""
+        """Run a read immediately if it need not wait; otherwise return an awaitable for it."""
         if self.group.readable() and not self.barrier.closed:
             try:
                 return now()
@@ -318,7 +318,7 @@ class ShardLeader:
             raise MustWaitError(foreign)
 
     def locked(self, target: int | tuple[int, bytes]) -> tuple[bytes, int] | None:
-        """Return the transaction lock on an inode or entry; cheap if none is prepared."""
+        """Return the transaction lock on an inode or directory entry; cheap if none is prepared."""
         return read.locked(self.group.state, target) if self.open_parts else None
 
     async def wait_unlocked(self, txid: bytes, coordinator: int) -> None:
@@ -330,7 +330,7 @@ class ShardLeader:
         return read.write_lease(self.group.state, ino) == session
 
     def grant(self, session: Session | None, ino: int, modes: int) -> int:
-        """Grant volatile lease modes; return all modes the session holds, including WRITE."""
+        """Grant unreplicated lease modes; return all modes the session holds, including WRITE."""
         if session is None:
             return 0
         if self.recalls.running(session.session, ino):
@@ -361,7 +361,7 @@ class ShardLeader:
 
     @contextmanager
     def reaping_now(self, inos: Sequence[int]) -> Iterator[list[int]]:
-        """Yield those of `inos` that may be reclaimed now, and hold back new pins on them.
+        """Yield the given unlinked inodes that may be deleted now, and block new opens of them.
 
         Every `Reclaim` is proposed inside this block: a pin granted between the proposal and its
         application would protect nothing. None may be reclaimed while sessions of the previous
@@ -383,7 +383,7 @@ class ShardLeader:
         self._end_reaping(free, done)
 
     async def _end_reaping_later(self, inos: list[int], done: trio.Event) -> None:
-        """Allow pins again once an entry whose proposer gave up can no longer be pending."""
+        """Let inodes be opened again once a cancelled proposal to delete them cannot be pending."""
         try:
             with suppress(CfsError):
                 await self._propose()  # entries are applied in order
@@ -396,7 +396,7 @@ class ShardLeader:
         done.set()
 
     def check_pinnable(self, ino: int, modes: int) -> None:
-        """Raise `MustWaitError` when the inode is just being removed and `modes` would pin it."""
+        """Raise `MustWaitError` if a request would open an inode that is being deleted."""
         if modes & Lease.OPEN and ino in self._reaping:
             raise MustWaitError(event=self._reaping[ino])
 
@@ -415,14 +415,14 @@ class ShardLeader:
             self.wake_reaper()
 
     def may_linger(self, attr: meta.Attr) -> bool:
-        """Return whether an unlinked inode may be kept for a while: not at a quota's cost."""
+        """Return whether deleting an unlinked inode may be delayed: only if no quota limits it."""
         if not self.quota_shares.version:
             return True
         state = self.group.state
         return not any(quota.is_limited(quota.usage(state, d)) for d in quota.domains(attr))
 
     def wake_reaper(self) -> None:
-        """Wake the reaper, because an orphan may have become reclaimable."""
+        """Wake the worker that deletes unlinked inodes, because one may have become reclaimable."""
         self.reap.set()
 
     # --- sessions
@@ -470,7 +470,7 @@ class ShardLeader:
         )  # fmt: skip
 
     def check_owner(self, session: int, peer: Any) -> None:
-        """Raise Refused if a session is known to belong to another member."""
+        """Raise Refused if a client session is known to belong to another member."""
         entry = self.table.sessions.get(session)
         if entry is not None:
             entry.bind(peer)
@@ -488,7 +488,7 @@ class ShardLeader:
             "mounts and programs, or wait a minute")  # fmt: skip
 
     def renew(self, session: int, peer: Any, drop: Iterable[Held]) -> bool:
-        """Renew a session; return False if it is unknown or expiring. Raises Refused."""
+        """Renew a client session; return False if it is unknown or expiring. Raises Refused."""
         entry = self.table.sessions.get(session)
         if entry is None or entry.doomed:
             return False
@@ -501,7 +501,7 @@ class ShardLeader:
         return True
 
     async def _expire_silent(self) -> None:
-        """Periodically expire sessions that have been silent for `FORGET_S`."""
+        """Periodically expire the client sessions that have long been silent (`FORGET_S`)."""
 
         async def step() -> None:
             self.locks.sweep()

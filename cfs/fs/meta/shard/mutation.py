@@ -1,4 +1,6 @@
-"""Executes a client's numbered operations in the five stages described in `leader`.
+"""Executes a client's sequence-numbered mutations on a shard leader.
+
+`leader` describes the five stages.
 
 Operations of one request that stay within the shard travel in one log entry; one that spans shards
 runs as a transaction (`transactions.coordinator`) in its place. Numbers need not arrive in order:
@@ -39,7 +41,7 @@ ATTEMPTS_MAX = 64
 
 
 class Mutations:
-    """Executes `meta.mutate` for the shards that this node leads."""
+    """Executes clients' mutation requests (`meta.mutate`) in the shards that this node leads."""
 
     def __init__(self, transactions: Transactions, is_full: Callable[[Group], bool]) -> None:
         self._is_full = is_full
@@ -277,14 +279,14 @@ class Mutations:
 
 
 async def _refuse(leader: ShardLeader, session: int, seq: int, error: FsError) -> OpResult:
-    """Record a refusal as an operation's answer, so that the same number cannot succeed later."""
+    """Store a refusal as an operation's reply, so that a retry of it cannot succeed later."""
     refusal = OpResult(error=error.to_wire())
     _, (stored,) = await leader.propose(commands.Refuse(session=session, seq=seq, answer=refusal))
     return stored.answer if isinstance(stored, results.Refused) else refusal
 
 
 def _trimmed(leader: ShardLeader, session: int, op: Any) -> Any:
-    """Drop contended extra inodes from an `Acquire`, and shorten an oversized xattr value.
+    """Drop contended optional inodes from a lease request; shorten an oversized xattr value.
 
     The value is refused when applied, for which one byte over the limit is enough.
     """

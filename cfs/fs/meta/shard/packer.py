@@ -22,17 +22,20 @@ from cfs.net.ports import WallClock
 
 BATCH_CHUNKS = 1024
 BATCH_BYTES = 3 << 20
-"""Encrypted bytes per round, sized to fit one segment."""
+"""The encrypted bytes of inline data moved per packing round, sized to fit one segment."""
 PAUSE_S = 2.0
 COMMANDS_MAX = 16
-"""Files switched per log entry.
+"""The number of files switched from inline data to a segment in one Raft log entry.
 
 Applying an entry blocks the node: with 256 files, an `fsync` took 50 to 120 ms during packing.
 """
 
 
 class Packs(Protocol):
-    """The part of `cfs.fs.data.uploader.Uploader` that the packer uses."""
+    """The interface through which the small-file packer stores chunks in segments.
+
+    `cfs.fs.data.uploader.Uploader` implements it.
+    """
 
     async def pack(self, sealed: Sequence[EncryptedChunk]) -> list[ChunkRef]:
         """Store encrypted chunks durably and return their locations."""
@@ -40,7 +43,7 @@ class Packs(Protocol):
 
 
 class Packer:
-    """Packs the inline data of the shards that this node leads."""
+    """Moves inline file data into segments, for the shards that this node leads."""
 
     def __init__(self, *, uploader: Packs, clock: WallClock, after_s: float) -> None:
         self._uploader = uploader
@@ -49,10 +52,13 @@ class Packer:
         self.packed_chunks = 0
         self.last_error = ""
         self._lock = trio.Lock()
-        """One shard packs at a time: memory stays bounded, segments get full."""
+        """The lock that lets one shard at a time move inline data into segments.
+
+        This bounds memory and fills the segments.
+        """
 
     async def run(self, leader: ShardLeader) -> None:
-        """Pack inline data for as long as this node leads the shard."""
+        """Move inline file data into segments for as long as this node leads the shard."""
 
         async def step() -> None:
             async with self._lock:
@@ -70,7 +76,7 @@ class Packer:
         )
 
     async def _round(self, leader: ShardLeader) -> bool:
-        """Pack one batch; return whether there may be more."""
+        """Move one batch of inline data into a segment; return whether there may be more."""
         horizon = self._clock.time_ns() - self._after_ns
         candidates = read.inline_candidates(leader.group.state, horizon, BATCH_CHUNKS)
         batch: list[read.InlineCandidate] = []

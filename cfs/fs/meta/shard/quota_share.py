@@ -22,7 +22,7 @@ from cfs.fs.meta.replicas.host import Group
 CALL_TIMEOUT_S = 10.0
 
 Call = Callable[..., Awaitable[Any]]
-"""The type of `cfs.fs.meta.transactions.leaders.Leaders.call`."""
+"""A function that calls a Raft group's leader: `cfs.fs.meta.transactions.leaders.Leaders.call`."""
 
 
 class QuotaShares:
@@ -35,11 +35,11 @@ class QuotaShares:
 
     @property
     def version(self) -> int:
-        """The version of the set of limited quota domains; 0 if there never was a limit."""
+        """A change counter for the set of trees, users and groups with quotas; 0 if never any."""
         return read.totals(self._group.state).limits
 
     def limited(self) -> GetLimitsReply:
-        """Return the quota domains that have a limit."""
+        """Return the directory trees, users and groups that have a quota limit."""
         usages = quota.usages(self._group.state)
         domains = tuple(domain for domain, usage in usages if quota.is_limited(usage))
         return GetLimitsReply(version=self.version, domains=domains)

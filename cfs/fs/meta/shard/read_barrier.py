@@ -18,7 +18,10 @@ from cfs.fs.meta.leases.recalls import Recalls
 from cfs.fs.meta.replicas.group import Group
 
 CLOSED_S_MAX = 60.0
-"""Barrier timeout in case the root leader dies; its successor closes or opens it again."""
+"""How long a secondary's shard blocks reads at most, in case the root leader dies.
+
+The leader's successor closes or opens the barrier again.
+"""
 POLL_S = 0.1
 NO_SESSION = 0
 INOS_AT_ONCE = 4096
@@ -37,14 +40,14 @@ class ReadBarrier:
     """Blocks one shard's reads during a recovery point switch."""
 
     def __init__(self, *, closed: bool) -> None:
-        """Start closed if the leader found its shard between two recovery points."""
+        """Create the barrier, blocking reads if the shard is between two recovery points."""
         self.closed = closed
         """Whether reads must wait."""
         self._until = trio.current_time() + CLOSED_S_MAX if closed else 0.0
         self._opened = trio.Event()
 
     async def wait(self, leader: BarrierOwner) -> None:
-        """Wait until the barrier is open."""
+        """Wait until the shard's reads are no longer blocked."""
         while self.closed:
             with trio.move_on_after(POLL_S):
                 await self._opened.wait()

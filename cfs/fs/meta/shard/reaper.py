@@ -21,24 +21,30 @@ from cfs.fs.meta.shard.leader import ORPHANS_MAX, ShardLeader
 _LOG = structlog.get_logger()
 
 STEP_RECORDS = 128
-"""Records removed per log entry, over all its orphans; each blocks the node for 47 us."""
+"""The most metadata records of unlinked inodes that one Raft log entry removes.
+
+Each blocks the node for 47 us.
+"""
 RECORDS_MIN = 4
-"""Minimum records removed per orphan and log entry; most files have fewer."""
+"""The minimum record deletion budget per unlinked inode in one Raft log entry.
+
+Most files have fewer records.
+"""
 BATCH = 32
-"""The number of orphans per log entry."""
+"""The number of unlinked inodes reclaimed per Raft log entry."""
 RESCAN_S = 30.0
 GATHER_S = 0.1
-"""The reaper wakes this much later than a lingering inode is due, so that entries fill up."""
+"""An extra delay before deleting unlinked inodes, so that more fit in each Raft log entry."""
 
 
 def reclaims(inos: Sequence[int]) -> list[commands.Reclaim]:
-    """Return the commands that reclaim these orphans, at least partly, in one log entry."""
+    """Return the commands that reclaim these orphans, at least partly, in one Raft log entry."""
     budget = max(RECORDS_MIN, STEP_RECORDS // max(1, len(inos)))
     return [commands.Reclaim(ino=ino, budget=budget) for ino in inos]
 
 
 async def reap(leader: ShardLeader) -> None:
-    """Reclaim orphans for as long as this node leads the shard."""
+    """Delete unlinked, closed inodes for as long as this node leads the shard."""
     await trio.sleep_until(leader.recalls.term_over_at)
     untracked: set[int] = set()
     rescan_at = trio.current_time() + RESCAN_S
@@ -59,12 +65,12 @@ async def reap(leader: ShardLeader) -> None:
 
 
 def _due_at(leader: ShardLeader) -> float:
-    """Return when lingering inodes are next to be reclaimed."""
+    """Return when recently unlinked inodes are next due for deletion."""
     return next(iter(leader.lingering.values()), math.inf) + GATHER_S
 
 
 def _rescan(leader: ShardLeader, before: set[int]) -> set[int]:
-    """Adopt untracked orphans, left by requests that were cancelled after being proposed.
+    """Find untracked unlinked inodes, left by requests cancelled after being proposed.
 
     Only those also seen in the previous scan (`before`) are adopted, because a new one may not be
     pinned yet.
@@ -80,7 +86,10 @@ def _trimming(leader: ShardLeader) -> bool:
 
 
 async def _round(leader: ShardLeader) -> None:
-    """Reclaim every orphan that is not pinned. One pass chooses the candidates of many entries."""
+    """Delete every unlinked inode that no client holds open.
+
+    One pass chooses the candidates of many log entries.
+    """
     leader.end_lingering()
     free = [ino for ino in leader.orphans if not leader.table.opened(ino)]
     for start in range(0, len(free), BATCH):

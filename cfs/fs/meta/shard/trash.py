@@ -46,7 +46,7 @@ async def purge(leader: ShardLeader, request: PurgeTrash) -> meta.Empty:
 
 
 async def set_retention(leader: ShardLeader, command: commands.SetTrash) -> results.Result:
-    """Apply `SetTrash`, and return when no client can act on the setting from before.
+    """Set the trash retention time, and wait until no client can act on the old setting.
 
     A client that knows of no trash drops the dirty data of a file that it removes. It learns the
     setting with each renewal of its leases, so the leases renewed until now have to run out.

@@ -19,7 +19,10 @@ def value(leader: ShardLeader, request: meta.GetXattr) -> meta.XattrReply:
 
 
 def names(leader: ShardLeader, request: meta.ListXattr) -> meta.XattrReply:
-    """Return an inode's xattr names and the inode range around it with none. Raises ENOENT."""
+    """Return an inode's xattr names, and a range of nearby inode numbers that have no xattrs.
+
+    Raises ENOENT.
+    """
     state = snapshot_view.state_of(leader.group, request.snapshot)
     xattr_names = read.xattr_names(state, request.ino)
     if request.snapshot:

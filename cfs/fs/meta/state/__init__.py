@@ -1,4 +1,4 @@
-"""The applied state of every group.
+"""The applied state of every Raft group.
 
 state           LMDB behind an in-memory overlay
 overlay         in-memory changes on top of a sorted store

@@ -1,4 +1,4 @@
-"""Streams a point-in-time copy of a group's state to a backup, one piece per request.
+"""Streams a point-in-time copy of a Raft group's state to a backup, one piece per request.
 
 A stream starts on a leader that has applied all committed entries. It reads an LMDB view, so it
 does not see later changes. An open view prevents page reuse, and is invalidated if the database
@@ -41,7 +41,7 @@ FREE_BYTES_MIN = 1 << 30
 
 
 class Exporter:
-    """Answers `meta.export`."""
+    """Serves the RPC that streams a Raft group's state to a backup or peer site (`meta.export`)."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -53,7 +53,7 @@ class Exporter:
         }
 
     async def run(self) -> None:
-        """Spool long-running streams and close idle ones, until cancelled."""
+        """Spool long-running metadata exports to disk and close idle ones, until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._copy_held)
@@ -87,7 +87,10 @@ class Exporter:
         await run_periodically(step, POLL_S, wait_first=True)
 
     async def _copy(self, stream: _Stream) -> None:
-        """Spool the rest of a stream to release its view, at a duty cycle of at most half."""
+        """Spool the rest of an export to disk, so that its LMDB read transaction can end.
+
+        The duty cycle is at most half.
+        """
         while stream.holds_view:
             began = trio.current_time()
             async with stream.turn:
@@ -177,16 +180,19 @@ class Exporter:
 
 
 class _Stream:
-    """One export stream. `next_piece` and `copy_piece` block; hold `turn` to call them."""
+    """One stream of exported metadata.
+
+    `next_piece` and `copy_piece` block; hold `turn` to call them.
+    """
 
     def __init__(self, group: int, out: Outgoing | recovery_point.Outgoing) -> None:
         self.group = group
         self.shared = isinstance(out, recovery_point.Outgoing)
         self.began_at = self.used_at = trio.current_time()
         self.sequence = 0
-        """The sequence number of the next piece."""
+        """The sequence number of the next export piece."""
         self.last = b""
-        """The previous piece, kept in case the caller retries."""
+        """The previous export piece, kept in case the caller retries."""
         self.turn = trio.Lock()
         self.ended = False
         self._out: Outgoing | recovery_point.Outgoing | None = out
@@ -194,7 +200,7 @@ class _Stream:
 
     @property
     def holds_view(self) -> bool:
-        """Whether the stream still holds an LMDB view."""
+        """Whether the export stream still holds an LMDB view."""
         return self._out is not None
 
     def next_piece(self) -> bytes:
@@ -207,7 +213,7 @@ class _Stream:
         return piece
 
     def copy_piece(self) -> None:
-        """Spool one more piece, releasing the view at the end. Raises NoSpace, OSError."""
+        """Spool one more export piece, releasing the view at the end. Raises NoSpace, OSError."""
         if self._out is None:
             return
         self._copy = self._copy or _Spool()
@@ -219,7 +225,7 @@ class _Stream:
             self._out = None
 
     def close(self) -> None:
-        """Release the stream's view and spool file."""
+        """Release the export stream's view and spool file."""
         self.ended = True
         out, self._out = self._out, None
         copy, self._copy = self._copy, None
@@ -238,7 +244,10 @@ class _Spool:
         self._read = self._written = 0
 
     def add(self, piece: bytes) -> None:
-        """Append a piece. Raises NoSpace if the disk is low on space."""
+        """Append a piece of an export to the spool file.
+
+        Raises NoSpace if the disk is low on space.
+        """
         if shutil.disk_usage(self._file.fileno()).free < FREE_BYTES_MIN:
             raise NoSpace("no free space on the node's disk to spool the state for a slow backup")
         packed = zstandard.ZstdCompressor(level=1).compress(piece)
@@ -249,7 +258,7 @@ class _Spool:
         self._written += len(packed)
 
     def take(self) -> bytes:
-        """Remove and return the oldest piece; empty if there is none."""
+        """Remove and return the oldest piece in the spool file; empty if there is none."""
         if not self._sizes:
             return b""
         size = self._sizes.popleft()

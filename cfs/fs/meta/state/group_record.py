@@ -1,4 +1,4 @@
-"""A group's header record in LMDB, and its key layout and record hashes; see `state`."""
+"""A Raft group's header record in LMDB, and its key layout and record hashes; see `state`."""
 
 from __future__ import annotations
 
@@ -23,10 +23,13 @@ _pack_length = struct.Struct("<I").pack
 
 
 class GroupRecord(msgspec.Struct, frozen=True, array_like=True):
-    """A group's header in LMDB: slot, applied position, membership and digest."""
+    """A Raft group's header in LMDB: key range (slot), applied position, membership and digest."""
 
     level: int
-    """The group's feature level. Release 0.1 reads it as a version and accepts only 1."""
+    """The Raft group's feature level.
+
+    Release 0.1 reads it as a version and accepts only 1.
+    """
     slot: int
     applied: int
     term: int
@@ -46,21 +49,21 @@ def record_hash(key: bytes, value: bytes) -> int:
 
 
 def slot_range(slot: int) -> tuple[bytes, bytes]:
-    """Return the LMDB key range of a state slot."""
+    """Return the LMDB key range of a slot, the numbered key prefix that holds a replica's state."""
     return pack_slot(slot), pack_slot(slot + 1)
 
 
 def meta_key(group: int) -> bytes:
-    """Return the LMDB key of a group's header record."""
+    """Return the LMDB key of a Raft group's header record."""
     return META_PREFIX + group.to_bytes(2, "big")
 
 
 def encode_group(record: GroupRecord) -> bytes:
-    """Encode a group's header record."""
+    """Encode a Raft group's header record."""
     return _encode_group(record)
 
 
 def decode_group(data: bytes) -> GroupRecord:
-    """Decode a group's header record. Raises Newer for an unknown feature level."""
+    """Decode a Raft group's header record. Raises Newer for an unknown feature level."""
     levels.require_supported(_decode_head(data)[0], _FORMAT.name)
     return _decode_group(data)

@@ -26,11 +26,11 @@ class CompactKeySet:
         self._packed = 0
 
     def __len__(self) -> int:
-        """Return the number of keys, counting a key once for each run that has it."""
+        """Return the number of keys; a key in several compressed runs counts once for each."""
         return self._packed + len(self._latest)
 
     def add(self, key: bytes) -> None:
-        """Add a key."""
+        """Add a key to the set."""
         self._latest.add(key)
         if len(self._latest) >= RUN_KEYS:
             joined = b"".join(len(k).to_bytes(2, "big") + k for k in sorted(self._latest))

@@ -18,7 +18,7 @@ _Tagged = tuple[bytes, bytes | None]
 
 
 class Layer:
-    """One generation of changes."""
+    """One in-memory layer of key-value changes over a sorted store."""
 
     __slots__ = ("_unsorted", "keys", "values")
 
@@ -63,7 +63,10 @@ def merged(
     *,
     reverse: bool,
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the pairs in order; an earlier layer hides later ones, all hide `below`."""
+    """Yield the sorted key-value pairs of in-memory layers merged over an underlying store.
+
+    An earlier layer hides later ones, and all hide `below`.
+    """
     above: Iterator[_Tagged] | None = None
     for layer in reversed(layers):
         if layer.values:

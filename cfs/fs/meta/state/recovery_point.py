@@ -25,7 +25,7 @@ class Outgoing:
     def __init__(
         self, store: ViewableStore, group: int, before: Changes, keys: Iterable[bytes] | None
     ) -> None:
-        """Open a view; `keys` lists the keys to send in order, or is None for all."""
+        """Open an LMDB view for the export; `keys` lists the keys to send in order, None all."""
         self._view = store.view()
         data = self._view.get(meta_key(group))
         assert data is not None
@@ -34,7 +34,7 @@ class Outgoing:
         self._records = self._all() if keys is None else self._some(keys)
 
     def next_piece(self) -> bytes:
-        """Return the next piece of records; empty at the end."""
+        """Return the next piece of a recovery point's exported metadata; empty at the end."""
         records: list[tuple[bytes, bytes]] = []
         size = 0
         for key, value in self._records:

@@ -47,7 +47,10 @@ class Header(msgspec.Struct, frozen=True, array_like=True):
     """A snapshot's feature level, log position and digest."""
 
     level: int
-    """The group's feature level. Release 0.1 reads it as a version and accepts only 1."""
+    """The Raft group's feature level.
+
+    Release 0.1 reads it as a version and accepts only 1.
+    """
     meta: SnapshotMeta
     digest: bytes
 
@@ -114,7 +117,7 @@ class Outgoing:
 
 
 class Incoming:
-    """A snapshot being staged in `slot`."""
+    """An incoming Raft snapshot, written to a spare LMDB key range (`slot`) until installed."""
 
     def __init__(self, store: ViewableStore, slot: int, header: bytes) -> None:
         try:
@@ -131,7 +134,10 @@ class Incoming:
         self._sum = 0
 
     def take(self, piece: bytes | bytearray | memoryview) -> None:
-        """Write a piece's records to the staging slot. Raises Malformed."""
+        """Write one piece of an incoming Raft snapshot to its spare LMDB key range.
+
+        Raises Malformed.
+        """
         prefix = slot_range(self.slot)[0]
         changes: list[tuple[bytes, bytes | None]] = []
         total = 0
@@ -142,7 +148,10 @@ class Incoming:
         self._sum = self._sum + total & _DIGEST_MASK
 
     def record(self) -> GroupRecord:
-        """Return the group header that installs the snapshot. Raises Corrupt on a bad digest."""
+        """Return the Raft group header record whose write activates the received snapshot.
+
+        Raises Corrupt on a bad digest.
+        """
         if self._sum.to_bytes(16, "little") != self._digest:
             raise Corrupt(f"snapshot at {self.meta.index} arrived with another digest")
         meta = self.meta
@@ -150,7 +159,7 @@ class Incoming:
 
 
 def check_digest(store: ViewableStore, group: int) -> SnapshotMeta | None:
-    """Read all of a group's records from LMDB and verify them against the stored digest.
+    """Read all of a Raft group's records from LMDB and verify them against the stored digest.
 
     Returns the log position, or None if it was never flushed. Raises Corrupt when records are
     missing, superfluous or damaged; Unavailable when the map grew meanwhile.
@@ -178,7 +187,7 @@ def check_digest(store: ViewableStore, group: int) -> SnapshotMeta | None:
 
 
 def wipe(store: ViewableStore, slot: int) -> None:
-    """Remove a slot's records, some thousand a transaction."""
+    """Delete one replica's key range (slot) from LMDB, a few thousand records per transaction."""
     start, end = slot_range(slot)
     while True:
         changes: list[tuple[bytes, bytes | None]] = []
@@ -192,7 +201,7 @@ def wipe(store: ViewableStore, slot: int) -> None:
 
 
 def wipe_orphans(store: ViewableStore, used: set[int]) -> None:
-    """Remove the records of every slot that is not used."""
+    """Delete all LMDB key ranges (slots) that no replica uses."""
     slot = 0
     while slot <= SLOT_MAX:
         first = next(iter(store.scan(slot_range(slot)[0], b"\xff\xff")), None)

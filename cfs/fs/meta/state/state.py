@@ -1,4 +1,4 @@
-"""The applied state of every group of a node: LMDB behind a bounded ordered overlay in memory.
+"""The applied state of every Raft group of a node: LMDB behind a bounded ordered overlay in memory.
 
 Decides where a record lives and when it is durable. `apply` fills the *active* overlay; a flush
 makes it the *flushing* one and a thread commits that to LMDB in one synced transaction. Reads ask
@@ -56,9 +56,9 @@ from cfs.fs.meta.state.tracker import Tracker
 from cfs.fs.meta.state.transaction import Transaction
 
 FLUSH_BYTES = 8 << 20
-"""An overlay of this size is flushed without waiting for the interval."""
+"""The size of unflushed in-memory changes that triggers an early flush to LMDB."""
 FULL_BYTES = 64 << 20
-"""Overlay size at which applying waits for the flush, as the disk is not keeping up."""
+"""The size of unflushed changes at which applying Raft entries waits for the disk to catch up."""
 CLEAN_BYTES = 32 << 20
 """Size of the two-generation cache of LMDB records.
 
@@ -66,12 +66,12 @@ An LMDB read releases the GIL, and reacquiring it took up to 20 us in a profile.
 """
 _RECORD_OVERHEAD_BYTES = 128
 RECENT_MAX = 256
-"""Number of recent digests kept: 25 KB per group."""
+"""The number of recent state digests kept for comparing replicas: 25 KB per Raft group."""
 _DIGEST_MASK = (1 << 128) - 1
 
 
 class State:
-    """All groups' state in one LMDB environment, which this object owns.
+    """All Raft groups' state in one LMDB environment, which this object owns.
 
     In production the store is opened with `sync=True`: without it LMDB does not order its writes,
     and power loss during a flush could leave it unreadable.
@@ -82,7 +82,7 @@ class State:
         self.groups: dict[int, GroupState] = {}
         self._flushing: list[tuple[GroupState, Layer, GroupRecord]] = []
         self.reserved: set[int] = set()
-        """Slots that incoming snapshots are filling."""
+        """The LMDB key ranges (slots) that incoming Raft snapshots are filling."""
         self.on_damage: Callable[[Corrupt], None] = lambda _error: None
         self.dirty_bytes = 0
         self.clean_bytes = 0
@@ -92,14 +92,14 @@ class State:
             self.groups[group] = GroupState(self, group, record)
 
     def create(self, group: int, config: Config) -> GroupState:
-        """Begin an empty group in memory; it is in LMDB from its first flush on."""
+        """Begin an empty Raft group in memory; it is in LMDB from its first flush on."""
         assert group not in self.groups
         record = GroupRecord(levels.OLDEST, self.free_slot(), 0, 0, config, b"")
         self.groups[group] = GroupState(self, group, record)
         return self.groups[group]
 
     def free_slot(self) -> int:
-        """Return an empty slot that no group or incoming snapshot uses."""
+        """Return an empty LMDB key range (slot) that no Raft group or incoming snapshot uses."""
         used = {g.slot for g in self.groups.values()} | self.reserved
         slot = 0
         while slot in used or next(self.store.scan(*slot_range(slot)), None) is not None:
@@ -116,16 +116,16 @@ class State:
 
     @property
     def wants_flush(self) -> bool:
-        """Whether the active overlay is large enough to flush immediately."""
+        """Whether enough changes are buffered in memory to flush them to LMDB immediately."""
         return self.dirty_bytes >= FLUSH_BYTES and not self._flushing
 
     @property
     def full(self) -> bool:
-        """Whether applying must wait for the flush in progress."""
+        """Whether applying Raft entries must wait for the LMDB flush in progress."""
         return self.dirty_bytes >= FULL_BYTES
 
     def begin_flush(self) -> bool:
-        """Make every active overlay the flushing one; False when there is nothing to flush."""
+        """Freeze every Raft group's buffered changes for a flush; False if there are none."""
         assert not self._flushing
         for group in self.groups.values():
             if group.dirty:
@@ -134,7 +134,7 @@ class State:
         return bool(self._flushing)
 
     def commit_flush(self) -> None:
-        """Commit the flushing overlays to LMDB, durably. Blocks; runs in a thread."""
+        """Write the frozen in-memory changes to LMDB, durably. Blocks; runs in a thread."""
         changes: list[tuple[bytes, bytes | None]] = []
         for group, layer, record in self._flushing:
             prefix = pack_slot(record.slot)
@@ -147,14 +147,14 @@ class State:
             raise _advised(error) from error
 
     def end_flush(self) -> None:
-        """Drop the flushing overlays: LMDB has them."""
+        """Drop the in-memory changes that a flush has written to LMDB."""
         for group, _, record in self._flushing:
             group.end_flush(record)
         self._flushing = []
         self.age_clean()
 
     def undo_flush(self) -> None:
-        """Merge the flushing overlays back into the active ones after a failed flush."""
+        """Merge the changes of a failed LMDB flush back into the active write buffers."""
         for group, _, _ in self._flushing:
             self.dirty_bytes += group.undo_flush()
         self._flushing = []
@@ -168,7 +168,7 @@ class State:
 
 
 class GroupState:
-    """One group's records as of its applied index; a `Reader`."""
+    """A read-only key-value view (`Reader`) of one Raft group's state at its applied index."""
 
     def __init__(self, state: State, group: int, record: GroupRecord) -> None:
         self._state = state
@@ -179,9 +179,9 @@ class GroupState:
         self.applied = record.applied
         self.term = record.term
         self.config = record.config
-        """The membership as of `applied`."""
+        """The Raft membership as of the last applied log entry."""
         self.level = record.level
-        """The group's feature level as of `applied`."""
+        """The Raft group's feature level as of the last applied log entry."""
         self._digest = int.from_bytes(record.digest, "little")
         self.flushed = SnapshotMeta(index=record.applied, term=record.term, config=record.config)
         """The log position of the state in LMDB."""
@@ -198,17 +198,17 @@ class GroupState:
 
     @property
     def digests(self) -> dict[int, bytes]:
-        """Digests by index, of the latest applied ones; `applied` is always among them."""
+        """The state digests at recently applied log indexes, always including the latest."""
         recent = {index: digest.to_bytes(16, "little") for index, digest in self.recent}
         return {self.applied: self.digest, **recent}
 
     @property
     def digest(self) -> bytes:
-        """The multiset hash of all records at `applied`, 16 bytes."""
+        """The 16-byte multiset hash of the replica's applied state; equal on equal replicas."""
         return self._digest.to_bytes(16, "little")
 
     def get(self, key: bytes) -> bytes | None:
-        """See `Reader.get`."""
+        """Return the value stored under `key`, or None."""
         values = self._active.values
         if key in values:
             return values[key]
@@ -239,7 +239,7 @@ class GroupState:
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See `Reader.scan`."""
+        """Yield the key-value pairs with `start <= key < end`, in forward or reverse order."""
         layers = [self._active]
         if self._flushing is not None:
             layers.append(self._flushing)
@@ -250,7 +250,7 @@ class GroupState:
         return Transaction(self)
 
     def raise_level(self, level: int) -> None:
-        """Raise the group's feature level when its entry is applied. Raises Newer."""
+        """Raise the Raft group's feature level when its entry is applied. Raises Newer."""
         self.level = max(self.level, levels.require_supported(level, f"Raft group {self.group}"))
 
     def mark(self, number: int) -> None:
@@ -269,7 +269,7 @@ class GroupState:
             self.config = config
 
     def fold(self, changes: Changes) -> None:
-        """Apply a command's changes atomically and update the digest."""
+        """Apply a command's key-value changes atomically and update the state digest."""
         delta = 0
         size = 0
         active = self._active
@@ -294,7 +294,7 @@ class GroupState:
         self._state.dirty_bytes += size
 
     def take_over(self, changes: Changes, digest: bytes) -> None:
-        """Apply changes like `fold`, but adopt another replica's digest without hashing."""
+        """Apply key-value changes and adopt another replica's state digest instead of hashing."""
         if self.tracker is not None:  # the tracker needs the old values
             self.fold(changes)
             return
@@ -306,11 +306,11 @@ class GroupState:
         self._state.dirty_bytes += size
 
     def record(self) -> GroupRecord:
-        """Return the group's current header record."""
+        """Return the Raft group's current header record."""
         return GroupRecord(self.level, self.slot, self.applied, self.term, self.config, self.digest)
 
     def begin_flush(self) -> Layer:
-        """Make the active overlay the flushing one, and return it."""
+        """Freeze this Raft group's buffered changes for a flush to LMDB, and return them."""
         assert self._flushing is None
         self._flushing, self._active = self._active, Layer()
         self._flushing_bytes, self._active_bytes = self._active_bytes, 0
@@ -318,7 +318,7 @@ class GroupState:
         return self._flushing
 
     def end_flush(self, record: GroupRecord) -> None:
-        """Move the flushed overlay into the record cache."""
+        """Move the changes that were flushed to LMDB into the read cache."""
         assert self._flushing is not None
         self._clean.update(self._flushing.values)
         self._state.clean_bytes += self._flushing_bytes
@@ -326,7 +326,10 @@ class GroupState:
         self.flushed = SnapshotMeta(index=record.applied, term=record.term, config=record.config)
 
     def undo_flush(self) -> int:
-        """Merge both overlays again; return the bytes that are dirty again."""
+        """Merge a failed flush's changes back into the write buffer.
+
+        Returns the bytes that are dirty again.
+        """
         assert self._flushing is not None
         for key, value in self._active.values.items():
             self._flushing.put(key, value)

@@ -1,4 +1,4 @@
-"""Tracks which records of a group changed between marks, for incremental site replication.
+"""Tracks which keys changed between recovery points, for incremental site replication.
 
 A mark is a log entry, so every replica places it identically and tracks the same keys, and the next
 leader can continue. Values as of the mark are read from an LMDB view later. Until that view is
@@ -15,23 +15,29 @@ from cfs.fs.meta.state.key_set import CompactKeySet
 from cfs.fs.meta.state.overlay import Changes
 
 KEYS_MAX = 1 << 24
-"""Changed keys remembered: some 100 MiB, or three million new files."""
+"""The maximum number of changed keys tracked for incremental site replication.
+
+That is some 100 MiB, or three million new files.
+"""
 MARKS_MAX = 64
 
 
 class Tracker:
-    """Tracks one group's changed keys between recovery points."""
+    """Tracks one Raft group's changed keys between recovery points."""
 
     def __init__(self) -> None:
         self._changed: dict[int, CompactKeySet] = {}
-        """By mark: the keys that changed from there to the next one."""
+        """For each recovery point, the keys that changed between it and the next one."""
         self._open: CompactKeySet | None = None
         self.before: Changes | None = None
-        """Old values of the records changed since the latest mark; None if not needed."""
+        """Old values of the records changed since the latest recovery point; None if not needed."""
         self.latest = 0
 
     def mark(self, number: int) -> None:
-        """Set a mark. A number that is retried, because some shard failed, moves to here."""
+        """Start tracking changed keys from a new, numbered recovery point.
+
+        A number that is retried, because some shard failed, moves to here.
+        """
         if number in self._changed:
             since = self._changed.pop(number)
             if self._changed:
@@ -56,13 +62,13 @@ class Tracker:
             self.forget()
 
     def forget(self) -> None:
-        """Discard all marks and stop tracking until the next mark."""
+        """Discard all recovery points and stop tracking changed keys until the next one."""
         self._changed.clear()
         self._open = self.before = None
         self.latest = 0
 
     def between(self, first: int, last: int) -> CompactKeySet | None:
-        """Return the keys that changed between two marks, or None if they are unknown.
+        """Return the keys that changed between two recovery points, or None if they are unknown.
 
         Older marks are dropped: the caller has everything before `first`, or gets a full copy.
         """

@@ -1,4 +1,4 @@
-"""Buffers one command's changes to a group's state and applies them atomically."""
+"""Buffers one command's changes to a Raft group's state and applies them atomically."""
 
 from __future__ import annotations
 
@@ -17,13 +17,16 @@ _INSERT_MAX = 32
 
 
 class Base(Reader, Protocol):
-    """The state below a transaction: see `GroupState`."""
+    """The interface of the applied key-value state that a transaction reads and commits to.
+
+    See `GroupState`.
+    """
 
     def fold(self, changes: Changes) -> None: ...
 
 
 class Transaction:
-    """One command's `Writer`: sees its own changes; nothing enters the state before `commit`."""
+    """A write buffer for one command, which reads its own changes and applies them on commit."""
 
     __slots__ = ("_base", "_changes", "_sorted")
 
@@ -34,23 +37,26 @@ class Transaction:
         """The changed keys in sorted order, as of the last scan."""
 
     def get(self, key: bytes) -> bytes | None:
-        """See `Reader.get`."""
+        """Return the value of `key`, including this transaction's changes, or None."""
         if key in self._changes:
             return self._changes[key]
         return self._base.get(key)
 
     def put(self, key: bytes, value: bytes) -> None:
-        """See `Writer.put`."""
+        """Buffer a write of a value under `key`."""
         self._changes[key] = value
 
     def delete(self, key: bytes) -> None:
-        """See `Writer.delete`."""
+        """Buffer the removal of `key`; a missing key is not an error."""
         self._changes[key] = None
 
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See `Reader.scan`; keys as of the first step, values as of each."""
+        """Yield the key-value pairs of a key range in order, with this transaction's changes.
+
+        The keys are as of the first step of the iteration, the values as of each step.
+        """
         changes = self._changes
         inside = self._inside(start, end)
         own = [key for key in inside if changes[key] is not None]

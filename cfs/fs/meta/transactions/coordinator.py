@@ -64,7 +64,7 @@ class Transactions:
         self._leader_of = leader_of
 
     async def call(self, group: int, method: str, request: Any, *, timeout_s: float) -> Any:
-        """Call the leader of a group; see `Leaders.call`."""
+        """Call the leader of a Raft group; see `Leaders.call`."""
         return await self.leaders.call(group, method, request, timeout_s=timeout_s)
 
     def spans(self, leader: ShardLeader, op: Any) -> bool:
@@ -80,7 +80,9 @@ class Transactions:
         return home_of_directory(op.parent, op.name, self._shard_count(), spread=spread)
 
     async def attempt(self, leader: ShardLeader, session: int, seq: int, op: Any) -> OpResult:
-        """Run `op` once. Raises FsError (its final result), Locked (plan again) or Retryable.
+        """Make one attempt at a cross-shard operation.
+
+        Raises FsError (its final result), Locked (plan again) or Retryable.
 
         Planning reads are not atomic. An error is final only if the records behind it are
         unchanged; otherwise they may never have held at the same time. An error that `op` can never
@@ -168,7 +170,7 @@ class Transactions:
     async def _finish_parts(
         self, txid: bytes, prepared: dict[int, int]
     ) -> dict[tuple[int, int], Attr | None]:
-        """Commit the prepared parts; return the resulting attributes by (shard, step)."""
+        """Commit a transaction in its prepared shards; return the attributes by (shard, step)."""
         attrs: dict[tuple[int, int], Attr | None] = {}
         for shard, token in prepared.items():
             finish = commands.TxnFinish(txid=txid, commit=True, token=token)
@@ -180,7 +182,7 @@ class Transactions:
     async def _abort(
         self, leader: ShardLeader, txid: bytes, prepared: dict[int, int], cause: BaseException
     ) -> None:
-        """Abort the prepared parts; unreachable shards resolve theirs later."""
+        """Abort a transaction in its prepared shards; unreachable ones resolve it later."""
         _LOG.debug("transaction_abort", txid=txid.hex(), cause=str(cause))
         if not prepared:
             return
@@ -211,7 +213,7 @@ class Transactions:
     # --- resolving abandoned transactions
 
     async def resolve(self, txid: bytes, coordinator: int, shard: int) -> None:
-        """Wait for a transaction's lock in `shard`; resolve it after a timeout."""
+        """Wait for a transaction's lock in a shard; after a timeout, resolve the transaction."""
         leader = self._leader_of(shard)
         if not txid:
             await trio.sleep(0.01)
@@ -351,14 +353,17 @@ def _is_impossible(op: Any, error: FsError) -> bool:
 
 
 def _replan(error: CfsError) -> CfsError:
-    """Convert a shard's Unavailable, which means a stale plan, into `PlanAgain`."""
+    """Convert a shard's Unavailable error into a request to plan the transaction again.
+
+    Here Unavailable means a stale plan; the result is `PlanAgain`.
+    """
     if type(error) is not Unavailable:
         return error
     return PlanAgain(error.message)
 
 
 def _fill_new_ino(txn_plan: Plan, prepared: results.Prepared) -> int:
-    """Fill a newly prepared inode's number into the plan's entry; return it, or 0."""
+    """Insert a new inode's number into the transaction's directory entry; return it, or 0."""
     new: int = next((i for i in prepared.inos if i), 0)
     if not new:
         return 0

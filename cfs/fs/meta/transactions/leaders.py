@@ -24,7 +24,7 @@ CALL_S = 5.0
 
 
 class Leaders:
-    """Finds and calls group leaders."""
+    """Finds and calls Raft group leaders."""
 
     def __init__(
         self,
@@ -45,7 +45,10 @@ class Leaders:
         self._handlers |= handlers
 
     async def call(self, group: int, method: str, request: Any, *, timeout_s: float) -> Any:
-        """Call the leader of `group` until it answers. Raises as `cfs.net.leaders` does."""
+        """Call the leader of a Raft group, retrying until it answers or the deadline passes.
+
+        Raises as `cfs.net.leaders` does.
+        """
         self._leaders.known.setdefault(group, self._node)  # the cheapest node to try
         deadline = trio.current_time() + timeout_s
         return await self._leaders.call(group, method, request, deadline=deadline)

@@ -23,7 +23,10 @@ NO_SESSION = 0
 
 
 async def prepare(leader: ShardLeader, command: commands.TxnPrepare) -> results.Result:
-    """Recall conflicting leases, then lock the steps' records in the log."""
+    """Recall conflicting leases, then prepare this shard's part of a cross-shard transaction.
+
+    The steps' records are locked through the log.
+    """
     if command.txid in leader.open_parts:
         return await _propose(leader, command)
     names = dict.fromkeys((name_key(*name) for name in names_of(command.steps)), True)
@@ -51,7 +54,7 @@ async def prepare(leader: ShardLeader, command: commands.TxnPrepare) -> results.
 
 
 async def mark(leader: ShardLeader, command: commands.MarkTree) -> results.Result:
-    """Recall a directory's leases and delegation, then apply `MarkTree` to its contents."""
+    """Recall a directory's leases and delegation, then assign its contents to a quota tree."""
     keys = {ino_key(command.ino): False}
     leader.table.mark_pending(NO_SESSION, (command.ino,))
     try:
@@ -87,7 +90,7 @@ async def decide(leader: ShardLeader, command: commands.TxnDecide) -> results.Re
 
 
 def in_doubt(leader: ShardLeader, inos: Iterable[int], but: bytes = b"") -> Locked | None:
-    """Return the lock of an unfinished transaction, other than `but`, on any of `inos`.
+    """Return the lock of any unfinished transaction on these inodes, ignoring transaction `but`.
 
     Needed before removing a directory: entries moved out of it stay in the state until that
     transaction finishes, and a replica checks for emptiness before it checks for locks.
@@ -117,7 +120,7 @@ async def _decided(leader: ShardLeader, command: commands.TxnDecide) -> results.
 
 
 async def finish(leader: ShardLeader, command: commands.TxnFinish) -> results.Result:
-    """Commit or abort this shard's part of a transaction."""
+    """Commit or abort this shard's part of a cross-shard transaction."""
     result = await _propose(leader, command)
     _closed(leader, command.txid)
     if isinstance(result, results.Finished):

@@ -42,17 +42,20 @@ class Namespace(Protocol):
 
 @dataclass(slots=True)
 class Plan:
-    """Steps by shard, and the `(shard, step index)` of each attribute in the result."""
+    """The steps of a cross-shard transaction, grouped by shard.
+
+    It also has the `(shard, step index)` of each attribute in the result.
+    """
 
     steps: dict[int, list[Step]] = field(default_factory=dict)
     order: list[tuple[int, int]] = field(default_factory=list)
 
     def add(self, ino: int, step: Step, *, answers: bool = True) -> tuple[int, int]:
-        """Add a step in the shard of `ino`."""
+        """Add a transaction step for the shard that owns inode `ino`."""
         return self.add_in(shard_of(Ino(ino)), step, answers=answers)
 
     def add_in(self, shard: int, step: Step, *, answers: bool = True) -> tuple[int, int]:
-        """Add a step in a shard."""
+        """Add a transaction step for the given shard."""
         steps = self.steps.setdefault(shard, [])
         steps.append(step)
         position = (shard, len(steps) - 1)
@@ -74,7 +77,10 @@ def home_of_directory(parent: int, name: bytes, shard_count: int, *, spread: boo
 
 
 async def plan(space: Namespace, op: Any, home: int) -> Plan:
-    """Compose the steps of `op`; `home` is the shard a new directory goes to. Raises FsError."""
+    """Split a cross-shard operation into transaction steps for each shard.
+
+    `home` is the shard that a new directory goes to. Raises FsError.
+    """
     match op:
         case meta.Create():
             return await _plan_mkdir(space, op, home)

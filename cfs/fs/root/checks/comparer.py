@@ -21,7 +21,7 @@ from cfs.net.ports import WallClock
 
 PASS_S = 3600.0
 FIRST_S = 300.0
-"""Delay before a new leader's first pass, to let elections finish and nodes return."""
+"""Delay before a new leader first compares replicas, to let elections finish and nodes return."""
 DAY_S = 86_400.0
 
 
@@ -63,7 +63,7 @@ class Comparer:
         )
 
     async def poll(self) -> None:
-        """Compare all groups once, including the on-disk state of those that are due."""
+        """Compare all Raft groups once, including the on-disk state of those that are due."""
         groups = self._view.map.groups
         due = self._due(len(groups))
         logs: set[int] = set()
@@ -89,5 +89,5 @@ class Comparer:
         return {at % count for at in range(max(before, slot - count) + 1, slot + 1)}
 
     def _slice_s(self) -> float:
-        """Return the length of one group's time slot in seconds."""
+        """Return the seconds allotted to each Raft group in the replica verification schedule."""
         return self._period_s / max(1, len(self._view.map.groups))

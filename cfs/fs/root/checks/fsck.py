@@ -62,7 +62,7 @@ class Fault(msgspec.Struct, frozen=True):
 
 
 class Scan(msgspec.Struct):
-    """The faults and totals of one scan."""
+    """The inconsistencies and totals that one fsck scan found."""
 
     faults: list[Fault] = []
     inodes: int = 0
@@ -122,7 +122,7 @@ class FsckJob:
     async def _scan(
         self, suspects: set[int] | None, context: JobContext | None, *, totals: bool = True
     ) -> Scan:
-        """Scan the `suspects`, or all inodes if that is None."""
+        """Run an fsck scan of the suspect inodes, or of all inodes if none are specified (None)."""
         scan = Scan()
         tallies = Tallies()
         try:

@@ -31,7 +31,7 @@ REBUILT_S = 120.0
 
 
 class Comparison(msgspec.Struct, kw_only=True):
-    """The result of comparing one group's replicas."""
+    """The result of comparing one Raft group's replicas."""
 
     findings: list[Finding] = []
     silent: list[int] = []
@@ -39,7 +39,7 @@ class Comparison(msgspec.Struct, kw_only=True):
 
 
 class Replicas:
-    """Compares the replicas of a group and rebuilds faulty ones."""
+    """Compares the replicas of a Raft group and rebuilds faulty ones."""
 
     def __init__(self, *, view: ClusterView, calls: Calls) -> None:
         self._view = view
@@ -48,7 +48,7 @@ class Replicas:
     async def compare(
         self, group: ShardPlacement, *, recount: bool, log: bool, repair: bool
     ) -> Comparison:
-        """Compare one group's replicas. With `log`, the nodes also verify their logs."""
+        """Compare one Raft group's replicas. With `log`, the nodes also verify their logs."""
         verdict = Comparison()
         replies = await self._digests(group, recount=recount, log=log, repair_log=repair)
         verdict.silent = [v for v in group.voters if v not in replies]

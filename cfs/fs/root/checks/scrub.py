@@ -48,7 +48,7 @@ VERIFY_S = 60.0
 ATTEMPTS = 5
 PAUSE_S = 0.5
 LOCATIONS_MAX = 10
-"""Maximum number of nodes named in the result; the findings list all of them."""
+"""The maximum number of nodes named in a scrub's summary; its findings list all of them."""
 _ON_A_NODE = ("fragment", "replica", "log")
 _SERVING = (NodeState.IN, NodeState.DRAINING)
 
@@ -66,7 +66,10 @@ class ScrubCursor(msgspec.Struct, array_like=True, kw_only=True):
     where: dict[str, int] = {}
     """Number of findings by node, or by kind for findings that belong to no node."""
     disks: dict[int, tuple[int, tuple[bytes, ...]]] = {}
-    """`lost_ms` and usable disks of each node that lacked disks or fragments at the start."""
+    """The disk state of each node that lacked disks or fragments when the scrub started.
+
+    Each value is the node's `lost_ms` and its usable disks.
+    """
 
 
 class ScrubSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -258,7 +261,7 @@ class ScrubJob:
     async def _note(
         self, new_findings: list[Finding], progress: ScrubCursor, context: JobContext
     ) -> None:
-        """Count findings and record them in the root group."""
+        """Count scrub findings and record them in the root group."""
         _count(new_findings, progress, context)
         for at in range(0, len(new_findings), findings.BATCH_MAX):
             batch = tuple(new_findings[at : at + findings.BATCH_MAX])
@@ -283,7 +286,10 @@ class ScrubJob:
         )
 
     def _lacking(self, storage: list[int]) -> dict[int, tuple[int, tuple[bytes, ...]]]:
-        """Return `lost_ms` and usable disks of running nodes that lack disks or fragments."""
+        """Return the disk state of running nodes that lack disks or fragments.
+
+        Each value is the node's `lost_ms` and its usable disks.
+        """
         lacking: dict[int, tuple[int, tuple[bytes, ...]]] = {}
         for record in self._replica.nodes():
             node_id = record.node.node_id

@@ -43,7 +43,7 @@ _T = TypeVar("_T")
 
 
 class Step(msgspec.Struct, kw_only=True):
-    """The cursor, bytes read and findings of one step of the walk."""
+    """The cursor, bytes read and problems found in one step of a deep scrub."""
 
     after: bytes
     end: bool
@@ -64,7 +64,7 @@ class _Segment(msgspec.Struct, kw_only=True):
     """Wrong reference counts, as (shard, recorded count, actual count)."""
 
     def lacks_some(self) -> bool:
-        """Return whether the segment is referenced and some fragments were not listed."""
+        """Return whether the segment is in use but no storage node listed some of its fragments."""
         return bool(self.extents) and len({i for _, i in self.holders}) < self.data + self.parity
 
     def form(self, data: int, parity: int, length: int) -> None:
@@ -73,7 +73,7 @@ class _Segment(msgspec.Struct, kw_only=True):
 
 
 class Stripes:
-    """Verifies segments page by page, keeping no state between steps."""
+    """Verifies the stripes of all segments in batches, keeping no state between steps."""
 
     def __init__(self, *, view: ClusterView, calls: Calls, shards: Shards, sweep: Sweep) -> None:
         self._repairers: dict[bytes, int] = {}
@@ -83,7 +83,10 @@ class Stripes:
         self._sweep = sweep
 
     async def step(self, after: bytes, *, repair: bool) -> Step:
-        """Verify the next page of segments after `after`. Raises a shard leader's error."""
+        """Verify the next batch of segments after the cursor `after`.
+
+        Raises a shard leader's error.
+        """
         segments: dict[bytes, _Segment] = {}
         bounds: list[bytes] = []
         nodes = self._serving()

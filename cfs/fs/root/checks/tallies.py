@@ -18,9 +18,12 @@ from typing import IO
 import msgspec
 
 RUN = 50_000
-"""Tallies per sorted run. Each takes about 200 bytes, and a run sorts in about 20 ms."""
+"""The number of per-inode link counts in each run of the external merge sort.
+
+Each takes about 200 bytes, and a run sorts in about 20 ms.
+"""
 BLOCK = 200
-"""Number of tallies read from a run at a time."""
+"""The number of per-inode link counts read from a sorted run at a time."""
 _RECORD = struct.Struct("<QIIII")
 
 
@@ -40,13 +43,16 @@ class Tallies:
         self._links: dict[int, Links] = {}
         self._file: IO[bytes] | None = None
         self._runs: list[tuple[int, int]] = []
-        """The file offset and tally count of each run."""
+        """The file offset and item count of each sorted run of the external merge sort."""
         self._written = 0
         self._merged: Iterator[tuple[int, Links]] | None = None
         self._next: tuple[int, Links] | None = None
 
     def count(self, parent: int, ino: int, kind: int, *, named: bool, above: bool) -> None:
-        """Count an entry for its inode (if `named`) and for its directory (if `above`)."""
+        """Count a directory entry towards its inode's links and its parent's entries.
+
+        `named` enables the count for the inode, and `above` that for the directory.
+        """
         if named:
             links = self._links.setdefault(ino, Links())
             links.names += 1
@@ -59,7 +65,7 @@ class Tallies:
             self._spill()
 
     def of(self, ino: int) -> Links:
-        """Return an inode's counts. Inode numbers must increase from call to call."""
+        """Return an inode's link and entry counts; inode numbers must increase between calls."""
         if self._merged is None:
             self._merged = self._merge()
             self._next = next(self._merged, None)

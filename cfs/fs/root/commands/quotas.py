@@ -37,7 +37,7 @@ from cfs.net.handlers import Context, Handler
 
 JOB_POLL_S = 0.1
 TRIES = 3
-"""Attempts to recount a shard that clients keep changing."""
+"""The number of attempts to recount the quota usage of a shard that clients keep changing."""
 
 
 class QuotaCommands:
@@ -146,7 +146,10 @@ class QuotaCommands:
     async def _of_removed(
         self, matches: Callable[[QuotaRecord], bool], *, first: int = 0
     ) -> QuotaRecord | None:
-        """Find a quota whose directory is removed: that of the inode `first`, else the newest."""
+        """Find a tree quota whose directory has been removed.
+
+        That of the inode `first` is preferred, then the newest.
+        """
         candidates = [
             r for r in quotas.read_all(self._replica.state) if quotas.is_tree(r) and matches(r)
         ]

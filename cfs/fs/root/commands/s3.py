@@ -191,7 +191,7 @@ async def write_access(vault: Vault, replica: RootReplica, access: Access) -> No
 
 
 def wrap_private(vault: Vault, *, private: bool) -> bytes:
-    """Return the secret that says whether new buckets are private."""
+    """Encrypt, for storage, the setting that makes new S3 buckets private."""
     return vault.wrap_named(SECRET_PRIVATE, bytes([private]))
 
 

@@ -42,7 +42,10 @@ CERTIFICATE_MS = 5 * DAY_MS
 _OFFLINE = (NodeState.DOWN, NodeState.OUT)
 _EXPECTED = (NodeState.IN, NodeState.DRAINING)
 MIXED = "most nodes run"
-"""Prefix of the mixed-versions line, which `cfs status` adds if an older leader omits it."""
+"""The prefix of the status line which reports that nodes run different software versions.
+
+`cfs status` adds the line if an older leader omits it.
+"""
 
 
 def join_names(names: Iterable[str]) -> str:
@@ -56,7 +59,7 @@ def problems(
     cluster_map: ClusterMap, nodes: Sequence[NodeStatus], silent_shards: Iterable[int],
     outgrown: Mapping[tuple[str, str], str],
 ) -> tuple[Problem, ...]:  # fmt: skip
-    """Return the problems that the map and the node states show, most severe first.
+    """Return the problems that the cluster map and the node states show, most severe first.
 
     `outgrown` holds, by role and name, the versions of nodes that were refused as too old.
     """
@@ -100,7 +103,7 @@ def problems(
 def _offline_nodes(
     cluster_map: ClusterMap, nodes: Iterable[NodeStatus], outgrown: Mapping[tuple[str, str], str]
 ) -> list[Problem]:
-    """Report nodes that are down, or out but still needed; individually if they are few."""
+    """Report nodes that are down, or marked out but still needed; individually if they are few."""
     held = {node_id for members in cluster_map.placement for node_id in members}
     held |= {node_id for group in cluster_map.groups for node_id in group.voters}
     grouped: dict[tuple[str, str, bool], list[NodeStatus]] = {}
@@ -162,7 +165,7 @@ def unreachable_ids(errors: Mapping[int, Mapping[int, str]]) -> set[int]:
 def unreachable(
     nodes: Iterable[NodeStatus], errors: Mapping[int, Mapping[int, str]]
 ) -> tuple[Problem, ...]:
-    """Report unreachable nodes, with one sentence for each set of probers."""
+    """Report unreachable nodes, grouped by the set of nodes that failed to reach them."""
     by_id = {n.node_id: n for n in nodes}
     grouped: dict[tuple[int, ...], list[int]] = {}
     for node_id, by in sorted(errors.items()):
@@ -283,7 +286,7 @@ def held_repairs(jobs: Iterable[JobRecord]) -> tuple[Problem, ...]:
 
 
 def stopped_jobs(jobs: Iterable[JobRecord]) -> tuple[Problem, ...]:
-    """Report failed jobs other than repair and relink."""
+    """Report failed background jobs, except data repair and post-restore relinking."""
     return tuple(
         Problem(
             kinds.JOB_FAILED,
@@ -401,7 +404,7 @@ def _few_metas(cluster_map: ClusterMap) -> tuple[Problem, ...]:
 
 
 def _replica_problems(cluster_map: ClusterMap, nodes: Iterable[NodeStatus]) -> list[Problem]:
-    """Report full metadata disks, replicas being built and groups with too few replicas."""
+    """Report full metadata disks, replicas being built and Raft groups with too few replicas."""
     metas = sum(n.role == Role.META and n.state == NodeState.IN for n in cluster_map.nodes)
     short = sum(len(g.voters) < size_of(g.group, metas) for g in cluster_map.groups)
     voting = {

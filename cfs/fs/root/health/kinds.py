@@ -25,7 +25,7 @@ class Severity(enum.StrEnum):
     WARNING = "warning"
     """An operator should act the same day."""
     INFO = "info"
-    """No page is needed: the problem resolves automatically or may be intentional."""
+    """A severity that needs no paging: the problem resolves automatically or may be intentional."""
 
 
 class Kind(msgspec.Struct, frozen=True, kw_only=True):

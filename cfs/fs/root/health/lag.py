@@ -1,4 +1,4 @@
-"""Detects metadata replicas that lag behind their group, and groups that do not commit.
+"""Detects metadata replicas that lag behind their Raft group, and groups that do not commit.
 
 Nodes report at different times, and under load thousands of entries commit between two heartbeats.
 So indexes are compared with the past, not the present. A replica is late if it has not applied the
@@ -18,11 +18,14 @@ from cfs.core.api.root import GroupLoad, Heartbeat
 
 LATE_S = 5.0
 MARK_S = 1.0
-"""Interval between samples of a group; about `LATE_S / MARK_S` samples are kept."""
+"""The interval between samples of a Raft group's log position.
+
+About `LATE_S / MARK_S` samples are kept.
+"""
 
 
 class Mark(msgspec.Struct, frozen=True, kw_only=True):
-    """A sample of a group leader's term, commit index and last log index."""
+    """A sample of a Raft group leader's term, commit index and last log index."""
 
     at: float
     term: int
@@ -34,19 +37,19 @@ class Lag(msgspec.Struct, frozen=True, kw_only=True):
     """The lagging and stuck replicas of one node."""
 
     late: dict[int, int] = {}
-    """The number of overdue log entries, by group."""
+    """The number of overdue log entries, by Raft group."""
     stuck: tuple[int, ...] = ()
-    """Groups that the node leads and that do not commit."""
+    """The Raft groups that the node leads and that are not committing entries."""
 
 
 class Progress:
-    """The recent log positions of all groups, sampled from their leaders' heartbeats."""
+    """The recent log positions of all Raft groups, sampled from their leaders' heartbeats."""
 
     def __init__(self) -> None:
         self._marks: dict[int, deque[Mark]] = {}
 
     def clear(self) -> None:
-        """Discard all samples."""
+        """Discard all samples of the Raft groups' log positions."""
         self._marks.clear()
 
     def note(self, now: float, loads: Iterable[GroupLoad]) -> None:

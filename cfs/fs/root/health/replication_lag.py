@@ -25,14 +25,14 @@ LATE_PERIODS = 5
 
 @dataclass(slots=True)
 class Observed:
-    """Facts about replication that are not stored."""
+    """The state of site replication that is known only in memory."""
 
     peer: Site | None = None
     """The other site's last report; None while it does not answer."""
     trouble: str = ""
-    """At a secondary: the error that ended the last pass."""
+    """At a secondary: the error that ended the last replication pass."""
     full: bool = False
-    """At a secondary: the next recovery point does not fit."""
+    """Whether this secondary site lacks the space for the next recovery point."""
     received_bytes: int = 0
 
 
@@ -46,11 +46,11 @@ class Replication(msgspec.Struct, frozen=True, kw_only=True):
     paused_at: tuple[str, ...]
     """The sites at which an operator has paused replication."""
     rate: int
-    """The lower of the two sites' limits, in bytes a second; 0: none."""
+    """The lower of the two sites' replication rate limits in bytes per second; 0 is unlimited."""
     full: bool
     trouble: str
     evicted: bool
-    """Whether this site has released data of its current recovery point."""
+    """Whether this secondary site deleted data of its current recovery point to free space."""
 
     @property
     def secondary(self) -> str:
@@ -84,7 +84,7 @@ def assess(kv: Reader, name: str, now_ms: int, observed: Observed) -> Replicatio
 
 
 def rate_limit(kv: Reader, observed: Observed) -> int:
-    """Return the lower of the two sites' limits, in bytes a second; 0: none."""
+    """Return the lower of the two sites' replication limits in bytes per second; 0 is unlimited."""
     limits = read_replication(kv).rate, observed.peer.rate if observed.peer is not None else 0
     return min((limit for limit in limits if limit > 0), default=0)
 
@@ -150,7 +150,7 @@ def troubles(state: Replication | None) -> tuple[Problem, ...]:
 
 
 def notes(state: Replication | None, period_s: float) -> tuple[Problem, ...]:
-    """Report paused or stalled replication, unless `troubles` already reports the cause."""
+    """Report paused or stalled replication, unless its cause is already reported as a problem."""
     if state is None or state.failback_due or state.full:
         return ()
     if state.paused_at:

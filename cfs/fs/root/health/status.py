@@ -40,12 +40,12 @@ class Shards(Protocol):
     """Calls to shard leaders: `cfs.fs.meta.transactions.leaders.Leaders`."""
 
     async def call(self, group: int, method: str, request: Any, *, timeout_s: float) -> Any:
-        """Call the leader of a group; raises DeadlineExceeded when there is none."""
+        """Call the leader of a Raft group; raises DeadlineExceeded when there is none."""
         ...
 
 
 class StatusBuilder:
-    """Builds `root.Status` on the root leader."""
+    """Builds the cluster status report (`root.Status`) on the root leader."""
 
     def __init__(
         self,
@@ -138,7 +138,7 @@ class StatusBuilder:
         )
 
     def nodes(self) -> tuple[NodeStatus, ...]:
-        """Return every node in the map with its last heartbeat."""
+        """Return every node in the cluster map with its last heartbeat."""
         now = trio.current_time()
         return tuple(self._node_status(now, n) for n in self._view.map.nodes)
 
@@ -196,7 +196,10 @@ def health(
     troubles: tuple[str, ...],
     absent: Mapping[int, survival.Absence],
 ) -> str:
-    """Return `down` if something is unavailable, `degraded` if there is a trouble, else `ok`."""
+    """Return the cluster's overall health: `ok`, `degraded` or `down`.
+
+    It is `down` if something is unavailable, and `degraded` if there is any other trouble.
+    """
     writable = sum(
         n.role == Role.STORAGE and n.state in (NodeState.IN, NodeState.DRAINING)
         for n in cluster_map.nodes

@@ -32,7 +32,7 @@ class Absence(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     advice: str
-    """The advice, with `{}` for the names of all nodes to which it applies."""
+    """The remedy shown to operators, with `{}` for the names of the nodes it applies to."""
     gone: bool = False
     """True if the node is entirely unreadable; False if only some fragments may be missing."""
 

@@ -86,12 +86,12 @@ def _any_spec(_spec: dict[str, Any]) -> None:
 
 
 class JobKind(msgspec.Struct, frozen=True, kw_only=True):
-    """A kind of job."""
+    """A kind of background job."""
 
     name: str
     run: Callable[[Job, JobContext], Awaitable[dict[str, Any] | None]]
     unit: str = "bytes"
-    """The unit of `done` and `total`, such as bytes, segments or groups."""
+    """The unit of the job's progress, such as bytes, segments or placement groups."""
     rate: int | Callable[[], int] = 0
     """The default rate limit in bytes per second; 0 means unlimited."""
     key: Callable[[dict[str, Any]], str] = _no_key

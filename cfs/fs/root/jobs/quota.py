@@ -28,7 +28,10 @@ from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.segments.sweep import Shards
 
 MARK_S = 60.0
-"""Timeout for marking one page of entries, which includes recalling the directory's leases."""
+"""The timeout for assigning one batch of directory entries to a quota tree.
+
+It includes recalling the directory's leases.
+"""
 DEPTH_MAX = 2000
 """Maximum directory depth, which keeps the cursor below its size limit."""
 
@@ -51,7 +54,7 @@ class QuotaJob:
         self.kind = JobKind(name="quota", run=self.run, unit="inodes", check=_check, key=_key)
 
     async def run(self, job: Job, context: JobContext) -> dict[str, Any]:
-        """Advance a quota through its remaining phases."""
+        """Run the remaining phases of enabling or removing a quota."""
         domain = Domain(job.spec["kind"], job.spec["id"])
         record = quotas.require(self._replica.state, domain)
         if record.phase == QuotaPhase.MARKING:

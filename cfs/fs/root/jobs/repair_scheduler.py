@@ -27,7 +27,10 @@ _LOG = structlog.get_logger()
 
 HELD_S = 600
 RETRY_S = 60
-"""Delay before retrying a job that skipped groups; a placement change retries a repair sooner."""
+"""The delay before retrying a job that skipped some placement groups.
+
+A placement change retries a repair sooner.
+"""
 STARTED_BY = "cluster"
 STABLE_S = 5.0
 """Delay before re-encoding, since clients avoid a recently missing node for some seconds."""
@@ -59,7 +62,7 @@ class RepairScheduler:
         self._clock = clock
         self._missing: dict[int, float] = {}
         self._left: dict[int, int] = {}
-        """The placement epoch at the end of each repair job that skipped groups."""
+        """The placement epoch at the end of each repair job that skipped some placement groups."""
         self._stable_since = 0.0
 
     def begin(self) -> None:

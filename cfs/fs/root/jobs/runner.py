@@ -64,7 +64,7 @@ class _Running:
 
 
 class Jobs:
-    """Registers, starts, runs and controls jobs."""
+    """Registers, starts, runs and controls background jobs."""
 
     def __init__(
         self,
@@ -83,7 +83,7 @@ class Jobs:
         self._wake = trio.Event()
 
     def register(self, kind: JobKind) -> None:
-        """Register a kind of job. Call this before `run`."""
+        """Register a kind of background job. Call this before `run`."""
         assert kind.name not in self._kinds
         self._kinds[kind.name] = kind
 
@@ -127,11 +127,11 @@ class Jobs:
         return self.find(number)
 
     def find(self, number: int) -> JobRecord:
-        """Return a job's record. Raises NotFound."""
+        """Return a background job's record. Raises NotFound."""
         return jobs.read_job(self._replica.state, number)
 
     def active(self, kind: str) -> list[JobRecord]:
-        """Return the unfinished jobs of a kind."""
+        """Return the unfinished background jobs of a kind."""
         records = jobs.read_jobs(self._replica.state)
         return [j for j in records if j.kind == kind and not jobs.is_over(j)]
 

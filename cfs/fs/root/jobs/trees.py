@@ -247,7 +247,10 @@ class TreeJobs:
         return self._describe(request.number)
 
     def _check_own(self, number: int, caller: Caller | None) -> None:
-        """Raise NotFound unless the job is a tree job and the caller is its owner or root."""
+        """Raise NotFound unless the job is a clone or restore that the caller may access.
+
+        The caller must be its owner or root.
+        """
         job = self._jobs.find(number)
         if job.kind not in KINDS or not _is_owned_by(job, caller):
             raise NotFound(

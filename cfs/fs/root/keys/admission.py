@@ -24,7 +24,10 @@ from cfs.net.certificates import AUTHORITY_VALID_S, Subject
 from cfs.net.clocks import format_time
 
 KEPT_MS = AUTHORITY_VALID_S * 1000
-"""Retention of expired certificates: a CA's lifetime, at about 24 x 60 bytes per member-year."""
+"""How long the records of expired certificates are kept: the lifetime of a CA.
+
+They take about 24 x 60 bytes per member and year.
+"""
 _REJOIN_ADVICE = "; join the cluster again with a new token and an empty directory"
 _NODE_ROLES = (Role.META, Role.STORAGE)
 
@@ -125,7 +128,7 @@ def claim_name(state: Reader, role: str, name: str, now_ms: int) -> tuple[int, .
 
 
 def check_again(state: Reader, role: str, name: str) -> None:
-    """Raise Refused if a member that repeats its enrolment has been revoked since."""
+    """Raise Refused if a cluster member that repeats its enrolment has been revoked since."""
     held = [c for c in certificates(state) if (c.role, c.name) == (role, name)]
     if held and all(c.revoked for c in held):
         raise Refused(f"{role} {name} was revoked together with its token: create a new token")

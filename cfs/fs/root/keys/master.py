@@ -63,7 +63,10 @@ def fingerprint(key: bytes) -> str:
 
 
 class MasterKey:
-    """Rotates the master key: `run` on every metadata node, and the job on the leader."""
+    """Rotates the cluster's master key.
+
+    `run` runs on every metadata node, and the job on the leader.
+    """
 
     def __init__(
         self, *, home: NodeDirectory, node_id: int, replica: RootReplica, vault: Vault,

@@ -80,7 +80,7 @@ class Fragments:
         return self._view.name_of(node_id) or f"node {node_id}"
 
     async def listing(self, parties: Mapping[int, Iterable[int]]) -> Listing:
-        """List the fragments held by `parties`, which names the nodes for each group.
+        """List the fragments of placement groups on the nodes given for each group (`parties`).
 
         Nodes that are not expected to respond are skipped. Raises Unavailable if another node
         fails.
@@ -122,7 +122,7 @@ class Fragments:
     async def fetch(
         self, context: JobContext, wanted: Mapping[int, Sequence[Wanted]]
     ) -> dict[int, str]:
-        """Make each node fetch its wanted fragments; return the error of each failed group.
+        """Make storage nodes fetch missing fragments; return the errors by placement group.
 
         A segment with too few fragments left to rebuild does not fail its group. It becomes a
         finding of the job, unless it is unreferenced.
@@ -163,7 +163,7 @@ class Fragments:
         return done
 
     async def note_lost(self, context: JobContext, segments: Sequence[bytes]) -> None:
-        """Count the referenced segments that have too few fragments left as findings.
+        """Report data loss for the segments that are in use and have too few fragments left.
 
         A segment that was being written during the listing is complete by the time it is
         referenced.
@@ -218,7 +218,7 @@ class Fragments:
     async def evict(
         self, context: JobContext, node: int, lists: Mapping[int, Sequence[int]]
     ) -> int:
-        """Drop a non-member's fragments once verified elsewhere; return how many remain.
+        """Delete a node's misplaced fragments once verified elsewhere; return how many remain.
 
         `lists` holds the members of each group.
         """
@@ -244,7 +244,7 @@ class Fragments:
     async def _verify_and_drop(
         self, context: JobContext, node: int, owner: int, rows: Sequence[tuple[Wanted, Held]]
     ) -> int:
-        """Verify fragments on `owner` and drop the matches on `node`; return how many remain."""
+        """Delete fragments on `node` whose copies on `owner` verify; return how many remain."""
         await context.pace(sum(row.length for _, row in rows))
         answers = await self._fetch_page(owner, [wanted for wanted, _ in rows])
         proofs = []
@@ -272,7 +272,7 @@ def bytes_of(fetch: Fetch) -> int:
 
 
 def pages(rows: Sequence[Wanted]) -> list[list[Wanted]]:
-    """Split wanted fragments into pages that each fit in one request."""
+    """Split the fragments to fetch into batches that each fit in one request."""
     result: list[list[Wanted]] = []
     size = 0
     for row in rows:
@@ -285,6 +285,6 @@ def pages(rows: Sequence[Wanted]) -> list[list[Wanted]]:
 
 
 def batched(groups: Iterable[int], size: int) -> list[list[int]]:
-    """Split group numbers into batches of `size`."""
+    """Split placement group numbers into batches of `size`."""
     numbers = list(groups)
     return [numbers[at : at + size] for at in range(0, len(numbers), size)]

@@ -46,7 +46,9 @@ class Gaps:
         self._calls = calls
 
     async def step(self, after: bytes, nodes: Collection[int]) -> Listed:
-        """Examine the segments after `after`; with `nodes`, report only gaps on those nodes.
+        """Search the next batch of segments for missing fragments.
+
+        The batch follows `after`; with `nodes`, only gaps on those nodes are reported.
 
         Raises the error of any storage node that does not respond.
         """

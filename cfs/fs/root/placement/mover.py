@@ -51,7 +51,7 @@ class Mover:
         self._lists: tuple[int, list[PlacementRecord]] = (-1, [])
 
     def lists(self) -> list[PlacementRecord]:
-        """Return a copy of all placement lists.
+        """Return a copy of the member lists of all placement groups.
 
         They are cached until placement changes, because reading 1024 records takes milliseconds.
         """
@@ -70,7 +70,7 @@ class Mover:
     async def move(
         self, context: JobContext, wanted: Sequence[Replacement], planned: Sequence[PlacementRecord]
     ) -> int:
-        """Begin moves, advance all open moves as far as possible, and return how many began.
+        """Start placement group moves, advance all unfinished ones, and return how many started.
 
         A group is skipped if another job has changed its members since `planned` was read.
         """
@@ -83,7 +83,7 @@ class Mover:
         return len(fresh)
 
     async def cut(self, context: JobContext, groups: Sequence[int]) -> int:
-        """Remove the last member of each over-long list; return how many were removed."""
+        """Remove the last member of each placement group that has too many; return the count."""
         async with self._lock:
             before = self.lists()
             await self._replica.propose(commands.CutLists(groups=tuple(groups)))
@@ -92,13 +92,16 @@ class Mover:
         return sum(len(after[g].members) < len(before[g].members) for g in groups)
 
     async def settle(self, context: JobContext) -> None:
-        """Advance all open moves as far as possible."""
+        """Advance all unfinished placement group moves as far as possible."""
         await self.move(context, (), ())
 
     async def complete(
         self, context: JobContext, node: int, groups: Iterable[int]
     ) -> dict[int, str]:
-        """Rebuild a member's missing fragments in these groups; return errors by group."""
+        """Rebuild a member's missing fragments in these placement groups.
+
+        Returns errors by group.
+        """
         async with self._lock:
             return await self._complete(context, node, groups)
 
@@ -145,7 +148,7 @@ class Mover:
             await self._finish_leaving(context, leaving)
 
     async def _settle_targets(self) -> None:
-        """Abandon or reverse the moves whose target is unavailable."""
+        """Abandon or reverse the placement group moves whose target node is unavailable."""
         abandoned: list[int] = []
         reverted: list[int] = []
         for group, move in self.open_moves().items():
@@ -191,7 +194,10 @@ class Mover:
         require_complete(failed)
 
     async def _finish_leaving(self, context: JobContext, leaving: _Moves) -> None:
-        """Finish moves without a target: leaving members drop fragments verified elsewhere."""
+        """Finish removing placement group members that have no replacement.
+
+        The leaving members drop the fragments that are verified elsewhere.
+        """
         lists = self.lists()
         out = {g: m for g, m in leaving.items() if self._is_out(m.source)}
         if out:
@@ -220,7 +226,10 @@ class Mover:
             await self._replica.propose(commands.EndMoves(groups=done))
 
     async def _finish_without_source(self, context: JobContext, leaving: _Moves) -> None:
-        """Complete the remaining members without the lost node, which is tidied if it returns."""
+        """Rebuild missing fragments on the remaining members of placement groups that lost a node.
+
+        The lost node is tidied if it returns.
+        """
         lists = self.lists()
         context.message = f"completing {len(leaving)} groups that a lost node leaves"
         staying = {n for g in leaving for n in lists[g].members if self._fragments.is_up(n)}
@@ -236,13 +245,16 @@ class Mover:
     async def _evict_source(
         self, context: JobContext, source: int, members: dict[int, tuple[int, ...]]
     ) -> bool:
-        """Drop a source's fragments once verified elsewhere; return whether any may remain."""
+        """Delete moved fragments from their old node once they are verified elsewhere.
+
+        Returns whether any may remain.
+        """
         if not self._fragments.is_up(source):
             return True
         return bool(await self._fragments.evict(context, source, members))
 
     async def _copy(self, context: JobContext, moves: _Moves) -> dict[int, str]:
-        """Copy missing fragments to every target; return the error of each failed group."""
+        """Copy missing fragments to each move's target node; return errors by placement group."""
         placements = self.lists()
         lists: dict[int, tuple[int, ...]] = {}
         parties: dict[int, tuple[int, ...]] = {}
@@ -299,7 +311,10 @@ class Mover:
 
 
 def require_complete(failed: Mapping[int, str]) -> None:
-    """Raise Unavailable if any group is incomplete; `failed` holds the errors by group."""
+    """Raise Unavailable if any placement group is incomplete.
+
+    `failed` holds the errors by group.
+    """
     if failed:
         group, reason = next(iter(failed.items()))
         raise Unavailable(f"{len(failed)} groups are incomplete, group {group}: {reason}")

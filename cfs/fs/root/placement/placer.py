@@ -37,7 +37,7 @@ class Placer:
         self._planned = 0
 
     async def poll(self) -> None:
-        """Plan if nodes, states or placement changed since the last plan."""
+        """Recompute placement if nodes, their states or placement changed since the last plan."""
         counters = records.get_counters(self._replica.state)
         if counters.placement_epoch == self._planned:
             return
@@ -77,7 +77,7 @@ def plan_lists(
     cluster_map: ClusterMap,
     written: bool,  # noqa: FBT001 - `Threads.run` passes by position
 ) -> tuple[tuple[int, tuple[int, ...]], ...]:
-    """Return the placement lists to change. `written` means that data may exist."""
+    """Return the placement groups whose members should change; `written`: data may exist."""
     storage = [n for n in cluster_map.nodes if n.role == Role.STORAGE]
     targets = [
         Target(node_id=n.node_id, domain=n.domain, weight=n.weight)

@@ -32,7 +32,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """Each storage node's number of placement groups before and after the rebalance."""
     lists: list[tuple[int, ...]]
     crowded: int
-    """Number of groups with more members than necessary in one domain, such as a rack."""
+    """The number of placement groups with more members than necessary in one failure domain."""
 
     @property
     def uneven(self) -> float:
@@ -52,7 +52,10 @@ class Plans:
         self._threads = threads
 
     def leaving(self, nodes: Collection[int]) -> Moves:
-        """Return the moves that empty nodes, most endangered groups first. Call in a thread."""
+        """Plan the moves that evacuate nodes, most endangered placement groups first.
+
+        Call this in a thread.
+        """
         lists = self._lists()
         down = [r.node.node_id for r in self._replica.nodes() if r.node.state == NodeState.DOWN]
         return planner.replace(
@@ -102,7 +105,7 @@ class Plans:
         return [r.members for r in self._mover.lists()]
 
     def _targets(self, *also: NodeState, changed: Node | None = None) -> list[Target]:
-        """Return all storage nodes as targets; those that accept no data have weight 0.
+        """Return all storage nodes as placement candidates; those taking no data have weight 0.
 
         Such nodes keep their failure domain. A node that was in and is now in one of the states
         `also` keeps its weight.

@@ -37,7 +37,7 @@ from cfs.net.ports import Threads
 
 BATCH_BYTES = 256 << 20
 BATCH_GROUPS = 128
-"""Maximum groups per batch, which limits the work repeated after a failure."""
+"""Maximum placement groups per batch, which limits the work repeated after a failure."""
 WAIT_S = 0.5
 DOWN_WAIT_S = 60.0
 """How long a drain waits for a down node, which may only have been marked down under load."""
@@ -51,7 +51,10 @@ REPLACE_ADVICE = (
 
 
 class Redundancy:
-    """Implements the repair, drain, rebalance and tidy jobs; the caller registers `kinds`."""
+    """Implements the jobs that repair, drain, rebalance and delete misplaced fragments (tidy).
+
+    The caller registers `kinds`.
+    """
 
     def __init__(
         self,
@@ -185,7 +188,10 @@ class Redundancy:
             await trio.sleep(WAIT_S)
 
     def _check_left(self, node: Node, counted: Collection[int]) -> None:
-        """Raise Refused if too few nodes are in without `node`; treat `counted` as in."""
+        """Raise Refused if too few nodes would remain in service without `node`.
+
+        The nodes in `counted` are treated as in service.
+        """
         states = (NodeState.IN, NodeState.DRAINING)
         if node.state not in states and node.node_id not in counted:
             raise Refused(f"{node.name} is {node.state}{REPLACE_ADVICE}")
@@ -220,7 +226,7 @@ class Redundancy:
             )
 
     def _down(self) -> list[Node]:
-        """List the nodes that are down, and were in before."""
+        """List the nodes that are down and were in service before."""
         return [
             r.node
             for r in self._replica.nodes()
@@ -249,7 +255,7 @@ class Redundancy:
     # --- execution
 
     async def _move_all(self, context: JobContext, plan: Callable[[], Moves]) -> int:
-        """Run a plan in batches until it is empty; return how many groups moved."""
+        """Execute planned moves in batches until none is left; count the placement groups moved."""
         moved = 0
         moves: Moves = []
         basis: object = None
@@ -328,7 +334,10 @@ class Redundancy:
         return stats
 
     async def _drain_meta(self, node: Node, context: JobContext) -> dict[str, Any]:
-        """Wait until the placer and `members` have moved all replicas off a metadata node."""
+        """Wait until all Raft replicas have been moved off a metadata node.
+
+        The placer and `members` move them.
+        """
         while True:
             self._require_draining(node)
             state = self._replica.state

@@ -26,7 +26,10 @@ WAIT_S = 2.0
 
 
 class Shortener:
-    """Runs the `shorten` job. The caller registers `kind`; `free` is `Collector.free`."""
+    """Runs the `shorten` job, which removes surplus members from placement groups.
+
+    The caller registers `kind`; `free` is `Collector.free`.
+    """
 
     def __init__(
         self,
@@ -49,10 +52,13 @@ class Shortener:
         )
 
     async def run(self, _job: Job, context: JobContext) -> dict[str, Any]:
-        """Remove the last member of each over-long group until no surplus remains."""
+        """Remove members from placement groups until none is wider than the erasure profile.
+
+        The last member of a group is removed first.
+        """
         await self._mover.settle(context)
         needed: set[int] = set()
-        """Groups that cannot be shortened for now."""
+        """The placement groups whose surplus members cannot be removed yet."""
         while True:
             total = self._replica.cluster().profile.total
             long = {
@@ -80,7 +86,7 @@ class Shortener:
     async def _ready(
         self, groups: dict[int, tuple[int, ...]], total: int, needed: set[int]
     ) -> list[int]:
-        """Return the groups that have no segment wider than the profile.
+        """Return the placement groups with no segment wider than the current erasure profile.
 
         Groups in which such a segment is still referenced are added to `needed`.
         """

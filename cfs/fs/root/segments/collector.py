@@ -51,18 +51,24 @@ _LOG = structlog.get_logger()
 _R = TypeVar("_R")
 
 SEGMENTS_PER_ROUND = 512
-"""Segments per round: 2 GB of data, and about 10 ms for a shard to apply one entry."""
+"""The number of segments per garbage collection round.
+
+That is 2 GB of data, and about 10 ms for a shard to apply one entry.
+"""
 PERIOD_S = 10.0
 HURRY_S = 1.0
-"""Pause between passes while disks are nearly full."""
+"""The pause between garbage collection passes while disks are nearly full."""
 MORE_S = 0.5
-"""Pause after a pass that freed something: there may be more."""
+"""The pause after a garbage collection pass that freed something, as more may follow."""
 QUEUED_MAX = 4096
 SWEEP_EVERY = 6
-"""After a complete sweep of the storage nodes, the next one starts every this many passes."""
+"""The number of garbage collection passes between full scans of the storage nodes."""
 RETRY_S = 1.0
 GRACE_S = 5.0
-"""Time in which a client normally commits a dedupe hit; see also `dedupe.RECENT_S`."""
+"""How long garbage collection waits for clients to commit references to deduplicated chunks.
+
+A client normally commits within this time of an index lookup; see also `dedupe.RECENT_S`.
+"""
 COMMAND_S = 15.0
 DELETE_S = 30.0
 HELD = "nothing is freed until the data of restored files has been located"
@@ -99,7 +105,7 @@ class Collector:
         self._queued: dict[bytes, None] = {}
 
     def wake(self) -> None:
-        """Begin the next pass now."""
+        """Start the next garbage collection pass now."""
         self._wake.set()
 
     def free(self, segments: Iterable[bytes]) -> None:
@@ -146,7 +152,7 @@ class Collector:
                 return
 
     async def collect(self, *, sweep: bool) -> None:
-        """Finish the rounds that are open, then one or two new ones if there are candidates."""
+        """Finish open garbage collection rounds, then run one or two more if there is garbage."""
         for record in rounds.read_rounds(self._replica.state):
             await self._drive(record)
         if self._held():
@@ -173,7 +179,10 @@ class Collector:
             candidates = free if len(free) < len(candidates) else []
 
     async def _gather(self, limit: int, *, sweep: bool) -> list[bytes]:
-        """Return about `limit` candidates: queued segments, then the shards', then orphans."""
+        """Return about `limit` segments that are candidates for garbage collection.
+
+        Queued segments come first, then the shards' candidates, then orphans.
+        """
         queued = list(self._queued)[:limit]
         for segment in queued:
             del self._queued[segment]
@@ -185,7 +194,10 @@ class Collector:
         return list(candidates)
 
     async def _drive(self, record: RoundRecord) -> list[bytes]:
-        """Advance a round as far as possible. If withdrawn, return its unreferenced segments."""
+        """Advance a garbage collection round as far as possible.
+
+        If it is withdrawn, return its unreferenced segments.
+        """
         number = record.number
         self._worker.progress = (
             f"round {number}: {len(record.segments)} segments, {self._freed} freed so far"
@@ -238,7 +250,7 @@ class Collector:
         return all(answer.count == len(record.segments) for answer in answers)
 
     async def _delete(self, number: int) -> None:
-        """Delete a round's segments on every node that is in, retrying until all have replied."""
+        """Delete garbage segments on every node in service, retrying until all have replied."""
         self._worker.state = "deleting"
         while True:
             record = self._record(number)

@@ -45,23 +45,32 @@ from cfs.net.periodic import run_periodically
 _LOG = structlog.get_logger()
 
 PERIOD_S = 15.0
-"""Interval between full scans. A scan is skipped if no shard has changed."""
+"""Interval between full compaction scans. A scan is skipped if no shard has changed."""
 QUERY_TIME_SHARE = 0.03
-"""Fraction of time spent querying shards; 100 million files then take a few minutes."""
+"""The fraction of time that a compaction scan spends querying shards.
+
+100 million files then take a few minutes.
+"""
 STILL_S = 60.0
 BRIEF_S = 10.0
 NEARLY_DEAD_RATIO = 8
 """A segment is nearly dead, and cheap to compact, if at most one in this many bytes is live."""
 BATCH_BYTES = 4 << 20
 BATCH_SEGMENTS = 256
-"""Batch limits in live bytes and old segments: one full new segment, held in memory."""
+"""The limits of one compaction batch, in live bytes and in old segments.
+
+A batch makes one full new segment, held in memory.
+"""
 THIN_BYTES = 1 << 20
-"""Minimum total wasted bytes for which a client is started to rechunk files."""
+"""The minimum bytes wasted in partly used chunks before the affected files are rewritten.
+
+Rechunking them requires starting a client.
+"""
 THIN_FILES = 256
 SEGMENT_COST = 64 << 10
 """Bytes charged to the rate limit per old segment, for switching its references."""
 CANDIDATES_MAX = 16_384
-"""Maximum tracked candidates (about 4 MiB); the next scan finds any others."""
+"""The most compaction candidates tracked (about 4 MiB); the next scan finds any others."""
 TRIES_MAX = 5
 RETRY_S = 5.0
 UPGRADE_S = 60.0
@@ -70,7 +79,10 @@ HURRY_S = 2.0
 
 
 class Sweeping(Protocol):
-    """The part of `cfs.fs.root.segments.sweep.Sweep` that compaction needs."""
+    """The interface through which compaction removes segments from the dedupe index.
+
+    `cfs.fs.root.segments.sweep.Sweep` implements it.
+    """
 
     async def withhold(self, segments: Iterable[bytes]) -> None:
         """Remove these segments from the dedupe index."""
@@ -85,13 +97,13 @@ class _Candidate:
     cost: float
     """The segment's raw size on disk, including redundancy."""
     since: float
-    """When the segment became a candidate or last changed."""
+    """When the segment became a compaction candidate or last changed."""
     dead: int = 0
     nearly_dead: bool = False
     is_worth_it: bool = False
     """Whether compacting this segment alone frees space, despite a small segment's overhead."""
     scan: int = 0
-    """The number of the last scan that found the segment."""
+    """The number of the last compaction scan that found the segment."""
     tries: int = 0
 
 
@@ -139,7 +151,7 @@ class Compactor:
         self._candidates: dict[bytes, _Candidate] = {}
         self._thin: dict[int, _Thin] = {}
         self._thin_seen: dict[int, int] = {}
-        """Wasted bytes by inode, as found by the scan in progress."""
+        """Wasted bytes by inode, as found by the compaction scan in progress."""
         self._survey: Survey | None = None
         self._changes: dict[int, int] = {}
         self._scans = 0
@@ -201,7 +213,7 @@ class Compactor:
             )
 
     async def _step(self, pace: Pace) -> float:
-        """Run one scan step and one batch; return how long to sleep."""
+        """Scan for candidates and compact one batch of segments; return how long to sleep."""
         pause_s = await self._scan_step()
         if self._held():
             return max(pause_s, RETRY_S)
@@ -241,7 +253,10 @@ class Compactor:
         return min((trio.current_time() - began) / QUERY_TIME_SHARE, PERIOD_S)
 
     def _track(self, usage: SegmentUsage) -> None:
-        """Add or update a segment as a candidate if compacting it is worthwhile."""
+        """Track a segment as a compaction candidate if a third or more of its space is wasted.
+
+        Rewriting its live chunks must also free enough; otherwise the candidate is dropped.
+        """
         name, now = usage.segment.segment_id, trio.current_time()
         cost = _raw_bytes(usage.segment.length, usage.segment.profile)
         profile = self._write_profile()
@@ -287,7 +302,7 @@ class Compactor:
         return _backoff_s(BRIEF_S if brief else STILL_S, candidate.tries)
 
     def _due(self) -> list[bytes]:
-        """Choose the next batch, preferring segments that free the most per byte written."""
+        """Choose the next segments to compact, preferring the most space freed per byte written."""
         now = trio.current_time()
         due = [
             (candidate.live / candidate.cost, name)
@@ -366,7 +381,7 @@ class Compactor:
             self._back_off(name)
 
     def _back_off(self, name: bytes) -> None:
-        """Back off from a segment, which may have gained a late reference or be unreadable."""
+        """Postpone compacting a segment, which may have a late reference or be unreadable."""
         candidate = self._candidates[name]
         candidate.tries = min(TRIES_MAX, candidate.tries + 1)
         candidate.since = trio.current_time()
@@ -383,12 +398,12 @@ class Compactor:
 
 
 def _backoff_s(wait_s: float, tries: int) -> float:
-    """Return how long a candidate must stay unchanged, growing with each failed attempt."""
+    """Return how long a segment must stay unchanged before compaction; longer after failures."""
     return max(1.0, wait_s) * float(4**tries) if tries else wait_s
 
 
 def _is_gain(after: float, before: float) -> bool:
-    """Return whether at least an eighth is freed, which prevents endless rewriting."""
+    """Return whether compaction frees at least an eighth, which prevents endless rewriting."""
     return 8 * after <= 7 * before
 
 

@@ -107,7 +107,7 @@ class Rechunker:
 
     @staticmethod
     async def _rewrite_range(files: Files, handle: int, offset: int, length: int) -> bool:
-        """Rewrite a range with its own bytes. Return False if the lease is too contended."""
+        """Rewrite a file range with its own bytes; return False if its lease is too contended."""
         client, file = files.client, files.handle(handle).file
         for _ in range(TRIES):
             await client.ownership.acquire(file, client.deadline())

@@ -54,7 +54,7 @@ COMMAND_S = 15.0
 QUERY_TIME_SHARE = 0.2
 """Fraction of time that a shard spends scanning its extent pages."""
 PAUSE_S = 2.0
-"""Pause between passes, during which mounts switch to the new key."""
+"""The pause between re-encryption passes, during which clients switch to the new key."""
 CACHED_MAX = 65_536
 """Re-encrypted chunks cached (about 30 MiB), so that shared chunks are processed once."""
 
@@ -140,7 +140,7 @@ class Reencryptor:
             return await self._replica.propose(commands.AddVolumeKey(version=version, blob=blob))
 
     async def _pass(self, work: _Work, current: int) -> int:
-        """Re-encrypt in every shard once; return how many chunks were switched."""
+        """Run one re-encryption pass over all shards; return how many chunks were replaced."""
         switched = 0
         count = self._replica.cluster().shard_count
         for shard in range(count):
@@ -165,7 +165,7 @@ class Reencryptor:
         return queries.decode_old(reply.result)
 
     async def _reencrypt_pages(self, work: _Work, shard: int, pages: Sequence[OldPage]) -> int:
-        """Re-encrypt the chunks of some extent pages and switch the pages to them."""
+        """Re-encrypt the chunks of a batch of file extents, and point the extents at the copies."""
         extents = {bytes(e.chunk_id): e for page in pages for e in page.extents}
         missing = [
             extent
@@ -197,7 +197,7 @@ class Reencryptor:
         return len(chunks)
 
     async def _read(self, work: _Work, extents: Iterable[Extent]) -> list[EncryptedChunk]:
-        """Read encrypted chunks, counting unreadable ones as findings."""
+        """Read encrypted chunks, reporting unreadable ones as problems of the job."""
         encrypted: list[EncryptedChunk] = []
         segments: dict[Segment, dict[int, Extent]] = {}
         for e in extents:

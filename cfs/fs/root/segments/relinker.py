@@ -82,7 +82,9 @@ _LAST_INDEX = 65535
 
 
 def begin(state: Writer, now_ms: int) -> None:
-    """Add the relink job to a restored root group, and restart its open garbage rounds.
+    """Schedule the job that locates chunks after a metadata restore (`relink`).
+
+    It is added to the restored root group, whose open garbage rounds are restarted.
 
     The shards' backups may be some milliseconds older than the root group's, so a round's
     conclusions may not hold for them.
@@ -106,7 +108,10 @@ def begin(state: Writer, now_ms: int) -> None:
 def status_problems(
     job_records: Iterable[JobRecord], now_ms: int
 ) -> tuple[tuple[Problem, ...], tuple[Problem, ...]]:
-    """Return the status's troubles (an unfinished relink) and notes (data found to be lost)."""
+    """Report on the search for chunks after a metadata restore, for the cluster status.
+
+    Returns troubles (an unfinished relink) and notes (data found to be lost).
+    """
     troubles, notes = [], []
     for job in job_records:
         if job.kind != KIND:
@@ -156,7 +161,10 @@ _Missing = dict[bytes, _Referred]
 
 
 class Relinker:
-    """Runs the `relink` job on the root leader; the caller registers `kind`."""
+    """Runs the `relink` job, which locates the chunks of a restored metadata backup.
+
+    It runs on the root leader; the caller registers `kind`.
+    """
 
     def __init__(
         self,
@@ -250,7 +258,9 @@ class Relinker:
     # --- finding missing segments
 
     async def _scan_page(self, after: bytes) -> tuple[_Missing, bytes, bool]:
-        """Scan one page; return its missing segments, the cursor and whether the scan is done.
+        """Check the next batch of referenced segments for missing ones.
+
+        Returns the missing segments, the cursor and whether the scan is done.
 
         Shards are queried first, because new data reaches the nodes before it is referenced.
         """
@@ -286,7 +296,10 @@ class Relinker:
         self, after: bytes, bound: bytes, segments: _Missing, nodes: Iterable[int] | None = None,
         page: int = FRAGMENTS_PAGE,
     ) -> None:  # fmt: skip
-        """Record which fragments exist of the given segments in (`after`, `bound`]."""
+        """Record which fragments the storage nodes hold for a range of segment ids.
+
+        The range is (`after`, `bound`], and only the given segments are updated.
+        """
 
         async def fetch(node: int) -> None:
             last = after, _LAST_INDEX
@@ -442,7 +455,7 @@ class Relinker:
         return [n for n in self._view.map.nodes if n.role == Role.STORAGE]
 
     def _nodes(self) -> list[int]:
-        """Return the storage nodes that are in or draining."""
+        """Return the storage nodes that are in service or draining."""
         serving = (NodeState.IN, NodeState.DRAINING)
         return [n.node_id for n in self._storage_nodes() if n.state in serving]
 
@@ -489,5 +502,5 @@ async def _with_retries(call: Callable[[], Awaitable[_T]]) -> _T:
 
 
 def in_progress(active: Callable[[str], list[JobRecord]]) -> bool:
-    """Return whether a relink job is unfinished, in which case nothing may be freed."""
+    """Return whether chunks are still being located after a restore, so nothing may be freed."""
     return bool(active(KIND))

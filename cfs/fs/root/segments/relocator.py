@@ -57,7 +57,7 @@ class Packs(Protocol):
         ...
 
     def forget(self, segments: Iterable[bytes]) -> None:
-        """Exclude these segments from all later lookups."""
+        """Exclude these segments from all later deduplication lookups."""
         ...
 
 
@@ -155,7 +155,7 @@ class Relocator:
 
 
 def _runs(rows: Iterable[Row]) -> list[list[Row]]:
-    """Group table rows into runs of adjacent chunks."""
+    """Group the rows of a segment's chunk table into runs of adjacent chunks."""
     runs: list[list[Row]] = []
     for row in rows:
         if not runs or runs[-1][-1].at + runs[-1][-1].stored != row.at:

@@ -51,11 +51,14 @@ class _Work:
     context: JobContext
     rewritten: int = 0
     unreadable: set[bytes] = field(default_factory=set)
-    """Segments with too few fragments left: findings of the job."""
+    """The segments with too few fragments left to read, which the job reports as problems."""
 
 
 class Rewriter:
-    """Runs the `reencode` job. The caller registers `kind`; `free` is `Collector.free`."""
+    """Runs the `reencode` job, which converts segments to the current erasure profile.
+
+    The caller registers `kind`; `free` is `Collector.free`.
+    """
 
     def __init__(
         self,
@@ -109,14 +112,14 @@ class Rewriter:
         return {"segments": work.rewritten, "bytes": context.done}
 
     def _require_members(self) -> None:
-        """Raise Unavailable while groups have too few members to store the current profile."""
+        """Raise Unavailable while placement groups have too few members for the erasure profile."""
         total = self._replica.cluster().profile.total
         short = sum(len(record.members) < total for record in self._mover.lists())
         if short:
             raise Unavailable(f"{short} groups have fewer members than the profile needs")
 
     async def _reencode_groups(self, work: _Work, groups: Sequence[int]) -> set[int]:
-        """Rewrite referenced segments of another profile; return the groups to scan again."""
+        """Rewrite live segments of an old erasure profile; return placement groups to rescan."""
         context = work.context
         old = await self._old_segments(groups)
         garbage = await self._fragments.garbage(list(old))
@@ -131,7 +134,10 @@ class Rewriter:
         return {group for name, (group, _) in old.items() if name not in work.unreadable}
 
     async def _old_segments(self, groups: Sequence[int]) -> dict[bytes, tuple[int, Segment]]:
-        """Return the segments in `groups` that use another profile, each with its group."""
+        """Return these placement groups' segments that use an old erasure profile.
+
+        Each comes with its group.
+        """
         profile = self._replica.cluster().profile
         lists = self._mover.lists()
         listing = await self._fragments.listing({g: lists[g].members for g in groups})

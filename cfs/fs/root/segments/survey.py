@@ -48,12 +48,12 @@ class SegmentUsage:
 
     @property
     def live(self) -> int:
-        """The encrypted size of the live chunks, including their table rows."""
+        """The encrypted size of a segment's live chunks, including their chunk table rows."""
         return sum(self.chunks.values()) + ROW_BYTES * len(self.chunks)
 
     @property
     def needed(self) -> int:
-        """The size of the used parts of the live chunks, including their table rows."""
+        """The size of the used parts of a segment's live chunks, including chunk table rows."""
         return sum(self.needs.values()) + ROW_BYTES * len(self.needs)
 
 

@@ -34,7 +34,10 @@ _LOG = structlog.get_logger()
 AGE_MIN_S = 300
 PAGE = 1000
 LISTED_MAX = 16_384
-"""Segments checked in one pass: about 20 ms in each shard, and 2 MiB of memory here."""
+"""The number of segments checked for references in one garbage collection pass.
+
+That takes about 20 ms in each shard, and 2 MiB of memory here.
+"""
 CALL_TIMEOUT_S = 5.0
 FORGET_S = 5.0
 CONCURRENT_QUERIES = 2
@@ -45,13 +48,13 @@ class Shards(Protocol):
     """Calls to shard leaders: `cfs.fs.meta.transactions.leaders.Leaders`."""
 
     async def call(self, group: int, method: str, request: Any, *, timeout_s: float) -> Any:
-        """Call the leader of a group."""
+        """Call the leader of a Raft group."""
         ...
 
     async def command(
         self, group: int, command: shard_commands.Command, *, timeout_s: float
     ) -> results.Result:
-        """Apply a command through a group's leader. Raises the error of a `Failed` result."""
+        """Apply a command through a Raft group's leader. Raises the error of a `Failed` result."""
         ...
 
 
@@ -64,7 +67,10 @@ class Sweep:
         self._calls = calls
         self._cursors: dict[int, tuple[bytes, int]] = {}
         self._round: dict[int, None] = {}
-        """Storage nodes that must be listed to the end before any node is started again."""
+        """The storage nodes whose fragments the current garbage scan has not finished listing.
+
+        No node is started again before these are listed to the end.
+        """
         self._listed: dict[bytes, None] = {}
         self._unreferred: dict[bytes, None] = {}
         self._noted_after: dict[int, bytes] = {}
@@ -86,7 +92,7 @@ class Sweep:
 
     @property
     def midway(self) -> bool:
-        """Whether a sweep of the storage nodes is in progress."""
+        """Whether a scan of the storage nodes for unreferenced segments is in progress."""
         return bool(self._round or self._listed or self._unreferred)
 
     async def orphans(self, limit: int) -> list[bytes]:
@@ -104,7 +110,7 @@ class Sweep:
         return result
 
     async def _list(self) -> None:
-        """List the remaining nodes round-robin until `LISTED_MAX` segments are collected."""
+        """List segments on the remaining storage nodes round-robin, up to `LISTED_MAX` in all."""
         serving = [
             n.node_id
             for n in self._view.map.nodes
@@ -144,7 +150,7 @@ class Sweep:
                     nursery.start_soon(forget, node.node_id)
 
     async def _page(self, node: int) -> bool:
-        """List a node's next page; return whether to continue with the node in this round."""
+        """List a storage node's next batch of fragments; return whether to continue with it."""
         after, after_index = self._cursors.get(node, (b"", 0))
         request = store.ListFragments(
             after=after, after_index=after_index, limit=PAGE, age_min_s=AGE_MIN_S

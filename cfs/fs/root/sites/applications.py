@@ -10,7 +10,10 @@ import re
 from collections.abc import Collection
 
 COMPANIONS = (b"-wal", b"-shm", b"-journal")
-"""SQLite keeps these files beside a database, and replays them into whichever file has its name."""
+"""The name suffixes of the auxiliary files that SQLite keeps beside a database.
+
+SQLite replays them into whichever file has the database's name.
+"""
 
 _MARKERS: tuple[tuple[str, frozenset[bytes]], ...] = (
     ("git work tree", frozenset({b".git"})),
@@ -29,7 +32,7 @@ _LOG = re.compile(rb"wal|journal|log|redo|undo|manifest|aof|\d{4}", re.IGNORECAS
 
 
 def application_of(names: Collection[bytes]) -> str:
-    """Return the kind of application directory that has these entries; empty if unknown."""
+    """Identify the application that owns a directory from its file names; empty if unknown."""
     return next((kind for kind, marker in _MARKERS if all(name in names for name in marker)), "")
 
 
@@ -49,5 +52,8 @@ def database_files(path: bytes) -> list[bytes]:
 
 
 def may_be_replayed(name: bytes) -> bool:
-    """Return whether a name looks like a log or segment that a program finds by listing."""
+    """Return whether a file name looks like a log or segment that an application may replay.
+
+    Programs find such files by listing the directory.
+    """
     return _LOG.search(name) is not None

@@ -28,7 +28,7 @@ BATCH_BYTES = 16 << 20
 REFS_MAX = 1 << 18
 """Maximum cached chunk locations; the local dedupe index has the others."""
 STAGE_BYTES = 256 << 10
-"""Maximum bytes of records in one entry of a shard's log."""
+"""The maximum bytes of metadata from the primary site in one entry of a shard's Raft log."""
 
 Records = list[tuple[bytes, bytes]]
 
@@ -59,13 +59,15 @@ class Chunks:
         self._refs: dict[bytes, ChunkRef] = {}
         self._gone: set[bytes] = set()
         self.unreadable: set[bytes] = set()
-        """Keys of pages that are replicated despite lost chunks, which stay unreadable here."""
+        """Keys of extent map pages replicated despite lost chunks, which stay unreadable here."""
         self.lacking: set[bytes] = set()
-        """Keys of pages that were omitted because some of their chunks no longer exist."""
+        """Keys of extent map pages not replicated because some of their chunks no longer exist."""
         self.carried = self.records = 0
 
     async def settle(self, records: Records) -> Records:
-        """Store the records' chunks durably, and return the records with local references.
+        """Copy the chunks that replicated metadata refers to, and repoint it at the local copies.
+
+        The chunks are durable on return. Returns the updated records.
 
         Pages whose chunks no longer exist are omitted; see `lacking`.
         """
@@ -158,7 +160,10 @@ class Chunks:
 
 
 def batches(records: Records) -> list[Records]:
-    """Split records into batches of one log entry; an unchanged shard gets one empty batch."""
+    """Split replicated metadata into batches that each fit one Raft log entry.
+
+    An unchanged shard gets one empty batch.
+    """
     result: list[Records] = [[]]
     size = 0
     for key, value in records:
@@ -171,7 +176,10 @@ def batches(records: Records) -> list[Records]:
 
 
 def _page_at(key: bytes) -> int | None:
-    """Return the file offset in the key of a live or snapshot page; None for other keys."""
+    """Return the file offset in the key of an extent map page; None for other keys.
+
+    The page may be live or belong to a snapshot.
+    """
     if key[:1] == b"e":
         return keys.number_at(key, 9)
     return keys.number_at(key, 10) if key[:2] == b"he" else None

@@ -1,4 +1,4 @@
-"""Lists the changes that failbacks have set aside: `cfs site conflicts`.
+"""Lists the old primary's changes that failbacks did not merge: `cfs site conflicts`.
 
 The list is read from the file system (`set_aside`). Earlier releases kept a list of at most
 `KEPT_MAX` pairs of paths in the root group of both sites instead. That list is still read, for the
@@ -32,11 +32,11 @@ KEPT_BYTES_MAX = 256 << 10
 AT_ONCE = 32
 
 Client = Callable[[], AbstractAsyncContextManager[Files]]
-"""Opens a client of this site."""
+"""A function that opens a file system client of this site."""
 
 
 class Conflict(NamedTuple):
-    """A path, and the file that holds or describes its other version."""
+    """A path in conflict after failback, and the file that holds or describes its other version."""
 
     path: bytes
     beside: bytes
@@ -48,14 +48,17 @@ class Conflicts:
     def __init__(
         self, *, replica: RootReplica, resolve: Callable[[str], Awaitable[int]], client: Client
     ) -> None:
-        """`resolve` returns the inode at a path, or raises NotFound."""
+        """Set up the failback conflict list; `resolve` maps a path to its inode.
+
+        `resolve` raises NotFound for a missing path.
+        """
         self._replica = replica
         self._resolve = resolve
         self._client = client
         self.table: Table = {admin.SiteConflicts: self._list}
 
     def known(self) -> list[Conflict]:
-        """Return the conflicts stored in the root group."""
+        """Return the failback conflicts that are stored in the root Raft group."""
         try:
             blob = read_secret(self._replica.state, SECRET_CONFLICTS)
         except NotFound:
@@ -72,7 +75,7 @@ class Conflicts:
             await self._replica.propose(commands.PutSecret(name=SECRET_CONFLICTS, blob=blob))
 
     async def of_failback(self, mark: str) -> list[Conflict]:
-        """Return the open entries of one failback."""
+        """Return the unresolved conflicts of one failback."""
         async with self._client() as files:
             return [
                 Conflict(entry.path, entry.beside)
@@ -106,7 +109,7 @@ class Conflicts:
         )  # fmt: skip
 
     async def _open(self, stored: Sequence[Conflict]) -> list[Conflict]:
-        """Leave out the conflicts whose `beside` file has been moved or removed."""
+        """Omit the failback conflicts whose saved other version has been moved or removed."""
         gone: set[Conflict] = set()
 
         async def check(conflict: Conflict) -> None:
@@ -125,7 +128,7 @@ class Conflicts:
 
 
 def bounded(conflicts: Sequence[Conflict]) -> list[Conflict]:
-    """Return the first conflicts, as many as one entry of the log may carry."""
+    """Return as many leading failback conflicts as fit in one Raft log entry."""
     kept, size = [], 0
     for conflict in conflicts[:KEPT_MAX]:
         size += len(conflict.path) + len(conflict.beside)
@@ -136,7 +139,7 @@ def bounded(conflicts: Sequence[Conflict]) -> list[Conflict]:
 
 
 async def _page(files: Files, cursor: str) -> tuple[list[Entry], str]:
-    """Return the page at a cursor and the next cursor, which is empty at the end."""
+    """Return the page of failback conflicts at a cursor, and the next cursor (empty at the end)."""
     mark, _, digits = cursor.rpartition("/")
     number = int(digits) if digits.isdecimal() else 0
     areas = await SetAside.all(files)

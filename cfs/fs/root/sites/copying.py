@@ -28,19 +28,28 @@ from cfs.fs.root.sites.differences import (
 )
 
 TEMPORARY = b".cfs-merge-"
-"""The prefix of every name that exists only while a failback works on it."""
+"""The name prefix of the temporary files and directories that a failback creates."""
 
 Reuse = Callable[[bytes, Attr], Awaitable[int]]
-"""Returns, for a path and its file, a live inode to link instead of copying, or 0."""
+"""A function that finds an existing inode to hard-link instead of copying a file, or 0.
+
+It takes the path and its file, and returns a live inode.
+"""
 
 
 def temporary_name(name: bytes) -> bytes:
-    """Return the working name for an entry. It is the same in every attempt, and never too long."""
+    """Return the temporary name under which failback builds a file or directory.
+
+    It is the same in every attempt, and never too long.
+    """
     return TEMPORARY + hashlib.blake2b(name, digest_size=8).hexdigest().encode()
 
 
 async def create_like(files: Files, wanted: Attr, parent: int, name: bytes) -> int:
-    """Create an empty inode of the same type and owner, closed to others until `finish`."""
+    """Create an empty inode with an original's type and owner, inaccessible to other users.
+
+    `finish` sets its final permissions.
+    """
     if name == ANNEX_PART:
         return (await files.annexes.make(parent)).ino
     mode = stat.S_IFMT(wanted.mode) | (0o777 if wanted.target else 0o700)
@@ -68,7 +77,7 @@ async def finish(source: Tree, wanted: Attr, target: Files, ino: int) -> None:
 
 
 async def permissions_for(source: Tree, wanted: Attr, target: Files, ino: int) -> Permissions:
-    """Return the permissions of `wanted` for an inode with the same bytes, keeping its S3 ETag."""
+    """Return a file's permissions and xattrs for its copy, keeping the S3 ETag valid."""
     permissions = await source.permissions(wanted)
     if S3_METADATA_XATTR in permissions.xattrs:
         await target.client.commit(ino)
@@ -110,7 +119,7 @@ async def protect(files: Files, ino: int, wanted: Protection) -> None:
 
 
 class Cloner:
-    """Copies entries within one cluster. Data is shared, and hard links among the copies stay."""
+    """Clones files and directories within one cluster, sharing data and preserving hard links."""
 
     def __init__(self, source: Tree, reuse: Reuse | None = None) -> None:
         self._source = source
@@ -119,7 +128,7 @@ class Cloner:
         self._copies: dict[int, int] = {}
 
     async def clone(self, path: bytes, top: Attr, parent: int, name: bytes) -> None:
-        """Copy the entry at `path` of the source, and everything below it, to a new name."""
+        """Clone the file or directory tree at `path` of the source to a new name."""
         created: dict[bytes, tuple[Attr, int]] = {}
         async for below, attr in self._source.walk(top, path):
             destination = (
@@ -152,7 +161,7 @@ class Cloner:
 
 
 async def remove(files: Files, parent: int, name: bytes) -> None:
-    """Remove an entry and everything below it, if it exists."""
+    """Remove a directory entry and everything below it, if it exists."""
     entries, name = EntryCopier(files, None), real_name(name)
     await entries.remove(parent, name, await entries.find(parent, name))
 
@@ -183,6 +192,6 @@ async def write_record(files: Files, parent: int, name: bytes, data: bytes) -> N
 
 
 async def read_record(files: Files, attr: Attr) -> bytes:
-    """Read a file written by `write_record`."""
+    """Read a small, root-only failback state file written by `write_record`."""
     async with opened(files, attr.ino) as handle:
         return bytes(await files.read(handle, 0, attr.size))

@@ -28,10 +28,13 @@ from cfs.fs.client.numbers import identity, snapshot_ino
 
 PIECE_BYTES = 4 << 20
 ANNEX_PART = b"\0annex"
-"""Stands for an annex in paths and listings, because its real name contains a slash."""
+"""The path component that stands for a gateway's hidden state directory (annex).
+
+It is used in paths and listings, because the real name contains a slash.
+"""
 
 Pace = Callable[[int], Awaitable[None]]
-"""Waits until this many bytes may be read."""
+"""A rate limiter function that waits until the given number of bytes may be read."""
 
 
 class Permissions(msgspec.Struct, frozen=True, array_like=True):
@@ -44,7 +47,7 @@ class Permissions(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Change(NamedTuple):
-    """A path with its entry before and after; None where the path does not exist."""
+    """A changed path with its old and new attributes; None where the path does not exist."""
 
     path: bytes
     old: Attr | None
@@ -52,7 +55,7 @@ class Change(NamedTuple):
 
     @property
     def kind(self) -> str:
-        """The word for this change in listings."""
+        """The kind of change to this path, as one word for conflict listings."""
         if self.old is None:
             return "added"
         if self.new is None:
@@ -88,7 +91,7 @@ class Tree:
         return entries
 
     async def find(self, path: bytes) -> Attr | None:
-        """Return the entry at a path, or None."""
+        """Return the directory entry at a path, or None."""
         attr = await self.files.getattr(self.root)
         for prefix in lineage(path):
             child = await self.child(attr, name_of(prefix))
@@ -98,7 +101,7 @@ class Tree:
         return attr
 
     async def child(self, directory: Attr, name: bytes) -> Attr | None:
-        """Look a name up; None also if no entry could have that name."""
+        """Look up a name in a directory; return None if it is absent or not a valid name."""
         if not is_directory(directory):
             return None
         try:
@@ -109,11 +112,11 @@ class Tree:
             return None
 
     async def resolve(self, attr: Attr, _path: bytes) -> Attr:
-        """Return the inode that an entry stands for. Subclasses replace placeholders here."""
+        """Return the inode that a directory entry stands for; subclasses resolve placeholders."""
         return attr
 
     async def walk(self, top: Attr, path: bytes) -> AsyncIterator[tuple[bytes, Attr]]:
-        """Yield an entry and everything below it, parents first, in a stable order."""
+        """Yield a directory entry and everything below it, parents first, in a stable order."""
         waiting = [(path, top)]
         while waiting:
             path, attr = waiting.pop()
@@ -129,7 +132,7 @@ class Tree:
         return Permissions(stat.S_IMODE(attr.mode), attr.uid, attr.gid, xattrs)
 
     async def fingerprint(self, top: Attr | None) -> bytes:
-        """Digest an entry and everything below it; empty for None.
+        """Compute a digest of a file or directory tree; empty if it does not exist.
 
         The digest survives renaming the entry itself and linking its files, and is the same in a
         snapshot. Every other change alters it.
@@ -145,7 +148,7 @@ class Tree:
 
 
 def is_directory(attr: Attr | None) -> bool:
-    """Return whether an entry exists and is a directory."""
+    """Return whether a directory entry exists and is a directory."""
     return attr is not None and stat.S_ISDIR(attr.mode)
 
 
@@ -174,7 +177,7 @@ def lineage(path: bytes) -> Iterator[bytes]:
 
 
 def is_within(path: bytes, tops: set[bytes]) -> bool:
-    """Return whether a path is one of `tops` or lies below one."""
+    """Return whether a path equals or lies below any of the given paths."""
     return b"" in tops or any(prefix in tops for prefix in lineage(path))
 
 
@@ -189,7 +192,7 @@ def same_data(one: Attr, other: Attr) -> bool:
 
 
 async def differs(base: Tree, old: Attr | None, other: Tree, new: Attr | None) -> bool:
-    """Return whether an entry changed, ignoring link counts and directory contents."""
+    """Return whether a directory entry changed, ignoring link counts and directory contents."""
     if old is None or new is None:
         return old is not new
     if old.protection != new.protection:
@@ -201,7 +204,7 @@ async def differs(base: Tree, old: Attr | None, other: Tree, new: Attr | None) -
 
 
 async def equal(one: Tree, left: Attr | None, other: Tree, right: Attr | None, pace: Pace) -> bool:
-    """Return whether two entries have the same type, permissions and bytes."""
+    """Return whether two directory entries have the same type, permissions and bytes."""
     if left is None or right is None:
         return left is right
     if (left.mode, left.rdev, left.target) != (right.mode, right.rdev, right.target):

@@ -63,13 +63,13 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The options of a failback or of its dry run."""
 
     ask: bool = False
-    """Whether the job delegates the work to the other site."""
+    """Whether the failback job delegates the work to the other site."""
     no_merge: bool = False
     independent: tuple[str, ...] = ()
 
     @property
     def options(self) -> Options:
-        """The merge options in the form that `merge_plan` takes."""
+        """The failback's merge options, converted for the merge planner (`merge_plan`)."""
         paths = frozenset(path.rstrip("/").encode() for path in self.independent)
         return Options(merge=not self.no_merge, independent=paths)
 
@@ -82,7 +82,10 @@ class Failback:
         client: Client, site_state: SiteState, conflicts: Conflicts, settings: Settings,
         take_keys: Callable[[Link], Awaitable[object]],
     ) -> None:  # fmt: skip
-        """For `take_keys`, see `Follower.take_volume_keys`."""
+        """Set up failback; `take_keys` copies the other site's missing volume keys.
+
+        See `Follower.take_volume_keys`.
+        """
         self._replica = replica
         self._connect = connect
         self._snapshots = snapshots
@@ -126,7 +129,7 @@ class Failback:
         return admin.JobId(id=await self._start(by, spec, request.rate, dry_run=request.dry_run))
 
     async def _start(self, by: str, spec: Spec, rate: int | None, *, dry_run: bool) -> int:
-        """Start the job, or resume the unfinished one with its own options; return its number."""
+        """Start a failback job, or resume an unfinished one as configured; return its number."""
         site, kind = self._site_state.record, PLAN_KIND if dry_run else KIND
         is_primary = site is not None and site.role == SiteRole.WRITES
         for path in spec.independent:
@@ -192,7 +195,7 @@ class Failback:
     # --- execution
 
     async def run(self, job: Job, context: JobContext) -> dict[str, Any]:
-        """Merge, make the other site the secondary, and then hand the primary role to it."""
+        """Merge the old primary's changes, resync it as secondary, then make it primary again."""
         spec, name = msgspec.convert(job.spec, Spec), self._replica.cluster().name
         async with self._connect() as link:
             if spec.ask:
@@ -346,7 +349,7 @@ def _require_stopped(remote: Site) -> None:
 
 
 def _report(site: str, plan: Plan, settings: Outcome | None) -> dict[str, Any]:
-    """Describe a plan as the result of a job: all counts, and as many changes as fit."""
+    """Format a failback plan as a job result: all counts, and as many changes as fit."""
     aside = [(item.path, SETTING, item.reason) for item in settings.listed] if settings else []
     merged: list[tuple[bytes, str, str]] = []
     for unit in plan.units:

@@ -75,16 +75,19 @@ _LOG = structlog.get_logger()
 RETRY_S = 2.0
 POLL_S = 0.5
 WATCH_S = 2.0
-"""How often a pass asks the primary whether it has paused or throttled replication."""
+"""How often a running replication pass asks the primary whether it is paused or throttled."""
 KEEP_OPEN_S = 30.0
 """Interval of the keepalives that hold a record stream open while its data is copied."""
 FULL_RETRY_S = 5.0
 FULL_RETRY_S_MAX = 300.0
-"""A full site waits twice as long after each attempt; garbage is collected meanwhile."""
+"""The maximum retry delay of replication at a secondary site that is out of space.
+
+The delay doubles after each attempt; garbage is collected meanwhile.
+"""
 COMMAND_S = 30.0
 TRIES = 5
 RETRY_TIMEOUT_S = 100.0
-"""How long a step is retried; shorter than the primary's timeout for an idle stream."""
+"""How long a replication step is retried; below the primary's timeout for an idle stream."""
 T = TypeVar("T")
 
 
@@ -101,7 +104,7 @@ class Follower:
         site_state: SiteState, capacity: Callable[[], int | None],
         raise_level: Callable[[], Awaitable[object]] | None = None,
     ) -> None:  # fmt: skip
-        """Create the follower.
+        """Create the worker that replicates from the primary site.
 
         `invite` creates an invitation to this site, `capacity` returns its size (see `_fits`),
         and `raise_level` runs `cfs admin upgrade finish`.
@@ -123,32 +126,35 @@ class Follower:
         """The lock held during a replication pass or a failover."""
         self._pass = trio.CancelScope()
         self._base = 0, 0
-        """The site term and recovery point on which the staged records are based."""
+        """The failover count and recovery point on which received, unapplied updates are based."""
         self._staged: dict[int, int] = {}
-        """The recovery point up to which each shard is completely staged."""
+        """The recovery point up to which each shard has received all updates from the primary."""
         self._lacking: dict[int, set[bytes]] = {}
-        """The keys of pages whose data no longer existed at the primary, by shard."""
+        """The keys of extent map pages whose data no longer existed at the primary, by shard."""
 
         self._number = 0
         """The number of the current replication pass."""
         self._unreadable: dict[int, set[bytes]] = {}
-        """The keys of pages whose data the primary itself cannot read, by shard."""
+        """The keys of extent map pages whose data the primary itself cannot read, by shard."""
         self._retry_s = FULL_RETRY_S
-        """While this site is full: the interval between attempts."""
+        """The interval between replication attempts while this site is out of space."""
         self._woken = False
         self._deciding = trio.Lock()
-        """The lock held from the last pause check until the decision to publish is logged."""
+        """The lock that orders pausing replication against making a recovery point visible.
+
+        It is held from the last pause check until the decision to publish is logged.
+        """
         self._pace: Pace | None = None
-        """The rate limiter, kept across passes so that the next one makes up for a burst."""
+        """The replication rate limiter, kept across passes so that a burst is paid for later."""
         self._urgent = False
-        """Whether the current pass is the final one of a failover."""
+        """Whether the current replication pass is the final one of a failover."""
 
     def wake(self) -> None:
-        """Begin the next pass now."""
+        """Begin the next replication pass now."""
         self._woken = True
 
     async def settle(self) -> None:
-        """Wait until a new pause has taken effect, so that nothing is published afterwards."""
+        """Wait until a replication pause takes effect, so no later recovery point is applied."""
         async with self._deciding:
             pass
         site = self._site_state.record
@@ -231,7 +237,7 @@ class Follower:
         return site is not None and bool(site.moment)
 
     def _has_progress(self) -> bool:
-        """Return whether an interrupted pass has stored data that the next one can reuse."""
+        """Return whether an interrupted replication pass stored data that the next can reuse."""
         site = self._site_state.record
         return site is not None and self._base == (site.term, site.moment)
 
@@ -264,7 +270,7 @@ class Follower:
         return remote
 
     async def _watch_peer(self, link: Link) -> None:
-        """Learn of the primary's pause and rate limit during a long pass."""
+        """Learn of the primary's pause and rate limit during a long replication pass."""
         await run_periodically(
             lambda: self._fetch_peer_state(link),
             WATCH_S,
@@ -324,7 +330,7 @@ class Follower:
         return bool(released)
 
     async def _unstage(self) -> None:
-        """Discard all staged records, so that garbage can be collected."""
+        """Discard all unapplied updates from the primary, so that garbage can be collected."""
         self._base = 0, 0
         await self._all.repeat(
             shard_commands.Unstage(number=self._begin_pass()), timeout_s=COMMAND_S
@@ -426,7 +432,9 @@ class Follower:
         return published
 
     def _begin_pass(self) -> int:
-        """Return a new pass number, which fences older shard commands; see `mirror_commands`.
+        """Return a new replication pass number, which fences earlier passes' shard commands.
+
+        See `mirror_commands`.
 
         Commands of a former leader or of an abandoned pass may still be in flight.
         """
@@ -500,7 +508,7 @@ class Follower:
         return reply
 
     async def _wait_for_collector(self) -> None:
-        """Wait until no garbage round is condemning segments that a pass might refer to."""
+        """Wait until garbage collection is not marking segments that replication might refer to."""
         while any(  # noqa: ASYNC110 - the root group's state
             r.phase in (Phase.CONDEMNING, Phase.WITHDRAWING)
             for r in rounds.read_rounds(self._replica.state)
@@ -528,7 +536,7 @@ class Follower:
         return chunks
 
     def _rate(self) -> int:
-        """Return the rate limit. Raises Paused, which ends a wait for it."""
+        """Return the replication rate limit. Raises Paused to end a throttled wait."""
         if self._urgent:
             return 0
         self._check_pause()
@@ -542,7 +550,10 @@ class Follower:
     async def _stage_shard(
         self, link: Link, shard: int, number: int, since: int, chunks: Chunks
     ) -> None:
-        """Stage a shard's changes since its last staged or published recovery point."""
+        """Fetch a shard's changes from the primary and store them, without making them visible.
+
+        They are the changes since its last staged or published recovery point.
+        """
         group = group_of(ShardId(shard))
         begun, lacking = self._staged.get(shard), set(self._lacking.get(shard, ()))
         stream = await link.export(group, number, begun or since)
@@ -573,7 +584,7 @@ class Follower:
     async def _stage(
         self, group: int, records: Records, chunks: Chunks, *, reset: bool, whole: bool
     ) -> None:
-        """Store the data of some records, and stage them."""
+        """Copy the file data for a batch of replicated metadata, and store the batch as pending."""
         for _ in range(TRIES):
             settled = await self._with_retries(partial(chunks.settle, records))
             try:
@@ -590,7 +601,7 @@ class Follower:
         raise Unavailable("copied chunks keep being garbage-collected: try again")
 
     async def _with_retries(self, act: Callable[[], Awaitable[T]]) -> T:
-        """Run one step of a pass, retrying for a while if the primary is unreachable."""
+        """Run one replication step, retrying for a while if the primary is unreachable."""
         limit = trio.current_time() + RETRY_TIMEOUT_S
         while True:
             try:
@@ -615,7 +626,7 @@ class Follower:
     # --- publishing
 
     async def finish(self) -> SiteRecord:
-        """Publish the completely staged recovery point, if there is one.
+        """Make the completely received recovery point visible to clients, if there is one.
 
         After a failure, readers stay blocked until the next attempt, because the switch may be
         partial.
@@ -639,7 +650,10 @@ class Follower:
 
 @asynccontextmanager
 async def _kept_open(stream: Incoming) -> AsyncIterator[None]:
-    """Keep the primary from closing a stream as idle: the data of one piece can take hours."""
+    """Send keepalives so that the primary does not close an export stream as idle.
+
+    Copying the data of one piece can take hours.
+    """
 
     async def remind() -> None:
         await run_periodically(

@@ -1,4 +1,4 @@
-"""Installs a group of changes in the live tree, all or none, while it is in use.
+"""Applies a set of failback changes to the live file system, all or none, while it is in use.
 
 1. Every new version is built under a temporary name beside its place.
 2. The files concerned are locked, and the group is compared with the snapshot that it was planned
@@ -51,55 +51,61 @@ from cfs.fs.root.sites.merge_plan import AREA
 _LOG = structlog.get_logger()
 
 LOCKS_MAX = 256
-"""Maximum number of files locked for one group. Each costs several round trips."""
+"""The most files locked while applying one set of failback changes.
+
+Each costs several round trips.
+"""
 LOCK_OWNER = 1
 REFUSALS = frozenset({
     errno.EPERM, errno.EACCES, errno.EDQUOT, errno.EEXIST, errno.ENOENT, errno.ENOTDIR,
     errno.EISDIR, errno.ENOTEMPTY, errno.EXDEV, errno.EMLINK, errno.EBUSY, errno.ENODATA,
 })  # fmt: skip
-"""Errors that concern one group. Any other error is a failure of the whole job."""
+"""The errors that fail only one set of failback changes; any other fails the whole job."""
 _BUILDING, _SWAPPING, _UNDONE, _INSTALLED = b"building", b"swapping", b"undone", b"installed"
 _T = TypeVar("_T")
 
 
 class Step(msgspec.Struct, array_like=True):
-    """The replacement of one entry with everything below it, or a change of permissions."""
+    """One failback change: the replacement of a file or subtree, or a change of permissions."""
 
     path: bytes
     ino: int
-    """The directory of the entry. For a change of permissions, the inode itself."""
+    """The parent directory of the replaced file or, for a permission change, the inode itself."""
     permissions: tuple[Permissions, Permissions] | None = None
     """The permissions before and after, if nothing else changes."""
     before: bytes = b""
-    """The fingerprint of the old version; empty if there is none."""
+    """The digest of the file or subtree that is being replaced; empty if there is none."""
     after: bytes = b""
     built: int = 0
-    """The inode of the new version; 0 if the entry is removed."""
+    """The inode of the replacement file or directory; 0 if the path is being removed."""
 
     @property
     def name(self) -> bytes:
-        """The name of the entry."""
+        """The name of the directory entry that this failback step changes."""
         return name_of(self.path)
 
     @property
     def temporary(self) -> bytes:
-        """The name of the new version before the swap, and of the old one after it."""
+        """The temporary file name that holds the new version before the swap, the old one after."""
         return copying.temporary_name(self.name)
 
 
 class Watched(NamedTuple):
-    """The part of the tree that must not have changed: `relevant` paths at and below `tops`."""
+    """The paths that must stay unchanged while a set of failback changes is applied.
+
+    They are the `relevant` paths at and below `tops`.
+    """
 
     tops: Sequence[bytes]
     relevant: Callable[[bytes], bool]
 
 
 class _Obstacle(Exception):
-    """The group cannot be installed; the argument says why."""
+    """A set of failback changes cannot be applied; the argument says why."""
 
 
 class Installer:
-    """Installs groups one after another, with their journals in one directory."""
+    """Applies sets of failback changes one at a time, with recovery journals in one directory."""
 
     def __init__(self, live: Tree, journals: int) -> None:
         self._live = live
@@ -114,7 +120,7 @@ class Installer:
         return path in self._adjusted or is_within(path, self._replaced)
 
     async def recover(self) -> None:
-        """Finish or undo whatever an interrupted run left half done."""
+        """Finish or undo the file replacements that an interrupted failback left half done."""
         files = self._files
         journals = await self._live.entries(await files.getattr(self._journals), b"")
         for name, attr in sorted(journals.items()):
@@ -131,7 +137,9 @@ class Installer:
         self, wanted: Sequence[Change], *, base: Tree, source: Tree, watched: Watched,
         reuse: copying.Reuse | None = None,
     ) -> str:  # fmt: skip
-        """Replace the `wanted` paths with their `source` versions if they still match `base`.
+        """Replace live paths with versions from another tree, unless they changed since planning.
+
+        The `wanted` paths get their `source` versions if they still match `base`.
 
         Parents must come before their children. Returns an empty string if the changes are
         installed, and otherwise the reason why they are not.
@@ -210,7 +218,7 @@ class Installer:
 
     @asynccontextmanager
     async def _locked(self, steps: list[Step]) -> AsyncIterator[None]:
-        """Keep out the programs that lock their files, and notice those that are running."""
+        """Lock the files being replaced, to exclude and detect applications that use file locks."""
         held: list[tuple[int, bool]] = []
         try:
             for ino, path in list((await self._lockable(steps)).items())[:LOCKS_MAX]:
@@ -232,7 +240,7 @@ class Installer:
         await self._files.setlk(ino, LOCK_OWNER, 0, OFFSET_MAX, kind, 0, wait=False, flock=flock)
 
     async def _lockable(self, steps: list[Step]) -> dict[int, bytes]:
-        """Find the lock files beside the changes, then both versions of every changed file."""
+        """List the files to lock: nearby lock files, then both versions of every changed file."""
         candidates: list[tuple[bytes, Attr | None]] = []
         for ino, path in {step.ino: parent_of(step.path) for step in _swaps(steps)}.items():
             if path:  # a lock file in the root directory says nothing about its siblings
@@ -260,7 +268,7 @@ class Installer:
         await self._files.sync()
 
     async def _exchange(self, step: Step, *, incoming: bool, outgoing: bool) -> None:
-        """Move the temporary entry in, the live one out, or both at once."""
+        """Rename a new file version into place, the live one out of it, or exchange the two."""
         source, target = (step.temporary, step.name) if incoming else (step.name, step.temporary)
         flags = RENAME_EXCHANGE if incoming and outgoing else RENAME_NOREPLACE
         if incoming or outgoing:
@@ -286,7 +294,7 @@ class Installer:
         await copying.set_permissions(self._files, ino, wanted)
 
     async def _verify(self, steps: list[Step], base: Tree, watched: Watched) -> None:
-        """Raise _Obstacle if a program changed the old versions during the swap."""
+        """Raise _Obstacle if an application modified files while failback was replacing them."""
         adopted = False
         for step in _swaps(steps):
             if await self._fingerprint(step, step.temporary) != step.before:
@@ -309,7 +317,7 @@ class Installer:
                     raise _Obstacle(_changed(change.path))
 
     async def _is_swapped(self, steps: list[Step]) -> bool:
-        """Return whether every step was taken and every old version is unchanged."""
+        """Return whether all new file versions are in place and the old ones are unmodified."""
         for step in steps:
             if step.permissions is not None:
                 attr = await self._entries.attr(step.ino)
@@ -320,7 +328,7 @@ class Installer:
         return True
 
     async def _undo(self, steps: list[Step]) -> None:
-        """Undo the swaps. A new version that a program has changed keeps its name."""
+        """Swap the replaced files back, except where an application modified the new version."""
         for step in reversed(steps):
             try:
                 if step.permissions is not None:
@@ -337,7 +345,10 @@ class Installer:
     # --- cleaning up
 
     async def _conclude(self, journal: bytes, phase: bytes, steps: list[Step]) -> str:
-        """Clear the temporary names. Returns the reason if an old version could not be removed."""
+        """Remove the temporary files of a set of failback changes.
+
+        Returns the reason if an old version could not be removed.
+        """
         if phase == _SWAPPING:
             await self._undo(steps)
             phase = await self._advance(journal, phase, _UNDONE)
@@ -372,7 +383,7 @@ class Installer:
             await copying.remove(files, step.ino, doomed)
 
     async def _rescue(self, step: Step, temporary: bytes) -> None:
-        """Rename a version that must be kept to its old name, or to a visible variant of it."""
+        """Rename a temporary file that must be kept to its old name, or a visible variant of it."""
         name, number = step.name, 0
         while await self._lookup(step, name) is not None:
             number += 1
@@ -402,7 +413,10 @@ class Installer:
 async def _require_unprotected(
     base: Tree, path: bytes, old: Attr | None, target: Attr, *, in_place: bool
 ) -> None:
-    """Refuse protected files early; a later refusal would also strand the temporary names."""
+    """Refuse up front to replace files protected by chattr flags, retention or legal hold.
+
+    A later refusal would also strand the temporary names.
+    """
     if target.protection is not None and target.protection.flagged:
         raise _Obstacle(f"{spelled(path if in_place else parent_of(path))} is protected by chattr")
     if old is not None and not in_place:

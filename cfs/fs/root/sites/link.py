@@ -24,7 +24,9 @@ class Incoming(Protocol):
         ...
 
     async def next(self) -> bytes | None:
-        """Return the next piece of the stream, which has at least one, or None at its end.
+        """Return the next piece of the export stream, or None at its end.
+
+        A stream has at least one piece.
 
         Raises CfsError. After a Retryable error the call can be repeated without losing records.
         """
@@ -57,7 +59,9 @@ class Link(Protocol):
         ...
 
     async def export(self, group: int, mark: int, since: int) -> Incoming:
-        """Start streaming a group's records at `mark` that have changed since the mark `since`.
+        """Start streaming a Raft group's metadata changes between two recovery points.
+
+        The stream has the records at `mark` that have changed since `since`.
 
         Raises NotFound if the mark has been discarded.
         """

@@ -47,10 +47,16 @@ from cfs.fs.root.sites.differences import (
 )
 
 AREA = b"/.cfs-failback"
-"""The directory that holds set-aside changes; see `set_aside`."""
+"""The directory that holds the old primary's changes that failback did not merge.
+
+See `set_aside`.
+"""
 HOMES = frozenset({b"/home", b"/homes", b"/users", b"/Users"})
 FIRST_USER = 1000
-"""Lower uids are service accounts, and one application may use several of them."""
+"""The lowest uid of a regular user.
+
+Lower uids are service accounts, and one application may use several of them.
+"""
 NO_MERGE = "--no-merge was given"
 
 
@@ -60,20 +66,23 @@ class Options:
 
     merge: bool = True
     independent: frozenset[bytes] = frozenset()
-    """Directories whose subdirectories have nothing to do with each other."""
+    """Directories whose subdirectories a failback merges independently of each other."""
 
 
 @dataclass
 class Unit:
-    """Changes of the old primary that are merged or set aside together."""
+    """A set of the old primary's changes that failback merges either completely or not at all."""
 
     keys: set[bytes]
     tops: list[bytes]
-    """The paths at which the unit begins, including names that a program might create next."""
+    """The root paths of the subtrees that failback merges together.
+
+    They include names that a program might create next.
+    """
     changes: list[Change]
-    """The unit's changes, with parents before their children."""
+    """The changes that failback merges together, with parent directories before their children."""
     reason: str = ""
-    """Why the changes are set aside; empty if they can be merged."""
+    """The reason why failback cannot merge these changes; empty if it can."""
 
 
 @dataclass
@@ -94,13 +103,16 @@ class Plan:
     options: Options
     units: list[Unit] = field(default_factory=list)
     entry_count: int = 0
-    """The size of the old primary's tree."""
+    """The number of files and directories in the old primary's tree."""
     old_primary: list[Change] = field(default_factory=list)
     promoted: list[Change] = field(default_factory=list)
     directories: dict[bytes, _Directory] = field(default_factory=dict)
 
     def key_of(self, path: bytes) -> bytes:
-        """Return the key of a path's unit, before units are joined."""
+        """Return the key of the all-or-nothing merge unit that contains a path.
+
+        This is the key before units are joined.
+        """
         root = self.directories.get(b"")
         if not path:
             return b""
@@ -138,7 +150,9 @@ class Plan:
 async def make_plan(
     *, common: Tree, old_primary: Tree, promoted: Tree, options: Options, pace: Pace
 ) -> Plan:
-    """Compare the three trees. Memory grows with the changes and the largest directory.
+    """Plan a failback by comparing both sites' trees with their last common snapshot.
+
+    Memory grows with the changes and the largest directory.
 
     Raises Refused if `options.independent` names something that is not a directory.
     """
@@ -164,14 +178,14 @@ async def make_plan(
 
 
 class _Survey:
-    """One walk through the three trees."""
+    """One walk that compares both sites' directory trees with their last common snapshot."""
 
     def __init__(self, common: Tree, old_primary: Tree, promoted: Tree, plan: Plan) -> None:
         self._trees = common, old_primary, promoted
         self.plan = plan
         self.root_names: set[bytes] = set()
         self.links: set[tuple[bytes, bytes, int]] = set()
-        """Path, target and owner of the symbolic links that may lead out of their unit."""
+        """Path, target and owner of the symlinks that may connect separately merged subtrees."""
 
     async def run(self) -> None:
         tops = [await tree.find(b"") for tree in self._trees]
@@ -229,7 +243,7 @@ def _describe(versions: list[Attr | None], names: Collection[bytes]) -> _Directo
 
 
 class _Joined:
-    """Disjoint sets of unit keys."""
+    """A union-find structure over the subtrees that a failback must merge together."""
 
     def __init__(self) -> None:
         self._leader: dict[bytes, bytes] = {}
@@ -253,7 +267,7 @@ class _Joined:
 def _divide(
     plan: Plan, wanted: list[Change], theirs: dict[bytes, Change], survey: _Survey
 ) -> list[Unit]:
-    """Sort the changes of the old primary into units, and decide each unit."""
+    """Group the old primary's changes into all-or-nothing sets, and decide which can be merged."""
     joined = _join(plan, survey.links)
     changes: dict[bytes, list[Change]] = defaultdict(list)
     for change in wanted:
@@ -285,7 +299,7 @@ def _divide(
 
 
 def _join(plan: Plan, links: Iterable[tuple[bytes, bytes, int]]) -> _Joined:
-    """Join the units that share an inode, or that a symbolic link connects."""
+    """Combine the sets of failback changes that share an inode or that a symlink connects."""
     joined = _Joined()
     first: dict[tuple[int, int], bytes] = {}
     for change in (*plan.old_primary, *plan.promoted):
@@ -303,7 +317,10 @@ def _join(plan: Plan, links: Iterable[tuple[bytes, bytes, int]]) -> _Joined:
 
 
 def _destinations(path: bytes, target: bytes) -> list[bytes]:
-    """List the paths that a link may mean. An absolute one begins with an unknown mount point."""
+    """List the file system paths to which a symbolic link may point.
+
+    An absolute target begins with an unknown mount point.
+    """
     whole = posixpath.normpath(posixpath.join(parent_of(path) + b"/", target))
     if not target.startswith(b"/"):
         return [whole]

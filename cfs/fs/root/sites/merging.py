@@ -53,7 +53,7 @@ from cfs.fs.root.sites.set_aside import (
 from cfs.net.tasks import run_all
 
 COPIED_ENTRIES_MAX = 5000
-"""A tree with at most this many entries is copied completely.
+"""The most files and directories for which failback copies the old primary's entire tree.
 
 A copy of a larger one would cost an inode and quota for every unchanged file, so its unchanged
 parts are links into the last common snapshot.
@@ -66,9 +66,9 @@ class SnapshotAccess(NamedTuple):
 
     names: SnapshotNames
     find: Callable[[str], int]
-    """Returns the slot of a snapshot, or 0 if there is none of that name."""
+    """Returns the number (slot) by which clients address a named snapshot, or 0 if it is absent."""
     take: Callable[[str, int], Awaitable[int]]
-    """Takes a snapshot that shows a directory as the root directory, and returns its slot."""
+    """Takes a snapshot rooted at a directory; returns the number (slot) that clients use for it."""
 
 
 class Merging:
@@ -78,7 +78,9 @@ class Merging:
         self, *, there: Files, here: Files, slot: int, mark: str, note: Callable[[str], None],
         pace: Pace, took: Callable[[int], None],
     ) -> None:  # fmt: skip
-        """`there` is the old primary, `here` the promoted site, `slot` their common snapshot.
+        """Set up a merge from the old primary (`there`) into the promoted site (`here`).
+
+        `slot` identifies their common snapshot.
 
         `note` receives progress messages, and `took` the number of entries copied.
         """
@@ -92,7 +94,7 @@ class Merging:
         self._pace = pace
         self._took = took
         self._linked: dict[tuple[int, int], int] = {}
-        """The copies of files with several names, by their inode at the old primary."""
+        """The local copies of hard-linked files, by their inode number at the old primary."""
 
     async def plan(self, options: Options, promoted: Tree | None = None) -> Plan:
         """Decide what to merge, without changing anything. By default the live tree is compared."""
@@ -105,7 +107,10 @@ class Merging:
     async def run(
         self, options: Options, snapshots: SnapshotAccess, settings: Sequence[Entry] = ()
     ) -> None:
-        """Merge, and list the rest together with `settings`. Everything is durable on return."""
+        """Merge the old primary's changes, and record the unmerged ones as conflicts.
+
+        They are listed together with `settings`. Everything is durable on return.
+        """
         aside, names = self._aside, snapshots.names
         if not await aside.is_listed():
             slot = snapshots.find(names.promoted) or await snapshots.take(
@@ -176,7 +181,7 @@ class Merging:
             ]
 
     async def _copy(self, wanted: Attr, parent: int, name: bytes) -> None:
-        """Copy one entry, or a directory without its contents. A file appears atomically."""
+        """Copy one file, atomically, or one directory without its contents from the old primary."""
         if is_directory(wanted):
             await copying.create_like(self._here, wanted, parent, name)
         else:
@@ -203,14 +208,17 @@ class Merging:
             self._linked[identity(wanted.ino)] = ino
 
     async def _moved(self, wanted: Attr) -> int:
-        """Find a file in the common snapshot if the old primary left its data alone; else 0."""
+        """Return a file's inode in the sites' common snapshot if its data is unchanged; else 0.
+
+        Only changes at the old primary count.
+        """
         common = await self._entries.attr(snapshot_ino(self._slot, wanted.ino))
         return common.ino if common is not None and same_data(common, wanted) else 0
 
     # --- merging
 
     async def _install(self, plan: Plan, promoted: Tree, kept: KeptTree) -> list[Entry]:
-        """Install the units that can be merged, and return an entry for every other change."""
+        """Apply the old primary's mergeable changes, and return a conflict for every other one."""
         installer = Installer(self._live, await self._aside.directory(b"work"))
         await installer.recover()
         entries: list[Entry] = []
@@ -233,7 +241,10 @@ class Merging:
         return entries
 
     async def _protect(self, merged: Sequence[Change]) -> list[Entry]:
-        """Protect merged files as the old primary did. Returns entries for those that cannot be."""
+        """Copy the old primary's chattr flags, retention and legal holds to the merged files.
+
+        Returns conflict entries for the files that cannot be protected.
+        """
         entries: list[Entry] = []
         for path, _, new in merged:
             if new is None or new.protection is None:
@@ -259,7 +270,9 @@ class Merging:
     async def _reuse(
         self, originals: dict[bytes, Attr | None], kept: Tree, path: bytes, copy: Attr
     ) -> int:
-        """Find the live inode for a file: its own if it was only renamed, else the copy of step 3.
+        """Find an existing inode that failback can hard-link instead of copying a file.
+
+        That is the file's own inode if it was only renamed, else the copy of step 3.
 
         A link keeps the inode number of a renamed file, and charges no quota a second time.
         """
@@ -282,7 +295,10 @@ class Merging:
 
 
 def worth_listing(changes: Sequence[Change]) -> list[Change]:
-    """Leave out annexes, the contents of removed directories, and new ones that have contents."""
+    """Filter unmerged changes down to those shown in the failback conflict list.
+
+    This omits annexes, the contents of removed directories, and new directories with contents.
+    """
     changes = [item for item in changes if name_of(item.path) != ANNEX_PART]
     gone = {item.path for item in changes if is_directory(item.old) and not is_directory(item.new)}
     parents = {parent_of(item.path) for item in changes}
@@ -294,7 +310,7 @@ def worth_listing(changes: Sequence[Change]) -> list[Change]:
 
 
 def _copied_whole(plan: Plan) -> set[bytes]:
-    """Return the directories whose unchanged files are copied too."""
+    """Return the directories that failback copies in full, including their unchanged files."""
     if plan.entry_count <= COPIED_ENTRIES_MAX:
         return {b""}
     applications = (plan.application_at(change.path) for change in plan.old_primary)

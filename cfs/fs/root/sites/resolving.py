@@ -1,4 +1,4 @@
-"""Applies or discards changes that a failback set aside: `cfs site apply` and `cfs site discard`.
+"""Applies or discards changes that failback did not merge: `cfs site apply` and `discard`.
 
 Applying never mixes the two sites' versions of an application. A known application directory
 becomes exactly what the old primary had, and an SQLite database is replaced together with its
@@ -47,7 +47,7 @@ KIND = "resolve"
 
 
 class Resolving:
-    """Runs the job that applies or discards set-aside changes, on the root leader."""
+    """Runs the job that applies or discards unmerged failback changes, on the root leader."""
 
     def __init__(
         self, *, replica: RootReplica, snapshots: Snapshots, jobs: Jobs, client: Client
@@ -60,7 +60,10 @@ class Resolving:
         self.table: Table = {admin.SiteResolve: self._begin}
 
     async def _begin(self, request: admin.SiteResolve, by: str) -> admin.JobId:
-        """Check the request, so that a mistake is refused at once and leaves no failed job."""
+        """Validate a request to resolve failback conflicts before starting its job.
+
+        A mistake is thus refused at once and leaves no failed job.
+        """
         if not request.paths or (request.whole and not request.apply):
             raise Malformed("name at least one path; only cfs site apply takes --whole")
         if primary := sites.follows(self._replica.state):
@@ -81,7 +84,7 @@ class Resolving:
         return admin.JobId(id=await self._jobs.start(KIND, admin.plain(request), started_by=by))
 
     async def run(self, job: Job, context: JobContext) -> dict[str, Any]:
-        """Apply or discard every entry that is still open."""
+        """Apply or discard each requested failback conflict that is still unresolved."""
         request = msgspec.convert(job.spec, admin.SiteResolve)
         before = f"before-apply-{job.number}"
         async with self._client() as files:
@@ -134,7 +137,9 @@ async def apply(
     aside: SetAside, entries: Sequence[Entry], whole: Sequence[bytes], installer: Installer, *,
     base: Tree, source: Tree, pace: Pace,
 ) -> list[Entry]:  # fmt: skip
-    """Replace the paths of `entries` and `whole` with the old primary's versions.
+    """Replace conflicting paths with the old primary's versions.
+
+    The paths are those of `entries` and `whole`.
 
     `base` is a new snapshot of the live tree. Returns every entry that this settles, which may be
     more than were named. Raises Refused, with nothing changed, if a program is in the way.
@@ -175,7 +180,7 @@ async def apply(
 
 
 async def _top(base: Tree, source: Tree, path: bytes) -> bytes:
-    """Return a path, or its highest ancestor that has to be brought back with it."""
+    """Return a path to restore, or its highest missing ancestor, which must be restored with it."""
     if await source.find(path) is not None:
         for prefix in lineage(path):
             if not is_directory(await base.find(prefix)):
@@ -197,7 +202,7 @@ async def _selected(files: Files, request: admin.SiteResolve) -> list[tuple[SetA
 
 
 def _matches(entry: Entry, path: str) -> bool:
-    """Return whether an entry is at or below a path. `/` matches settings too."""
+    """Return whether a failback conflict is at or below a path; `/` matches settings too."""
     if path == "/":
         return True
     prefix = path.rstrip("/") + "/"
@@ -205,7 +210,7 @@ def _matches(entry: Entry, path: str) -> bool:
 
 
 def _parsed(path: str, entries: Sequence[Entry]) -> bytes:
-    """Return the bytes of a directory that was given as text, from an entry below it."""
+    """Convert a directory path given as text to its exact bytes, using a conflict below it."""
     for entry in entries:
         for prefix in (b"", *lineage(entry.path)):
             if spelled(prefix).rstrip("/") == path.rstrip("/"):

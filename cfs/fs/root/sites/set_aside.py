@@ -48,7 +48,7 @@ from cfs.fs.root.sites.merge_plan import AREA
 from cfs.net.tasks import run_all
 
 PAGE_ENTRIES = 250
-"""Entries in one file of the index, which is also one answer to `cfs site conflicts`."""
+"""The number of failback conflicts per index file, and per reply to `cfs site conflicts`."""
 AT_ONCE = 16
 SETTING = "setting"
 
@@ -59,16 +59,16 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     path: bytes
     """The changed path, or the name of a setting, such as `snapshot:NAME`."""
     change: str
-    """A `Change.kind`, or `SETTING`."""
+    """The kind of unmerged change: a path's `Change.kind`, or `SETTING` for a setting."""
     reason: str
     application: bytes | None = None
-    """The known application directory around the path, which is only ever applied whole."""
+    """The application data directory containing the path, whose changes apply only together."""
     beside: bytes = b""
-    """A regular file: the old primary's version, or a note."""
+    """The path of the file that holds the old primary's version, or a note on the change."""
 
     @property
     def group(self) -> list[bytes]:
-        """The paths that must be applied together with this one."""
+        """The paths whose unmerged failback changes must be applied together with this one."""
         return database_files(self.path) if self.application is None else [self.application]
 
 
@@ -81,7 +81,7 @@ class SnapshotNames(NamedTuple):
 
 
 def mark_of(old_primary: str, term: int) -> str:
-    """Return the name of the failback that follows the promotion of `term`."""
+    """Return a failback's name, made of the old primary's name and the failover count (`term`)."""
     return f"{old_primary}-{term}"
 
 
@@ -93,21 +93,27 @@ def snapshot_names(mark: str, promoted: str) -> SnapshotNames:
 
 
 def link_to_common(path: bytes, snapshot: str) -> bytes:
-    """Return the target of the placeholder for an unchanged path, as seen below `.snapshots`."""
+    """Return the symlink target that points an unchanged path into the sites' common snapshot.
+
+    The target is relative, as seen below `.snapshots`.
+    """
     return b"../" * path.count(b"/") + snapshot.encode() + path.replace(ANNEX_PART, b"annex")
 
 
 class KeptTree(Tree):
-    """The snapshot of the old primary's tree, with its placeholders resolved."""
+    """A snapshot of the old primary's tree, with unchanged files read from the common snapshot."""
 
     def __init__(self, files: Files, root: int, common: Tree | None, common_name: str) -> None:
-        """Pass None for `common` if an administrator has deleted that snapshot."""
+        """Open the saved snapshot of the old primary's tree.
+
+        Pass None for `common` if an administrator has deleted the last common snapshot.
+        """
         super().__init__(files, root)
         self._common = common
         self._common_name = common_name
 
     async def resolve(self, attr: Attr, path: bytes) -> Attr:
-        """Return the entry of the last common snapshot in the place of a placeholder."""
+        """Resolve a placeholder symlink to the unchanged file in the last common snapshot."""
         if not attr.target or attr.target != link_to_common(path, self._common_name):
             return attr
         original = None if self._common is None else await self._common.find(path)
@@ -120,7 +126,7 @@ class KeptTree(Tree):
 
 
 class SetAside:
-    """The directory of one failback."""
+    """The directory that holds the changes which one failback did not merge."""
 
     def __init__(self, files: Files, mark: str) -> None:
         self.mark = mark
@@ -151,11 +157,11 @@ class SetAside:
         return await copying.directory(files, own, name)
 
     async def is_listed(self) -> bool:
-        """Return whether the index is complete, which it is once the merge is over."""
+        """Return whether the failback's conflict index is complete, as it is after the merge."""
         return await self._live.find(self.path + b"/index") is not None
 
     async def write_index(self, entries: Sequence[Entry]) -> None:
-        """Write the index, and a note for every entry that has no `beside` file yet."""
+        """Write the failback's conflict index, and a note for each conflict with no saved file."""
         files = self._files
         notes, pages = await self.directory(b"notes"), await self.directory(b"index.new")
         own = (await files.getattr(pages)).parent
@@ -173,7 +179,7 @@ class SetAside:
         await files.rename(own, b"index.new", own, b"index")
 
     def entry_for(self, change: Change, reason: str, application: bytes | None) -> Entry:
-        """Describe a change that is set aside."""
+        """Build the conflict record for a change that failback did not merge."""
         is_file = change.new is not None and stat.S_ISREG(change.new.mode)
         is_file = is_file and ANNEX_PART not in change.path  # no mount can open a file in there
         if change.new is not None and change.new.protection is not None:
@@ -184,7 +190,7 @@ class SetAside:
         )  # fmt: skip
 
     async def page(self, number: int) -> list[Entry] | None:
-        """Return the open entries of one page of the index, or None after the last page."""
+        """Return one page of a failback's unresolved conflicts, or None after the last page."""
         attr = await self._live.find(self.path + b"/index/%d" % number)
         if attr is None:
             return None
@@ -200,7 +206,7 @@ class SetAside:
         return [entry for entry in entries if entry not in closed]
 
     async def entries(self) -> list[Entry]:
-        """Return all open entries."""
+        """Return all unresolved conflicts of this failback."""
         entries: list[Entry] = []
         number = 0
         while (page := await self.page(number)) is not None:
@@ -209,14 +215,14 @@ class SetAside:
         return entries
 
     async def close(self, entries: Iterable[Entry]) -> None:
-        """Remove the `beside` files of entries that have been applied or discarded."""
+        """Mark failback conflicts as resolved by removing their saved versions or notes."""
         for entry in entries:
             parent = await self._live.find(parent_of(entry.beside))
             if parent is not None and is_directory(parent):
                 await copying.remove(self._files, parent.ino, name_of(entry.beside))
 
     async def tidy(self, common_name: str) -> None:
-        """Remove everything that no open entry needs, and let users read their own files."""
+        """Remove saved files that no unresolved conflict needs, and let users read their own."""
         files, entries = self._files, await self.entries()
         own = await self._live.find(self.path)
         if own is None:
@@ -244,7 +250,10 @@ class SetAside:
         await files.setattr(own.ino, mode=0o755)
 
     async def remove_if_empty(self) -> None:
-        """Remove this directory if no entry is open, and `AREA` with the last one; then sync."""
+        """Remove this failback's directory if all its conflicts are resolved, then sync.
+
+        `AREA` is removed with the last such directory.
+        """
         area = await self._live.find(AREA)
         if area is not None and _is_ours(area) and not await self.entries():
             await self._drop(area.ino, self.mark.encode())

@@ -39,7 +39,7 @@ class Baseline(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The replicated settings at the moment of a promotion."""
 
     term: int
-    """The term that the promotion began; 0 if the baseline is only estimated."""
+    """The failover count (site term) after the promotion; 0 if these settings are estimated."""
     keys: tuple[str, ...]
     buckets: tuple[Bucket, ...]
     records: Records
@@ -62,7 +62,10 @@ class Settings:
         self.handlers: Mapping[str, Handler] = {"site.settings": self._export}
 
     async def remember(self, term: int) -> None:
-        """Record the baseline. This site must still be the secondary."""
+        """Record the replicated settings as the baseline for a later failback.
+
+        This site must still be the secondary.
+        """
         state = self._replica.state
         await self._store(_baseline(term, s3.read_access(self._vault, state), sites.shared(state)))
 
@@ -224,6 +227,6 @@ def _baseline(term: int, access: Access, records: Records) -> Baseline:
 
 
 def _estimate(ours: Access, records: Records, promoted_ms: int) -> Baseline:
-    """Stand in for the baseline that an older release did not record when it promoted this site."""
+    """Estimate the settings at failover time, which an older release did not record."""
     earlier = tuple(key for key in ours.keys if key.created_ms <= promoted_ms)
     return _baseline(0, msgspec.structs.replace(ours, keys=earlier), records)

@@ -40,7 +40,10 @@ async def stored_bytes(link: Link) -> int:
 
 
 def may_evict(replica: RootReplica) -> bool:
-    """Return whether this site's feature level and local snapshots allow eviction."""
+    """Return whether this secondary may free data early that the primary has deleted.
+
+    That depends on its feature level and local snapshots.
+    """
     keeps_history = bool(snapshots.ready(replica.state, local=True))
     return replica.require().level >= levels.SITE_CONTROLS and not keeps_history
 
@@ -48,7 +51,9 @@ def may_evict(replica: RootReplica) -> bool:
 async def evict(
     link: Link, shards: Shards, *, shard_count: int, mark: int, since: int, number: int
 ) -> int:
-    """Release data that the primary deleted between two marks; return how many pages lost theirs.
+    """Free the data that the primary deleted between two recovery points.
+
+    Returns how many extent pages lost their data.
 
     The changes are staged without their data, as pass `number`. Nothing may be staged before, and
     the caller has to unstage them afterwards: they must never be shown.
@@ -70,7 +75,7 @@ async def evict(
 
 
 def _outline(piece: bytes) -> Records:
-    """Reduce exported records to the inodes, and to the fact that a page exists or does not."""
+    """Reduce exported metadata to inodes and the mere existence of each extent map page."""
     empty = pages.encode([], 0)
     return [
         (key, b"" if value == DELETED else empty if key.startswith(_PAGES) else value[1:])

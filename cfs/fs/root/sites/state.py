@@ -55,7 +55,7 @@ class SiteState:
 
     @property
     def record(self) -> SiteRecord | None:
-        """The applied site record; None if there is no other site."""
+        """This site's stored role and replication state; None if there is no other site."""
         return read_site(self._replica.state)
 
     def replication(self) -> replication_lag.Replication | None:
@@ -69,7 +69,10 @@ class SiteState:
         return self._snapshots.excluded()
 
     async def change(self, was: SiteRecord | None, record: SiteRecord) -> SiteRecord:
-        """Replace the site record. Raises Retryable if it no longer equals `was`."""
+        """Replace this site's stored role and replication state, by compare-and-swap.
+
+        Raises Retryable if it no longer equals `was`.
+        """
         stored = self._replica.state.get(SITE_KEY)
         if self.record != was:
             raise Retryable("this site's replication state has changed meanwhile")
@@ -124,7 +127,7 @@ class SiteState:
 
 
 def _event(name: str, was: SiteRecord | None, now: SiteRecord) -> str:
-    """Describe a change of the record for the event log; empty if the roles stay the same."""
+    """Describe a change of site roles for the event log; empty if the roles stay the same."""
     peer = now.peer
     if was is None:
         primary, secondary = (name, peer) if now.role == SiteRole.WRITES else (peer, name)
