@@ -14,7 +14,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import stat
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TypeVar
 
 import trio
@@ -38,6 +38,10 @@ from cfs.fs.client.snapshots import Snapshots
 from cfs.fs.client.trash import TRASH
 from cfs.net.log import LOG
 
+EXACT_REMOVAL_ATTEMPTS = 8
+"""How often an unlink or rename is retried while other operations keep replacing its target."""
+
+_T = TypeVar("_T")
 _Op = TypeVar("_Op")
 
 LOOKUP_ATTEMPTS_MAX = 16
@@ -423,8 +427,12 @@ class Names:
         await self.client.session.ensure(shard_of(Ino(parent)), self.client.deadline())
         linked = await self._linked(parent, name) if self._has_trash(parent) else 0
         if not await self.client.local.unlink(op, self.client.deadline()):
-            async with self._unlinking(parent, name):
-                removed = await self._remove(op)
+
+            async def send(target: int, *, exactly: bool) -> Attr | None:
+                # No entry refers to its own directory, so `parent` stands for an absent name.
+                return await self._remove(replace(op, ino=target or parent) if exactly else op)
+
+            removed = await self._drop_entry(parent, name, send, conditional=bool(ino))
             if removed is not None:
                 await self._unlinked(removed)
                 linked = removed.ino if removed.nlink and self._has_trash(parent) else 0
@@ -567,11 +575,14 @@ class Names:
         if moved is None:
             raise FsError(errno.ENOENT)
         await client.commit(moved)
-        async with self._unlinking(new_parent, new_name) as replaced:
-            if flags & RENAME_EXCHANGE and replaced is not None:
-                await client.commit(replaced)
-            removed = await self._move(op, moved)
-        for attr in removed:
+
+        async def send(target: int, *, exactly: bool) -> tuple[Attr, ...]:
+            if flags & RENAME_EXCHANGE and target:
+                await client.commit(target)
+            return await self._move(replace(op, replaces=target) if exactly else op, moved)
+
+        conditional = bool(flags) or op.replaces != -1
+        for attr in await self._drop_entry(new_parent, new_name, send, conditional=conditional):
             await self._unlinked(attr)
 
     async def _move(self, op: meta.Rename, moved: int) -> tuple[Attr, ...]:
@@ -623,6 +634,27 @@ class Names:
             if error.errno != errno.ENOENT:
                 raise
             return None
+
+    async def _drop_entry(
+        self, parent: int, name: bytes, send: Callable[..., Awaitable[_T]], *, conditional: bool
+    ) -> _T:
+        """Send an unlink or rename so that it removes only the inode that was prepared for it.
+
+        A concurrent create or rename can put an open, unpinned file under the name first. The shard
+        then answers ESTALE, and that file is prepared in turn. An operation that is `conditional`
+        already is sent unchanged, and so is the last attempt, which relies on the shard's delay
+        before it reclaims an inode.
+        """
+        for _ in range(0 if conditional else EXACT_REMOVAL_ATTEMPTS):
+            try:
+                async with self._unlinking(parent, name) as target:
+                    return await send(target or 0, exactly=True)
+            except FsError as error:
+                if error.errno != errno.ESTALE:
+                    raise
+                self.client.cache.invalidate_name(parent, name)
+        async with self._unlinking(parent, name) as target:
+            return await send(target or 0, exactly=False)
 
     @contextlib.asynccontextmanager
     async def _unlinking(self, parent: int, name: bytes) -> AsyncIterator[int | None]:

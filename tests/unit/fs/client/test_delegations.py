@@ -534,8 +534,10 @@ def test_data_is_readable_between_commit_and_rename_replies() -> None:
     run(scenario)
 
 
-def test_reply_deferred_by_queued_operations_is_still_applied() -> None:
+def test_reply_deferred_by_queued_operations_is_still_applied(monkeypatch) -> None:
     """A queued chmod overtakes an unlink that waits for a recall, but gets its reply last."""
+    # Only the last attempt of an unlink names no inode, and so can be overtaken.
+    monkeypatch.setattr("cfs.fs.client.names.EXACT_REMOVAL_ATTEMPTS", 0)
 
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")

@@ -294,6 +294,7 @@ def test_rename_onto_a_concurrently_created_link_is_a_no_op() -> None:
 
         async def after_a_link(shard: int, op: Any, **more: Any) -> Any:
             if isinstance(op, meta.Rename):
+                files.client.session.mutate = mutate
                 await files.link(attr.ino, ROOT, b"g")
             return await mutate(shard, op, **more)
 

@@ -185,3 +185,31 @@ def test_dirty_data_of_a_removed_file_stays_while_the_kernel_refers_to_it(refere
         assert not client.ownership.losses
 
     run(main)
+
+
+@pytest.mark.parametrize("removal", ["unlink", "rename"])
+def test_a_file_survives_a_removal_that_was_sent_before_its_create_returned(removal, monkeypatch):
+    monkeypatch.setattr(leader, "LINGER_S", 0.0)
+
+    async def main(world: World) -> None:
+        files = await world.client("a", delegate=False)
+        await files.mknod(1, b"other", 0o644)
+        await trio.sleep(10)  # the reaper waits after a start
+        world.call_delay = lambda method, _: {"meta.mutate": 0.5, "meta.getattr": 1}.get(method, 0)
+
+        async def remove() -> None:
+            await trio.sleep(0.1)
+            await (
+                files.unlink(1, b"f") if removal == "unlink" else files.rename(1, b"other", 1, b"f")
+            )
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(remove)
+            handle, attr = await files.create_file(1, b"f", 0o644, os.O_RDWR)
+        await trio.sleep(5)
+        await files.write(handle, 0, b"kept")
+        await files.fsync(handle)
+        assert await files.read(handle, 0, 10) == b"kept"
+        assert (await files.getattr(attr.ino)).nlink == 0
+
+    run(main)
