@@ -69,7 +69,7 @@ def until(condition, what, timeout_s=30.0):
 
 
 def package_version(name):
-    """Returnthe version of a Debian package, or ''."""
+    """Return the version of a Debian package, or ''."""
     return run("dpkg-query", "-W", "-f=${Version}", name, check=False).strip()
 
 

@@ -69,7 +69,7 @@ def added(runs):
 
 
 def medians(runs):
-    """Returnthe median of each row over runs; None for a row without a rate."""
+    """Return the median of each row over runs; None for a row without a rate."""
     rows = [r for r in ROWS if any(r in run for run in runs)]
     results = {}
     for row in rows:
@@ -79,7 +79,7 @@ def medians(runs):
 
 
 def ratio(one, other):
-    """Returnone / other; None when either is missing or the divisor is 0."""
+    """Return one / other; None when either is missing or the divisor is 0."""
     return one / other if one is not None and other else None
 
 

@@ -1,7 +1,7 @@
 """`cfs node rebuild-meta`: rebuild a damaged metadata node from its peers.
 
 Runs on the node's machine while the node is stopped. The identity is kept, and the log and state
-are moved aside. At the next start the replicas are empty, do not vote until they have caught up,
+are moved aside. At the next start the replicas are empty, are recovering until they catch up,
 and are filled by their leaders. The command is refused if it could lose data: when a group has no
 other replica, or currently no leader.
 """

@@ -87,7 +87,7 @@ def test_the_exit_outcome_is_recorded(tmp_path, end, expected):
     script = f"""
 import sys
 from pathlib import Path
-from cfs.cli import processes
+from cfs.fs.node import processes
 at = Path(sys.argv[1])
 processes.claim(at)
 assert processes.failure(at) is None

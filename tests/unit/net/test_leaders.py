@@ -59,9 +59,7 @@ class Nodes:
         async def main() -> tuple[Any, float]:
             began = trio.current_time()
             try:
-                result = await self.leaders.call_leader(
-                    GROUP, method, None, deadline=began + within_s
-                )
+                result = await self.leaders.call(GROUP, method, None, deadline=began + within_s)
             except CfsError as error:
                 result = error
             return result, trio.current_time() - began

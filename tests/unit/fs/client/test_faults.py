@@ -437,7 +437,7 @@ def test_evicted_leases_are_released() -> None:
         for i in range(120):
             assert await a.read_file(f"/d/{i}") == b"x"
         await trio.sleep(5)
-        leader = world.services[1].led(0)
+        leader = world.services[1].shard_leader(0)
         assert len(leader.table.sessions[1].read) <= 80
         assert len(leader.table.sessions[1].opened) == 0
 

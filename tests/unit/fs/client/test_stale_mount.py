@@ -15,7 +15,7 @@ from tests.unit.fs.client.world import World, run
 def test_programs_get_estale_and_the_log_says_once_to_mount_again() -> None:
     async def scenario(world: World) -> None:
         files = await world.client("a")
-        world.services[1].led(0)._belongs = lambda *_: False
+        world.services[1].shard_leader(0)._belongs = lambda *_: False
         with capture_logs() as lines:
             for _ in range(2):
                 with pytest.raises(Refused) as refusal:

@@ -176,7 +176,7 @@ def test_every_client_keeps_removed_bytes_once_the_trash_is_turned_on(client: st
         await files.sync()
         if client == "cut off":
             world.cut.add("a")
-        await set_retention(world.services[1].led(0), commands.SetTrash(keep_s=3600))
+        await set_retention(world.services[1].shard_leader(0), commands.SetTrash(keep_s=3600))
         world.cut.clear()
         if client == "new":
             files = await world.client("b")
@@ -192,7 +192,7 @@ def test_every_client_keeps_removed_bytes_once_the_trash_is_turned_on(client: st
 @pytest.mark.parametrize("delegate", [True, False])
 def test_a_removed_hard_link_is_listed_and_restored(*, delegate: bool) -> None:
     async def scenario(world: World) -> None:
-        await set_retention(world.services[1].led(0), commands.SetTrash(keep_s=3600))
+        await set_retention(world.services[1].shard_leader(0), commands.SetTrash(keep_s=3600))
         files = await world.client("a", delegate=delegate)
         top = (await files.make_directories("/d")).ino
         file = await files.write_file("/d/stays", b"text")

@@ -14,7 +14,7 @@ def test_concurrent_writers_do_not_interfere(tmp_path, monkeypatch):
             write_whole(path, b"the other's", mode=0o600)
             assert path.read_bytes() == b"the other's"
 
-    monkeypatch.setattr(os, "getpid", lambda: process[0])
+    monkeypatch.setattr("threading.get_native_id", lambda: process[0])
     monkeypatch.setattr(os, "fsync", sync)
     write_whole(path, b"one's", mode=0o600)
     assert path.read_bytes() == b"one's"

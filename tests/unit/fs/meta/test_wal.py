@@ -375,7 +375,9 @@ def test_records_of_a_newer_release_are_reported_and_kept(later: Record, *, behi
     if behind:
         data += b"".join(encode_batch([entries(1, 3, 3)], sequence=1, offset=len(data), batch=3))
     disk = rebuilt(data)
-    with pytest.raises(Newer, match=rf"segment 1 at {kept}, holds .*install the release") as caught:
+    with pytest.raises(
+        Newer, match=rf"segment 1 at {kept}, contains .*install the release"
+    ) as caught:
         Wal(disk)
     assert "damaged" not in str(caught.value)
     assert "rebuild" not in str(caught.value)

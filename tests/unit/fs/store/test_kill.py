@@ -20,10 +20,10 @@ WRITER = """
 import random, sys, threading, time
 from pathlib import Path
 from cfs.fs.store.engine import Disk
-from cfs.fs.store.layout import place_on
+from cfs.fs.store.layout import lock_disk
 from tests.unit.fs.store.rig import DISK_ID, delete, make_put, store
 
-place = place_on(Path(sys.argv[1]))
+place = lock_disk(Path(sys.argv[1]))
 disk = Disk(name="d", disk_id=DISK_ID, directory=place.directory, open_store=place.open_store,
             clock=time, reserve_bytes=0, volume_bytes_max=2_000_000)
 first = int(sys.argv[2])
