@@ -1,4 +1,4 @@
-"""Chance is seeded: Hypothesis draws the same examples every time, and never judges by the clock.
+"""Configures Hypothesis to draw the same examples on every run, without timing checks.
 
 `HYPOTHESIS_SEARCH=1` lets it look further, for a developer who hunts.
 

@@ -43,7 +43,7 @@ def rotate(directory: Path, *, wait_s: float) -> Iterator[tuple[str, int, str]]:
 
 
 async def _step(directory: Path, command: admin.Request[admin.Version], wait_s: float) -> int:
-    """Run one rotation step once the cluster allows it, then renew the caller's certificate."""
+    """Run one CA rotation step once the cluster allows it, then renew the caller's certificate."""
     process = Process(directory)
     async with trio.open_nursery() as nursery:
         await nursery.start(process.pool.run)

@@ -86,7 +86,7 @@ def call_admin(
 
 
 def run_once(main: Callable[..., Awaitable[_T]], *arguments: Any) -> _T:
-    """Run a trio program, and raise Ctrl-C as a plain KeyboardInterrupt instead of a group."""
+    """Run a trio program; raise Ctrl-C as a plain KeyboardInterrupt, not an exception group."""
     import trio  # noqa: PLC0415 - slow import
 
     try:

@@ -1,4 +1,4 @@
-"""The former location of `open_files`, kept for programs that import it from here."""
+"""Re-exports `open_files`, the function that opens a client, from its former import path."""
 
 from cfs.fs.node.client_node import ClientNode, open_files
 

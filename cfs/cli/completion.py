@@ -64,7 +64,7 @@ def complete() -> None:
 
 
 def listing(words: list[str]) -> TyperGroup | None:
-    """Return a lightweight command tree if `words` only request a group's help, else None."""
+    """Return a lightweight command tree if only a command group's help is requested, else None."""
     names = [word for word in words if word not in HELP]
     index = _load_index()
     entry = index.get(" ".join(["cfs", *names]))

@@ -80,7 +80,7 @@ class EmbeddedGateway:
         self._address = _address(directory)
         self._stopped = trio.Event()
         self._ended: trio.Event | None = None
-        """Set when `run` returns; None if it was never called."""
+        """Event set when the embedded S3 gateway ends; None if it was never started."""
 
     async def run(self) -> None:
         """Listen if an S3 address is configured, and start the gateway at the first connection."""

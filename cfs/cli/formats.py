@@ -51,7 +51,7 @@ def table() -> str:
 
 
 def page(text: str) -> str:
-    """Return the formats page with its generated list updated."""
+    """Return the document on stored formats with its generated list updated."""
     before, _, rest = text.partition(_BEGIN)
     _, _, after = rest.partition(_END)
     return f"{before}{_BEGIN}\n{table()}\n{_END}{after}"

@@ -36,7 +36,7 @@ _PATH_PARAMETERS = ("path", "tree")
 """Command parameters whose path may identify the cluster through its mount."""
 
 _STANDALONE_PARAMETERS = ("on", "nodes")
-"""Command parameters that make an identity directory unnecessary."""
+"""Command parameters that make a directory of cluster credentials unnecessary."""
 
 
 def _finder(roles: tuple[str, ...]) -> Callable[[typer.Context, typer.CallbackParam, Path], Path]:
@@ -97,12 +97,12 @@ def _option(description: str, roles: tuple[str, ...], **more: Any) -> Any:
 
 
 Administrator = Annotated[Path, _option("The administrator's directory.", ADMINISTRATORS)]
-"""The --dir option for an administrator, for parameters with the default `ADMIN`."""
+"""The --dir option that names an administrator's credentials; its default is `ADMIN`."""
 OneAdministrator = Annotated[
     Path,
     _option("The administrator's directory.", ADMINISTRATORS, default_factory=lambda: ADMIN),
 ]
-"""The --dir option for an administrator, for parameters without a default."""
+"""The --dir option that names an administrator's credentials, without a default."""
 AnyMember = Annotated[Path, _option("Directory of any identity of the cluster.", ALL_ROLES)]
 Client = Annotated[
     Path, _option("Directory of the client.", CLIENTS, default_factory=lambda: STATE / "client")

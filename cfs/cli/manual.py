@@ -169,7 +169,7 @@ def _escape(text: str) -> str:
 
 
 def write(directory: Path) -> None:
-    """Write every page into `directory`."""
+    """Write every generated man page into `directory`."""
     directory.mkdir(parents=True, exist_ok=True)
     for name, text in pages().items():
         (directory / name).write_text(text)

@@ -20,7 +20,7 @@ from cfs.fs.gateway.fuse.attachment import KERNEL_FLAGS
 from cfs.fs.node.quantity import ConfigurationError, parse_duration
 
 VARIABLE = "CFS_MOUNT_OPTIONS"
-"""The environment variable that passes `Startup` options, in fstab syntax."""
+"""The environment variable that passes startup options to a mount daemon, in fstab syntax."""
 WAIT_S = 60
 """Default wait for the cluster: less than systemd's 90 s timeout for fstab mounts."""
 
@@ -68,7 +68,7 @@ class Startup(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
-    """A parsed option string."""
+    """A parsed mount option string."""
 
     view: View
     startup: Startup
@@ -76,7 +76,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     metrics: str = ""
     remount: bool = False
     ignored: tuple[str, ...] = ()
-    """The unsupported options of a sloppy mount."""
+    """The unsupported mount options that are ignored under `mount -s` (sloppy)."""
 
 
 _SWITCHES: dict[str, tuple[str, bool]] = {
@@ -109,11 +109,11 @@ _ALTERNATIVES = {
     "allow_other": "add user_allow_other to /etc/fuse.conf",
 }
 _OPTION = re.compile(r'(?:"[^"]*"|[^,])+')
-"""Double quotes protect commas, as in libmount."""
+"""Matches one mount option; double quotes protect commas, as in libmount."""
 
 
 def parse(text: str, *, sloppy: bool = False, seal: bool = False, others: bool = True) -> Options:
-    """Parse an option string. Raises ConfigurationError for an option that cannot be applied.
+    """Parse a mount option string. Raises ConfigurationError for an option that cannot be applied.
 
     With `sloppy`, such options are returned instead. `seal` is that option's default. `others`
     tells whether the mount will be open to other users, as `allow_other` demands.
@@ -139,7 +139,10 @@ def parse(text: str, *, sloppy: bool = False, seal: bool = False, others: bool =
 
 
 def startup_from_environment() -> Startup:
-    """Return the options in `VARIABLE`. Raises ConfigurationError."""
+    """Return the mount options in the environment variable `CFS_MOUNT_OPTIONS`.
+
+    Raises ConfigurationError.
+    """
     text = os.environ.get(VARIABLE, "")
     options = parse(text)
     if options != Options(view=View(), startup=options.startup):
@@ -156,7 +159,7 @@ def parse_wait(text: str) -> int:
 
 
 def _apply(option: str, values: dict[str, Any]) -> bool:
-    """Record one option in `values`; return False if it is not known."""
+    """Record one mount option in `values`; return False if it is not known."""
     name, has_value, value = option.partition("=")
     if len(value) > 1 and value[0] == value[-1] == '"':
         value = value[1:-1]

@@ -52,18 +52,18 @@ class Pinned:
 
     @property
     def handle(self) -> Path:
-        """A /proc path that refers to the pinned file even after a rename."""
+        """A /proc path to the file held by an O_PATH descriptor, even after a rename."""
         return Path(f"/proc/self/fd/{self.descriptor}")
 
     def chown(self, uid: int, gid: int) -> None:
-        """Change the owner of the pinned file."""
+        """Change the owner of the file held by an O_PATH descriptor."""
         if _libc.fchownat(self.descriptor, b"", uid, gid, _AT_EMPTY_PATH):
             number = ctypes.get_errno()
             raise OSError(number, os.strerror(number), str(self.path))
 
 
 def pin(path: Path, descriptors: contextlib.ExitStack) -> Pinned:
-    """Open a path one name at a time; `descriptors` closes what was opened.
+    """Open a path one component at a time; `descriptors` closes what was opened.
 
     Raises Refused at a symbolic link that another user than root may have made, and OSError.
     """
@@ -103,7 +103,10 @@ def pin_entry(parent: Pinned | None, name: str, descriptors: contextlib.ExitStac
 
 @contextlib.contextmanager
 def acting_as(uid: int, gid: int) -> Iterator[None]:
-    """Run the body with a user's effective ids and groups. Changes nothing unless root calls it."""
+    """Run a `with` block with a user's effective ids and groups.
+
+    Changes nothing unless root calls it.
+    """
     if os.geteuid() != 0 or uid == 0:
         yield
         return
@@ -124,7 +127,7 @@ def acting_as(uid: int, gid: int) -> Iterator[None]:
 
 
 def acting_as_owner(directory: Path) -> contextlib.AbstractContextManager[None]:
-    """Run the body as the user that owns a node's directory, if there is such a directory."""
+    """Run a `with` block as the user that owns a node's directory, if there is such a directory."""
     try:
         status = directory.stat()
     except OSError:

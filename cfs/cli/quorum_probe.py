@@ -46,7 +46,7 @@ async def _watch(process: Process) -> None:
 
 
 async def _probe_voters(process: Process, voters: tuple[int, ...]) -> dict[int, CfsError]:
-    """Probe the voters, and return the error of each unreachable one."""
+    """Probe the voting metadata nodes, and return the error of each unreachable one."""
     offline: dict[int, CfsError] = {}
 
     async def call(node: int) -> None:

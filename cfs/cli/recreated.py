@@ -56,7 +56,7 @@ def copy_attributes(former: Path, directory: int) -> None:
 
 
 def admits_more(directory: int | Path, former: Path) -> bool:
-    """Return whether a directory admits any user that the former directory did not."""
+    """Return whether a directory grants access to any user that its deleted predecessor did not."""
     now, original = os.stat(directory), former.lstat()  # noqa: PTH116 - it may be a descriptor
     acl = _acl(former)
     if acl is None and original.st_mode & _SEARCH_BY_OTHERS == _SEARCH_BY_OTHERS:

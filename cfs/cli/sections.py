@@ -24,7 +24,7 @@ SECTIONS = {
 
 
 class SectionedGroup(TyperGroup):
-    """A command group whose help follows `SECTIONS`, if the group is listed there."""
+    """A command group whose help lists its commands in sections, if `SECTIONS` defines any."""
 
     def list_commands(self, ctx: Any) -> list[str]:
         """Return the command names in display order, with unlisted commands last."""
@@ -32,7 +32,7 @@ class SectionedGroup(TyperGroup):
         return sorted(super().list_commands(ctx), key=lambda name: rank.get(name, len(rank)))
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        """Print the group's help with one panel per section."""
+        """Print a command group's help with one panel per section."""
         for name, title in self._titles().items():
             if isinstance(command := self.commands.get(name), TyperCommand | TyperGroup):
                 command.rich_help_panel = title

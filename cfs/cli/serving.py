@@ -31,7 +31,7 @@ class _StartedStatus:
         self.event = trio.Event()
 
     def started(self, value: None = None) -> None:
-        """See `trio.TaskStatus`."""
+        """Set the event that signals that the mount has started serving."""
         del value
         self.event.set()
 

@@ -17,7 +17,7 @@ from cfs.core.errors import Refused
 
 TRASH = Path(SNAPSHOTS, ".trash")
 PURGE_BATCH = 2000
-"""Entries purged per batch; their inode numbers must fit in one extended attribute."""
+"""Trash entries purged per batch; their inode numbers must fit in one extended attribute."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class Entry:
 
     @property
     def is_note(self) -> bool:
-        """Whether the entry is a removed hard link to a file that still had other links."""
+        """Whether the trash entry is a removed hard link to a file that still had other links."""
         return self.file != self.ino
 
 
@@ -79,7 +79,7 @@ def purge(entries: Sequence[Entry]) -> None:
 
 
 def _purge(entries: Sequence[Entry]) -> None:
-    """Purge one batch of entries, one by one if the mount runs an older release."""
+    """Purge one batch of trash entries, one by one if the mount runs an older release."""
     numbers = b" ".join(b"%d" % entry.ino for entry in entries)
     try:
         os.setxattr(entries[0].trash_path.parent, "user.cfs.purge", numbers)

@@ -35,7 +35,7 @@ _ONLY_BY_NAME = (_SCRATCH, TRASHED_PREFIX.decode())
 """Prefixes of temporary and hidden S3 files, which are not restored with their directory."""
 
 _Names = tuple[str, ...]
-"""A path from the root of the file system."""
+"""A path from the root of the file system, split into its components."""
 
 
 @dataclass(slots=True)
@@ -58,13 +58,16 @@ class _Directory:
 
 
 def undelete_at(place: MountedPath) -> Outcome:
-    """Restore the newest entry of each path at and below a place. Raises NotFound, Refused."""
+    """Restore the newest trash entry of each path at and below a given path.
+
+    Raises NotFound, Refused.
+    """
     entries = _single_file(place) or all_entries(place.root)
     return _Undelete(place, entries).run()
 
 
 def _single_file(place: MountedPath) -> list[Entry]:
-    """Return the entry of a lone file whose directory still exists, without reading all others."""
+    """Return one deleted file's trash entry without a full scan, if its directory still exists."""
     try:
         entries = removed_in(place.root, place.path.parent.stat().st_ino)
     except OSError:
@@ -85,13 +88,13 @@ class _Undelete:
         self._outcome = Outcome()
         self._stack: list[_Directory] = []
         self._done: set[int] = set()
-        """Entries that are restored, by inode."""
+        """The trash entries that have been restored, by inode."""
         self._to_purge: list[Entry] = []
         """Restored entries that still have to be purged from the trash."""
         self._copies: dict[int, tuple[Path, int]] = {}
         """Path and inode of the copy of each file that could not be linked."""
         self._exposed: dict[int, str] = {}
-        """Cached results of `_exposure`, by the inode of the removed directory."""
+        """Cache of each removed directory's ancestor that now has wider permissions, by inode."""
 
     def run(self) -> Outcome:
         order = sorted(self._plan)
@@ -102,7 +105,7 @@ class _Undelete:
         return self._outcome
 
     def _choose(self, inside: str) -> dict[_Names, Entry]:
-        """Pick the newest entry of each path, and the removed directories above the top."""
+        """Pick the newest trash entry of each path to restore, and any deleted parents."""
         top = _names(inside)
         plan = {
             names: entry  # they come oldest first
@@ -126,7 +129,7 @@ class _Undelete:
         return plan
 
     def _was_begun(self, entry: Entry) -> bool:
-        """Return whether a killed run has left an unfinished directory at the path of an entry."""
+        """Return whether a killed undelete left an unfinished directory at a trash entry's path."""
         try:
             return _is_unfinished(self._root.joinpath(*_names(entry.path)), entry)
         except OSError:
@@ -277,7 +280,7 @@ class _Undelete:
             os.close(copy)
 
     def _restore_by_job(self, entry: Entry, directory: _Directory, name: str) -> None:
-        """Restore an entry with a tree copy job, as from a snapshot. Raises Refused."""
+        """Restore a trash entry with a tree copy job, as from a snapshot. Raises Refused."""
         mount = MountControl(self._root.joinpath(*directory.names), directory.descriptor)
         source = os.fsencode(entry.trash_path.relative_to(self._root))
         order = ControlRequest(
@@ -292,7 +295,7 @@ class _Undelete:
             time.sleep(POLL_S)
 
     def _purge(self) -> None:
-        """Purge restored entries, except those that remaining ones need as parent or as file."""
+        """Purge restored trash entries, except parents and link targets of those that remain."""
         needed: Counter[int] = Counter()
         for entry in self._entries:
             needed[entry.parent] += 1
@@ -318,7 +321,7 @@ def _inode(name: str, directory: _Directory) -> int | None:
 
 
 def _is_unfinished(directory: int | Path, entry: Entry) -> bool:
-    """Return whether a directory was created for an entry and still lacks its attributes."""
+    """Return whether a directory was created by an undelete and still lacks its attributes."""
     status = os.fstat(directory) if isinstance(directory, int) else directory.lstat()
     if status.st_mode & 0o777 or not entry.is_directory:
         return False

@@ -19,13 +19,16 @@ UNITS = {
     Role.GATEWAY: "cfs-gateway",
 }  # fmt: skip
 BASE_DIRECTORY = Path("/var/lib/cfs")
-"""Parent of the directories `meta`, `storage`, `client` and `gateway` that the units use."""
+"""The parent of the per-role directories that the systemd units use.
+
+These are `meta`, `storage`, `client` and `gateway`.
+"""
 CGROUPS = Path("/sys/fs/cgroup")
 Start = Annotated[bool, typer.Option("--start", help="Enable and start the systemd units.")]
 
 
 def units_of(homes: dict[str, Path]) -> list[str]:
-    """Returnthe systemd units that start these roles in these directories. Raises Refused."""
+    """Return the systemd units that start these roles in these directories. Raises Refused."""
     for role, home in homes.items():
         if role not in UNITS or home.absolute() != BASE_DIRECTORY / role:
             raise Refused(
@@ -98,7 +101,7 @@ def enter_unit_of(pid: int) -> None:
 
 
 def _control_groups(pid: int) -> dict[Path, str]:
-    """Return a process's groups in the hierarchies by which systemd tracks units: cgroups(7)."""
+    """Return a process's cgroups in the hierarchies by which systemd tracks units: cgroups(7)."""
     try:
         lines = Path(f"/proc/{pid}/cgroup").read_text().splitlines()
     except OSError:

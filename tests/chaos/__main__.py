@@ -1,4 +1,4 @@
-"""`python -m tests.chaos`: see `tests.chaos.command`."""
+"""The entry point of the chaos tests, `python -m tests.chaos`; see `tests.chaos.command`."""
 
 import sys
 

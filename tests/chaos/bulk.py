@@ -88,7 +88,7 @@ def _digest(data: bytes) -> str:
 
 
 def _verify(worker: Worker, matches: bool, message: str) -> None:  # noqa: FBT001
-    """Fail on a mismatch, unless the mount daemon restarted and may have lost data."""
+    """Fail on a file digest mismatch, unless the mount daemon restarted and may have lost data."""
     if not matches and worker.client.life == worker.life:
         raise AssertionError(message)
     if not matches:

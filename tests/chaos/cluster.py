@@ -25,7 +25,7 @@ RESTART_S = 1.0
 
 
 class Cluster:
-    """All machines of a run."""
+    """All machines of a chaos test run."""
 
     def __init__(self, *, kind: str = "ext4", log_directory: Path | None = None) -> None:
         self.base = Path(tempfile.mkdtemp(prefix="cfs-chaos-"))
@@ -152,7 +152,7 @@ class Cluster:
     # --- relays
 
     def relay(self, name: str) -> Relays:
-        """Return a machine's relay, starting it on first use."""
+        """Return a machine's fault-injecting proxy, starting it on first use."""
         if name not in self.relays:
             self.relays[name] = Relays(self.wires, name)
         return self.relays[name]

@@ -1,4 +1,4 @@
-"""A guard process that cleans up after a run, however the run ended.
+"""A guard process that cleans up after a chaos test run, however the run ended.
 
     python -m tests.chaos.guard PREFIX DIRECTORY
 
@@ -27,7 +27,7 @@ TIMEOUT_S = 60.0
 
 
 class Guard:
-    """Starts the guard process and triggers its cleanup on exit."""
+    """Starts the process that cleans up after a chaos test, and triggers it on exit."""
 
     def __init__(self, prefix: str, directory: Path) -> None:
         command = [sys.executable, "-m", "tests.chaos.guard", prefix, str(directory)]
@@ -43,7 +43,7 @@ class Guard:
 
 
 def sweep(prefix: str, directory: Path) -> None:
-    """Remove all resources of a run; raises AssertionError if some remain."""
+    """Remove all resources of a chaos test run; raises AssertionError if some remain."""
     deadline = time.monotonic() + TIMEOUT_S / 2
     while left := _sweep_once(prefix, directory):
         assert time.monotonic() < deadline, f"left: {left}"

@@ -1,4 +1,4 @@
-"""A thread-safe, real-time version of the simulator's history, and the set checker.
+"""A thread-safe history of operations in real time, and a consistency checker for sets.
 
 Each incarnation of a mount daemon is a separate client in the history. When a daemon exits, its
 unsynced changes may be lost, and its reads of those changes are not checked. These losses are
@@ -76,7 +76,7 @@ class Journal(History):
 
 
 def sets(ops: list[Op]) -> list[str]:
-    """Check the additions to a set against its listings, element by element.
+    """Check each element added to a shared set against the recorded reads of that set.
 
     A listing is not atomic, so each element is a separate register: it is absent before its
     addition starts, and permanently present once the addition has returned or any client has seen

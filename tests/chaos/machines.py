@@ -72,7 +72,7 @@ class Process:
 
 
 class Relays:
-    """Controls the relay process in a machine's network through its standard input."""
+    """Controls a test machine's fault-injecting TCP proxy through its standard input."""
 
     def __init__(self, wires: Wires, machine: str) -> None:
         self._wires, self._machine = wires, machine
@@ -87,12 +87,15 @@ class Relays:
         wires.breaking(machine, on=False)
 
     def configure(self, **settings: float) -> None:
-        """Replace the relay's settings."""
+        """Replace the fault-injecting proxy's settings."""
         self._running.stdin.write(json.dumps(settings) + "\n")
         self._running.stdin.flush()
 
     def end(self) -> None:
-        """Stop redirecting connections and kill the relay, closing its connections."""
+        """Stop redirecting connections and kill the fault-injecting proxy.
+
+        This closes its connections.
+        """
         self._wires.redirect(self._machine, on=False)
         self._running.kill()
         self._running.wait()
@@ -130,7 +133,7 @@ class Server:
                 process.start()
 
     def kill(self) -> None:
-        """End both processes as SIGKILL does."""
+        """End a test server's metadata and storage processes as SIGKILL does."""
         for process in self.processes:
             process.signal(signal.SIGKILL)
         for process in self.processes:

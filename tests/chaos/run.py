@@ -143,7 +143,7 @@ def _heal(cluster: Cluster, report: Report) -> None:
 def _read_all(
     cluster: Cluster, journal: Journal, kinds: tuple[str, ...], report: Report, directory: str
 ) -> None:
-    """Read everything on both mounts: the last operations of the history."""
+    """Read all test data on both mounts, as the final operations of the checked history."""
     for client in cluster.clients:
         base, life = client.mount / directory, f"{client.life}.end"
         for kind, call in (

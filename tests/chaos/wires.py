@@ -15,7 +15,7 @@ TIMEOUT_S = 180.0
 PORTS = "7000-7199"
 RELAY_PORT = 7900
 RELAY_MARK = 0x77
-"""Connections with this mark are the relay's own: not redirected again."""
+"""The firewall mark of the fault proxy's own connections, which are not redirected again."""
 
 
 def sh(*command: object, check: bool = True) -> str:
@@ -101,7 +101,7 @@ class Wires:
                "rate", rate, "burst", "32kb", "latency", "400ms")  # fmt: skip
 
     def redirect(self, name: str, *, on: bool) -> None:
-        """Enable or disable routing a machine's new cluster connections through its relay."""
+        """Enable or disable routing a machine's new cluster connections through its proxy."""
         self.nft(name, "flush chain ip relay out")
         if on:
             self.nft(

@@ -37,7 +37,7 @@ from tests.sim.history import Op
 
 KINDS = ("register", "append", "set", "swap", "lock", "bank")
 BULK = ("tree", "large")
-"""The workloads that record no history; see `bulk`."""
+"""The workloads that record no operations for consistency checking; see `bulk`."""
 ACCOUNTS, START = 4, 100
 PAUSE_S = 0.08
 LISTEN_S = 0.05
@@ -46,7 +46,7 @@ CLONE_FILES = 0x400
 
 
 class RunEnded(Exception):
-    """Raised in a workload thread when the run has ended."""
+    """Raised in a workload thread when the chaos test run has ended."""
 
 
 def unshare_descriptors() -> None:
@@ -63,7 +63,7 @@ def unshare_descriptors() -> None:
 
 
 class Work:
-    """The workload threads of one run."""
+    """The workload threads of one chaos test run."""
 
     def __init__(
         self,
@@ -162,7 +162,7 @@ class Work:
 
 
 class Worker:
-    """One workload on one incarnation of a mount; runs until an error or the run's end."""
+    """One workload on one run of a mount daemon; runs until an error or the test's end."""
 
     def __init__(
         self,
@@ -184,7 +184,7 @@ class Worker:
 
     @contextlib.contextmanager
     def opened(self, kind: str) -> Iterator[None]:
-        """Keep the workload's file open, because a loss is reported once per open file."""
+        """Keep the workload's file open, because data loss is reported once per open file."""
         name, flags = {
             "register": ("register/value", os.O_RDWR),
             "append": ("append/lines", os.O_RDWR | os.O_APPEND),
@@ -232,7 +232,7 @@ class Worker:
 
     @contextlib.contextmanager
     def timed(self, kind: str) -> Iterator[None]:
-        """Record the latency of an operation that is not part of the history."""
+        """Record the latency of an operation that is not checked for consistency."""
         self.doing, began = kind, self.journal.clock.now
         yield
         self.journal.took(kind, began)

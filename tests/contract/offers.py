@@ -46,7 +46,7 @@ _KEYED_BY_DATA = {"counters", "nodes", "slow"}
 """JSON fields whose keys are data; numeric keys are detected automatically."""
 
 Offer = tuple[str, ...]
-"""A line of `offers.txt`, followed by the weaker lines that it implies."""
+"""One compatibility guarantee from `offers.txt`, followed by the weaker ones that it implies."""
 
 
 def check(offers: Iterable[Offer], command: str = "") -> None:
@@ -74,7 +74,7 @@ def check_answers(command: str, *outputs: str) -> None:
 
 
 def command_of(words: Iterable[Any]) -> str:
-    """Return the name of the JSON-capable command that an argument list invokes."""
+    """Return the name of the command with JSON output that an argument list invokes."""
     line = f"cfs {' '.join(map(str, words))} "
     return next(name for name in _taking_json(_recorded()) if line.startswith(f"{name} "))
 
@@ -95,7 +95,7 @@ def _recorded() -> set[str]:
 
 
 def of_commands() -> Iterator[Offer]:
-    """Yield the interface lines of all commands and exit codes."""
+    """Yield the compatibility guarantees of all commands and exit codes."""
     yield from of_command(typer.main.get_command(tree()), "cfs")
     failures = [CfsError]
     for failure in failures:
@@ -110,7 +110,7 @@ def of_commands() -> Iterator[Offer]:
 
 
 def of_functions() -> Iterator[Offer]:
-    """Yield the interface lines of the coroutine methods of `Files`."""
+    """Yield the compatibility guarantees of the client's async Python methods."""
     ports = ("pool", "view", "uploader", "fetcher", "clock")
     files = Files(**{port: MagicMock() for port in ports}, name="a")
     for name, function in inspect.getmembers(files, inspect.iscoroutinefunction):
@@ -124,7 +124,7 @@ def of_functions() -> Iterator[Offer]:
 
 
 def of_command(command: Any, name: str) -> Iterator[Offer]:
-    """Yield the interface lines of a command and its subcommands."""
+    """Yield the compatibility guarantees of a command and its subcommands."""
     yield (name,)
     place = 0
     for parameter in command.params:
@@ -156,7 +156,10 @@ def _value_types(option: Any) -> Offer:
 
 
 def _combinations(*parts: Offer) -> Offer:
-    """Return every concatenation of one alternative per part, the strongest first."""
+    """Return all variants of a compatibility guarantee, strongest first.
+
+    Each variant concatenates one alternative per part.
+    """
     return tuple(map("".join, product(*parts)))
 
 
@@ -193,7 +196,7 @@ def _fields(value: Any, name: str = "") -> Iterator[str]:
 
 
 def broken(offers: Iterable[Offer], promised: Iterable[str]) -> list[str]:
-    """Return the broken promises, including newly required parameters of old commands."""
+    """Return the broken compatibility guarantees, including newly required parameters."""
     offered, old = list(offers), set(promised)
     lines = _without_redundant_nulls({line for offer in offered for line in offer})
     gone = {item for item in old - lines if not _refinements(item, lines)}
@@ -206,12 +209,12 @@ def broken(offers: Iterable[Offer], promised: Iterable[str]) -> list[str]:
 
 
 def _without_redundant_nulls(lines: set[str]) -> set[str]:
-    """Drop the `null` line of each JSON field that was also seen with a value."""
+    """Drop the recorded `null` type of each JSON output field that was also seen with a value."""
     return {line for line in lines if not _refinements(line, lines)}
 
 
 def _refinements(line: str, lines: set[str]) -> set[str]:
-    """Return the other lines about the JSON field that a `null` line names."""
+    """Return the other compatibility guarantees about a JSON field that was recorded as `null`."""
     if not line.endswith(NULL):
         return set()
     name = line.removesuffix(NULL)
@@ -221,7 +224,7 @@ def _refinements(line: str, lines: set[str]) -> set[str]:
 
 
 def _subject(line: str) -> str:
-    """Return the command whose JSON output a line describes, or "" for other lines."""
+    """Return the command whose JSON output a compatibility guarantee describes, or ""."""
     command, about, _ = line.partition(ANSWER)
     return command if about else ""
 

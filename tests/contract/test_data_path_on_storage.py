@@ -1,4 +1,4 @@
-"""The client data path against real storage services with in-memory disks."""
+"""Tests the client data path against real storage services with in-memory disks."""
 
 from __future__ import annotations
 

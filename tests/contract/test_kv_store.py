@@ -1,4 +1,4 @@
-"""One suite for every implementation of `cfs.core.kv.Store`."""
+"""One test suite for every implementation of the key-value store, `cfs.core.kv.Store`."""
 
 from __future__ import annotations
 

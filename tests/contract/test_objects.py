@@ -20,7 +20,7 @@ from cfs.fs.backup.s3 import Account, Bucket
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Start an S3 server with one bucket; return itsaddress."""
+    """Start an S3 server with one bucket; return its address."""
     data = tmp_path_factory.mktemp("s3")
     (data / "bucket").mkdir()
     port = free_port()

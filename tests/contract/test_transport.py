@@ -43,7 +43,7 @@ def make(request):
 
 
 def with_pair(make, story):
-    """Run `story(client, server)` on the two ends of one connection."""
+    """Run a test function with the client and server ends of one connection."""
 
     async def main():
         listener = await make("meta", "m1").listen(HOST, 0)

@@ -1,4 +1,7 @@
-"""`python -m tests.crash`: see `tests.crash.command`. The hash seed of Python is part of a run."""
+"""The entry point of the crash tests, `python -m tests.crash`; see `tests.crash.command`.
+
+The hash seed of Python is part of a run.
+"""
 
 from __future__ import annotations
 

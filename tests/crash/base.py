@@ -30,7 +30,7 @@ CLIENT, READER = "client1", "reader"
 
 
 class BaseCluster:
-    """The base cluster, the directories of its layouts, and the client that runs a case."""
+    """The simulated cluster that each crash test forks, with its test directories and client."""
 
     def __init__(self, clock: Any) -> None:
         self.clock = clock
@@ -78,7 +78,7 @@ class BaseCluster:
 
     @staticmethod
     async def quiet() -> None:
-        """Wait until no persistence point has occurred for `QUIET_S`."""
+        """Wait until no simulated write has become durable for a set time (`QUIET_S`)."""
         with trio.fail_after(120):
             before = -1
             while before != points.count:

@@ -30,7 +30,7 @@ from tests.sim.bugs import BUGS
 
 
 def main(arguments: list[str]) -> int:
-    """Run the selected cases; return 1 if any failed."""
+    """Run the selected crash test cases; return 1 if any failed."""
     args = _parser().parse_args(arguments)
     cases = [Case.parse(text) for text in args.case] if args.case else list(sequences(args.length))
     if args.list:
@@ -83,7 +83,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 class Tally:
-    """The totals and failures of the cases run so far."""
+    """The totals and failures of the crash test cases run so far."""
 
     def __init__(self, progress: Path | None) -> None:
         self.progress = progress
@@ -140,7 +140,7 @@ class Tally:
 
 def run(cases: list[Case], choice: Any, *, at_once: int, limit: float | None
         ) -> Iterator[dict[str, Any]]:  # fmt: skip
-    """Run cases in parallel worker processes and yield their reports as they arrive."""
+    """Run crash test cases in parallel worker processes and yield their reports as they arrive."""
     pipes: dict[int, tuple[int, bytearray]] = {}
     for number in range(min(at_once, len(cases))):
         share = cases[number::at_once]

@@ -1,4 +1,4 @@
-"""Runs a case in a fork of the base cluster, and forks again for every crash to test.
+"""Runs a crash test case in a forked copy of a simulated cluster, forking again per crash.
 
 A simulated cluster is one thread without external state, so a forked child continues exactly as its
 parent would have. The base cluster waits while a case runs, and a case waits while one of its
@@ -34,7 +34,10 @@ SETTLE_S = 1.0
 """Time after which a client's changes are durable (the flush timer)."""
 HEAL_S = 60.0
 QUIET_S = 150.0
-"""Quiescence timeout: 60 s to drop a silent session, and 60 s more to find its orphans."""
+"""Timeout for a simulated cluster to become idle after a crash.
+
+It takes 60 s to drop a silent session, and 60 s more to find its orphans.
+"""
 LINE_MAX = 1500
 """Longest failure message, so that a report fits into one atomic pipe write."""
 CASE_S = 900
@@ -43,7 +46,7 @@ CRASH_S = 120
 
 
 class Choice:
-    """Selects which crashes of a case are tested."""
+    """Selects which crash points and kinds of crash are tried for one test case."""
 
     def __init__(
         self, *, point: int | None = None, kinds: tuple[str, ...] = KINDS, keep: Any = None,
@@ -64,7 +67,7 @@ class Choice:
 
 
 def run_cases(cases: Any, report: Any) -> None:
-    """Boot the base cluster and run each (case, choice) in a fork; never returns."""
+    """Boot a simulated cluster and run each crash test case in a forked child; never returns."""
     points.install()
 
     async def main(clock: Any) -> None:
@@ -94,7 +97,10 @@ def run_cases(cases: Any, report: Any) -> None:
 
 
 def in_child(limit_s: int, on_exit: Any) -> bool:
-    """Fork; return True in the child, and False in the parent after `ended(status)`."""
+    """Fork; return True in the child, and False in the parent once the child has exited.
+
+    The parent first calls `ended(status)`.
+    """
     sys.stdout.flush()
     pid = os.fork()
     if pid == 0:
@@ -112,7 +118,7 @@ def exit_child(status: int = 0) -> None:
 
 
 class CaseRun:
-    """The execution of one case in a fork of the base cluster."""
+    """The execution of one crash test case in a forked copy of the simulated cluster."""
 
     def __init__(self, base: BaseCluster, case: Case, choice: Choice, report: Any) -> None:
         self.base = base
@@ -122,7 +128,7 @@ class CaseRun:
         self.model = self._model()
         self.point = 0
         self.kind = ""
-        """The crash kind that this child tests; empty in the parent."""
+        """The crash kind that this forked process tests; empty in the parent."""
         self.settled = False
         self.crashed = trio.Event()
         self.tried = 0
@@ -161,7 +167,7 @@ class CaseRun:
         await self._recover()
 
     async def _wait_for_end(self) -> None:
-        """Wait until the case is finished and flushed, or this child has crashed."""
+        """Wait until a test case is finished and flushed, or the simulated crash has happened."""
         async with trio.open_nursery() as nursery:
 
             async def crashed() -> None:
@@ -174,7 +180,7 @@ class CaseRun:
             nursery.cancel_scope.cancel()
 
     def _reached(self, *, inside: bool = True) -> None:
-        """At a persistence point, fork one child per crash kind and crash it there."""
+        """When a write becomes durable, fork one child per crash kind and crash it there."""
         if self.kind:
             return
         self.point += 1

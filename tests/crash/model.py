@@ -22,7 +22,7 @@ class Refused(Exception):
 
 @dataclasses.dataclass
 class Node:
-    """An inode of the model."""
+    """An inode of the reference file system model."""
 
     kind: str
     data: bytes = b""
@@ -30,7 +30,10 @@ class Node:
 
 
 Seen = dict[str, tuple[str, str, int]]
-"""path → (kind, the first path of the same inode, link count); "" stands for the fixed root."""
+"""Maps each path to its file type, the first path of the same inode, and its link count.
+
+The empty path stands for the fixed root.
+"""
 
 
 class Tree:
@@ -39,9 +42,9 @@ class Tree:
     def __init__(self) -> None:
         self.nodes: list[Node] = [Node("d")]
         self.shapes: list[dict[int, dict[str, int]]] = []
-        """The entries of every directory: before the sequence, and after each operation."""
+        """The entries of every directory: before the test sequence, and after each operation."""
         self.versions: dict[int, list[tuple[int, bytes]]] = {}
-        """The bytes of every file: (operations done, bytes)."""
+        """The successive contents of every modelled file, as (operations done, bytes) pairs."""
         self.touched: list[tuple[int, ...]] = []
         """The inodes that each operation affects; the last one is its target."""
         self.kinds: list[str] = []
@@ -226,7 +229,7 @@ class Tree:
         return "; ".join(reasons)
 
     def _synced_names(self, acked: int) -> int:
-        """Return the length of the namespace prefix that syncs have made durable."""
+        """Return how many leading operations have namespace changes that syncs made durable."""
         low = 0
         for number in range(acked):
             kind, inodes = self.kinds[number], self.touched[number]
@@ -239,7 +242,7 @@ class Tree:
         return low
 
     def _synced_data(self, ino: int, count: int, acked: int) -> int:
-        """Return a file's shortest allowed data prefix, for a namespace prefix of `count`."""
+        """Return how many operations' writes to a file must survive if `count` operations do."""
         low = 0
         for number in range(max(acked, count)):
             kind, inodes = self.kinds[number], self.touched[number]

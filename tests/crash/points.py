@@ -15,16 +15,16 @@ from tests.sim.disks import SimStore
 
 armed: Callable[[], None] | None = None
 count = 0
-"""Number of persistence points reached so far, armed or not."""
+"""Number of times that a simulated write has become durable, with or without a callback."""
 
 
 def arm(call: Callable[[], None] | None) -> None:
-    """Set the callback for all future persistence points; None removes it."""
+    """Set the callback that runs whenever a simulated write becomes durable; None removes it."""
     globals()["armed"] = call
 
 
 def install() -> None:
-    """Patch the simulated disks and stores to report persistence points."""
+    """Patch the simulated disks and stores to report whenever a write becomes durable."""
     file_sync, directory_sync, write = (
         memory.MemoryFile.sync, memory.MemoryDirectory.sync,
         SimStore.write,

@@ -42,7 +42,10 @@ class Op:
 
 @dataclasses.dataclass(frozen=True)
 class Case:
-    """An operation sequence on one layout; its `given` operations are durable beforehand."""
+    """A crash test case: a sequence of operations on one directory layout.
+
+    Its `given` operations are durable beforehand.
+    """
 
     layout: str
     ops: tuple[Op, ...]
@@ -90,7 +93,7 @@ OPS = tuple(Op(kind, args) for kind, many in TABLE.items() for args in many)
 
 
 def sequences(length: int) -> Iterator[Case]:
-    """Yield all cases with `length` operations, in a stable order."""
+    """Yield all crash test cases with `length` operations, in a stable order."""
     for ops in itertools.product(OPS, repeat=length):
         if length > 1 and (ops[0].kind in SYNCS or (ops[0] == ops[1] and ops[0].kind in SYNCS)):
             continue

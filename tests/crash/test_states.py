@@ -67,7 +67,7 @@ def test_unlinking_one_hard_link_is_ordered_after_the_files_data():
 
 
 def verdict(text, seen_after, *, acked, begun, settled=False):
-    """Return the model's verdict on the state after the first `seen_after` operations."""
+    """Return the crash model's verdict on the state after a given number of operations."""
     case = Case.parse(text)
     tree, observed = fixed(), fixed()
     tree.begin()

@@ -1,4 +1,4 @@
-"""Guests of systemd-nspawn: this machine's kernel, with their own systemd, disk and network.
+"""Test containers (systemd-nspawn): the host's kernel, with their own systemd, disk and network.
 
     with guests(directory, "a", "b") as (a, b):
         a.run("systemctl is-system-running")
@@ -28,10 +28,10 @@ from tests.guests.image import base_image
 from tests.system.cluster import run, until
 
 TIMEOUT_S = 300
-"""The limit of a command, a boot or a shutdown; generous, for loaded machines."""
+"""The timeout of a command, a boot or a shutdown; generous, for loaded machines."""
 DISK_BYTES = 8 << 30  # sparse
 HOST_PACKAGES = "/opt/host-packages"
-"""Where a guest sees, read-only, the Python packages of the environment that runs the tests."""
+"""Where a container sees, read-only, the Python packages of the environment that runs the tests."""
 IDLE_UNITS = (
     "apt-daily.timer", "apt-daily-upgrade.timer", "dpkg-db-backup.timer", "e2scrub_all.timer",
     "e2scrub_reap.service", "fstrim.timer", "console-getty.service",
@@ -40,7 +40,10 @@ ENVIRONMENT = ("PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bi
 
 
 class Guest:
-    """One machine. `root` is its root directory as the host sees it, without the guest's mounts."""
+    """A test container that boots systemd.
+
+    `root` is its root directory as the host sees it, without the guest's mounts.
+    """
 
     def __init__(self, name: str, directory: Path, image: Path, wires: Wires) -> None:
         self.name = name
@@ -63,7 +66,7 @@ class Guest:
             (self.root / "etc/systemd/system" / unit).symlink_to("/dev/null")
 
     def write(self, path: str, content: str | bytes) -> None:
-        """Create or replace a file on the guest's own disk, whether the guest runs or not."""
+        """Create or replace a file on the container's own disk, whether the guest runs or not."""
         file = self.root / path.lstrip("/")
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_bytes(content.encode() if isinstance(content, str) else content)
@@ -71,7 +74,10 @@ class Guest:
     # --- power
 
     def boot(self, *, wait: bool = True) -> None:
-        """Start the guest. Return when it takes commands, or with `wait` when the boot is over."""
+        """Start the container.
+
+        Return when it takes commands, or with `wait` when the boot is over.
+        """
         assert self._nspawn is None, f"{self.name} is running"
         groups = self._control_groups()
         for group in groups:
@@ -123,7 +129,7 @@ class Guest:
             until(lambda group=group: _remove_group(group), seconds=30, what=f"{group} is in use")
 
     def _find_init(self) -> int:
-        """Return the host's pid of the guest's systemd, once its D-Bus socket is there."""
+        """Return the host's pid of the container's systemd, once its D-Bus socket is there."""
         nspawn = self._nspawn
         assert nspawn.poll() is None, self._console_tail()
         for child in Path(f"/proc/{nspawn.pid}/task/{nspawn.pid}/children").read_text().split():
@@ -134,7 +140,7 @@ class Guest:
         return 0
 
     def _control_groups(self) -> list[Path]:
-        """Return a group for this guest in each hierarchy in which systemd tracks processes."""
+        """Return a cgroup for this container in each hierarchy where systemd tracks processes."""
         tops = [Path("/sys/fs/cgroup", name) for name in ("", "unified", "systemd")]
         return [top / self._network for top in tops if (top / "cgroup.procs").exists()]
 
@@ -146,7 +152,7 @@ class Guest:
     def run(
         self, line: str, *, check: bool = True, stdin: str = "", timeout: float = TIMEOUT_S
     ) -> subprocess.CompletedProcess:
-        """Run a shell line as root in a scope of its own, as in a login session."""
+        """Run a shell command as root in a systemd scope of its own, as in a login session."""
         done = run(
             "nsenter", "--all", f"--target={self._init}", "env", "-i", *ENVIRONMENT,
             "systemd-run", "--quiet", "--scope", "sh", "-ec", line,
@@ -167,11 +173,11 @@ class Guest:
         return self.run(line, check=False).returncode == 0
 
     def show(self, unit: str, name: str) -> str:
-        """Return a property of a unit."""
+        """Return a property of a systemd unit."""
         return self.output(f"systemctl show --value --property={name} '{unit}'")
 
     def journal(self, boot: int = 0) -> list[dict]:
-        """Return the journal's entries of this boot, or with -1 of the previous one."""
+        """Return the systemd journal of this boot, or with -1 of the previous one."""
         lines = self.output(f"journalctl --boot={boot} --output=json").splitlines()
         return [json.loads(line) for line in lines]
 
@@ -187,7 +193,10 @@ class Guest:
 def guests(
     directory: Path, *names: str, packages: tuple[str, ...] = ()
 ) -> Iterator[tuple[Guest, ...]]:
-    """Boot guests on one network. `directory` must not exist; `packages` are added to the image."""
+    """Boot containers on one network.
+
+    `directory` must not exist; `packages` are added to the image.
+    """
     image = base_image(packages)
     wires = Wires(names)
     directory.mkdir()
@@ -222,7 +231,7 @@ def _remove_group(group: Path) -> bool:
 
 
 def _launch(groups: str, command: list[str]) -> None:
-    """Become `command`, inside the guest's control groups; runs in a new mount namespace."""
+    """Become `command`, inside the container's control groups; runs in a new mount namespace."""
     for group in groups.split(os.pathsep):
         Path(group, "cgroup.procs").write_text(str(os.getpid()))
     for mount in reversed(mounts()):

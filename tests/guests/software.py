@@ -1,4 +1,4 @@
-"""CFS as a wheel, and its installation in a guest.
+"""CFS as a wheel, and its installation in a container.
 
 A guest has no package index and no compiler, so it takes the dependencies from the environment that
 runs the tests. CFS itself is installed by pip into /opt/cfs, as docs/install.md describes.

@@ -1,4 +1,4 @@
-"""The guides and an upgrade under real systemd, each on guests of its own."""
+"""Tests the installation guides and an upgrade under real systemd, in separate containers."""
 
 import json
 

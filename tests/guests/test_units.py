@@ -1,4 +1,4 @@
-"""The units and fstab on one machine under real systemd: boot, shutdown, remount, failures.
+"""Tests of the systemd units and fstab in one container: boot, shutdown, remount, failures.
 
 The tests share a guest, and each leaves it with the units of docs/install.md running.
 """
@@ -70,7 +70,7 @@ def application(guest):
 
 @pytest.fixture
 def fstab(guest):
-    """Mount at /elsewhere by fstab instead of the unit, from the next boot on."""
+    """Mount at /elsewhere by fstab instead of the systemd unit, from the next boot on."""
     guest.run("systemctl disable --quiet cfs-mount; mkdir -p /elsewhere")
     guest.write("/etc/fstab", "/var/lib/cfs/client /elsewhere cfs _netdev,noexec 0 0\n")
     yield

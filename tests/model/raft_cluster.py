@@ -37,7 +37,7 @@ SETTINGS = Settings(
 
 
 class _RecoveryEnds:
-    """A pseudo-effect for the log record that marks a replica's recovery as finished."""
+    """Stands for the log write that marks a simulated Raft replica's recovery as finished."""
 
 
 @dataclass
@@ -52,10 +52,10 @@ class Disk:
     before: deque[tuple[m.HardState, list[m.Entry]]] = field(
         default_factory=lambda: deque(maxlen=4)
     )
-    """The state before each recent save, to which a torn tail can revert, votes included."""
+    """A replica's state and vote before each recent disk write, to which a torn log reverts."""
 
     def lose(self, count: int) -> bool:
-        """Undo up to `count` saves, acknowledged or not, but nothing that is applied."""
+        """Undo up to `count` Raft log writes, acknowledged or not, but none that was applied."""
         lost = False
         while count and self.before:
             count -= 1
@@ -87,7 +87,7 @@ class Disk:
 
 
 class Node:
-    """One replica's host: executes effects in the order the contract demands."""
+    """A simulated Raft node that performs its replica's writes and sends in the required order."""
 
     def __init__(self, cluster: Cluster, number: int, disk: Disk) -> None:
         self.cluster = cluster
@@ -100,12 +100,12 @@ class Node:
         self.new = not disk.base.config.voters
         """Whether the replica started empty and has not finished recovering."""
         self.lost = False
-        """Whether the replica lost possibly acknowledged entries and is still recovering."""
+        """Whether the replica lost possibly acknowledged log entries and is still recovering."""
         self.stalled_until = 0
         self.hung = False
         """Whether the replica's disk has stopped completing writes."""
         self.lease_seen = -1.0
-        """Latest true time at which this node knew that its lease held."""
+        """Latest simulator time at which this node knew that its lease held."""
         self.clock_offset = cluster.random.randrange(0, 100_000)
         self.clock_rate = 1.0 + cluster.random.uniform(-cluster.drift, cluster.drift)
         self.machine: Machine
@@ -140,7 +140,7 @@ class Node:
         cluster.at(0, self.tick, self.incarnation)
 
     def crash(self) -> None:
-        """Crash the replica, persisting only a random prefix of the in-flight saves."""
+        """Crash the replica, persisting only a random prefix of the in-flight log writes."""
         self.up = False
         for save, _ in self.saves[: self.cluster.random.randint(0, len(self.saves))]:
             self.disk.save(save)
@@ -156,7 +156,7 @@ class Node:
         self.start()
 
     def tear(self, saves: int) -> None:
-        """Simulate a torn log tail: lose `saves` durable saves and start in recovery."""
+        """Simulate a torn log tail: lose some durable log writes and start in recovery."""
         self.doubtful = True
         self.lost = self.disk.lose(saves) or self.lost
 
@@ -267,7 +267,7 @@ class Node:
         cluster.trace(self, effect)
 
     def persist(self) -> None:
-        """Make the applied state durable, then let the log forget it."""
+        """Make the applied state durable, then allow the Raft log to be compacted."""
         self.disk.applied, self.disk.digest = self.applied, self.digest
         self.execute(self.machine.step(m.Compact(index=self.applied)))
         base = self.machine.base
@@ -416,7 +416,7 @@ class Cluster:
             node.give(m.SnapshotSent(peer=peer, ok=ok and target.up))
 
     def partition(self, group: set[int]) -> None:
-        """Cut `group` off the others, both ways."""
+        """Partition a set of nodes from all others, in both directions."""
         others = set(self.nodes) - group
         self.cut = {(a, b) for a in group for b in others} | {(b, a) for a in group for b in others}
 

@@ -83,7 +83,7 @@ class World:
 def chunk(
     offset: int, length: int, label: int, *, segment: int = 1, skip: int = 0, raw: int = 0
 ) -> Extent:
-    """Make a chunk whose bytes are the labels `(label, 0), (label, 1), ...`."""
+    """Create a fake chunk whose bytes are modelled as (label, offset) pairs."""
     return Extent(
         offset=offset,
         length=length,
@@ -102,7 +102,7 @@ def chunk(
 
 
 def inline(offset: int, length: int, label: int, *, skip: int = 0) -> Extent:
-    """Create an inline extent whose fake ciphertext contains the label."""
+    """Create a metadata-embedded extent whose fake ciphertext contains an identifying label."""
     return Extent(
         offset=offset,
         length=length,
@@ -259,7 +259,7 @@ def _check_shard(kv: MemoryStore, inodes: dict[int, r.Inode], *, unlocked: bool)
 
 
 def live_chunks(kv: MemoryStore, work_max: int, *segments: bytes) -> dict[bytes, set[int]]:
-    """Page through a `Live` query, and return the live chunk offsets of each segment.
+    """Query a shard in batches for the offsets of the referenced chunks in each segment.
 
     A segment that is mostly live is reported without offsets, as -1.
     """
@@ -288,7 +288,7 @@ def _check_live(kv: MemoryStore, referred: set[bytes]) -> None:
 
 
 def _check_versions(kv: MemoryStore, references: Counter[bytes], marks: Counter[bytes]) -> None:
-    """Check the record versions kept for snapshots, and count their references."""
+    """Check the old metadata versions kept for snapshots, and count their references."""
     state = read.totals(kv)
     saved = dict(_all(kv, b"h"))
     ended = {k[5:] + k[1:5] for k, _ in _all(kv, b"H")}
@@ -317,7 +317,10 @@ def _check_versions(kv: MemoryStore, references: Counter[bytes], marks: Counter[
 
 
 def _check_local_versions(kv: MemoryStore, references: Counter[bytes]) -> None:
-    """Check the index of local snapshot versions, and count their references."""
+    """Check the index of metadata versions kept for site-local snapshots.
+
+    Count their references.
+    """
     assert {k[5:] + k[1:5] for k, _ in _all(kv, b"j")} == {k[1:] for k, _ in _all(kv, b"v")}
     for key, value in _all(kv, b"ve"):
         (ino, offset), tiles = keys.page_position(key), list[Extent]()

@@ -1,4 +1,4 @@
-"""A storage disk against a dict model, with random operations and power loss.
+"""Tests a storage disk against a dict model, with random operations and power loss.
 
 The model knows for each fragment which states are possible: one after an answer, two after a call
 that failed or was cut off by a power loss. A reopened disk must show a possible one, which is then

@@ -1,4 +1,4 @@
-"""File locks against a per-byte model: results and lock holders must match."""
+"""Tests file locks against a per-byte model: results and lock holders must match."""
 
 from __future__ import annotations
 

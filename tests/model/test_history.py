@@ -1,4 +1,4 @@
-"""Shard snapshots against frozen copies of a model tree: later changes never affect them."""
+"""Tests that later changes never affect a shard's snapshots, using copies of a model tree."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class SnapshotModel(Machine):
         self.frozen.append(Frozen(self, self.epoch))
 
     def relocate(self) -> None:
-        """Move every chunk of a segment to another, in the present and in every snapshot."""
+        """Move every chunk of a segment to another, in the live tree and in every snapshot."""
         segments = sorted({key[1:17] for key, _ in self.kv.scan(b"r", b"s")})
         if not segments:
             return

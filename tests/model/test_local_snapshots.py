@@ -1,4 +1,4 @@
-"""Local snapshots against frozen copies of a POSIX tree, in every role that a site can have."""
+"""Tests site-local snapshots against copies of a model tree, in every replication role."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def _small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def scan(world: World, step: Callable[[bytes], Command]) -> int:
-    """Repeat a paged shard command until it ends; return the number of changed records."""
+    """Repeat an incremental shard command until done; return the number of changed records."""
     done = world.one(0, step(b""))
     changed = done.changed
     while done.after:
@@ -58,7 +58,7 @@ def under(kv: MemoryStore, prefix: bytes) -> dict[bytes, bytes]:
 
 
 class LocalSnapshotModel(ReplicatedModel):
-    """A primary and a secondary; the secondary keeps local snapshots, also once it is promoted."""
+    """Models two replicated sites whose secondary keeps its own snapshots, even after promotion."""
 
     def __init__(self, seed: int, *, dirs: int) -> None:
         super().__init__(seed, dirs=dirs)
@@ -95,7 +95,7 @@ class LocalSnapshotModel(ReplicatedModel):
             frozen.compare()
 
     def resynchronize(self, source: World) -> None:
-        """Replace everything at the promoted site by the records of another history."""
+        """Replace all metadata at the promoted site with that of another, diverged site."""
         records = sorted((k, relocated(k, v)) for k, v in shared(source.kvs[0]).items())
         self.follower.one(0, Follow())
         self.follower.one(0, Stage(records=tuple(records), reset=True, whole=True))

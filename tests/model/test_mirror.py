@@ -1,4 +1,4 @@
-"""Shard replication against the model: the secondary matches, and works after failover."""
+"""Tests that a replicated shard matches a model at the secondary, and works after failover."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from tests.model.test_history import SnapshotModel, _small_steps  # noqa: F401 -
 
 
 def shared(kv: MemoryStore) -> dict[bytes, bytes]:
-    """Return the shard records that are replicated between sites."""
+    """Return the metadata records that are replicated between sites."""
     return {key: value for key, value in kv.scan(b"\0", b"\xff") if key[0] in mirror.SHARED}
 
 
 def relocated(key: bytes, value: bytes) -> bytes:
-    """Rewrite an extent page to refer to segments of the secondary site."""
+    """Rewrite a stored list of extents to refer to segments of the secondary site."""
     if key[:1] != b"e" and key[:2] != b"he":
         return value
     tiles: list[Extent] = []
@@ -42,7 +42,7 @@ class ReplicatedModel(SnapshotModel):
         super().__init__(seed, dirs=dirs)
         self.follower = World()
         self.replicated: dict[bytes, bytes] = {}
-        """The records last sent to the secondary."""
+        """The metadata records last sent to the secondary."""
 
     def replicate(self) -> None:
         now = {key: relocated(key, value) for key, value in shared(self.kv).items()}
@@ -88,7 +88,10 @@ class ReplicatedModel(SnapshotModel):
 
 
 def test_commands_of_an_earlier_replication_pass_are_refused() -> None:
-    """Commands from a deposed leader may reach the shard at any later time."""
+    """A shard refuses late commands from an earlier site replication pass.
+
+    Commands from a deposed leader may reach the shard at any later time.
+    """
     world = World()
     record = keys.inode(77), b"staged"
     world.one(0, Stage(records=(record,), reset=True, number=7))

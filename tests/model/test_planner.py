@@ -187,7 +187,7 @@ def test_leaving_nodes_are_replaced_most_endangered_groups_first(
 def test_domains_that_become_known_later_are_kept_apart(
     cluster: tuple[list[Target], int], moves_max: int
 ) -> None:
-    """Groups placed without a topology are spread over zones and racks with few moves."""
+    """Placement groups created without a topology spread over zones and racks with few moves."""
     targets, total = cluster
     flat = [Target(node_id=t.node_id, domain=f"n{t.node_id}", weight=t.weight) for t in targets]
     if _length(flat, total) != _length(targets, total):
@@ -205,7 +205,7 @@ def test_domains_that_become_known_later_are_kept_apart(
 
 
 def _apart(domains: Domains, members: tuple[int, ...]) -> int:
-    """Count the group members that can stay without overfilling a failure domain."""
+    """Count the placement group members that can stay without overfilling a failure domain."""
     kept: list[int] = []
     for member in members:
         if not domains.crowding(member, domains.count(kept)):

@@ -25,7 +25,7 @@ sizes = st.integers(0, 300)
 
 
 class Accounting(RuleBasedStateMachine):
-    """Random work in two directories, one of them a tree with a quota, by two users."""
+    """Checks quota usage as two users randomly change two directories, one of them with a quota."""
 
     def __init__(self) -> None:
         super().__init__()

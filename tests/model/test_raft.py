@@ -123,7 +123,7 @@ def run_seed(
 
 
 def _expect_progress(cluster: Cluster) -> None:
-    """Heal all faults, then check that the group commits, converges and serves reads."""
+    """Heal all faults, then check that the Raft group commits, converges and serves reads."""
     cluster.heal()
     for node in cluster.nodes.values():
         node.stalled_until = 0

@@ -1,4 +1,4 @@
-"""A shard against an in-memory POSIX model: results, errnos and contents must match."""
+"""Tests a shard against an in-memory POSIX model: results, errnos and contents must match."""
 
 from __future__ import annotations
 

@@ -116,7 +116,7 @@ class Cluster:
         return plan
 
     def plan_stay(self, plan: dict[int, list[Step]], moved: int, target: int) -> bool:
-        """Hold every ancestor of `target`; False when `moved` is among them."""
+        """Plan to lock all ancestors of a rename's target; False if the moved directory is one."""
         ino = target
         for _ in range(100):
             if ino == moved:
@@ -225,7 +225,7 @@ class Cluster:
         self.counts["commit" if commit else "abort"] += 1
 
     def local(self) -> None:
-        """Run an operation of one shard, in the midst of the others' transactions."""
+        """Run a single-shard operation while cross-shard transactions are in progress."""
         parent, name = self.random.choice(self.directories), self.random.choice(NAMES)
         shard = home(parent)
         kind = self.random.choice(["mkdir", "file", "unlink", "rmdir", "rename", "rename"])

@@ -1,4 +1,4 @@
-"""The state overlay against `MemoryStore`, through flushes, restarts and commands that scan."""
+"""Tests the metadata write buffer against a plain store, across flushes, restarts and scans."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def change(kv: Writer, changes: list[tuple[bytes, bytes | None]]) -> None:
 
 
 def trail(kv: Writer, start: bytes, end: bytes, *, reverse: bool) -> list[tuple[bytes, bytes]]:
-    """Scan a range while modifying it; the result must not depend on flushes."""
+    """Scan a key range while modifying it; the result must not depend on flushes."""
     seen = []
     for key, value in kv.scan(start, end, reverse=reverse):
         seen.append((key, value))

@@ -10,7 +10,7 @@ LINK_MAX = 65_000
 
 @dataclass
 class Node:
-    """An inode of the model; `data` has one element per byte of the file."""
+    """An inode of the reference file system model; `data` has one element per byte of the file."""
 
     kind: str
     mode: int

@@ -1,4 +1,6 @@
-"""`python -m tests.sim [--seed N] [--seeds A..B] [--minutes M] [--trace]`: run seeds, report.
+"""The entry point of the simulator, which runs random seeds and reports the results.
+
+Usage: `python -m tests.sim [--seed N] [--seeds A..B] [--minutes M] [--trace]`.
 
 Each seed runs in a process of its own, forked from one that has everything imported. The hash
 seed of Python is part of the run, so the command starts itself again with a fixed one.

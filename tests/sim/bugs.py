@@ -1,4 +1,4 @@
-"""Seeded bugs that the simulator must detect, enabled only in a run's own process.
+"""Deliberate bugs that the simulator must detect, enabled only in a run's own process.
 
 Each entry replaces a production function with a faulty one. `focus` lists the fault kinds to draw
 from (empty: the seed chooses), and `plan` overrides the clients' workload mix.
@@ -66,7 +66,7 @@ CUTS = ("split", "one_way", "freeze", "bridge")
 
 @dataclasses.dataclass(frozen=True)
 class Bug:
-    """A seeded bug, with the faults and workload that expose it."""
+    """A deliberately injected bug, with the faults and workload that expose it."""
 
     name: str
     what: str

@@ -29,7 +29,7 @@ REMOVAL_TIMEOUT_S = 150.0
 
 
 class Changes:
-    """The part of `Nemesis` that changes the cluster."""
+    """The part of the fault injector that changes the cluster's nodes, disks and settings."""
 
     cluster: Any
     counts: Any

@@ -95,7 +95,7 @@ def locks(held: list[tuple[int, str, float, float]]) -> list[str]:
 
 
 def replicas(cluster: Any) -> list[str]:
-    """Check that digests agree between replicas at one index, and with the stored state."""
+    """Check that state digests agree between replicas at one log index, and with stored state."""
     violations = []
     digests: dict[tuple[int, int], dict[bytes, list[str]]] = defaultdict(lambda: defaultdict(list))
     for machine in cluster.metas():
@@ -119,7 +119,10 @@ def replicas(cluster: Any) -> list[str]:
 
 
 def notes(cluster: Any, taken: dict[tuple[int, bytes], bytes]) -> list[str]:
-    """Check that every acknowledged note record is stored; see `next_version`."""
+    """Check that every acknowledged record of the simulated next release's new type is stored.
+
+    See `next_version`.
+    """
     violations = []
     shard_leaders = leaders(cluster)
     for (shard, name), text in taken.items():
@@ -156,7 +159,7 @@ def unsettled(cluster: Any) -> str | None:
 
 
 def tree(cluster: Any) -> list[str]:
-    """Check that entries point to inodes, counts are exact, and directories form one tree."""
+    """Check that directory entries point to inodes, counts are exact, and there is one tree."""
     violations: list[str] = []
     inodes: dict[int, Any] = {}
     names: dict[int, list[tuple[int, bytes, int]]] = defaultdict(list)

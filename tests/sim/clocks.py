@@ -29,7 +29,7 @@ class SimWall:
 
 
 class Monotonic:
-    """Monotonic time of one machine; true time until it boots with a drift."""
+    """Monotonic time of one machine; simulator time until it boots with a drift."""
 
     def __init__(self) -> None:
         self._at = 0.0
@@ -43,11 +43,11 @@ class Monotonic:
         self.rate = 1.0 + drift * (2 * rng.random() - 1)
 
     def read(self, now: float) -> float:
-        """Return the clock's reading at the true time `now`."""
+        """Return the clock's reading at the simulator time `now`."""
         return self._boot_reading + (now - self._at) * self.rate
 
     def true_time(self, reading: float) -> float:
-        """Return the earliest true time at which the clock reaches a reading."""
+        """Return the earliest simulator time at which the clock reaches a reading."""
         now = self._at + (reading - self._boot_reading) / self.rate
         while self.read(now) < reading:
             now = math.nextafter(now, math.inf)

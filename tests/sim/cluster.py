@@ -65,7 +65,7 @@ class Shape:
 
 
 class Cluster:
-    """Machines and the network between them."""
+    """A simulated cluster: its machines and the network between them."""
 
     def __init__(
         self, *, seed: str, shape: Shape, clock: Any, trace: Trace, name: str = "",
@@ -87,9 +87,9 @@ class Cluster:
         self.message_faults: dict[str, float] = {}
         """Probabilities of `drop`, `repeat` and `reorder` for one-way Raft batches."""
         self.drift: float | None = None
-        """Largest drift of monotonic clocks; None means that they show true time."""
+        """Largest drift of monotonic clocks; None means that they show simulator time."""
         self.clocks_off_ns = 0
-        """How far the cluster's wall clocks are ahead of true time."""
+        """How far the cluster's wall clocks are ahead of simulator time."""
         self.version = THIS
         """The software version installed on new machines."""
         self.level_raise_requested = False
@@ -278,7 +278,7 @@ class Cluster:
             await node.run(nursery)
 
     async def client(self, machine: Machine, work: Any) -> None:
-        """Start a client process, run `work(files, life)` in it, and wait for its exit."""
+        """Start a client process, run a workload function in it, and wait for its exit."""
 
         async def main(_machine: Machine, life: Incarnation) -> None:
             node = life.process(machine, "client_node.ClientNode")
@@ -344,7 +344,7 @@ class Cluster:
         return [m for m in self.machines.values() if m.role == "client"]
 
     async def wait_healthy(self, limit_s: float) -> None:
-        """Wait until every node is in service and every group has its voters and a leader."""
+        """Wait until every node is in service and every Raft group has voters and a leader."""
         with trio.fail_after(limit_s):
             while (why := self.unhealthy_reason()) is not None:
                 self.waits_for = why

@@ -25,7 +25,7 @@ from tests.sim.run import Options, Report, run_seed
 from tests.sim.versions import ALL, load
 
 BUG_SHAPE = Shape(clients=3)
-"""The cluster for seeded-bug runs: small, so that many seeds fit in the time."""
+"""The cluster size for runs with injected bugs: small, so that many seeds fit in the time."""
 SEED_S = 60
 """CPU time limit per seed, several times that of a slow one; catches endless loops."""
 
@@ -84,12 +84,12 @@ def main(arguments: list[str]) -> int:
 
 
 def fails(options: Options) -> bool:
-    """Return whether a run finds a violation."""
+    """Return whether a simulation finds a violation."""
     return bool(next(iter(run_all([options]))).violations)
 
 
 def hunt(names: list[str], seeds_max: int, *, at_once: int) -> int:
-    """Run seeds with each bug switched on until one fails; print how many that took."""
+    """Run simulations with each injected bug until one fails; print how many seeds that took."""
     missed = 0
     if fails(Options(seed=1, shape=BUG_SHAPE)):
         print("seed 1 fails without any seeded bug: fix that first")
@@ -113,13 +113,13 @@ def hunt(names: list[str], seeds_max: int, *, at_once: int) -> int:
 
 
 def enable_bug(name: str) -> None:
-    """Enable a seeded bug in every version of the product."""
+    """Enable a deliberately injected bug in every version of the product."""
     for version in ALL:
         version.module("tests.sim.bugs").BUGS[name].apply()
 
 
 def line(report: Report) -> str:
-    """Return a one-line summary of a run."""
+    """Return a one-line summary of a simulation."""
     state = "FAILED" if report.violations else "ok"
     return (
         f"seed {report.seed} {state} {report.digest[:12]} ops {report.operations} "
@@ -129,7 +129,7 @@ def line(report: Report) -> str:
 
 
 class Totals:
-    """Statistics accumulated over many runs."""
+    """Statistics accumulated over many simulation runs."""
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()

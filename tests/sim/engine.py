@@ -85,7 +85,7 @@ class SimClock(trio.abc.Clock):
 
 
 class Deadlines:
-    """trio's cancel scope deadlines, converted from each process's clock to true time."""
+    """trio's cancel scope deadlines, converted from each process's clock to simulator time."""
 
     STALE_MAX = 1000
 
@@ -186,7 +186,7 @@ def _not_aborted(_raise: Any) -> trio.lowlevel.Abort:
 
 @contextlib.contextmanager
 def inside(process: Any) -> Iterator[None]:
-    """Run a block in a process's context, so that it reads that process's clock."""
+    """Run a block as a simulated process, so that it reads that process's clock."""
     before = CURRENT.set(process)
     try:
         yield

@@ -28,14 +28,17 @@ from tests.sim.engine import simulate
 from tests.sim.trace import Trace
 
 BUFFER_BYTES = 4096
-"""Smallest buffer to report; smaller ones trigger the collector early enough by their count."""
+"""Smallest buffer to report as held in a reference cycle.
+
+Smaller ones trigger the collector early enough by their count.
+"""
 CALL_BYTES = 256 << 10
 JOB_S = 25.0
 """Duration of the slow job: over twice the longest client timer (atime updates)."""
 
 
 class Everyday:
-    """The workloads of one client."""
+    """The fault-free workloads of one simulated client."""
 
     def __init__(self, files: Any) -> None:
         self._files = files

@@ -24,7 +24,7 @@ OPERATOR_ACTIONS = frozenset({
 
 
 class Explanations:
-    """Collects the errors of one run that no injected fault explains."""
+    """Collects the errors of one simulation that no injected fault explains."""
 
     def __init__(self, trace: Any) -> None:
         self.violations: list[str] = []

@@ -44,7 +44,7 @@ NEED_SHORT_GRACE = frozenset({"disk_lost", "storage_out"})
 
 @dataclasses.dataclass(frozen=True)
 class Fault:
-    """One fault of a schedule."""
+    """One fault in a simulation's fault injection schedule."""
 
     at: float
     """Start time of the fault, in seconds after the clients began."""
@@ -87,7 +87,7 @@ def draw(
 
 
 def draw_journal_faults(rng: random.Random, work_s: float) -> list[Fault]:
-    """Draw the additional faults for a run in which clients use journals."""
+    """Draw the additional faults for a run in which clients use fsync journals."""
     return [
         Fault(work_s * 0.85 * rng.random(), "journal", rng.choice((0.2, 2.0, 5.0)), seed)
         for seed in [rng.getrandbits(32) for _ in range(rng.randrange(3))]
@@ -269,7 +269,7 @@ class Nemesis(Changes):
         await self._down(machines, min(length, 2.0))
 
     async def _votes(self, rng: random.Random, length: float) -> None:
-        """Connect the metadata nodes only to one voter, which often crashes after voting."""
+        """Let metadata nodes reach only one Raft voter, which often crashes after voting."""
         metas = self.cluster.metas()
         rng.shuffle(metas)
         voter, others = metas[0], metas[1:]
@@ -312,7 +312,7 @@ class Nemesis(Changes):
             machine.cut_power(None)
 
     async def _journal(self, rng: random.Random, length: float) -> None:
-        """Stop a client with an open journal mid-record, then inject metadata faults."""
+        """Stop a client in the middle of an fsync journal write, then inject metadata faults."""
         self.world.journaled = None
         with trio.move_on_after(3.0):
             while self.world.journaled is None:  # noqa: ASYNC110 - polls other tasks

@@ -23,7 +23,7 @@ CHANGES = frozenset({
 
 @dataclasses.dataclass(eq=False)
 class Op:
-    """One operation on one object."""
+    """One recorded client operation on one object, for linearizability checking."""
 
     index: int
     client: str
@@ -40,7 +40,7 @@ class Op:
     doubtful: bool = False
     """Whether the client lost changes that this in-flight operation may depend on."""
     before: Op | None = None
-    """An optional operation that must have taken effect if this one did."""
+    """An earlier, possibly lost operation that must have taken effect if this one did."""
 
     @property
     def changes(self) -> bool:
@@ -60,7 +60,7 @@ class Op:
 
 
 class History:
-    """All operations of a run."""
+    """All operations of a simulation."""
 
     def __init__(self, clock: Any, trace: Any) -> None:
         self.clock = clock
@@ -125,7 +125,7 @@ class History:
                 self._open[key] = [op for op in open_ if not op.durable]
 
     def lost(self, client: str, object_: str | None = None, *, ended: bool = False) -> None:
-        """Mark a client's unsynced changes as optional after a crash, expiry or reported loss.
+        """Mark a client's unsynced changes as possibly lost after a crash, expiry or error.
 
         This includes changes in flight, which their client can observe before fsync returns.
         """

@@ -1,4 +1,4 @@
-"""Scenarios in which a client leaves a journal open: `python -m tests.sim.journals`.
+"""Scenarios in which a client leaves an fsync journal open: `python -m tests.sim.journals`.
 
 Replay by age is disabled here, because it would mask the behaviour that each scenario tests.
 """
@@ -37,7 +37,7 @@ Then = Callable[[Any, int], Awaitable[None]]
 
 
 class Scene:
-    """A cluster of one shard, and a file `log`."""
+    """A simulated one-shard cluster with one file, `log`, for fsync journal scenarios."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -50,7 +50,7 @@ class Scene:
         await trio.sleep(3.0)
 
     async def write(self, then: Then | None = None) -> None:
-        """Write and fsync pages, then run `then` or kill the writer with its journal open."""
+        """Write and fsync data, then run `then` or kill the writer with its fsync journal open."""
 
         async def work(files: Any, _life: Any) -> None:
             fh, attr = await files.create_file(ROOT_INO, b"log", 0o644, os.O_RDWR | os.O_APPEND)
@@ -82,7 +82,7 @@ class Scene:
         return await self.as_another(lambda files: files.read_file("/log"))
 
     def metas_by_records(self) -> list[Any]:
-        """Return the metadata machines: the leader, then by how many records they have."""
+        """Return the metadata machines, leader first, then by their number of journal records."""
         running = [machine for machine in self.cluster.metas() if machine.node]
         return sorted(running, key=lambda m: (not replica(m).is_leader, -len(records(m))))
 
@@ -139,7 +139,7 @@ async def the_lead_goes_to_a_replica_without_the_records(scene: Scene) -> None:
 
 
 async def a_replica_that_lost_its_records_does_not_count(scene: Scene) -> None:
-    """A new leader that reaches only an emptied replica waits for one with the records."""
+    """A new leader that reaches only an emptied replica waits for one with the fsync journal."""
     await scene.raise_level()
     await scene.write()
     leader, second, third = scene.metas_by_records()
@@ -213,7 +213,7 @@ async def the_quota_is_full(scene: Scene) -> None:
 
 
 async def _while_stopped(scene: Scene, other: Callable[[], Awaitable[Any]], then: Then) -> None:
-    """Freeze the writer with unsynced data until `other` has expired its session."""
+    """Freeze the writer with unsynced data until another client has expired its session."""
     stopped = trio.Event()
 
     async def stop(files: Any, fh: int) -> None:

@@ -1,4 +1,4 @@
-"""Minimised regression seeds, listed in `regression_runs.txt`.
+"""Simulator seeds that once failed, with minimised faults, listed in `regression_runs.txt`.
 
 Each line is `seed faults reason`. `faults` selects the required faults from the seed's schedule:
 `all`, `none`, or comma-separated indexes. Minimising drops faults while the run still fails.

@@ -15,7 +15,7 @@ OWNER = 0
 
 
 class Limits:
-    """The quotas set during a run, and the highest usage that each allows at the end."""
+    """The quotas set during a simulation, and the highest usage that each allows at the end."""
 
     def __init__(self, operator: Operator, counts: Counter[str]) -> None:
         self.tree = 0

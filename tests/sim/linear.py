@@ -62,7 +62,7 @@ def explain(ops: Sequence[Op], initial: Any, step: Callable[[Any, Op], Any]) -> 
 def _candidates(
     ops: Sequence[Op], must: Sequence[bool], befores: Sequence[int], done: int
 ) -> Iterator[int]:
-    """Yield the operations that may come next: strict ones first, by completion time."""
+    """Yield the operations that may be linearized next, mandatory ones first, by end time."""
     first_ret = math.inf
     strict: list[int] = []
     optional: list[int] = []

@@ -1,4 +1,4 @@
-"""A simulated machine with one cluster process: its storage, ports, starts and crashes.
+"""A simulated machine with one cluster process: its storage, interfaces, starts and crashes.
 
 A process is the production wiring (`cfs.fs.node.meta_node`, `storage_node`, `client_node`) over
 `SimPorts`. It can be killed (the kernel survives: no writes are lost and peers see the connection
@@ -52,7 +52,7 @@ class Incarnation:
         self.node: Any = None
 
     def process(self, machine: Machine, name: str) -> Any:
-        """Instantiate `module.Class` from `cfs.fs.node` in this incarnation's version."""
+        """Instantiate `module.Class` from `cfs.fs.node` in this process's software version."""
         module, _, role = name.partition(".")
         node_class = getattr(self.version.module(f"cfs.fs.node.{module}"), role)
         return node_class(Path(machine.name), ports=SimPorts(machine, self))
@@ -107,7 +107,7 @@ class MemoryNote:
 
 
 class SimPorts:
-    """The simulated implementation of `cfs.fs.node.ports.Ports`."""
+    """A simulated machine's disks, network, clock and threads; see `cfs.fs.node.ports.Ports`."""
 
     inline_log = True
     meta_reserve_bytes = 32 << 10
@@ -153,7 +153,7 @@ class SimPorts:
 
 
 class Machine:
-    """One machine; `name` is also its host name."""
+    """One simulated machine; `name` is also its host name."""
 
     def __init__(
         self, *, name: str, role: str, serial: int, seed: str, network: Any, trace: Any,
@@ -169,7 +169,7 @@ class Machine:
         self.wall = SimWall(network.clock)
         self.monotonic = Monotonic()
         self.drift: float | None = None
-        """Largest drift of the monotonic clock; None means that it shows true time."""
+        """Largest drift of the monotonic clock; None means that it shows simulator time."""
         self.version = THIS
         """The installed software version, which the next process will run."""
         self.off = True

@@ -86,7 +86,7 @@ class SimPipe(memory.Pipe):
 
 
 class SimConnection(memory.MemoryConnection):
-    """One end of a connection made of two `SimPipe`s."""
+    """One end of a simulated network connection, made of one pipe per direction."""
 
     def __init__(self, peer: Any, inbound: SimPipe, outbound: SimPipe) -> None:
         super().__init__(peer.role, peer.name, peer.serial, inbound, outbound)
@@ -104,7 +104,7 @@ class SimConnection(memory.MemoryConnection):
 
 
 class SimListener(memory.MemoryListener):
-    """Accepts connections, and refuses those beyond `memory.BACKLOG`."""
+    """Accepts connections, and refuses those beyond the listen backlog (`memory.BACKLOG`)."""
 
     def enqueue(self, connection: SimConnection) -> None:
         try:

@@ -20,7 +20,10 @@ import msgspec
 from cfs.core.errors import Refused
 
 CHANGES: dict[str, Callable[[Any, Any], None]] = {}
-"""Patch functions by module name; each takes the module and its `Version`."""
+"""The functions that patch modules into the simulated next release, by module name.
+
+Each takes the module and its `Version`.
+"""
 NOTE_PREFIX = b"~"
 MOTTO_KEY = b"~"
 NOTE_NUMBER = 250
@@ -37,7 +40,7 @@ def changes(name):
 
 
 def level_of(version):
-    """Return the feature level that introduces the new features."""
+    """Return the feature level that introduces the simulated next release's features."""
     return version.module("cfs.core.levels").newest()
 
 
@@ -197,7 +200,10 @@ def _files(files, version):
         await self.client.session.read(shard, "meta.note", request, deadline=self.client.deadline())
 
     async def set_label(self, ino, label):
-        """Label an inode. Raises Refused until every node supports labels."""
+        """Set an inode's label, a feature of the simulated next release.
+
+        Raises Refused until every node supports labels.
+        """
         require("labels", supported=self.supports_new_features())
         return await self.attributes.change(files.meta.SetAttr(ino=ino, label=label))
 

@@ -87,7 +87,7 @@ class Operator:
         return state
 
     def log(self, text: str) -> None:
-        """Record in the trace why an action was skipped."""
+        """Record in the simulation trace why an action was skipped."""
         self._cluster.trace.line(text)
 
 

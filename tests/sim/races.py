@@ -1,4 +1,4 @@
-"""Processes that use inodes while others unlink them, and write unrelated bystander files.
+"""Simulated processes that race with unlink, and write unrelated files that must survive.
 
 A kernel looks a name up and uses the inode later, so a client is asked to open, truncate and change
 inodes that have just lost their last name or are being reclaimed. Such a call may find the inode
@@ -24,14 +24,14 @@ from tests.sim.explanations import Explanations
 
 NAMES = (b"x", b"y")
 RATE = 12.0
-"""Steps per second in each process."""
+"""Steps per second in each simulated process that races with unlink."""
 PAUSES_S = (0.0, 0.0, 0.002, 0.01, 0.02, 0.03)
-"""Pauses within a step: about the time a queued unlink takes to reach its shard."""
+"""Pauses in a race test: about the time a queued unlink takes to reach its shard."""
 EXPECTED_ERRNOS = frozenset({errno.ENOENT, errno.EEXIST, errno.ENODATA, errno.ENOSPC, errno.EDQUOT})
 
 
 class Races:
-    """The directories used for races, and the bystander files that must survive."""
+    """The directories used for unlink races, and the unrelated files that must survive."""
 
     def __init__(self, explanations: Explanations) -> None:
         self.explanations = explanations
@@ -43,7 +43,7 @@ class Races:
             self.directories.append((await files.mkdir(1, b"race%d" % number, 0o755)).ino)
 
     async def missing(self, files: Files) -> list[str]:
-        """Read every bystander file and describe those that are missing or changed."""
+        """Read the unrelated files written during races; describe any missing or changed ones."""
         violations = []
         for (directory, name), data in self.bystanders.items():
             try:
@@ -60,14 +60,14 @@ class Races:
 
 
 class Racer:
-    """One racing process on a client."""
+    """One simulated client process that uses inodes while others unlink them."""
 
     def __init__(self, races: Races, files: Files, name: str, directory: int, seed: str) -> None:
         self.files = files
         self.name = name
         self.directory = directory
         self.written: dict[tuple[int, bytes], bytes] = {}
-        """This racer's bystander files, checked if the client closes with its session intact."""
+        """Unrelated files written during a race, checked if the client's session stays intact."""
         self._explanations = races.explanations
         self._rng = random.Random(f"{seed}/{name}")
         self._count = 0

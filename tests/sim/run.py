@@ -37,7 +37,7 @@ OPERATIONS = (230, 280, 350)
 RECLAIM_TIMEOUT_S = 120.0
 """Timeout for space reclamation: a tenth of the time allowed on a real cluster."""
 LONG = 0.1
-"""Share of runs in which clients work for `LONG_S`: more than twice as long as a session lives."""
+"""Share of simulations in which clients work for over twice the session timeout (`LONG_S`)."""
 LONG_S = 9.0
 NO_MAP_ERROR = "Unavailable: no metadata node returned the cluster map"
 """The error with which a client may exit if it starts while no metadata node responds."""
@@ -45,7 +45,7 @@ NO_MAP_ERROR = "Unavailable: no metadata node returned the cluster map"
 
 @dataclasses.dataclass(kw_only=True)
 class Report:
-    """The statistics and violations of one run."""
+    """The statistics and violations of one simulation."""
 
     seed: int
     digest: str = ""
@@ -63,7 +63,7 @@ class Report:
 
 @dataclasses.dataclass(kw_only=True)
 class Options:
-    """A seed, and overrides for the parameters that it would choose."""
+    """A simulation's random seed, and overrides for the parameters that it would choose."""
 
     seed: int
     work_s: float = 0.0
@@ -75,7 +75,7 @@ class Options:
     length_s: float = 0.0
     """How long each fault lasts; 0: the seed's choice."""
     plan: dict[str, Any] = dataclasses.field(default_factory=dict)
-    """Overrides for attributes of the workload `Plan`."""
+    """Overrides for the randomly drawn parameters of the simulated workload (`Plan`)."""
     brief: bool = False
     """Whether to report a failure without diagnosing it."""
     sites: bool = False
@@ -273,7 +273,10 @@ class Run:
             await trio.sleep(0.5 * rng.random())
 
     def _racers(self, files: Any, key: str, number: int) -> list[Racer]:
-        """Make a client's racers. Two clients each have a directory, and a third shares one."""
+        """Create a client's processes that race with unlink.
+
+        Two clients each have a directory, and a third shares one.
+        """
         races = self.world.races
         return [
             Racer(races, files, f"{key}.{n}", races.directories[number % 2], self.seed)

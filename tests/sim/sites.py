@@ -69,7 +69,7 @@ CLOCKS_APART_S = 1000.0
 
 
 class SiteLinkPorts(SimPorts):
-    """The ports that a metadata node uses to connect to the other site."""
+    """The simulated machine resources that a metadata node uses to connect to the other site."""
 
     def __init__(self, machine: Machine, life: Incarnation, title: str, remote: Cluster) -> None:
         super().__init__(machine, life)
@@ -85,7 +85,7 @@ class SiteLinkPorts(SimPorts):
 
 
 class SimLinks:
-    """The simulated replacement for `cfs.fs.node.site_link.SiteLinks`."""
+    """Creates simulated connections to the peer site, replacing `node.site_link.SiteLinks`."""
 
     sites: dict[str, Cluster]
 
@@ -122,15 +122,15 @@ class Writer:
         self.site = site
         self.name = f"{site[0]}{number}"
         self.done: list[float] = []
-        """When each step was acknowledged."""
+        """When each of the test writer's steps was acknowledged."""
         self.stopped = False
         """Whether the writer's site has become read-only."""
         self.shares = number in (0, WRITERS)
         """Whether this writer replaces the file that is also replaced at the other site."""
         self.shared = 0
-        """The last acknowledged version of the shared file."""
+        """The last acknowledged version of the file that both sites write."""
         self.replaced: set[bytes] = set()
-        """Versions of the shared file that this writer saw and deliberately replaced."""
+        """Versions of the file written at both sites that this writer saw and then replaced."""
         self.set_aside = False
         """Whether failback may omit this writer's last steps from the live tree."""
 
@@ -226,7 +226,7 @@ class SitesRun:
         self.cut = 0
 
     def _check_recovery_points(self) -> None:
-        """Check that each applied recovery point equals the primary's state when marked."""
+        """Check that each applied recovery point equals the primary's state when it was taken."""
         marked: dict[tuple[int, int], dict[bytes, bytes]] = {}
         mark, finish = GroupState.mark, Follower.finish
 
@@ -386,7 +386,7 @@ class SitesRun:
             self.violate(f"{path} has wrong contents: {len(data)} bytes, expected {len(wanted)}")
 
     def _check_prefix(self, where: str, seen: dict[str, set[int]], until: float) -> None:
-        """Check that the files form a prefix with every step acknowledged before `until`."""
+        """Check that a writer's files have no gaps and include all acknowledged before `until`."""
         for writer in self.writers:
             numbers = seen[writer.name]
             if numbers != set(range(1, len(numbers) + 1)):
@@ -517,7 +517,7 @@ class SitesRun:
         await self._check_shared_file(files, listed)
 
     async def _check_shared_file(self, files: Any, listed: list[Entry]) -> None:
-        """Check that both sites' last versions of the shared file exist."""
+        """Check that both sites' last versions of the file that both sites write exist."""
         names = [e.name.decode() for e in await files.list_directory("/")]
         paths = [f"/{n}" for n in names if n.startswith(SHARED.decode()) or ".new" in n]
         paths += [
@@ -621,7 +621,7 @@ class SitesRun:
         self.report.violations += self.trace.alarms
 
     def _differ(self) -> str | None:
-        """Describe a difference in the sites' replicated records; None if they agree."""
+        """Describe a difference in the sites' replicated metadata records; None if they agree."""
         roles = [getattr(self._site_state(c), "role", None) for c in self.sites.values()]
         if sorted(map(str, roles)) != [SiteRole.FOLLOWS, SiteRole.WRITES]:
             return f"the roles are {roles}"
@@ -644,7 +644,10 @@ class SitesRun:
 
 
 def _shared(state: Any) -> dict[bytes, bytes]:
-    """Return the records replicated verbatim; extent pages hold site-specific locations."""
+    """Return the metadata records that are identical at both sites, which excludes extent lists.
+
+    Extent pages hold site-specific locations.
+    """
     return {
         key: value
         for key, value in state.scan(b"\0", b"\xff")

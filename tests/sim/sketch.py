@@ -17,7 +17,10 @@ from tests.sim.models import file_step
 
 ROUNDS_MAX = 200
 OFFSETS_PER_ROUND = 8
-"""Offsets added to the sketch per round; a single one reveals little in repetitive data."""
+"""File offsets added per round to the sample used for linearizability checking.
+
+A single one reveals little in repetitive data.
+"""
 
 Sketch = tuple[int, bytes]
 
@@ -31,7 +34,7 @@ class _Model:
         self._reads: dict[int, Sketch | None] = {}
 
     def _sample(self, data: bytes, offset: int, key: int) -> tuple[int, int, bytes]:
-        """Return the sketch range covered by `data` at `offset`, and the sampled bytes."""
+        """Return which sampled file offsets `data` at `offset` covers, and its bytes there."""
         patch = self._patches.get((key, offset))
         if patch is None:
             low = bisect.bisect_left(self._offsets, offset)

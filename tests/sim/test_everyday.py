@@ -1,4 +1,4 @@
-"""Runs `tests.sim.everyday` in a subprocess, because it changes global state."""
+"""Runs the fault-free simulator workloads in a subprocess, because they change global state."""
 
 import subprocess
 import sys

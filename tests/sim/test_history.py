@@ -1,4 +1,4 @@
-"""Tests which operations the history excuses when a client loses its session."""
+"""Tests which operations the consistency checker allows to be lost on session expiry."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.sim.history import History, Op
 
 
 class Scenario:
-    """A history in which a second passes at each step."""
+    """A test history of client operations in which a second passes at each step."""
 
     def __init__(self) -> None:
         self.clock = SimpleNamespace(now=0.0)

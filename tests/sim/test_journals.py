@@ -1,4 +1,4 @@
-"""Runs `tests.sim.journals` in a subprocess, because it changes global state."""
+"""Runs the fsync journal simulations in a subprocess, because they change global state."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""The search by sketches finds an order exactly when the search over whole files does."""
+"""Linearizability checks on sampled bytes agree with checks on whole files."""
 
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,4 +1,4 @@
-"""Two versions in one process have separate fields, and encode shared fields identically."""
+"""Two software versions in one process have separate fields and encode shared ones alike."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The trace of a run: one line per event, hashed to check that a seed is deterministic."""
+"""The trace of a simulation: one line per event, hashed to check that a seed is deterministic."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ALARMS = frozenset({"segments_deleted_in_use", "handler_failed", "compaction_bro
 
 
 class Trace:
-    """The events and counters of one run; `show` also prints the events."""
+    """The events and counters of one simulation; `show` also prints the events."""
 
     def __init__(self, clock: Any, *, show: bool = False) -> None:
         self.clock = clock
@@ -32,7 +32,7 @@ class Trace:
         self._final = ""
 
     def line(self, text: str) -> None:
-        """Append an event to the trace."""
+        """Append an event to the simulation trace."""
         text = f"{self.clock.now:.6f} {text}"
         self._pending.append(text)
         if len(self._pending) >= 256:
@@ -61,12 +61,12 @@ class Trace:
         return ""
 
     def digest(self) -> str:
-        """Return the hash of the trace so far, or up to the call of `end`."""
+        """Return the hash of the simulation trace so far, or up to the call of `end`."""
         self._fold()
         return self._final or self._hash.hexdigest()
 
     def end(self) -> None:
-        """Fix the hash before shutdown, because trio cancels tasks in memory address order."""
+        """Freeze the trace hash before shutdown, since trio cancels tasks in address order."""
         self._final = self.digest()
 
     def _fold(self) -> None:

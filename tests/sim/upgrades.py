@@ -121,7 +121,7 @@ class Upgrades:
                 rng.choice(leading).kill()
 
     async def _start_old_version(self, rng: random.Random) -> None:
-        """Start old software on a node, which must exit so that `Cluster` upgrades it."""
+        """Start old software on a node, which must exit and is then upgraded automatically."""
         cluster = self._cluster
         machine = rng.choice([*cluster.metas(), *cluster.storages()])
         machine.version = THIS

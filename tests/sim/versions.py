@@ -25,7 +25,7 @@ Change = Callable[[Any, Any], None]
 
 
 class Version:
-    """The unmodified product modules."""
+    """The current software version in a simulation: the unmodified product modules."""
 
     name = "this"
 
@@ -68,7 +68,7 @@ class Copy(Version):
     def _import(
         self, name: str, variables: Any = None, local: Any = None, names: Any = (), level: int = 0
     ) -> Any:
-        """Implement `import` for the modules of this copy."""
+        """Implement `import` for the modules of a second, patched copy of the product."""
         if name.partition(".")[0] != "cfs":
             return builtins.__import__(name, variables, local, names, level)
         module = self.module(name)
@@ -84,12 +84,12 @@ ALL = (THIS, NEXT)
 
 
 def load() -> None:
-    """Load the next version before runs are forked, so that it is loaded only once."""
+    """Load the next software version before runs are forked, so that it is loaded only once."""
     for role in ("meta_node", "storage_node", "client_node"):
         NEXT.module(f"cfs.fs.node.{role}")
 
 
 def set_in_all_versions(module: str, **values: Any) -> None:
-    """Set global variables of a module in every version."""
+    """Set global variables of a module in every software version."""
     for version in ALL:
         vars(version.module(module)).update(values)

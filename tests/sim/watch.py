@@ -1,4 +1,4 @@
-"""Raft invariants that are checked continuously during a run.
+"""Raft invariants that are checked continuously during a simulation.
 
 * There is at most one leader per group and term.
 * Every replica that ever applies an index of a group applies the same command.
@@ -31,7 +31,7 @@ class Watch:
         self.violations: list[str] = []
 
     def adopt(self, machine: Any, node: Any) -> None:
-        """Watch a metadata node's state machines."""
+        """Start checking Raft invariants on a metadata node's state machines."""
         host = node.host
         original = host._machines
 
@@ -70,7 +70,7 @@ class Watch:
 
 
 class Observed:
-    """A state machine wrapper that reports each applied command to `Watch`."""
+    """A state machine wrapper that reports each applied command to the invariant checker."""
 
     def __init__(self, watch: Watch, node: int, group: int, inner: Any) -> None:
         self._watch = watch
@@ -87,7 +87,7 @@ class Observed:
 
 
 class FaultySender:
-    """A host's `Sender` that drops, repeats and reorders one-way batches."""
+    """A Raft message sender that drops, repeats and reorders one-way batches."""
 
     def __init__(self, cluster: Any, machine: Any, inner: Any) -> None:
         self._cluster = cluster

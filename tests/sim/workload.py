@@ -89,7 +89,7 @@ class Plan:
         self.holds = 0.0
         """Share of locks that are held for seconds."""
         self.busy = 1
-        """Weight of database-style commits, relative to `FILE_OPS`."""
+        """Weight of database-style commits, relative to the other file operations (`FILE_OPS`)."""
         self.logs = 0
         """Weight of repeated small fsyncs; if nonzero, the newest feature level is used."""
         self.racers = 0
@@ -104,7 +104,7 @@ class Plan:
 
 
 class World:
-    """The state shared by all clients of a run."""
+    """The state shared by all clients of a simulation."""
 
     def __init__(self, history: History, plan: Plan, shards: int) -> None:
         self.history = history
@@ -130,7 +130,7 @@ class World:
         self.journaled: tuple[str, int] | None = None
         """The client and shard of the latest fsync served by a journal."""
         self.notes: dict[tuple[int, bytes], bytes] = {}
-        """The acknowledged note records, by shard and name."""
+        """The acknowledged records of the simulated next release's new type, by shard and name."""
         self.held: list[tuple[int, str, float, float]] = []
         """(lock file, client, start, end) of each interval in which a lock was certainly held."""
 
@@ -306,7 +306,7 @@ class Worker:
         return hasattr(self.files, "set_label") and self.files.supports_new_features()
 
     async def new_feature(self) -> None:
-        """Use a feature of the next version: set or read a label, or store a note."""
+        """Use a feature of the simulated next release: inode labels or stored text notes."""
         number = self.rng.randrange(len(self.world.files))
         ino = self.world.files[number]
         kind = self.rng.choice(("label", "label", "look", "note"))
@@ -418,7 +418,7 @@ class Worker:
         await self.perform("tree", "lookup", (parent, name), lookup)
 
     async def _listed(self, ino: int) -> tuple[tuple[bytes, str], ...]:
-        """List a directory atomically. Raises Unobserved if it always takes several pages."""
+        """List a directory atomically. Raises Unobserved if it always takes several requests."""
         for _ in range(5):
             entries, pieces = await self._pages(ino)
             if pieces <= 1:

@@ -1,4 +1,4 @@
-"""`python -m tests.soak`: see `tests.soak.command`."""
+"""The entry point of the soak test, `python -m tests.soak`; see `tests.soak.command`."""
 
 import sys
 

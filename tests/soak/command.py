@@ -1,4 +1,4 @@
-"""The command line: rounds of work and faults until the time is over, then a report.
+"""The soak test's command line: runs workloads and faults for a set time, then reports.
 
     python -m tests.soak --hours 0.5 --report build/soak.html
 
@@ -102,7 +102,7 @@ def _round(soak: Soak, cluster: Cluster, began: float, seed: int) -> None:
 
 
 def _faults(soak: Soak, began: float, nemesis: Nemesis) -> None:
-    """One short fault after another, with rests; the first server and client stay alive."""
+    """Inject short faults in turn, with pauses; the first server and client stay alive."""
     nemesis.killable = nemesis.cluster.servers[1:]
     nemesis.killable_clients = nemesis.cluster.clients[1:]
     nemesis.sleep(REST_S)

@@ -40,7 +40,7 @@ class Latencies:
         ]
 
     def between(self, kind: str, start: float, end: float, share: float) -> float | None:
-        """Return a latency quantile over the slices from `start` to `end`; None if empty."""
+        """Return a latency quantile over the time slices from `start` to `end`; None if empty."""
         chosen: Counter[int] = Counter()
         for at, counts in self._counts[kind].items():
             if start <= at * self.slice_s < end:

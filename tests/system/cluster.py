@@ -25,7 +25,7 @@ LENIENT = 1 if FULL else 5
 
 
 def full(size, cut):
-    """Return the full size under `make acceptance`, and the reduced one in CI."""
+    """Return a test's full size under `make acceptance`, and the reduced one in CI."""
     return size if FULL else cut
 
 
@@ -33,7 +33,10 @@ FEW_GROUPS = full(1024, 128)
 """Placement group count for tests that move groups, since each move takes time."""
 
 RELEASE_MOUNTS = "umount --all --types fuse.cfs --lazy --internal-only --no-canonicalize --no-mtab"
-"""Run first in a new private mount namespace, whose copies of mounts keep their daemons alive."""
+"""A command that releases inherited mounts in a new private mount namespace.
+
+Run it first, because the namespace's copies of mounts keep their daemons alive.
+"""
 
 
 def run(*args, check=True, timeout=120, **options):
@@ -159,7 +162,7 @@ class Cluster:
         return json.loads(self.cfs("status", "--dir", self.state / "admin", "--json").stdout)
 
     def leads(self):
-        """Count the groups that each running meta node leads, by name."""
+        """Count the Raft groups that each running meta node leads, by name."""
         return {
             node["name"]: sum(g["role"] == "leader" for g in node["heartbeat"]["groups"])
             for node in self.status()["nodes"]

@@ -18,7 +18,7 @@ TOGETHER = (
     "bindings", "locks", "permissions", "programs", "races", "remount", "two_mounts",
     "workloads", "s3", "signals", "umount", "chattr", "credentials",
 )  # fmt: skip
-"""Modules that change only files, and so run last and share one cluster.
+"""Test modules that change only files, and so run last and share one cluster.
 
 None of them revokes members or rotates the volume key.
 """
@@ -32,7 +32,7 @@ def pytest_collection_modifyitems(items):
 
 
 def _position(module):
-    """Return a module's position among those that share a cluster, or -1."""
+    """Return a test module's position among those that share a cluster, or -1."""
     name = module.removeprefix("tests.system.test_")
     return TOGETHER.index(name) if name in TOGETHER else -1
 
@@ -64,7 +64,7 @@ def shared_cluster(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def cluster(request, tmp_path_factory):
-    """The module's cluster: the shared one, or a private one that ends with the module.
+    """The test module's cluster: the shared one, or a private one that ends with the module.
 
     A module can set `GROUPS` to the number of placement groups, and `OPTIONS` to further options of
     `cfs up`.

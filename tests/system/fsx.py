@@ -41,7 +41,7 @@ class DifferError(AssertionError):
 
 
 class Exerciser:
-    """Applies the same operations to both files and compares the results."""
+    """Applies the same operations to a test file and a reference file, and compares them."""
 
     def __init__(self, tested: list[Path], local: Path, seed: int):
         self._rng = random.Random(seed)
@@ -145,7 +145,7 @@ class Exerciser:
                 view.flush()
 
     def _punch(self):
-        """Make a hole: on the local file, write zeroes."""
+        """Punch a hole in the test file, and write zeroes to the local reference file."""
         at, length = self._span(self._size + 1)
         fallocate(self._files[0], PUNCH_HOLE | KEEP_SIZE, at, length)
         self._zero_local(at, min(length, self._size - at))
@@ -174,7 +174,7 @@ class Exerciser:
             os.ftruncate(self._files[1], self._size)
 
     def _copy(self):
-        """Copy a range of the file onto another; on the local file, read and write."""
+        """Copy a byte range within the test file, and emulate that on the local reference file."""
         at, length = self._span(self._size + 1)
         to, _ = self._span(min(self._size + 10_000, SIZE_MAX))
         length = min(length, self._size - at, abs(at - to))

@@ -1,4 +1,4 @@
-"""One of several processes that make every kind of call on a few shared names.
+"""A stress test process that races others with every kind of system call on a few names.
 
     python -m tests.system.hammer DIRECTORY SEED SECONDS
 
@@ -23,7 +23,10 @@ from cfs.fs.meta.shard.leader import LINGER_S
 FILES = ("a", "b", "c")
 """Names that are always regular files, directly in the shared directory."""
 MIXED = ("d", "e", "d/a", "d/e", "a")
-"""Files or directories, whose parents come and go. `a` is only ever made a file."""
+"""Test paths that may be files or directories, and whose parents are created and removed.
+
+`a` is only ever made a file.
+"""
 STEADY = "steady"
 """A name that is replaced by rename but never removed, so every call must find it."""
 CALLS_MAX = 200_000
@@ -31,7 +34,7 @@ PATH = {ENOENT, ENOTDIR}
 
 
 def bystander(seed, number):
-    """Return the name and the contents of a bystander file."""
+    """Return the name and the contents of an unrelated file that must survive a race test."""
     size = (1, 300, 5000, 20_000)[number % 4]
     return f"bystander-{seed}-{number}", random.Random(f"{seed}/{number}").randbytes(size)
 

@@ -44,7 +44,7 @@ class Model:
 
     def __init__(self):
         self.tree = {"": "d0"}
-        """The node id of each path: `d…` is a directory, `f…` a file, `l…` a symlink."""
+        """The model inode id of each path: `d…` is a directory, `f…` a file, `l…` a symlink."""
         self.modes = {}
         self.targets = {}
         for number, root in enumerate(ROOTS, 1):
@@ -84,21 +84,21 @@ class Model:
 
 
 class History:
-    """The operations of a seed, and everything the checker needs to know of each."""
+    """A seeded random sequence of file operations, with the data needed to check a crash state."""
 
     def __init__(self, seed, steps):
         self._rng = random.Random(seed)
         self._model = Model()
         self._number = 10
         self.calls = []
-        """(call, node, arguments) of each operation, in order."""
+        """(call, model inode, arguments) of each operation, in order."""
         self.touched = []
-        """The nodes that each ordered operation affects; empty for other operations."""
+        """The model inodes that each ordered operation affects; empty for other operations."""
         self.contents = {}
         """Each file's versions, as (operation index, contents after it)."""
         self.views = [self._model.seen()]
         self.nodes = [dict(self._model.tree)]
-        """The mapping from path to node after each number of operations."""
+        """The mapping from path to model inode after each number of operations."""
         while len(self.calls) < steps:
             self._step()
 
@@ -240,7 +240,9 @@ class History:
     # --- checking
 
     def survived(self, tree, begun, done):
-        """Return (prefix length, "") if a prefix explains the tree, else (None, reason).
+        """Find how many leading operations produce the directory tree seen after a crash.
+
+        Return (prefix length, "") if a prefix explains the tree, else (None, reason).
 
         `tree` maps each path to (kind, mode or target, inode, contents). `begun` operations had
         started and `done` had returned.
@@ -307,7 +309,7 @@ def _written(content, offset, data):
 
 
 def walk(base):
-    """Read everything below a directory, in the form that `History.survived` takes."""
+    """Read everything below a directory, in the form that the crash consistency check takes."""
     tree = {}
     for folder, names, files in os.walk(base, onerror=_fail):
         for name in (*names, *files):

@@ -66,7 +66,7 @@ class Member:
 
 @contextlib.asynccontextmanager
 async def connected(directory):
-    """Yield a `Member` whose connections are closed after the block."""
+    """Yield a test RPC client whose connections are closed after the block."""
     member = Member(directory)
     async with trio.open_nursery() as nursery:
         await nursery.start(member.process.pool.run)
@@ -76,7 +76,7 @@ async def connected(directory):
 
 
 def run_as(scenario, *directories):
-    """Run an async function with one `Member` per directory, and return its result."""
+    """Run an async function with one RPC client per node directory, and return its result."""
 
     async def main():
         async with contextlib.AsyncExitStack() as stack:

@@ -21,7 +21,7 @@ def configure(cluster, name, section, **values):
 
 
 def pack_soon(cluster):
-    """Restart the metadata nodes so that they pack small files after 1 s instead of 20."""
+    """Restart metadata nodes so that small files move to storage nodes after 1 s instead of 20."""
     metas = cluster.nodes("meta")
     for name in metas:
         configure(cluster, name, "meta", pack_after_s=1)
@@ -99,13 +99,13 @@ def find_bytes(directory, needles):
 
 
 def storage_status(status, name):
-    """The store part of a storage node's last heartbeat."""
+    """Return the storage statistics in a storage node's last heartbeat."""
     node = next(n for n in status["nodes"] if n["name"] == name)
     return node["heartbeat"]["store"]
 
 
 def settle(cluster, logical=0):
-    """Wait until the cluster counts `logical` bytes and all inline files are packed.
+    """Wait until the cluster counts `logical` bytes and small files are moved to segments.
 
     The mount is synced first. Returns the byte totals of the status.
     """

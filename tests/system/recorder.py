@@ -68,7 +68,7 @@ def _log(lines, text):
 
 
 def check(directory, log):
-    """Verify the files against a recorder's log, and return their number."""
+    """Verify files against the log of synced writes kept before a crash; return their number."""
     promised: dict[str, tuple[int, str]] = {}
     begun = set()
     for line in log.read_text().splitlines():

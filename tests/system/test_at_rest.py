@@ -29,14 +29,14 @@ VICTIM = "storage1"
 
 @pytest.fixture(scope="module")
 def cluster(cluster: Cluster):
-    """The module's cluster, with small files packed after a second."""
+    """The test module's cluster, with small files moved to storage nodes after a second."""
     pack_soon(cluster)
     return cluster
 
 
 @pytest.fixture(scope="module")
 def tree(cluster):
-    """A tree on the mount, all of it in segments."""
+    """A directory tree on the mount, with all of its data on the storage nodes."""
     contents = write_tree(
         cluster.mount / "tree", seed=1, small=full(4000, 250), medium=full(200, 20),
         large_bytes=full(256 << 20, 12 << 20),

@@ -18,7 +18,7 @@ def back_up(cluster, dest, *options):
 
 
 def new_pieces(line):
-    """Parse the number of new pieces from a backup's summary line."""
+    """Parse the number of new chunks from a backup's summary line."""
     return int(line.split(" of them new")[0].split()[-1])
 
 

@@ -27,7 +27,7 @@ ENTRIES = full(3000, 1500)
 
 @pytest.fixture(scope="module", params=BINDINGS)
 def mount(request, cluster, tmp_path_factory):
-    """A mount of its own through one binding."""
+    """A separate test mount that uses one of the two FUSE implementations."""
     name = request.param
     point = tmp_path_factory.mktemp(name) / "mnt"
     with cluster.mounted(point, "--binding", name, name=name):
@@ -277,7 +277,10 @@ def test_listing_while_it_changes(workdir):
 
 
 def test_two_mounts_see_each_other(workdir, cluster):
-    """The other mount is the cluster's own, whatever binding that has."""
+    """Two mounts see each other's writes, whichever FUSE implementation each one uses.
+
+    The other mount is the cluster's own.
+    """
     other = cluster.mount / workdir.relative_to(workdir.parent)
     for number in range(30):
         (workdir / "f").write_bytes(b"%d" % number)
@@ -357,7 +360,10 @@ def test_probing_an_unresponsive_mount_times_out(tmp_path):
 
 
 def test_the_daemon_exits_with_a_loop_file_system_on_one_of_its_files(cluster, tmp_path):
-    """Detaching the mount flushes the inner file system, which the daemon must serve."""
+    """A mount daemon exits even if one of its files backs a loop-mounted file system.
+
+    Detaching the mount flushes the inner file system, which the daemon must serve.
+    """
     point = cluster.second_mount(tmp_path / "nested")
     pid = cluster.pid("client-nested")
     image, inner = point / "image", point / "inner"
@@ -379,7 +385,10 @@ def test_the_daemon_exits_with_a_loop_file_system_on_one_of_its_files(cluster, t
 
 
 def test_the_user_who_starts_a_clone_can_control_its_job(mount, workdir):
-    """Job control needs no admin directory on either binding, and other users are refused."""
+    """Jobs are controlled through either FUSE binding without admin credentials, by their owner.
+
+    Other users are refused.
+    """
     make_accessible(mount)
     source, home = workdir / "source", workdir / "home"
     for directory in (source, home):

@@ -24,7 +24,7 @@ FAILURE_LOG = ROOT / "build" / "chaos-failed.txt"
 
 
 def chaos(seed):
-    """Run the mixed scenario and return (whether it passed, its output)."""
+    """Run the chaos scenario with mixed faults and return (whether it passed, its output)."""
     args = ["mixed", "--seconds", str(SECONDS), "--seed", str(seed)]
     process = subprocess.Popen(
         [sys.executable, "-m", "tests.chaos", *args],

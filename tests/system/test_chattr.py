@@ -46,7 +46,10 @@ def append(path, flags):
 
 
 def outcomes(letter, setter, user):
-    """Protect a file and a directory through `setter`, and try to change them through `user`."""
+    """Set chattr flags on a file and a directory via one path, and try changes via another.
+
+    `setter` protects them, and `user` tries the changes.
+    """
     for name in ("near", "far", "d"):  # at the top of a mount, these lie in different shards
         (setter / f"{letter}-{name}").mkdir()
     near, far, d = (user / f"{letter}-{name}" for name in ("near", "far", "d"))

@@ -21,7 +21,7 @@ IMAGE_BYTES = 4 << 30  # sparse
 
 
 class Recorders:
-    """Recorder processes that write to the mount until the cluster crashes."""
+    """Processes that write to the mount and log their synced files until the cluster crashes."""
 
     def __init__(self, target: Path, logs: Path):
         self._targets = [(target / f"{i}", logs / f"{target.name}-{i}") for i in range(RECORDERS)]
@@ -29,7 +29,10 @@ class Recorders:
 
     @contextlib.contextmanager
     def running(self, *, until_done):
-        """Run the recorders until `until_done` files are logged; the block causes the crash."""
+        """Run the writer processes until `until_done` files are logged.
+
+        The block causes the crash.
+        """
         try:
             for seed, (directory, log) in enumerate(self._targets):
                 args = (sys.executable, "-m", "tests.system.recorder", directory, log, seed)

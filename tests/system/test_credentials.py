@@ -1,4 +1,4 @@
-"""Groups, capabilities, containers and idmapped mounts, with the local file system as the oracle.
+"""Tests groups, capabilities, containers and idmapped mounts against a local file system.
 
 Every kind of caller runs the same commands on the same tree, locally and on a mount. The commands
 that succeed, and the owners and modes that result, must be equal.
@@ -61,7 +61,10 @@ CALLERS = {
 
 
 def outcome(top, prefix, *, shift=0, view=None):
-    """Build the tree in `top`, and run the commands behind `prefix` in `view` of it."""
+    """Build a test tree in `top`, and run commands on it through a wrapper command (`prefix`).
+
+    The commands see the tree at `view`.
+    """
     run("sh", "-ec", TREE.format(owner=OWNER + shift, team=TEAM + shift), cwd=top)
     script = "".join(f"({line}) >/dev/null 2>&1 && echo '{line}'\n" for line in COMMANDS)
     done = run(*prefix, "sh", "-c", f"umask 022\n{script}true", cwd=view or top)
@@ -86,7 +89,7 @@ def directories(cluster, tmp_path, request):
 
 @pytest.fixture
 def namespace():
-    """The pid of a process in a user namespace whose ids begin at `SHIFT`."""
+    """The pid of a process in a user namespace whose ids are shifted by a fixed offset."""
     args = ["unshare", "--user", "sh", "-c", "echo; read line"]
     with subprocess.Popen(args, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
         if not holder.stdout.readline():
@@ -161,7 +164,10 @@ def test_a_daemon_that_cannot_see_its_callers(cluster, directories, tmp_path):
 
 
 def test_a_former_owner_has_no_rights_after_a_chown_on_another_mount(directories, other):
-    """The kernel checks these calls against its cached, stale owner."""
+    """A file's former owner has no rights after a chown on another mount.
+
+    The kernel checks these calls against its cached, stale owner.
+    """
     directory = directories[1]
     directory.chmod(0o1777)
     acl = bytes.fromhex("02000000 0100 0700 ffffffff 0400 0700 ffffffff 2000 0700 ffffffff")

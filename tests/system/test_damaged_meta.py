@@ -15,7 +15,7 @@ VICTIM = "meta2"
 
 @pytest.fixture(scope="module")
 def tree(cluster):
-    """A tree on the mount."""
+    """A directory tree of test files on the mount."""
     return write_tree(
         cluster.mount / "tree", seed=6, small=full(2000, 150), medium=full(50, 4),
         large_bytes=full(32 << 20, 1 << 20),

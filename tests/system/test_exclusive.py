@@ -1,4 +1,4 @@
-"""Exclusive mounts, and how they lock out other clients."""
+"""Tests of `--exclusive` mounts, which keep all other clients from using the file system."""
 
 import os
 import shutil
@@ -14,7 +14,7 @@ OPERATIONS = full(100_000, 1_500)
 
 @pytest.fixture
 def alone(cluster, tmp_path):
-    """(client directory, mount point); nothing else is mounted."""
+    """A client directory and a mount point on a cluster that has no other mount."""
     directory, point = cluster.join("alone"), tmp_path / "mnt"
     point.mkdir()
     done = cfs("mount", "--exclusive", "--dir", directory, point, check=False)
@@ -68,7 +68,7 @@ def test_exclusive(cluster, alone, tmp_path):
 
 
 def _protect_cached_writes(path):
-    """Writes that only the kernel has survive chattr, and whole pages still append."""
+    """Check that writes still in the page cache survive chattr, and whole pages still append."""
     with path.open("ab", buffering=0) as log:
         log.write(b"one ")
         run("chattr", "+i", path)
@@ -85,7 +85,7 @@ def _protect_cached_writes(path):
 
 
 def _clone_and_restore_beside(cluster, top):
-    """Server-side clones and restores work beside an exclusive mount, which sees the results."""
+    """Server-side clones and restores work while a sole-client mount runs, and it sees them."""
     top.mkdir()
     tree = {f"f{number}": bytes([number]) * number * 3_000 for number in range(20)}
     for name, content in tree.items():

@@ -31,7 +31,7 @@ def fsck(cluster, *options):
 
 
 def change(directory, group, changes):
-    """Edit a group's records in a stopped node's state, and update the stored digest."""
+    """Edit a Raft group's records in a stopped node's state, and update the stored digest."""
     store = LmdbStore(directory)
     try:
         record = decode_group(store.get(meta_key(group)))

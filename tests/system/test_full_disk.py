@@ -276,7 +276,7 @@ def test_with_all_metadata_disks_full_writes_are_refused_and_deletions_work(tmp_
 
 
 def _reported_full(cluster):
-    """Return whether the status reports meta3's disk as full and meta3 leads no group."""
+    """Return whether the status shows node meta3 with a full disk and leading no Raft group."""
     status = cluster.status()
     if not any("disk of metadata node meta3 is full" in p for p in status["problems"]):
         return False

@@ -58,7 +58,7 @@ exec chroot root sh -c "cd /mnt; exec sleep infinity"
 
 
 class Machine:
-    """An emulated machine on an overlay of `lower`; it stops when its init process exits."""
+    """An emulated machine on an overlay file system; it stops when its init process exits."""
 
     def __init__(self, files, lower, package, *, inside=(), hosts=""):
         self.files = files
@@ -83,7 +83,7 @@ class Machine:
         self._pid = children.read_text().strip()
 
     def type(self, line, stdin="", *, check=True):
-        """Run a guide command with `stdin` as its input, and return its output."""
+        """Run a command from the installation guide with input `stdin`, and return its output."""
         done = subprocess.run(
             ["nsenter", "-t", self._pid, "-m", "-n", "-p", "-r", "-w", "sh", "-c", line],
             input=stdin, capture_output=True, text=True, timeout=TIMEOUT_S, check=False,
@@ -122,7 +122,7 @@ def build(base):
 
 
 def lines_of(page):
-    """Return (machine names, command) for each command line of a page."""
+    """Return (machine names, command) for each command line of a documentation page."""
     return re.findall(r"^    ([abc]+)# (.*)$", page.read_text(), re.MULTILINE)
 
 

@@ -153,7 +153,10 @@ print("read", flush=True)
 
 @pytest.mark.acceptance
 def test_very_many_open_files(cluster):
-    """Several processes hold the files, because even root may be unable to raise its limit."""
+    """A mount supports a very large number of open files.
+
+    Several processes hold the files, because even root may be unable to raise its limit.
+    """
     base = cluster.mount / "open"
     before = memory(cluster, "client")
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -215,7 +218,7 @@ def test_very_many_operations_at_once(cluster):
 
 
 def test_truncating_a_large_dense_file_returns_immediately(cluster):
-    """Extent pages are freed incrementally; truncated data never reappears."""
+    """A file's extent records are freed incrementally; truncated data never reappears."""
     path = cluster.mount / "dense"
     piece = os.urandom(64 << 20)
     fd = os.open(path, os.O_RDWR | os.O_CREAT)

@@ -26,7 +26,7 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 
 @pytest.fixture(scope="module")
 def pair(cluster, tmp_path_factory):
-    """Two mounts through the kernel's protocol, with identities of their own."""
+    """Two mounts that use the built-in FUSE implementation, each as a separate client."""
     base = tmp_path_factory.mktemp("locks")
     with cluster.mounted(base / "locks1") as one, cluster.mounted(base / "locks2") as two:
         yield one, two

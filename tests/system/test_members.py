@@ -91,7 +91,10 @@ def test_a_storage_node_cannot_replace_intact_fragments_on_another(cluster):
 
 
 def test_only_metadata_nodes_are_trusted_to_answer_root_requests(cluster):
-    """Other members also have valid certificates and could intercept a node's address."""
+    """Only metadata nodes are trusted to answer cluster management requests.
+
+    Other members also have valid certificates and could intercept a node's address.
+    """
 
     async def scenario(storage, client):
         received = []
@@ -144,7 +147,7 @@ def test_only_its_owner_can_use_a_session(cluster):
 
 
 def test_a_client_that_ignores_recalls_blocks_others_only_briefly(cluster):
-    """A reader holds a lease on the root, keeps renewing, and ignores the recall."""
+    """A reader holds a lease on the root directory, keeps renewing, and ignores the recall."""
 
     async def scenario(reader):
         reader.answers = False
@@ -170,7 +173,10 @@ def test_a_client_that_ignores_recalls_blocks_others_only_briefly(cluster):
 
 @pytest.mark.parametrize(("name", "reports"), [("client", True), ("meta1", False)])
 def test_a_member_that_may_not_report_atimes_does_not_track_them(cluster, name, reports):
-    """The failback job is a client on a metadata node, and reads for a long time."""
+    """A cluster member that may not report access times does not accumulate them.
+
+    The failback job is a client on a metadata node, and reads for a long time.
+    """
     (cluster.mount / "read").write_bytes(CONTENT)
 
     async def scenario(member):
@@ -188,7 +194,7 @@ def test_a_member_that_may_not_report_atimes_does_not_track_them(cluster, name, 
 
 
 def test_certificates_renewed_during_a_revocation_are_revoked_too(cluster):
-    """The member requests eight certificates at a time until it is refused."""
+    """A cluster member requests eight certificates at a time until it is refused."""
 
     async def scenario(thief):
         issued = []
@@ -279,7 +285,10 @@ def test_mounts_are_nosuid_and_nodev_by_default(cluster):
 
 
 def test_disk_files_are_accessible_only_to_their_owner(cluster):
-    """A disk may be mounted where no parent directory restricts access."""
+    """The files on a storage node's disk are accessible only to their owner.
+
+    A disk may be mounted where no parent directory restricts access.
+    """
     for disk in cluster.state.glob("storage*/disk"):
         paths = [disk, *disk.rglob("*")]
         assert disk / "index" in paths
@@ -344,7 +353,7 @@ def test_a_mount_reads_data_encrypted_with_a_newer_key(cluster, tmp_path):
 
 
 def test_a_false_entry_of_the_dedupe_index_loses_nothing(cluster):
-    """A member publishes chunks that are not stored; then another client writes that data."""
+    """A member adds unstored chunks to the dedupe index; then another client writes that data."""
     content = random.Random(109).randbytes(300_000)
 
     async def scenario(client):

@@ -14,7 +14,10 @@ SERVER_BYTES = 200 << 20
 CLIENT_BYTES = 350 << 20
 GROWTH_BYTES = full(32 << 20, 24 << 20)
 CLIENT_GROWTH_BYTES = full(32 << 20, 96 << 20)
-"""Client growth allowed per round; in CI its caches still fill: 153, 204, 222, 216, 236 MiB."""
+"""Client memory growth allowed per workload round.
+
+In CI its caches still fill: 153, 204, 222, 216, 236 MiB.
+"""
 ROUND_BYTES = full(1 << 30, 64 << 20)
 ROUND_FILES = full(20_000, 1_000)
 BLOCK_BYTES = 4 << 20
@@ -45,7 +48,9 @@ def growth(name):
 
 
 def measure(cluster, before):
-    """Return each process's lowest anonymous memory over a period after packing ends.
+    """Return each process's lowest anonymous memory once small files have moved to segments.
+
+    It is measured over a period of time.
 
     The last packed files are flushed to the store, and their memory released, a few seconds later.
     """
@@ -64,7 +69,7 @@ def measure(cluster, before):
 
 @pytest.fixture(scope="module")
 def rounds(cluster):
-    """Memory after each round."""
+    """The memory use of the cluster's processes after each workload round."""
     pack_soon(cluster)
     usage = []
     for number in range(full(3, 2)):

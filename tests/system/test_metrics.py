@@ -29,7 +29,7 @@ def get(address):
 
 @pytest.fixture(scope="module")
 def watched(tmp_path_factory):
-    """A cluster, and the address of each process."""
+    """A test cluster, and the metrics address of each of its processes."""
     with running(tmp_path_factory.mktemp("watched"), "--metrics", *SMALL) as cluster:
         targets = json.loads((cluster.state / TARGETS).read_text())
         yield cluster, {t["labels"]["instance"]: t["targets"][0] for t in targets}

@@ -8,14 +8,17 @@ import pytest
 from tests.system.cluster import run
 
 ORACLES = {"ext2/ext3"}
-"""Local file system types trusted as oracles; others may fail rows through their own quirks."""
+"""Local file system types trusted as oracles.
+
+Others may fail test cases through their own quirks.
+"""
 
 OPTIONS = ("--newest-level",)
-"""A cluster of its own: starting one is quicker than deleting the tables' files afterwards."""
+"""Options for a separate test cluster, which is quicker than deleting the test files later."""
 
 
 def differing(directory):
-    """Run all rows in a directory and return those with an unexpected outcome."""
+    """Run all POSIX conformance cases in a directory; return those with an unexpected outcome."""
     directory.mkdir()
     done = run(sys.executable, "-m", "tests.system.posix.runner", directory, timeout=300)
     report = json.loads(done.stdout)

@@ -17,7 +17,7 @@ OPTIONS = ("--newest-level",)
 
 
 class Writer:
-    """A separate client that runs random histories and is killed during them."""
+    """A separate client that runs random operation sequences and is killed during them."""
 
     def __init__(self, cluster, number, tmp_path):
         self.cluster = cluster
@@ -35,7 +35,7 @@ class Writer:
         cfs("mount", "--dir", directory, self.mount)
 
     def begin(self, seed, *, kill_at, delay_ms, pids, made_by=None):
-        """Start a history in a new directory, created through mount `made_by` if given."""
+        """Start an operation sequence in a new directory, created via mount `made_by` if given."""
         self.seed = seed
         self.base = f"{self.name}-{seed}"
         self.log = self._tmp_path / f"{self.base}.log"
@@ -53,7 +53,10 @@ class Writer:
         return output
 
     def check(self):
-        """Check that another client sees a valid prefix; return the number of lost operations."""
+        """Check that a prefix of a killed client's operations survived; return how many were lost.
+
+        Another client reads the result.
+        """
         begun, done = history.logged_counts(self.log)
         expected = history.History(self.seed, STEPS)
         tree = history.walk(self.cluster.mount / self.base)
@@ -77,14 +80,20 @@ def kill_point(rng):
 
 
 def begin_together(writers, seed, rng, pids):
-    """Start a history on each mount; only the last kills `pids`, so the others can start."""
+    """Start an operation sequence on each mount.
+
+    Only the last kills `pids`, so the others can start.
+    """
     for index, writer in enumerate(writers):
         victims = pids if writer is writers[-1] else []
         writer.begin(seed + 1000 * index, **kill_point(rng), pids=victims)
 
 
 def on_local_disk(base, history_, *, stop, without=-1):
-    """Run a history locally up to `stop`, skipping operation `without`; return the tree."""
+    """Run an operation sequence locally up to `stop`, skipping operation `without`.
+
+    Return the tree.
+    """
     for root in history.ROOTS:
         (base / root).mkdir(parents=True)
     for index, (call, _, arguments) in enumerate(history_.calls[:stop]):

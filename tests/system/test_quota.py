@@ -29,7 +29,7 @@ def of_tree(cluster, top):
 
 
 def real(top):
-    """Bytes and inodes of a tree: each inode once."""
+    """Return the bytes and inodes that a directory tree uses, counting each inode once."""
     sizes = {}
     for path in (top, *top.rglob("*")):
         info = path.lstat()
@@ -192,7 +192,10 @@ def test_a_soft_limit_is_enforced_after_its_grace_period(cluster):
     tried = itertools.count()
 
     def held():
-        """Return whether a write is refused; uses a new file, as charged bytes stay writable."""
+        """Return whether a quota refuses a write.
+
+        Uses a new file, as charged bytes stay writable.
+        """
         return not _fits(top / f"b{next(tried)}", 1000)
 
     until(held, seconds=20 * LENIENT, what="the grace ends")

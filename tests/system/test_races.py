@@ -28,7 +28,7 @@ def other(cluster):
 
 
 def race(directories, seconds):
-    """Run the processes, spread over views of one directory; return the bystanders they wrote."""
+    """Run racing processes on one directory across mounts; return their unrelated files."""
     (directories[0] / hammer.STEADY).touch()
     running = {}
     for number in range(PROCESSES):
@@ -89,7 +89,10 @@ while time.monotonic() < end:
 
 @pytest.mark.parametrize("mounts", [1, 2])
 def test_create_succeeds_under_a_quota_while_others_remove_the_name(cluster, other, mounts):
-    """Under a quota a removed file is reclaimed at once, so opens must be repeated."""
+    """Creating a file under a quota succeeds while other processes remove its name.
+
+    Under a quota a removed file is reclaimed at once, so opens must be repeated.
+    """
     views = [mount / f"limited{mounts}" for mount in (cluster.mount, other)]
     views[0].mkdir()
     cfs("quota", "set", views[0], "--bytes", "1G", "--dir", cluster.state / "admin")

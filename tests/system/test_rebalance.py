@@ -69,7 +69,7 @@ def _rebalance(cluster):
 
 
 def test_a_metadata_node_is_replaced_by_another(cluster):
-    """Draining the node that leads most groups moves its replicas and loses nothing."""
+    """Draining the node that leads most Raft groups moves its replicas and loses nothing."""
     load = Load(cluster.mount / "load2", seed=7)
     load.start()
     add(cluster, "meta4", role="meta")

@@ -54,7 +54,7 @@ print("done", flush=True)
 
 @pytest.fixture
 def client(cluster, tmp_path, request):
-    """A mount of its own: (mount point, client directory)."""
+    """A separate mount for one test, as (mount point, client directory)."""
     name = request.node.name.replace("_", "-")[:30]
     with cluster.mounted(tmp_path / "mnt", name=name) as point:
         yield point, cluster.join(name)

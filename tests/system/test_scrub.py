@@ -24,14 +24,14 @@ VICTIM = "storage1"
 
 @pytest.fixture(scope="module")
 def cluster(cluster: Cluster):
-    """The module's cluster, with small files packed after a second."""
+    """The test module's cluster, with small files moved to storage nodes after a second."""
     pack_soon(cluster)
     return cluster
 
 
 @pytest.fixture(scope="module")
 def tree(cluster):
-    """A tree on the mount, all of it in segments."""
+    """A directory tree on the mount, with all of its data on the storage nodes."""
     contents = write_tree(
         cluster.mount / "tree", seed=4, small=full(2000, 100), medium=full(200, 12),
         large_bytes=full(256 << 20, 8 << 20),
@@ -51,7 +51,7 @@ def scrub(cluster, *options):
 
 
 def findings(cluster, *options):
-    """Return the open findings, or all findings with --all."""
+    """Return the unresolved scrub findings, or all findings with --all."""
     output = cfs("admin", "findings", *options, "--json", "--dir", cluster.state / "admin").stdout
     return json.loads(output)["findings"]
 

@@ -1,4 +1,4 @@
-"""A secondary site: its own snapshots, pause and throttle, running full, and losing a site."""
+"""Tests a secondary site: its own snapshots, pause, throttle, full disks and site loss."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def sites(tmp_path: Path) -> Iterator[tuple[Site, Site]]:
 
 
 def destroy_files(a: Site, b: Site) -> None:
-    """Take the local snapshot `mine` at b; then do at a what ransomware would."""
+    """Take the snapshot `mine` at the secondary site, then emulate ransomware at the primary."""
     assert b.query("snapshot", "create", "mine")["local"]
     (a.mount / "dir/small").write_text("encrypted")
     (a.mount / "dir/large").unlink()

@@ -1,4 +1,4 @@
-"""Processes started and stopped as the units do it, with a socket in the place of systemd."""
+"""Tests starting and stopping processes as services, with a socket standing in for systemd."""
 
 import contextlib
 import errno

@@ -87,7 +87,7 @@ def until_same(first: Cluster, other: Cluster) -> None:
 
 
 def set_aside(cluster: Cluster) -> dict[str, Path]:
-    """Return the file of every change that is set aside, by the path that it is listed under."""
+    """Return the saved file of each change that a failback did not merge, by its listed path."""
     result = json.loads(cfs_json("site", "conflicts", "--dir", cluster.state / "admin").stdout)
     return {entry["path"]: cluster.mount / entry["beside"].lstrip("/") for entry in result}
 
@@ -118,7 +118,7 @@ class Load(threading.Thread):
                 self.done.append(time.time())
 
     def check_prefix(self, root: Path, until: float) -> None:
-        """Check that a tree has a prefix of the files, with all finished before `until`."""
+        """Check that numbered files have no gaps and include all finished before `until`."""
         numbers = sorted(int(entry.name) for entry in (root / self.directory.name).iterdir())
         assert numbers == list(range(len(numbers)))
         assert len(numbers) >= sum(at < until for at in self.done)
@@ -422,7 +422,7 @@ def test_failback_after_both_sites_wrote_during_a_partition(sites):
 
 
 def diverge(a: Cluster, b: Cluster, work: Callable[[Cluster, str], None]) -> None:
-    """Promote `b`, let each site work while the other one is stopped, and reconnect them."""
+    """Promote the secondary, write at each site while the other is stopped, and reconnect them."""
     cfs("sync", a.mount)
     until_seen(b, time.time_ns() // 1_000_000)
     signal_metas(a, signal.SIGSTOP)
@@ -463,7 +463,10 @@ database.executemany("insert into t values(?, randomblob(500))", [(sys.argv[2],)
 database.commit()
 database.close() if sys.argv[2] == "b" else os._exit(0)
 """
-"""Only the promoted site checkpoints: the other site's commits stay in the write-ahead log."""
+"""A script that inserts SQLite rows at one of two diverged sites.
+
+Only the promoted site checkpoints: the other site's commits stay in the write-ahead log.
+"""
 
 
 def rows(path: Path) -> dict[str, int]:

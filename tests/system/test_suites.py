@@ -27,14 +27,14 @@ def _suite(variable):
 
 @pytest.fixture
 def other(cluster, tmp_path):
-    """A second mount, removed after the test so that `alone` can mount exclusively."""
+    """A second mount, removed after the test so that a later mount can be the only client."""
     with cluster.mounted(tmp_path / "other") as mount:
         yield mount
 
 
 @pytest.fixture
 def alone(cluster):
-    """The cluster, mounted exclusively for the duration of the test."""
+    """The test cluster, with one `--exclusive` mount that locks out all other clients."""
     client = cluster.state / "client"
     cfs("umount", cluster.mount)
     cfs("mount", "--exclusive", "--dir", client, cluster.mount)

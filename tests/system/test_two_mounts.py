@@ -77,7 +77,7 @@ def _round(one, other, name, content):
 
 
 def test_writes_to_an_open_file_are_visible_on_the_other_mount(pair):
-    """Without a close: write and read through descriptors that stay open on both."""
+    """Two mounts see each other's writes through descriptors that stay open on both."""
     one, other = (mount / "open" for mount in pair)
     one.touch()
     with one.open("r+b", buffering=0) as first, other.open("r+b", buffering=0) as second:
@@ -189,7 +189,7 @@ def test_an_unlinked_file_stays_readable_through_the_other_mount(pair):
 
 
 def _both(pair, *args):
-    """Run the racer on both mounts concurrently, check success, and return the outputs."""
+    """Run the race test program on both mounts at once, check success, and return the outputs."""
     racers = [
         subprocess.Popen(
             [sys.executable, "-m", "tests.system.racer", args[0], str(mount), str(n), *args[1:]],

@@ -28,7 +28,7 @@ for number in itertools.count():
 
 @pytest.fixture
 def client(cluster, tmp_path, request):
-    """A mount of its own: (mount point, client directory)."""
+    """A separate mount for one test, as (mount point, client directory)."""
     name = "".join(c if c.isalnum() else "-" for c in request.node.name[-30:])
     directory = tmp_path / "state" / "client"
     return cluster.second_mount(tmp_path / name, directory=directory), directory

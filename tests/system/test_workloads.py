@@ -361,7 +361,10 @@ def test_times_are_exact_to_the_nanosecond(cluster):
 
 
 def test_timestamps_do_not_change_when_a_write_is_flushed(cluster):
-    """`tar` and `git` would treat a later timestamp change as a modification."""
+    """A file's timestamps do not change when its dirty data is flushed.
+
+    `tar` and `git` would treat a later timestamp change as a modification.
+    """
     path = cluster.mount / "stored"
     with path.open("wb") as file:
         file.write(b"x" * 50_000)

@@ -61,18 +61,18 @@ LITERAL = re.compile(
 ELSEWHERE = {
     "cfs.fs.gateway.fuse.kernel.handover": "test_relay",
 }
-"""Formats without a specimen, and which test has them."""
+"""Stored formats with no sample in this module, and the test that covers each."""
 
 
 def later(module, name, make):
-    """Call `make` with a module's format version patched to 2."""
+    """Call a function with a module's format version patched to 2."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, name, 2)
         return make()
 
 
 class Memory(MemoryDirectory):
-    """An in-memory directory with one file, which also acts as a `Note` with those bytes."""
+    """An in-memory directory with one file, which also acts as a node's small state file."""
 
     def __init__(self, name, data):
         super().__init__()
@@ -111,7 +111,7 @@ def logged(kind, data):
 
 
 def applied(read):
-    """Read the entries of a log, as a replica applies them."""
+    """Read the entries of a Raft log, as a replica applies them."""
     return lambda data: [read(entry.data) for entry in replay(data)]
 
 
@@ -130,7 +130,7 @@ def fragments(data):
 
 
 def lmdb_store_of(data):
-    """A store whose value of `M format` is read as LMDB gives it."""
+    """Return a fake LMDB store whose format version key holds the given checksummed bytes."""
 
     class Store:
         def get(self, key):
@@ -169,7 +169,7 @@ def enrolment(text):
 
 
 def lmdb_file():
-    """Both meta pages of a file of another LMDB, whose page headers have 24 bytes."""
+    """Return both meta pages of a file from an LMDB version with 24-byte page headers."""
     meta = bytes(24) + struct.pack("<II", 0xBEEFC0DE, 2)
     return (meta.ljust(4096, b"\0") + meta).ljust(8192, b"\0")
 

@@ -89,7 +89,7 @@ PARTS = {
     "cfs.fs.meta.replicas.host": ("group", "transfer"),
     "cfs.net.peer": ("handlers", "serving"),
 }
-"""Types that hold each other: the modules on the right name the left one's class in annotations."""
+"""The permitted type-only import cycles: each module, and those that name its class in hints."""
 
 
 @pytest.mark.parametrize("types", [False, True])

@@ -30,7 +30,7 @@ def old(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def fleet(old, tmp_path_factory):
-    """Three metadata nodes, three storage nodes and two mounts of the old software, filled.
+    """An old-release cluster with test data: 3 metadata nodes, 3 storage nodes and 2 mounts.
 
     With `make acceptance` also a storage node that was drained, and a reader's mount.
     """

@@ -20,11 +20,11 @@ from tests.system.test_snapshots import describe_tree
 CHECKSUM_BYTES = 4
 """Length of the checksum before each value in LMDB."""
 TREES = ("tree", "beside", "names", "limited", "twin")
-"""The top-level directories that `fill` creates."""
+"""The top-level directories of the upgrade test's data."""
 GROWING = ("jobs", "settings", "snapshots")
-"""The listings that may gain entries after an upgrade."""
+"""The command listings that may gain entries after an upgrade."""
 USER, GROUP = 4321, 8765
-"""Ids that own only files created by `fill`, so their quota usage stays constant."""
+"""A uid and gid that own only the initial test files, so their quota usage stays constant."""
 ODD_NAMES = (
     b"-rf",
     b" ",
@@ -147,7 +147,7 @@ def _change(top):
 
 
 def pictures(cluster, mount):
-    """Describe everything that `fill` created, as the mount and the commands report it."""
+    """Describe all of the upgrade test's data, as the mount and the commands report it."""
     state = {name: _picture(mount / name) for name in TREES}
     snapshot = mount / ".snapshots" / "all"
     state |= {f"all/{name}": _picture(snapshot / name) for name in TREES if name != "twin"}
@@ -166,7 +166,7 @@ def pictures(cluster, mount):
 
 
 def differences(before, after):
-    """Return the differences between two descriptions, ignoring new output fields."""
+    """Return the differences between two cluster descriptions, ignoring new output fields."""
     changed = {}
     for name, old in before.items():
         new = after[name]

@@ -45,7 +45,7 @@ class Software:
         return self.cfs("--version").stdout.split()[1]
 
     def start(self, directory):
-        """Start the node in a directory, as its unit would; does not wait for it."""
+        """Start the node in a directory, as its systemd unit would; does not wait for it."""
         role = directory.name.rstrip("0123456789")
         command = (sys.executable, "-P", "-m", "cfs.cli.main", "serve", role, "--dir", directory)
         with (directory / "log" / "output.log").open("ab") as log:

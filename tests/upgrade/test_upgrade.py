@@ -97,7 +97,10 @@ def assert_whole(cluster):
 
 
 def test_a_backup_by_the_old_software_can_be_restored(fleet, was, backups, old, new):
-    """All metadata nodes are lost. Storage nodes and a mount keep the old software."""
+    """Tests recovery from losing all metadata nodes while other members run the old release.
+
+    These members are the storage nodes and a mount.
+    """
     cluster = fleet.cluster
     fleet.nameless.close()
     for mount in fleet.mounts.values():

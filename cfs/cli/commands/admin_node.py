@@ -27,7 +27,7 @@ from cfs.core.place.domains import exposure
 aliases = typer.Typer(
     help="Aliases of `cfs node` commands.", no_args_is_help=True, cls=SectionedGroup
 )
-"""`cfs admin node`, the original location of these commands."""
+"""The `cfs admin node` command group, which keeps the node commands' original names working."""
 
 Name = Annotated[str, typer.Argument(help="Node name, as shown by `cfs node list`.")]
 

@@ -234,7 +234,7 @@ def follow_on(mount: MountControl, number: int, *, as_json: bool) -> Job:
 def _show(
     watch: Callable[[Show], Job], job_args: str, *, as_json: bool, summary: Summary | None = None
 ) -> Job:
-    """Display the job updates from `watch` until it returns.
+    """Display a job's progress updates until the function that polls them returns.
 
     `job_args` identifies the job in suggested commands. Raises Refused if the
     job fails or is cancelled.

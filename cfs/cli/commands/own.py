@@ -127,7 +127,7 @@ def _is_configured_by_root(node: Pinned) -> bool:
 
 
 def _first_disks(node: Pinned, descriptors: contextlib.ExitStack) -> list[Pinned]:
-    """Return the configured disks that exist; those of a node that never ran are created."""
+    """Return a node's existing disk directories, creating them if the node has never run."""
     never_ran = not (node.path / LEDGER).exists()
     disks = []
     for name in configuration_of(node.path).storage.disks:
@@ -143,7 +143,7 @@ def _first_disks(node: Pinned, descriptors: contextlib.ExitStack) -> list[Pinned
 def _marked_disks(
     node: Pinned, account: pwd.struct_passwd, descriptors: contextlib.ExitStack
 ) -> list[Pinned]:
-    """Return the configured disks that were transferred before; warn of root-owned ones."""
+    """Return the disks already chowned to the service user; warn about root-owned ones."""
     with acting_as(account.pw_uid, account.pw_gid):
         configured = configuration_of(node.path).storage.disks
     marked = []

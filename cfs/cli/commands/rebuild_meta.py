@@ -74,7 +74,10 @@ def _rebuild(directory: Path, *, discard: bool, as_json: bool) -> None:
 
 
 def terms_after_elections(directory: Path, node_id: int) -> dict[int, int]:
-    """Wait up to `ELECTION_WAIT_S` for leader elections, then return the node's starting terms."""
+    """Wait briefly for elections, then return the Raft terms at which a rebuilt node starts.
+
+    The wait lasts up to `ELECTION_WAIT_S`.
+    """
 
     def electing(status: Status) -> bool:
         groups = [group for group in status.map.groups if node_id in group.voters]

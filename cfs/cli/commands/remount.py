@@ -27,9 +27,9 @@ from cfs.fs.node import processes
 from cfs.fs.node.daemons import Daemon, daemons
 
 HANDOVER_TIMEOUT_S = 180.0
-"""Timeout of the handover, during which the old daemon commits all dirty data."""
+"""Timeout of a mount handover, during which the old daemon commits all dirty data."""
 END_S = 20.0
-"""How long to wait for the old daemon to exit after the handover."""
+"""How long to wait for the old daemon to exit after a mount handover."""
 
 
 def remount(
@@ -58,7 +58,7 @@ def remount(
 
 
 def _replace(old: Daemon) -> int:
-    """Start the successor in the unit of the old daemon, and return its pid."""
+    """Start the new mount daemon in the old one's systemd unit, and return its pid."""
     if os.environ.get("MAINPID") == str(old.pid):  # this is the reload, with the service's output
         return _start_successor(old, None)
     unit, own_unit = units.unit_of(old.pid), units.unit_of(os.getpid())

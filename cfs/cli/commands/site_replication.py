@@ -17,7 +17,7 @@ from cfs.core.api import admin
 from cfs.fs.node.quantity import parse_rate
 
 PAUSE_S = 60.0
-"""Timeout of a pause request, which waits for any recovery point switch in progress."""
+"""Timeout of pausing replication, which waits for any recovery point being applied."""
 
 
 @app.command()

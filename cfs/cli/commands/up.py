@@ -264,7 +264,7 @@ def _check_mount(state: Path, mountpoint: Path) -> None:
 
 
 def _explicit_count(context: typer.Context, parameter: str, count: int) -> int:
-    """Return a count of nodes if the user gave it, and 0 for its default."""
+    """Return a node count if it was given on the command line, and 0 if it is the default."""
     source = context.get_parameter_source(parameter)
     return 0 if source is None or source.name == "DEFAULT" else count
 
@@ -317,15 +317,15 @@ def _join(state: Path, role: str, name: str) -> None:
 
 
 class NoMetrics:
-    """A no-op replacement for `Addresses`, used without --metrics."""
+    """A no-op allocator of metrics addresses, used when `cfs up` runs without --metrics."""
 
     def choose(self, names: Iterable[str]) -> dict[str, str]:
-        """See `Addresses.choose`."""
+        """Assign no metrics addresses, because metrics are disabled."""
         del names
         return {}
 
     def write(self) -> list[str]:
-        """See `Addresses.write`."""
+        """Write no Prometheus configuration, because metrics are disabled."""
         return []
 
 
@@ -393,7 +393,7 @@ def _until_ready(state: Path, new: list[tuple[str, str]]) -> None:
 
 
 def _settled_status(state: Path, started: Collection[str], since_ms: int) -> Status:
-    """Return the cluster status once it is healthy, or at the latest after `SETTLE_S`.
+    """Return the cluster status once it is healthy, or after a timeout (`SETTLE_S`).
 
     First waits for each `started` node to exit or send a heartbeat, because the cluster briefly
     counts the last heartbeat of a node's previous process as a sign of life.

@@ -44,7 +44,7 @@ _DATA_LEAST_NEEDED = ("compressed", "deduplicated", "logical", "capacity")
 
 
 def show(status: Status) -> None:
-    """Print the status."""
+    """Print the cluster status."""
     console = Console(wide=UNBOUNDED)
     console.print(Overview(status, rows_max=ROWS_MAX if console.is_terminal else UNBOUNDED))
 
@@ -59,7 +59,7 @@ class Overview:
     def __rich_console__(
         self, _console: object, options: ConsoleOptions
     ) -> Iterator[RenderableType]:
-        """Render the status; see `rich.protocol`."""
+        """Render the cluster status; see `rich.protocol`."""
         status = self._status
         yield _head(status, options.max_width)
         if (survives := _survives(status)) is not None:

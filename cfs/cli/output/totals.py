@@ -43,7 +43,7 @@ def disk_space(stores: Iterable[StoreStat]) -> dict[str, int]:
 
 
 def with_domains(status: Status) -> list[tuple[NodeStatus, str]]:
-    """Returnevery node with its failure domain."""
+    """Return every node with its failure domain."""
     domains = {n.node_id: n.domain for n in status.map.nodes}
     return [(node, domains[node.node_id]) for node in status.nodes]
 

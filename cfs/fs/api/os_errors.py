@@ -14,7 +14,7 @@ from cfs.fs.gateway.errnos import errno_of
 
 @contextmanager
 def os_errors(path: AnyPath | None = None, other: AnyPath | None = None) -> Iterator[None]:
-    """Raise a `CfsError` of the block as an `OSError` that names the given paths."""
+    """Raise a `CfsError` from a `with` block as an `OSError` that names the given paths."""
     try:
         yield
     except CfsError as error:

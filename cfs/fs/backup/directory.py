@@ -18,7 +18,7 @@ class Directory:
         self._path = path
 
     def put(self, name: str, data: bytes) -> None:
-        """See `Objects.put`."""
+        """Store a backup object as a file, atomically and durably."""
         path = self._path / name
         try:
             path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -27,7 +27,7 @@ class Directory:
             raise Unavailable(f"{path} cannot be written: {error.strerror}") from error
 
     def get(self, name: str) -> bytes:
-        """See `Objects.get`."""
+        """Return the contents of a backup object's file."""
         path = self._path / name
         try:
             check_size(str(path), path.stat().st_size)
@@ -38,10 +38,10 @@ class Directory:
             raise Unavailable(f"{path} cannot be read: {error.strerror}") from error
 
     def has(self, name: str) -> bool:
-        """See `Objects.has`."""
+        """Return whether a backup object exists in the directory."""
         return (self._path / name).exists()
 
     def names(self, folder: str) -> list[str]:
-        """See `Objects.names`."""
+        """Return the sorted names of the backup objects in a folder."""
         paths = (self._path / folder).glob("*")
         return sorted(f"{folder}/{path.name}" for path in paths if path.suffix != ".new")

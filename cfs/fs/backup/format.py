@@ -42,9 +42,12 @@ from cfs.net.wrapping import MASTER_KEY_BYTES
 PIECE_BYTES_MIN = 64 << 10
 PIECE_BYTES_MAX = 1 << 20
 UNPACKED_BYTES_MAX = 64 << 20
-"""Upper bound on a decompressed piece, whose last record may exceed `PIECE_BYTES_MAX`."""
+"""Maximum size of a decompressed backup chunk, whose last record may exceed the target size.
+
+The target is `PIECE_BYTES_MAX`.
+"""
 BOUNDARY_ONE_IN = 256
-"""On average, one key in this many is a possible piece boundary."""
+"""On average, one key in this many is a possible backup chunk boundary."""
 MASTER_KEY = "master.key"
 DIGEST_MASK = (1 << 128) - 1
 _FORMAT = Format("a backup", "nothing is restored", levels=())
@@ -81,7 +84,10 @@ def read_manifest(objects: Objects, name: str = "") -> dict[str, Any]:
 
 
 def read_records(objects: Objects, names: list[str]) -> Iterator[Records]:
-    """Yield the verified records of each piece. Raises Corrupt, Malformed, Unavailable."""
+    """Yield the verified metadata records of each backup chunk.
+
+    Raises Corrupt, Malformed, Unavailable.
+    """
     for name in names:
         at = f"{objects.location}/{piece_path(name)}"
         try:
@@ -120,12 +126,12 @@ def find_master_key(objects: Objects, state: Reader) -> bytes | None:
 
 
 def piece_path(name: str) -> str:
-    """Return the object name under which a backup piece is stored."""
+    """Return the object name under which a backup chunk is stored."""
     return f"pieces/{name[:2]}/{name}"
 
 
 def ends_piece(key: bytes, size: int) -> bool:
-    """Return whether a backup piece ends at this record, by key hash or by size."""
+    """Return whether a backup chunk ends at this record, by key hash or by size."""
     chosen = blake2b(key, digest_size=2).digest()
     return size >= PIECE_BYTES_MAX or (
         size >= PIECE_BYTES_MIN and int.from_bytes(chosen, "big") % BOUNDARY_ONE_IN == 0
@@ -140,7 +146,7 @@ def manifest_checksum(manifest: dict[str, Any]) -> str:
 _Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _GroupNumber = Annotated[str, msgspec.Meta(pattern=r"\A[0-9]{1,5}\Z")]
 _PieceName = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
-"""A piece's name, validated strictly because it becomes part of a path."""
+"""A backup chunk's name, validated strictly because it becomes part of a path."""
 
 
 class _Group(msgspec.Struct):
@@ -167,7 +173,7 @@ class _Manifest(msgspec.Struct):
 
 
 def _decompress(packed: bytes) -> bytes:
-    """Decompress a piece after checking its declared size. Raises ZstdError."""
+    """Decompress a backup chunk after checking its declared size. Raises ZstdError."""
     size = zstandard.frame_content_size(packed)
     if not 0 <= size <= UNPACKED_BYTES_MAX:
         raise zstandard.ZstdError(f"the piece is damaged: it declares a size of {size} bytes")

@@ -39,10 +39,13 @@ class Progress(Protocol):
     """Receives the progress of a backup or restore."""
 
     done: int
-    """The number of records processed so far."""
+    """The number of metadata records processed so far."""
 
     def advance(self, count: int, message: str = "") -> None:
-        """Add `count` processed records; a negative count takes back work that is retried."""
+        """Add `count` processed metadata records.
+
+        A negative count takes back work that is retried.
+        """
         ...
 
 

@@ -58,7 +58,10 @@ def make_sole_voter(log: Wal, store: LmdbStore, state: State, node_id: int) -> N
 def _remove_other_nodes(
     group: GroupState, record: GroupRecord, node_id: int, writes: list[tuple[bytes, bytes | None]]
 ) -> GroupRecord:
-    """Remove the other metadata nodes from the root state; return the updated group record."""
+    """Remove the other metadata nodes from the cluster state.
+
+    Return the updated Raft group record.
+    """
     before = dict(group.scan(b"\0", b"\xff"))
     after = MemoryStore()
     after.write(before.items(), sync=False)

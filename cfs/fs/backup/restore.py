@@ -53,7 +53,7 @@ from cfs.net.identity import Identity
 from cfs.net.system import SystemEntropy
 
 COUNTER_SKIP = 1 << 20
-"""How far counters skip ahead in a restore: more than is allocated between two backups."""
+"""How far id counters skip ahead in a restore: more than is allocated between two backups."""
 ID_SKIP = 1000
 _DATA_DIRECTORIES = ("state", "wal")
 
@@ -119,7 +119,7 @@ def restore_node(
 
 
 def rewrite_root(state: MemoryStore, replaced: Node, identity: Identity | None) -> None:
-    """Rewrite the root state to have a single metadata node, and advance its counters."""
+    """Rewrite the cluster state to have a single metadata node, and advance its id counters."""
     subject = None if identity is None else identity.subject
     for record in records.get_all(state, NodeRecord, records.NODE_PREFIX):
         node = record.node

@@ -60,19 +60,19 @@ class Bucket:
             )  # fmt: skip
 
     def put(self, name: str, data: bytes) -> None:
-        """See `Objects.put`."""
+        """Store a backup object in the S3 bucket, atomically and durably."""
         with self._translating_errors(name):
             obstore.put(self._store, name, data)
 
     def get(self, name: str) -> bytes:
-        """See `Objects.get`."""
+        """Return the contents of a backup object in the S3 bucket."""
         with self._translating_errors(name):
             result = obstore.get(self._store, name)
             check_size(f"{self.location}/{name}", result.meta["size"])
             return bytes(result.bytes())
 
     def has(self, name: str) -> bool:
-        """See `Objects.has`."""
+        """Return whether a backup object exists in the S3 bucket."""
         try:
             with self._translating_errors(name):
                 obstore.head(self._store, name)
@@ -81,7 +81,7 @@ class Bucket:
         return True
 
     def names(self, folder: str) -> list[str]:
-        """See `Objects.names`."""
+        """Return the sorted names of the backup objects in a folder."""
         with self._translating_errors(folder):
             pages = obstore.list(self._store, prefix=folder)
             return sorted(result["path"] for page in pages for result in page)

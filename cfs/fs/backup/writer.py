@@ -64,7 +64,7 @@ EXPORTS_MAX = 10
 KEEP_OPEN_S = 30.0
 """Keep-alive interval of export streams: a quarter of the node's idle timeout."""
 CONCURRENT_WRITES = 8
-"""Number of pieces written concurrently, to hide an object store's latency."""
+"""Number of backup chunks written concurrently, to hide an object store's latency."""
 _T = TypeVar("_T")
 
 
@@ -178,7 +178,7 @@ class Backup:
         }  # fmt: skip
 
     async def _put(self, tasks: trio.Nursery, records: Records) -> str:
-        """Start writing a piece as soon as a write slot is free, and return the piece's name."""
+        """Start writing a backup chunk once the concurrency limit allows, and return its name."""
         data = piece_of(records)
         name = blake2b(data, digest_size=32).hexdigest()
         slot = object()
@@ -196,7 +196,7 @@ class Backup:
         return name
 
     def _write(self, name: str, data: bytes) -> int:
-        """Write a piece unless it already exists, and return the number of bytes written."""
+        """Write a backup chunk unless it already exists, and return the number of bytes written."""
         at = piece_path(name)
         if self._objects.has(at):
             return 0
@@ -275,7 +275,7 @@ class _Stream:
         self._sequence = 0
 
     async def next(self) -> bytes:
-        """Return the next batch of exported records, empty at the end. Raises `_Lost`."""
+        """Return the next batch of exported metadata records, empty at the end. Raises `_Lost`."""
         error: CfsError | None = None
         for _ in range(ATTEMPTS):
             try:

@@ -1,4 +1,6 @@
-"""Hides gateway state from mounts: annex directories and the `user.s3*` xattrs.
+"""Hides the S3 gateway's private directories and `user.s3*` xattrs from mounts.
+
+These directories are called annexes.
 
 Only a *privileged* client sees that state: the S3 gateway, and the jobs that copy whole trees. For
 every other client an annex is in no listing and has no name, and from level 4 on the attributes
@@ -32,7 +34,7 @@ _S3_XATTR_PREFIX = S3_METADATA_XATTR + b"."
 
 
 class Entries(Protocol):
-    """The methods of `Names` that this module needs."""
+    """The interface for looking up and removing directory entries; `Names` implements it."""
 
     async def getattr(self, ino: int) -> Attr: ...
     async def entry(self, parent: int, name: bytes) -> Attr: ...
@@ -40,7 +42,7 @@ class Entries(Protocol):
 
 
 class Listings(Protocol):
-    """The methods of `Directories` that this module needs."""
+    """The interface for listing a directory in batches; `Directories` implements it."""
 
     def pages(self, ino: int) -> AsyncIterator[list[Listed]]: ...
 
@@ -57,7 +59,7 @@ class Annexes:
 
     @property
     def available(self) -> bool:
-        """Whether the cluster's feature level supports annex directories."""
+        """Whether the cluster's feature level supports hidden S3 state directories."""
         return self._client.router.level() >= ANNEX_LEVEL
 
     def hides_xattr(self, name: bytes) -> bool:
@@ -66,12 +68,12 @@ class Annexes:
         return reserved and not self.privileged and self.available
 
     def check_name(self, name: bytes) -> None:
-        """Raise ENOENT for the name of an annex, unless this client is privileged."""
+        """Raise ENOENT if an unprivileged client names a hidden S3 state directory."""
         if name == ANNEX and not self.privileged:
             raise FsError(errno.ENOENT)
 
     async def make(self, parent: int) -> Attr:
-        """Create a directory's hidden annex subdirectory. Raises as `MakeAnnex`."""
+        """Create a directory's hidden subdirectory for S3 state. Raises as `MakeAnnex`."""
         check_not_snapshot(parent)
         client, op = self._client, MakeAnnex(parent=parent)
         with client.fences.request() as token:
@@ -90,7 +92,9 @@ class Annexes:
         await client.session.mutate(shard_of(Ino(ino)), op, deadline=client.deadline())
 
     async def remove(self, ino: int, caller: Caller | None) -> bool:
-        """Remove the annex of an otherwise empty directory; return whether one was removed.
+        """Remove the hidden S3 subdirectory of an otherwise empty directory.
+
+        Return whether one was removed.
 
         Nothing is removed if a file in the annex is protected or the caller may not remove it.
         Empty files need no permission: they stand for the directory itself or for a deletion.

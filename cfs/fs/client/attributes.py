@@ -37,7 +37,7 @@ from cfs.fs.client.trash import TRASH
 
 
 class Attributes:
-    """Attribute operations of `Files`."""
+    """The client's operations on inode attributes and extended attributes."""
 
     def __init__(
         self, client: Client, names: Names, locks: Locking, snapshots: Snapshots,
@@ -63,7 +63,7 @@ class Attributes:
         return await self.change(op)
 
     async def change(self, op: meta.SetAttr) -> Attr:
-        """Apply a `SetAttr` operation; see `setattr`."""
+        """Apply an attribute change that is given as a `SetAttr` operation; see `setattr`."""
         check_not_snapshot(op.ino)
         client, ino = self.client, op.ino
         attributes.check_values(op)  # an operation that cannot be encoded must not be queued
@@ -91,7 +91,7 @@ class Attributes:
         gid: int | None = None, atime_ns: int | None = None, mtime_ns: int | None = None,
         now: bool = False, caller: Caller | None = None,
     ) -> Attr | None:  # fmt: skip
-        """Non-blocking form of `setattr`; cannot change the size."""
+        """Change an inode's attributes if that needs no waiting; cannot change the size."""
         attr = self.client.local.try_setattr(
             meta.SetAttr(
                 ino=ino, mode=mode, uid=uid, gid=gid, atime_ns=atime_ns, mtime_ns=mtime_ns,
@@ -101,7 +101,7 @@ class Attributes:
         return None if attr is None else self._names.view(attr)
 
     async def _set(self, op: meta.SetAttr, file: File | None, *, held: bool) -> Attr:
-        """Send a `SetAttr` to the shard and return the new attributes.
+        """Send an attribute change to the metadata shard and return the new attributes.
 
         `held` means that the caller holds the WRITE lease and the file's flush lock. A recall waits
         for that lock, so the operation must use the data lane, which never waits for other clients.
@@ -284,7 +284,10 @@ class Attributes:
         return reply.value
 
     def try_getxattr(self, ino: int, name: bytes, *, caller: Caller | None = None) -> bytes | None:
-        """Non-blocking form of `getxattr`. Raises ENODATA, EACCES, ENOTSUP, EINVAL."""
+        """Return an extended attribute if that needs no waiting.
+
+        Raises ENODATA, EACCES, ENOTSUP, EINVAL.
+        """
         check_space(name)
         attr = self.client.cache.attr(ino)
         if attr is None or self._names.annexes.hides_xattr(name):
@@ -305,7 +308,7 @@ class Attributes:
         return self._visible_names(attr, await self._xattr_names(ino), caller)
 
     def try_listxattr(self, ino: int, *, caller: Caller | None = None) -> frozenset[bytes] | None:
-        """Non-blocking form of `listxattr`."""
+        """List an inode's extended attribute names if that needs no waiting."""
         attr = self.client.cache.attr(ino)
         names = None if attr is None else self.client.inodes[ino].xattr_names
         return None if attr is None or names is None else self._visible_names(attr, names, caller)

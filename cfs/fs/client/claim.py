@@ -1,4 +1,4 @@
-"""The shared or exclusive claim that each client holds on the whole file system.
+"""The shared or exclusive lock (claim) that each client holds on the whole file system.
 
 The claim is a lock on the root directory at an offset that no application uses: a read lock for
 shared, a write lock for exclusive. It is therefore replicated, survives leader changes, ends with
@@ -24,14 +24,17 @@ from cfs.fs.client.client import Client
 from cfs.net.log import LOG
 
 OWNER = 0xCF_0000_0001
-"""Lock owner id of the claim; the kernel's ids are 64-bit hashes and do not collide with it."""
+"""Lock owner id of a client's lock on the whole file system.
+
+The kernel's ids are 64-bit hashes and do not collide with it.
+"""
 
 
 RETRY_S = 1.0
 
 
 class Claim:
-    """One client's shared or exclusive claim on the file system."""
+    """One client's shared or exclusive lock on the whole file system."""
 
     def __init__(self, client: Client, *, exclusive: bool) -> None:
         self._client = client
@@ -41,7 +44,10 @@ class Claim:
         client.on_expired.append(self._expired)
 
     async def take(self) -> None:
-        """Take or confirm the claim. Raises EBUSY naming the conflicting client."""
+        """Take or confirm this client's lock on the whole file system.
+
+        Raises EBUSY naming the conflicting client.
+        """
         client = self._client
         deadline = client.deadline()
         kind = LockKind.WRITE if self._exclusive else LockKind.READ
@@ -78,7 +84,9 @@ class Claim:
             self._lost.set()
 
     async def keep(self) -> None:
-        """Retake the claim whenever the session expires, retrying while the shard is down.
+        """Retake this client's lock on the whole file system whenever the session expires.
+
+        Retry while the shard is down.
 
         Raises EBUSY if another client has mounted exclusively, and Unavailable if the lost claim
         was exclusive.

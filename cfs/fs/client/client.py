@@ -1,4 +1,6 @@
-"""Assembles the components of a client and implements the session's lease `Holder`.
+"""Assembles the components of a client, and updates its caches when leases change.
+
+It implements the session's `Holder`.
 
 The consequences of losing a lease are defined here: the inode's cached state is dropped and the
 gateway is notified. An expired session drops the cached state of a whole shard, requests the pins
@@ -49,7 +51,7 @@ CACHE_TRIM_S = 1.0
 
 
 class NoKernel:
-    """The `Kernel` implementation for gateways that have no kernel cache."""
+    """A no-op kernel cache invalidator, for gateways that have no kernel cache."""
 
     async def invalidate(self, ino: int) -> None:
         """Do nothing: there is no kernel cache to invalidate."""
@@ -62,7 +64,7 @@ class NoKernel:
 
 
 class Client:
-    """The components of one file system client, on which `Files` is built."""
+    """The components of one file system client, shared by all of its operations."""
 
     def __init__(
         self,
@@ -222,7 +224,7 @@ class Client:
     # --- the `Holder` protocol
 
     def held(self, shard: int) -> list[Held]:
-        """Return the leases held in a shard, including the pins of open files."""
+        """Return the leases held in a shard, including those that keep open files alive."""
         modes = {lease.ino: lease.modes for lease in self.cache.held(shard)}
         for file in self.ownership.files:
             if file.opens and file.inode.shard == shard and not file.inode.local_only:
@@ -236,7 +238,7 @@ class Client:
         return file is not None and file.opens > 0
 
     def lost(self, inos: Iterable[int]) -> None:
-        """Invalidate inodes whose leases were lost, and pin the open ones again."""
+        """Invalidate inodes whose leases were lost, and register the open ones as open again."""
         assert self.nursery is not None
         for ino in inos:
             self.cache.forget(ino)
@@ -245,7 +247,7 @@ class Client:
                 self.nursery.start_soon(self._pin_again, ino)
 
     def expired(self, shard: int) -> None:
-        """Drop the cached state, pins and locks of a shard whose session expired."""
+        """Drop cached state, open-file references and locks of a shard whose session expired."""
         for inode in self.cache.forget_shard(shard):
             self._invalidate_kernel(inode.ino)
         for file in self.ownership.files:
@@ -264,12 +266,12 @@ class Client:
         await self.kernel.drop_attributes(inos)
 
     def abandoned(self, op: Any) -> None:
-        """Invalidate the cached state that an operation with an unprocessed reply changed."""
+        """Invalidate the cached state changed by an operation whose reply was never processed."""
         for ino in self.cache.invalidate(op):
             self._invalidate_kernel(ino)
 
     async def reopened(self, shard: int) -> None:
-        """Pin a shard's open files again after its expired session was reopened."""
+        """Register open files with a shard again after the expired session there was reopened."""
         for file in list(self.ownership.files):
             if file.opens and file.inode.shard == shard:
                 await self._pin_again(file.ino)
@@ -281,7 +283,10 @@ class Client:
             LOG.warning("pin_lost", ino=ino, error=str(error))
 
     async def pin(self, ino: int, deadline: float) -> None:
-        """Request an inode's OPEN pin until the grant is certain. Raises ENOENT."""
+        """Register an inode as open with its shard, retrying until that is certain.
+
+        Raises ENOENT.
+        """
         shard = self.inodes[ino].shard
         while True:
             with self.fences.request() as token:
@@ -295,7 +300,7 @@ class Client:
             await trio.sleep(0.01)
 
     def pinned_now(self, ino: int) -> None:
-        """Record a granted OPEN pin, or release it if the file is no longer open."""
+        """Record that a shard holds a file open for this client; undo that if it was closed."""
         self.session.keep(ino, Lease.OPEN)
         file = self.inodes.file(ino)
         if file is not None and file.opens:

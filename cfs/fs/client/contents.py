@@ -42,7 +42,7 @@ SYNCED = os.O_SYNC | os.O_DSYNC
 
 
 class Contents:
-    """File operations of `Files`."""
+    """The client's operations that open, write, sync and close files."""
 
     def __init__(
         self, client: Client, names: Names, attributes: Attributes, handles: Handles,
@@ -91,7 +91,7 @@ class Contents:
         return self.handles.open(file, flags)
 
     def try_open(self, ino: int, flags: int, *, caller: Caller | None = None) -> int | None:
-        """Non-blocking form of `open`. Raises EISDIR, EACCES."""
+        """Open a file if that needs no waiting. Raises EISDIR, EACCES."""
         client = self.client
         attr = client.cache.attr(ino)
         if attr is None:
@@ -108,14 +108,17 @@ class Contents:
         return self.handles.open(file, flags)
 
     def _needs_pin(self, file: File, attr: Attr) -> bool:
-        """Return whether an open file could be reclaimed without a recall reaching this client."""
+        """Return whether an open file could be freed without this client getting a lease recall."""
         client, inode = self.client, file.inode
         leased = client.cache.leased(inode) and inode.recall is None
         safe = leased and attr.nlink > 0 and not client.unlinked.is_expected(file.ino)
         return not safe and not file.pinned
 
     async def keep(self, ino: int, seconds: float) -> None:
-        """Keep a file from being reclaimed for some seconds from now. Raises ENOENT."""
+        """Keep a file's inode from being freed for some seconds, even if it is unlinked.
+
+        Raises ENOENT.
+        """
         client = self.client
         file = client.ownership.file(ino)
         file.opens += 1
@@ -172,7 +175,7 @@ class Contents:
         self, parent: int, name: bytes, mode: int, flags: int, *, uid: int = 0, gid: int = 0,
         umask: int = 0, caller: Caller | None = None,
     ) -> tuple[int, Attr] | None:  # fmt: skip
-        """Non-blocking form of `create_file`; also returns None if the name exists."""
+        """Create and open a file; return None if that needs waiting or the name exists."""
         mode = stat.S_IFREG | stat.S_IMODE(mode)
         try:
             attr = self.client.local.try_create(
@@ -235,7 +238,7 @@ class Contents:
             self._locks.closed(file)
 
     def try_release(self, fh: int) -> bool | None:
-        """Non-blocking form of `release`; returns True if the handle was closed."""
+        """Close a file handle if that needs no waiting; return True if it was closed."""
         file = self.handles.handle(fh).file
         if self._locks.holds_locks(file.ino) and not self.client.locks.is_local(file.ino):
             return None
@@ -254,7 +257,7 @@ class Contents:
         handle.report()
 
     def try_flush(self, fh: int, owner: int | None = None) -> bool | None:
-        """Non-blocking form of `flush`; returns True on success. Raises EIO."""
+        """Handle close(2) if that needs no waiting; return True on success. Raises EIO."""
         handle = self.handles.handle(fh)
         if owner is not None and not self._locks.drop_locks(handle.file.ino, owner):
             return None
@@ -262,7 +265,10 @@ class Contents:
         return True
 
     async def fsync(self, fh: int, *, datasync: bool = False) -> None:
-        """Make everything written to the file durable. Raises EIO once after a loss, ENOSPC."""
+        """Make everything written to the file durable.
+
+        Raises EIO once after lost changes, ENOSPC.
+        """
         del datasync  # attributes are committed with the data
         client = self.client
         handle = self.handles.handle(fh)
@@ -276,7 +282,7 @@ class Contents:
         handle.report()
 
     def try_fsync(self, fh: int) -> bool | None:
-        """Non-blocking form of `fsync`; returns True if nothing is uncommitted. Raises EIO."""
+        """Complete an fsync at once, returning True, if nothing is uncommitted. Raises EIO."""
         handle = self.handles.handle(fh)
         if handle.file.unclean or handle.file.inode.pending is not None:
             return None
@@ -309,7 +315,7 @@ class Contents:
         return count
 
     async def _append_pages(self, fh: int, offset: int, data: bytes | SlabSlice) -> int:
-        """Write a kernel's pages back to a protected file. Raises EPERM unless they only append.
+        """Write back page cache data to a write-protected file; raise EPERM unless it appends.
 
         The first page repeats the bytes that the file ends with.
         """
@@ -333,7 +339,10 @@ class Contents:
         self, fh: int, offset: int, data: Any, landing: ReceiveBuffer | None = None, *,
         placed: bool = False,
     ) -> int | None:  # fmt: skip
-        """Non-blocking form of `write`; `data` may be a memoryview. Raises EBADF, EFBIG, EIO."""
+        """Buffer a write if that needs no waiting; `data` may be a memoryview.
+
+        Raises EBADF, EFBIG, EIO.
+        """
         handle = self.handles.handle(fh)
         if handle.flags & SYNCED:
             return None

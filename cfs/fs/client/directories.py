@@ -1,4 +1,4 @@
-"""Lists directories: from the cache if complete there, otherwise in pages from the shard.
+"""Lists directories: from the cache if complete there, otherwise in batches from the shard.
 
 A page carries the entries' attributes and leases. A directory that was listed from start to end
 under one continuous lease is complete in the cache from then on.
@@ -35,7 +35,7 @@ READDIR_ENTRIES = 1024
 
 
 class Directories:
-    """Directory operations of `Files`."""
+    """The client's operations that open, list, sync and close directories."""
 
     def __init__(
         self, client: Client, names: Names, handles: Handles, snapshots: Snapshots
@@ -52,7 +52,7 @@ class Directories:
         return self._open(ino, await self._names.getattr(ino), caller)
 
     def try_opendir(self, ino: int, *, caller: Caller | None = None) -> int | None:
-        """Non-blocking form of `opendir`. Raises ENOTDIR, EACCES."""
+        """Open a directory if that needs no waiting. Raises ENOTDIR, EACCES."""
         attr = self.client.cache.attr(ino)
         return None if attr is None else self._open(ino, attr, caller)
 
@@ -68,12 +68,15 @@ class Directories:
         self.try_releasedir(handle)
 
     def try_releasedir(self, handle: int) -> bool:
-        """Non-blocking form of `releasedir`; always succeeds."""
+        """Close a directory handle without waiting; always succeeds."""
         self._directories.pop(handle, None)
         return True
 
     async def fsyncdir(self, handle: int) -> None:
-        """Return when every change made in the directory is durable. Raises EIO after a loss."""
+        """Return when every change made in the directory is durable.
+
+        Raises EIO after lost changes.
+        """
         client, ino = self.client, self._directories[handle].ino
         await client.queue.wait_for_inode(ino, client.deadline())
         refused = client.delegations.unsynced.pop(ino, None)
@@ -84,7 +87,10 @@ class Directories:
     async def readdir(
         self, handle: int, cookie: int, limit: int = READDIR_ENTRIES, *, plain: bool = False
     ) -> list[Listed]:
-        """List up to `limit` entries after `cookie` (0 for the start); empty at the end."""
+        """List up to `limit` directory entries after `cookie` (0 for the start).
+
+        Empty at the end.
+        """
         listed = await self._read(handle, cookie, limit, plain=plain)
         visible = self._visible(listed)
         if listed and not visible:  # an empty page would end the listing
@@ -92,7 +98,7 @@ class Directories:
         return visible
 
     def _visible(self, entries: list[_Entry]) -> list[_Entry]:
-        """Filter out the hidden annex directory, unless this client is privileged."""
+        """Filter out the hidden S3 state directory, unless this client is privileged."""
         if self._names.annexes.privileged:
             return entries
         return [entry for entry in entries if entry.name != ANNEX]
@@ -113,7 +119,7 @@ class Directories:
     def try_readdir(
         self, handle: int, cookie: int, limit: int = READDIR_ENTRIES
     ) -> list[Listed] | None:
-        """Non-blocking form of `readdir`."""
+        """List directory entries if that needs no waiting."""
         ino = self._directories[handle].ino
         listed = self._list_cached(ino, cookie, limit)
         if listed is None:
@@ -135,14 +141,14 @@ class Directories:
         return self._visible(names) if ANNEX in self.client.inodes[ino].entries else names
 
     def fresh(self, listed: Listed) -> Attr | None:
-        """Return the newest known attributes of a listed entry, or None if it was deleted."""
+        """Return the newest known attributes of a listed directory entry; None if deleted."""
         attr = self.client.cache.attr(listed.ino) or listed.attr
         return attr if attr is None else self._names.view(attr)
 
     async def pages(
         self, ino: int, *, plain: bool = False, caller: Caller | None = None
     ) -> AsyncGenerator[list[Listed], None]:
-        """Yield a directory's entries in pages; exhaust or close the generator."""
+        """Yield a directory's entries in batches; exhaust or close the generator."""
         handle = await self.opendir(ino, caller=caller)
         try:
             cookie = 0
@@ -225,7 +231,10 @@ class Directories:
             self.client.cache.complete(directory.ino, token)
 
     async def _with_attributes(self, page: list[Listed]) -> list[Listed]:
-        """Fetch the attributes missing from a page; deleted inodes are left with None."""
+        """Fetch the attributes missing from a batch of directory entries.
+
+        Deleted inodes are left with None.
+        """
         if all(listed.attr is not None for listed in page):
             return page
         out = list(page)

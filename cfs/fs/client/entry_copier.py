@@ -161,7 +161,7 @@ class EntryCopier:
 
     @asynccontextmanager
     async def naming(self, directory: int, name: bytes = b"") -> AsyncIterator[None]:
-        """Add the path to errors about protected inodes that are raised inside the block."""
+        """Add the path to errors about write-protected inodes that are raised inside the block."""
         try:
             yield
         except FsError as error:
@@ -186,7 +186,7 @@ class EntryCopier:
         return now if await self.xattrs(now.ino) == await self.xattrs(wanted.ino) else None
 
     async def _try(self, change: Awaitable[object]) -> None:
-        """Attempt a privileged change, ignoring a refusal if a caller is set."""
+        """Attempt a privileged change, ignoring a refusal when acting for an unprivileged user."""
         try:
             await change
         except FsError as error:
@@ -220,7 +220,7 @@ class EntryCopier:
             return None
 
     async def entry_attr(self, listed: Listed) -> Attr | None:
-        """Return a listed entry's attributes, or None if it no longer exists."""
+        """Return a listed directory entry's attributes, or None if it no longer exists."""
         return listed.attr or await self.attr(listed.ino)
 
     async def name_in(self, directory: int, ino: int) -> bytes | None:
@@ -234,7 +234,7 @@ class EntryCopier:
         return None
 
     async def remove(self, parent: int, name: bytes, attr: Attr | None) -> int:
-        """Remove an entry recursively; return the number of entries removed."""
+        """Remove a directory entry recursively; return the number of entries removed."""
         removed = 0
         if attr is None:
             return removed

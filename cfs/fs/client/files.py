@@ -151,7 +151,10 @@ class Files:
         return await self._names.lookup(parent, name, caller=caller)
 
     def try_lookup(self, parent: int, name: bytes, *, caller: Caller | None = None) -> Attr | None:
-        """Non-blocking form of `lookup`. Raises ENOENT, ENAMETOOLONG, EACCES."""
+        """Look up a name in a directory if that needs no waiting.
+
+        Raises ENOENT, ENAMETOOLONG, EACCES.
+        """
         return self._names.try_lookup(parent, name, caller=caller)
 
     def is_absent(self, parent: int, name: bytes) -> bool:
@@ -159,7 +162,7 @@ class Files:
         return self._names.is_absent(parent, name)
 
     def said(self, parent: int, name: bytes) -> int | None:
-        """Return a cached entry's inode number, 0 if negative, or None on a cache miss."""
+        """Return a cached directory entry's inode number, 0 if negative, or None if uncached."""
         return self._names.said(parent, name)
 
     async def getattr(self, ino: int) -> Attr:
@@ -167,7 +170,7 @@ class Files:
         return await self._names.getattr(ino)
 
     def try_getattr(self, ino: int) -> Attr | None:
-        """Non-blocking form of `getattr`."""
+        """Return an inode's attributes if that needs no waiting."""
         return self._names.try_getattr(ino)
 
     def view(self, attr: Attr) -> Attr:
@@ -182,7 +185,7 @@ class Files:
         self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0, rdev: int = 0,
         target: bytes = b"", opened: bool = False, umask: int = 0, caller: Caller | None = None,
     ) -> tuple[Attr, File | None]:  # fmt: skip
-        """Create an inode of the type in `mode`; return its attributes and any `File`.
+        """Create an inode of the type in `mode`; return its attributes and any open-file state.
 
         The umask applies unless the directory has a default ACL. With `opened`, a regular file's
         open count is incremented. Raises EEXIST, ENOENT, ENOTDIR, ENAMETOOLONG, EMLINK and others.
@@ -196,7 +199,7 @@ class Files:
         self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0, rdev: int = 0,
         target: bytes = b"", umask: int = 0, caller: Caller | None = None,
     ) -> Attr | None:  # fmt: skip
-        """Non-blocking form of `create`; does not open the file."""
+        """Create an inode if that needs no waiting; does not open the file."""
         return self._names.try_create(
             parent, name, mode, uid=uid, gid=gid, rdev=rdev, target=target, umask=umask,
             caller=caller,
@@ -206,7 +209,7 @@ class Files:
         self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0,
         umask: int = 0, caller: Caller | None = None,
     ) -> Attr:  # fmt: skip
-        """Create a directory; a privileged client can also create an annex by its name."""
+        """Create a directory; privileged clients can also create the hidden S3 state directory."""
         return await self._names.mkdir(
             parent, name, mode, uid=uid, gid=gid, umask=umask, caller=caller
         )
@@ -232,7 +235,7 @@ class Files:
         return await self._names.readlink(ino)
 
     def try_readlink(self, ino: int) -> bytes | None:
-        """Non-blocking form of `readlink`. Raises EINVAL."""
+        """Return a symbolic link's target if that needs no waiting. Raises EINVAL."""
         return self._names.try_readlink(ino)
 
     async def link(
@@ -244,7 +247,7 @@ class Files:
     def try_link(
         self, ino: int, parent: int, name: bytes, *, caller: Caller | None = None
     ) -> Attr | None:
-        """Non-blocking form of `link`."""
+        """Create a hard link if that needs no waiting."""
         return self._names.try_link(ino, parent, name, caller=caller)
 
     async def unlink(
@@ -257,22 +260,25 @@ class Files:
         await self._names.unlink(parent, name, ino=ino, caller=caller)
 
     def try_unlink(self, parent: int, name: bytes, *, caller: Caller | None = None) -> bool | None:
-        """Non-blocking form of `unlink`; returns True on success."""
+        """Unlink a non-directory if that needs no waiting; return True on success."""
         return self._names.try_unlink(parent, name, caller=caller)
 
     async def rmdir(self, parent: int, name: bytes, *, caller: Caller | None = None) -> None:
-        """Remove an empty directory; see `annexes` for one that has only an annex."""
+        """Remove an empty directory.
+
+        See `annexes` for one that holds only hidden S3 state.
+        """
         await self._names.rmdir(parent, name, caller=caller)
 
     def try_rmdir(self, parent: int, name: bytes, *, caller: Caller | None = None) -> bool | None:
-        """Non-blocking form of `rmdir`; returns True on success."""
+        """Remove an empty directory if that needs no waiting; return True on success."""
         return self._names.try_rmdir(parent, name, caller=caller)
 
     async def rename(
         self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int = 0, *,
         replaces: int = -1, caller: Caller | None = None,
     ) -> None:  # fmt: skip
-        """Rename an entry like renameat2(2); `flags`: RENAME_NOREPLACE, RENAME_EXCHANGE.
+        """Rename a directory entry like renameat2(2); `flags`: RENAME_NOREPLACE, RENAME_EXCHANGE.
 
         `replaces` is the inode that must have the new name, 0 for none or -1 for any. A mismatch
         raises ESTALE.
@@ -285,7 +291,7 @@ class Files:
         self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int = 0, *,
         caller: Caller | None = None,
     ) -> bool | None:  # fmt: skip
-        """Non-blocking form of `rename`; returns True on success."""
+        """Rename a directory entry if that needs no waiting; return True on success."""
         return self._names.try_rename(parent, name, new_parent, new_name, flags, caller=caller)
 
     # --- directories
@@ -295,13 +301,13 @@ class Files:
         return await self._directories.opendir(ino, caller=caller)
 
     def try_opendir(self, ino: int, *, caller: Caller | None = None) -> int | None:
-        """Non-blocking form of `opendir`. Raises ENOTDIR, EACCES."""
+        """Open a directory if that needs no waiting. Raises ENOTDIR, EACCES."""
         return self._directories.try_opendir(ino, caller=caller)
 
     async def readdir(
         self, handle: int, cookie: int, limit: int = READDIR_ENTRIES, *, plain: bool = False
     ) -> list[Listed]:
-        """List up to `limit` entries after `cookie` (0 for the start); empty at the end.
+        """List up to `limit` directory entries after `cookie` (0 for the start); empty at the end.
 
         With `plain`, attributes may be omitted, which cuts the cost to a quarter.
         """
@@ -310,13 +316,13 @@ class Files:
     def try_readdir(
         self, handle: int, cookie: int, limit: int = READDIR_ENTRIES
     ) -> list[Listed] | None:
-        """Non-blocking form of `readdir`."""
+        """List directory entries if that needs no waiting."""
         return self._directories.try_readdir(handle, cookie, limit)
 
     def pages(
         self, ino: int, *, plain: bool = False, caller: Caller | None = None
     ) -> AsyncGenerator[list[Listed], None]:
-        """Yield a directory's entries in pages; exhaust or close the generator.
+        """Yield a directory's entries in batches; exhaust or close the generator.
 
         `plain`: see `readdir`. Raises ENOTDIR, EACCES.
         """
@@ -327,11 +333,14 @@ class Files:
         return self._directories.try_names(ino)
 
     def fresh(self, listed: Listed) -> Attr | None:
-        """Return the newest known attributes of a listed entry, or None if it was deleted."""
+        """Return the newest known attributes of a listed directory entry; None if deleted."""
         return self._directories.fresh(listed)
 
     async def fsyncdir(self, handle: int) -> None:
-        """Return when every change made in the directory is durable. Raises EIO after a loss."""
+        """Return when every change made in the directory is durable.
+
+        Raises EIO after lost changes.
+        """
         await self._directories.fsyncdir(handle)
 
     async def releasedir(self, handle: int) -> None:
@@ -339,7 +348,7 @@ class Files:
         await self._directories.releasedir(handle)
 
     def try_releasedir(self, handle: int) -> bool:
-        """Non-blocking form of `releasedir`; always succeeds."""
+        """Close a directory handle without waiting; always succeeds."""
         return self._directories.try_releasedir(handle)
 
     # --- attributes
@@ -364,7 +373,7 @@ class Files:
         gid: int | None = None, atime_ns: int | None = None, mtime_ns: int | None = None,
         now: bool = False, caller: Caller | None = None,
     ) -> Attr | None:  # fmt: skip
-        """Non-blocking form of `setattr`; cannot change the size."""
+        """Change an inode's attributes if that needs no waiting; cannot change the size."""
         return self.attributes.try_setattr(
             ino, mode=mode, uid=uid, gid=gid, atime_ns=atime_ns, mtime_ns=mtime_ns, now=now,
             caller=caller,
@@ -382,7 +391,10 @@ class Files:
         return await self.attributes.getxattr(ino, name, caller=caller)
 
     def try_getxattr(self, ino: int, name: bytes, *, caller: Caller | None = None) -> bytes | None:
-        """Non-blocking form of `getxattr`. Raises ENODATA, EACCES, ENOTSUP, EINVAL."""
+        """Return an extended attribute if that needs no waiting.
+
+        Raises ENODATA, EACCES, ENOTSUP, EINVAL.
+        """
         return self.attributes.try_getxattr(ino, name, caller=caller)
 
     async def find_xattr(self, ino: int, name: bytes) -> bytes | None:
@@ -394,7 +406,7 @@ class Files:
         return await self.attributes.listxattr(ino, caller=caller)
 
     def try_listxattr(self, ino: int, *, caller: Caller | None = None) -> frozenset[bytes] | None:
-        """Non-blocking form of `listxattr`."""
+        """List an inode's extended attribute names if that needs no waiting."""
         return self.attributes.try_listxattr(ino, caller=caller)
 
     async def setxattr(
@@ -420,7 +432,7 @@ class Files:
         return await self._contents.open(ino, flags, caller=caller, drop_ids=drop_ids)
 
     def try_open(self, ino: int, flags: int, *, caller: Caller | None = None) -> int | None:
-        """Non-blocking form of `open`. Raises EISDIR, EACCES."""
+        """Open a file if that needs no waiting. Raises EISDIR, EACCES."""
         return self._contents.try_open(ino, flags, caller=caller)
 
     async def create_file(
@@ -436,7 +448,7 @@ class Files:
         self, parent: int, name: bytes, mode: int, flags: int, *, uid: int = 0, gid: int = 0,
         umask: int = 0, caller: Caller | None = None,
     ) -> tuple[int, Attr] | None:  # fmt: skip
-        """Non-blocking form of `create_file`; also returns None if the name exists."""
+        """Create and open a file; return None if that needs waiting or the name exists."""
         return self._contents.try_create_file(
             parent, name, mode, flags, uid=uid, gid=gid, umask=umask, caller=caller
         )
@@ -455,7 +467,10 @@ class Files:
         )
 
     async def keep(self, ino: int, seconds: float) -> None:
-        """Keep a file from being reclaimed for some seconds from now. Raises ENOENT."""
+        """Keep a file's inode from being freed for some seconds, even if it is unlinked.
+
+        Raises ENOENT.
+        """
         await self._contents.keep(ino, seconds)
 
     async def write(
@@ -473,7 +488,9 @@ class Files:
         self, fh: int, offset: int, data: Any, landing: ReceiveBuffer | None = None, *,
         placed: bool = False,
     ) -> int | None:  # fmt: skip
-        """Non-blocking form of `write`; `data` may be a memoryview. Raises EBADF, EFBIG, EIO.
+        """Buffer a write if that needs no waiting; `data` may be a memoryview.
+
+        Raises EBADF, EFBIG, EIO.
 
         The data is copied, unless it was received into `landing` and can stay there.
         """
@@ -487,15 +504,18 @@ class Files:
         await self._contents.flush(fh, owner)
 
     def try_flush(self, fh: int, owner: int | None = None) -> bool | None:
-        """Non-blocking form of `flush`; returns True on success. Raises EIO."""
+        """Handle close(2) if that needs no waiting; return True on success. Raises EIO."""
         return self._contents.try_flush(fh, owner)
 
     async def fsync(self, fh: int, *, datasync: bool = False) -> None:
-        """Make everything written to the file durable. Raises EIO once after a loss, ENOSPC."""
+        """Make everything written to the file durable.
+
+        Raises EIO once after lost changes, ENOSPC.
+        """
         await self._contents.fsync(fh, datasync=datasync)
 
     def try_fsync(self, fh: int) -> bool | None:
-        """Non-blocking form of `fsync`; returns True if nothing is uncommitted. Raises EIO."""
+        """Complete an fsync at once, returning True, if nothing is uncommitted. Raises EIO."""
         return self._contents.try_fsync(fh)
 
     async def sync(self) -> None:
@@ -514,7 +534,7 @@ class Files:
         await self._contents.release(fh)
 
     def try_release(self, fh: int) -> bool | None:
-        """Non-blocking form of `release`; returns True if the handle was closed."""
+        """Close a file handle if that needs no waiting; return True if it was closed."""
         return self._contents.try_release(fh)
 
     def handle(self, fh: int) -> Handle:
@@ -532,11 +552,11 @@ class Files:
         return await self._reader.read(fh, offset, length)
 
     def try_read(self, fh: int, offset: int, length: int) -> bytes | None:
-        """Non-blocking form of `read`."""
+        """Read from an open file if that needs no waiting."""
         return self._reader.try_read(fh, offset, length)
 
     async def read_to_end(self, fh: int, offset: int, length: int) -> bytes:
-        """Read like `read`, but include data that is appended during the call.
+        """Read from an open file, including data that is appended during the call.
 
         The result is short only if the file ends there on return. A kernel that has already seen
         the new size would pad a short read with zeroes.
@@ -596,7 +616,10 @@ class Files:
         self, ino: int, owner: int, start: int, end: int, kind: int, pid: int, *, wait: bool,
         flock: bool = False, fh: int | None = None,
     ) -> bool:  # fmt: skip
-        """Non-blocking form of `setlk`; returns True if done. Raises EAGAIN, EINVAL, ENOLCK."""
+        """Lock or unlock a byte range if that needs no waiting; return True if done.
+
+        Raises EAGAIN, EINVAL, ENOLCK.
+        """
         return self._locks.try_setlk(
             ino, owner, start, end, kind, pid, wait=wait, flock=flock, fh=fh
         )
@@ -665,9 +688,12 @@ class Files:
         return await self._handover.hand_over(deadline)
 
     def keep_on(self) -> None:
-        """Resume the session after an aborted handover."""
+        """Resume the session after an aborted handover to another process."""
         self._handover.keep_on()
 
     def take_over(self, handed: ClientState) -> None:
-        """Import another process's state; call this before any other operation."""
+        """Import another client process's session and open files.
+
+        Call this before any other operation.
+        """
         self._handover.take_over(handed)

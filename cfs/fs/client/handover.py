@@ -33,7 +33,10 @@ POLL_S = 0.01
 
 
 class OpenFileState(msgspec.Struct, frozen=True, array_like=True):
-    """An open file in a handover; `error` is the errno of an unreported data loss."""
+    """An open file, as passed to a successor process.
+
+    `error` is the errno of an unreported data loss.
+    """
 
     fh: int
     ino: int
@@ -42,7 +45,7 @@ class OpenFileState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LockState(msgspec.Struct, frozen=True, array_like=True):
-    """One owner's locks on one file in a handover."""
+    """One owner's locks on one file as passed to a successor process."""
 
     ino: int
     flock: bool
@@ -57,7 +60,7 @@ class ClientState(msgspec.Struct, frozen=True, array_like=True):
 
     session: int
     numbering: dict[int, int]
-    """The next sequence number in each shard."""
+    """The next operation sequence number in each shard."""
     files: tuple[OpenFileState, ...]
     directories: tuple[tuple[int, int], ...]
     """Open directories as (handle, inode) pairs."""
@@ -112,11 +115,14 @@ class Handover:
         )
 
     def keep_on(self) -> None:
-        """Resume the session after an aborted handover."""
+        """Resume the session after an aborted handover to another process."""
         self.client.session.resume()
 
     def take_over(self, handed: ClientState) -> None:
-        """Import another process's state; call this before any other operation."""
+        """Import another client process's session and open files.
+
+        Call this before any other operation.
+        """
         client, handles = self.client, self._handles
         client.session.adopt(handed.numbering)
         handles.next = handed.next_handle

@@ -15,28 +15,28 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     attempt_s: float = 4.0
     """Timeout of one call to one node, which detects a dead node that sends no reset."""
     batch_ops: int = 128
-    """Maximum operations per Mutate, which keeps a Raft entry well below the frame size."""
+    """Maximum operations per metadata request, to keep a Raft entry well below the frame size."""
     batch_bytes: int = 1 * MIB
-    """Maximum inline data per Mutate request."""
+    """Maximum bytes of file data embedded in one metadata request."""
     linger_s: float = 0.02
     """How long queued operations wait to be batched; far below the flush interval."""
     queue_ops: int = 2_048
     """Maximum operations acknowledged locally but not yet by a shard; further callers wait."""
     delegate: bool = True
-    """Whether the client requests directory delegations."""
+    """Whether the client requests exclusive directory leases (delegations)."""
     delegated: int = 4_096
     """Maximum WRITE leases retained on non-regular inodes; each is a record in the shard."""
     delegate_entries: int = 4_096
-    """Largest directory, in entries, that is listed for delegation without heavy use."""
+    """Largest directory, in entries, that is listed and leased exclusively without heavy use."""
     delegate_pause_s: float = 2.0
-    """Initial backoff before a recalled directory is delegated again; doubles on repeats."""
+    """Initial backoff before a recalled directory lease is requested again; doubles on repeats."""
     delegate_pause_max_s: float = 64.0
     inos: int = 1_024
     """Inode numbers reserved at once in a shard."""
     in_flight: int = 8
-    """Maximum concurrent Mutates per lane while earlier ones wait for a lease recall."""
+    """Maximum concurrent metadata requests per send queue while some wait for a lease recall."""
     stall_s: float = 0.03
-    """A Mutate older than this is assumed to wait for a recall, and may be overtaken."""
+    """A metadata request this old is assumed to wait for a lease recall, and may be overtaken."""
     inodes: int = 16_384
     """Maximum cached inodes; each takes about 6 KB and a lease that the shard must track."""
     entries: int = 163_840
@@ -45,7 +45,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     `rm -r` and `find` read 100,000 entries of a directory before they act on any.
     """
     entries_unfolded: int = 8_192
-    """How many of a large delegated directory's newest entries stay out of its Bloom filter.
+    """Number of a large leased directory's newest entries cached in full, not in a Bloom filter.
 
     Must exceed `2 * queue_ops`, because each queued operation can touch two entries.
     """
@@ -56,7 +56,10 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     write: int = 1 * MIB
     """Maximum size of one write request from a gateway."""
     receive_spare: int = 16 * MIB
-    """Receive buffer space beyond `dirty`: the current slab and a partly committed one."""
+    """Receive buffer space allowed beyond the dirty-data limit.
+
+    It covers the current slab and a partly committed one.
+    """
     flush_at: int = 8 * MIB
     """Dirty bytes at which a file is flushed immediately, so upload overlaps writing."""
     flush_every_s: float = 0.25
@@ -64,11 +67,11 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     flush_age_s: float = 0.5
     """Dirty bytes older than this are flushed by the timer."""
     flushes: int = 16
-    """Maximum concurrent flushes of non-inline files; see `flushes_of`."""
+    """Maximum concurrent flushes of files too large to embed in the metadata; see `flushes_of`."""
     inline: int = 16_384
     """Files up to this size are stored inline in the Raft entry."""
     inline_awaited: int = 65_536
-    """Maximum dirty data, of a file of any size, stored inline when a caller is waiting.
+    """Maximum dirty bytes embedded in a metadata commit that a caller awaits, for any file size.
 
     This applies to fsync and to namespace operations that must not survive without the data.
     Writing a segment takes three times as long.
@@ -81,7 +84,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     A copy by reference costs a flush and a log entry, 10 to 20 ms on a busy machine.
     """
     layout: int = 64 * MIB
-    """Length of the file range covered by one layout request."""
+    """Length of the file range covered by one request for extents."""
     readahead_min: int = 4 * MIB
     readahead_max: int = 16 * MIB
     """Maximum readahead window for sequential reads."""

@@ -32,7 +32,7 @@ class RemovedLink(NamedTuple):
     ino: int
     parent: int
     removed_ns: int
-    """Removal time of the link; 0 means the time at which the note entered the trash."""
+    """Removal time of the hard link; 0 means the time at which its record entered the trash."""
     name: bytes
 
     def target(self) -> bytes:
@@ -41,12 +41,12 @@ class RemovedLink(NamedTuple):
 
 
 def temporary_name(session: int, now_ns: int) -> bytes:
-    """Return the temporary file name under which a link note is created."""
+    """Return the temporary file name for a new trash record of a removed hard link."""
     return b".cfs-removed-link-%x-%x" % (session, now_ns)
 
 
 def read(attr: Attr) -> RemovedLink | None:
-    """Return the removed hard link that an inode records, or None if it is not a link note."""
+    """Return the removed hard link that a trash inode records, or None if it records none."""
     match = _TARGET.fullmatch(attr.target) if attr.rdev == MARK else None
     if match is None:
         return None

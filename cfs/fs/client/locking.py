@@ -42,7 +42,7 @@ PAUSE_MAX_S = 0.2
 
 
 class Locking:
-    """Lock operations of `Files`."""
+    """The client's file locking operations: flock, POSIX byte-range locks and OFD locks."""
 
     def __init__(self, client: Client, handles: Handles) -> None:
         self.client = client
@@ -88,7 +88,10 @@ class Locking:
         self, ino: int, owner: int, start: int, end: int, kind: int, pid: int, *, wait: bool,
         flock: bool = False, fh: int | None = None,
     ) -> bool:  # fmt: skip
-        """Non-blocking form of `setlk`; returns True if done. Raises EAGAIN, EINVAL, ENOLCK."""
+        """Lock or unlock a byte range if that needs no waiting; return True if done.
+
+        Raises EAGAIN, EINVAL, ENOLCK.
+        """
         table, key = self.client.locks, (flock, owner)
         if not table.is_local(ino):
             return False

@@ -41,20 +41,23 @@ from cfs.net.log import LOG
 _Op = TypeVar("_Op")
 
 LOOKUP_ATTEMPTS_MAX = 16
-"""Lookup attempts for a constantly changing entry; the last result is then accepted."""
+"""Lookup attempts for a constantly changing directory entry; the last result is then accepted."""
 RENAME_NOREPLACE = 1
 RENAME_EXCHANGE = 2
 
 
 class Names:
-    """Namespace operations of `Files`."""
+    """The client's operations that look up, create, link, remove and rename directory entries."""
 
     def __init__(self, client: Client, snapshots: Snapshots, annexes: Annexes) -> None:
         self.client = client
         self.annexes = annexes
         self._snapshots = snapshots
         self.keeps_versions = False
-        """Whether this client may rename locked files; see `Protections.keeps_versions`."""
+        """Whether this client may rename files under retention or legal hold.
+
+        See `Protections.keeps_versions`.
+        """
 
     def _keeps_versions(self) -> bool:
         return self.keeps_versions and self.client.router.level() >= PROTECTION_LEVEL
@@ -75,12 +78,18 @@ class Names:
         return await self.entry(parent, name)
 
     async def entry(self, parent: int, name: bytes) -> Attr:
-        """Look up an entry, even a hidden annex, without permission checks. Raises ENOENT."""
+        """Look up a directory entry, even a hidden one, without permission checks.
+
+        Raises ENOENT.
+        """
         attr = self._lookup_cached(parent, name)
         return attr if attr is not None else await self._lookup_uncached(parent, name)
 
     def try_lookup(self, parent: int, name: bytes, *, caller: Caller | None = None) -> Attr | None:
-        """Non-blocking form of `lookup`. Raises ENOENT, ENAMETOOLONG, EACCES."""
+        """Look up a name in a directory if that needs no waiting.
+
+        Raises ENOENT, ENAMETOOLONG, EACCES.
+        """
         if len(name) > NAME_BYTES_MAX:
             raise FsError(errno.ENAMETOOLONG)
         if name in RESERVED or name == ANNEX:
@@ -114,7 +123,7 @@ class Names:
         )
 
     def said(self, parent: int, name: bytes) -> int | None:
-        """Return a cached entry's inode number, 0 if negative, or None on a cache miss."""
+        """Return a cached directory entry's inode number, 0 if negative, or None if uncached."""
         cached = self.client.cache.name(parent, name)
         return None if cached is None else cached.ino
 
@@ -179,7 +188,7 @@ class Names:
             inode.parent = directory
 
     def try_getattr(self, ino: int) -> Attr | None:
-        """Non-blocking form of `getattr`."""
+        """Return an inode's attributes if that needs no waiting."""
         attr = self.client.cache.attr(ino)
         if attr is None:
             return None
@@ -247,7 +256,7 @@ class Names:
         self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0, rdev: int = 0,
         target: bytes = b"", opened: bool = False, umask: int = 0, caller: Caller | None = None,
     ) -> tuple[Attr, File | None]:  # fmt: skip
-        """Create an inode of the type in `mode`; return its attributes and any `File`."""
+        """Create an inode of the type in `mode`; return its attributes and any open-file state."""
         check_not_snapshot(parent)
         client = self.client
         shard, regular = shard_of(Ino(parent)), stat.S_ISREG(mode)
@@ -292,7 +301,7 @@ class Names:
         return attr, file
 
     async def _pin_new(self, file: File) -> None:
-        """Pin a file that was just created and opened. Raises ESTALE: it is already reclaimed."""
+        """Register a newly created file as open with its shard. Raises ESTALE if already freed."""
         try:
             await self.client.pin(file.ino, self.client.deadline())
         except BaseException as error:
@@ -308,7 +317,7 @@ class Names:
         self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0, rdev: int = 0,
         target: bytes = b"", umask: int = 0, caller: Caller | None = None,
     ) -> Attr | None:  # fmt: skip
-        """Non-blocking form of `create`; does not open the file."""
+        """Create an inode if that needs no waiting; does not open the file."""
         created = self.client.local.try_create(
             meta.Create(
                 parent=parent, name=name, mode=mode, uid=uid, gid=gid, rdev=rdev, target=target,
@@ -320,7 +329,7 @@ class Names:
         return created
 
     def created(self, attr: Attr, *, opened: bool) -> File:
-        """Initialize and return the `File` of a locally created file."""
+        """Initialize and return the state of a file created only in the cache so far."""
         file = self.client.ownership.file(attr.ino)
         file.begin(attr)
         file.opens += opened
@@ -331,7 +340,7 @@ class Names:
         self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0,
         umask: int = 0, caller: Caller | None = None,
     ) -> Attr:  # fmt: skip
-        """Create a directory; a privileged client can also create an annex by its name."""
+        """Create a directory; privileged clients can also create the hidden S3 state directory."""
         if name == ANNEX and self.annexes.privileged:
             return await self.annexes.make(parent)
         mode = stat.S_IFDIR | stat.S_IMODE(mode)
@@ -363,7 +372,7 @@ class Names:
         return self._target(ino, await self.getattr(ino))
 
     def try_readlink(self, ino: int) -> bytes | None:
-        """Non-blocking form of `readlink`. Raises EINVAL."""
+        """Return a symbolic link's target if that needs no waiting. Raises EINVAL."""
         attr = self.client.cache.attr(ino)
         return None if attr is None else self._target(ino, attr)
 
@@ -402,7 +411,7 @@ class Names:
     def try_link(
         self, ino: int, parent: int, name: bytes, *, caller: Caller | None = None
     ) -> Attr | None:
-        """Non-blocking form of `link`."""
+        """Create a hard link if that needs no waiting."""
         op = meta.Link(ino=ino, parent=parent, name=name, caller=caller)
         attr = self.client.local.try_link(op)
         return None if attr is None else self.view(attr)
@@ -459,7 +468,7 @@ class Names:
                 await self._remove(op)
 
     def try_unlink(self, parent: int, name: bytes, *, caller: Caller | None = None) -> bool | None:
-        """Non-blocking form of `unlink`; returns True on success."""
+        """Unlink a non-directory if that needs no waiting; return True on success."""
         if self._has_trash(parent):
             inode = self.client.inodes.get(self.said(parent, name) or 0)
             if inode is not None and inode.linked:
@@ -468,7 +477,10 @@ class Names:
         return self.client.local.try_unlink(op)
 
     async def rmdir(self, parent: int, name: bytes, *, caller: Caller | None = None) -> None:
-        """Remove an empty directory; see `annexes` for one that has only an annex."""
+        """Remove an empty directory.
+
+        See `annexes` for one that holds only hidden S3 state.
+        """
         self.annexes.check_name(name)
         try:
             await self._rmdir(parent, name, caller)
@@ -480,7 +492,10 @@ class Names:
     async def _emptied(
         self, error: FsError, parent: int, name: bytes, caller: Caller | None
     ) -> bool:
-        """Remove a directory's hidden annex if it alone caused `error`; return whether it did."""
+        """Remove a directory's hidden S3 subdirectory if it alone caused `error`.
+
+        Return whether it did.
+        """
         if error.errno != errno.ENOTEMPTY or self.annexes.privileged or name in DOTS:
             return False
         if parent >= SNAPSHOT_BIT or not self.annexes.available:
@@ -490,7 +505,7 @@ class Names:
         return await self.annexes.remove(target.ino, caller)
 
     async def remove_entry(self, parent: int, name: bytes, kind: int) -> None:
-        """Remove a file or an empty directory, even an annex, without any check."""
+        """Remove a file or an empty directory, even a hidden one, without any check."""
         await (
             self._rmdir(parent, name, None) if kind == stat.S_IFDIR else self.unlink(parent, name)
         )
@@ -507,12 +522,12 @@ class Names:
         await self._remove(op)
 
     def try_rmdir(self, parent: int, name: bytes, *, caller: Caller | None = None) -> bool | None:
-        """Non-blocking form of `rmdir`; returns True on success."""
+        """Remove an empty directory if that needs no waiting; return True on success."""
         op = meta.Rmdir(parent=parent, name=name, caller=caller)
         return None if name == ANNEX else self._unless_not_empty(self.client.local.try_rmdir, op)
 
     def _unless_not_empty(self, attempt: Callable[[_Op], bool | None], op: _Op) -> bool | None:
-        """Run `attempt`, returning None on ENOTEMPTY: the only entry may be a hidden annex."""
+        """Attempt a removal; return None on ENOTEMPTY, which a hidden S3 directory may cause."""
         try:
             return attempt(op)
         except FsError as error:
@@ -539,7 +554,10 @@ class Names:
         self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int = 0, *,
         replaces: int = -1, caller: Caller | None = None,
     ) -> None:  # fmt: skip
-        """Rename an entry like renameat2(2); `flags`: RENAME_NOREPLACE, RENAME_EXCHANGE."""
+        """Rename a directory entry like renameat2(2).
+
+        `flags`: RENAME_NOREPLACE, RENAME_EXCHANGE.
+        """
         if parent == TRASH and new_parent < SNAPSHOT_BIT:
             ino, note = await self._snapshots.find_restorable(name)
             await self.link(ino, new_parent, new_name)
@@ -606,7 +624,7 @@ class Names:
         self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int = 0, *,
         caller: Caller | None = None,
     ) -> bool | None:  # fmt: skip
-        """Non-blocking form of `rename`; returns True on success."""
+        """Rename a directory entry if that needs no waiting; return True on success."""
         op = meta.Rename(
             parent=parent, name=name, new_parent=new_parent, new_name=new_name, flags=flags,
             caller=caller,
@@ -652,7 +670,7 @@ class Names:
                     raise
 
     async def _unlinked(self, attr: Attr) -> None:
-        """Drop the dirty data of a file that lost its last link, or pin the file if it is open."""
+        """Drop the dirty data of a file that lost its last link, or keep it alive if it is open."""
         file = self.client.inodes.file(attr.ino)
         if attr.nlink == 0 and file is not None:
             self.client.unlinked.removed(file)

@@ -45,7 +45,7 @@ def snapshot_ino(slot: int, ino: int) -> int:
 
 
 def slot_of_epoch(epoch: int) -> int:
-    """Return the inode-number slot of the snapshot with this epoch."""
+    """Return the value that identifies a snapshot within inode numbers, given its epoch."""
     return epoch % SLOTS + (SLOTS if is_local(epoch) else 0)
 
 
@@ -56,7 +56,7 @@ def check_not_snapshot(*inos: int) -> None:
 
 
 def slot_of(number: int) -> int:
-    """Return the snapshot slot encoded in an inode number."""
+    """Return the bit field of an inode number that identifies its snapshot."""
     return (number >> 51 & (SLOTS - 1)) + (number >> _SERIAL_BITS & 1) * SLOTS
 
 

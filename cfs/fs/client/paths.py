@@ -24,7 +24,7 @@ _PIECE = 1 << 20
 
 
 class Paths:
-    """Path operations of `Files`."""
+    """The client's operations that take paths instead of inode numbers."""
 
     def __init__(
         self, names: Names, directories: Directories, contents: Contents, reader: Reader

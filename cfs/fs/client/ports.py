@@ -34,7 +34,7 @@ class Uploads(Protocol):
     async def write(
         self, runs: Sequence[Run], *, avoid: Collection[bytes] = ()
     ) -> list[list[Extent]]:
-        """Store `runs` durably and return one list of extents per run. Raises NoSpace."""
+        """Store byte ranges durably and return one list of extents per range. Raises NoSpace."""
         ...
 
     async def stream(self, feed: Feed, *, avoid: Collection[bytes] = ()) -> None:
@@ -42,7 +42,7 @@ class Uploads(Protocol):
         ...
 
     def inline(self, offset: int, data: Any) -> Extent:
-        """Encrypt a small amount of data into an inline extent."""
+        """Encrypt a small amount of data into an extent embedded in metadata."""
         ...
 
     def spare(self, nodes: Iterable[int]) -> None:
@@ -50,7 +50,7 @@ class Uploads(Protocol):
         ...
 
     def forget(self, segments: Iterable[bytes]) -> None:
-        """Stop deduplicating against segments that garbage collection has condemned."""
+        """Stop deduplicating against segments that garbage collection is about to delete."""
         ...
 
 
@@ -62,7 +62,7 @@ class Fetches(Protocol):
         ...
 
     def cached(self, extents: Sequence[Extent], offset: int, length: int) -> bytes | None:
-        """Return the same data as `read` if it is all cached, else None."""
+        """Return a file range's data if all of it is cached, else None."""
         ...
 
     async def prefetch(self, extents: Sequence[Extent]) -> None:
@@ -94,15 +94,15 @@ class Holder(MutationObserver, Protocol):
         ...
 
     def lost(self, inos: Iterable[int]) -> None:
-        """Drop the state cached under the lost leases on `inos`, except pins."""
+        """Drop the state cached under the lost leases on `inos`, except open-file references."""
         ...
 
     def expired(self, shard: int) -> None:
-        """Drop all state cached from a shard; pins must be requested again."""
+        """Drop all state cached from a shard; open files must be registered again."""
         ...
 
     async def reopened(self, shard: int) -> None:
-        """Request pins again, now that the shard's expired session has been reopened."""
+        """Register open files again, now that the shard's expired session has been reopened."""
         ...
 
     def pinned(self, ino: int) -> bool:

@@ -52,7 +52,7 @@ SEEK_BLOCK = 4096
 
 
 class Ranges:
-    """Range operations of `Files`."""
+    """The client's byte-range operations: `fallocate`, `lseek` and `copy_file_range`."""
 
     def __init__(
         self, client: Client, names: Names, contents: Contents, reader: Reader,
@@ -277,7 +277,7 @@ class Ranges:
     async def _share_remote_once(
         self, source: File, start: int, file: File, to: int, length: int
     ) -> int:
-        """Copy the extents of one layout reply by reference; return the byte count, or 0."""
+        """Copy one batch of a file's extents by reference; return the byte count, or 0."""
         client = self.client
         stop = start + min(length, SHARE_BYTES_MAX)
         if source.ino >= SNAPSHOT_BIT:

@@ -32,7 +32,7 @@ Pieces = list[tuple[int, bytes]]
 
 
 class Reader:
-    """Read operations of `Files`."""
+    """The client's operations that read file data."""
 
     def __init__(
         self, client: Client, names: Names, handles: Handles, snapshots: Snapshots
@@ -72,7 +72,7 @@ class Reader:
                 return self._finish_read(handle, attr, span, data)
 
     def try_read(self, fh: int, offset: int, length: int) -> bytes | None:
-        """Non-blocking form of `read`."""
+        """Read from an open file if that needs no waiting."""
         handle = self._handles.handle(fh)
         file = handle.file
         attr = self.client.cache.attr(file.ino)
@@ -86,7 +86,7 @@ class Reader:
         return None if data is None else self._finish_read(handle, attr, span, data)
 
     async def read_to_end(self, fh: int, offset: int, length: int) -> bytes:
-        """Read like `read`, but include data that is appended during the call."""
+        """Read from an open file, including data that is appended during the call."""
         file = self._handles.handle(fh).file
         data = await self.read(fh, offset, length)
         while len(data) < length:
@@ -204,7 +204,7 @@ class Reader:
                 self.client.nursery.start_soon(self._prefetch_layout, file)
 
     async def _prefetch_layout(self, file: File) -> None:
-        """Prefetch the next part of the layout before readahead reaches it."""
+        """Prefetch the next part of a file's extent list before readahead reaches it."""
         if file.opens and self.client.cache.leased(file.inode):
             with suppress(CfsError):  # the actual read reports the error
                 await self.tiles(file, file.tiles_end, file.tiles_end + 1)

@@ -16,12 +16,12 @@ from dataclasses import dataclass
 
 SLAB_BYTES = 8 << 20
 ZERO_COPY_BYTES_MIN = 64 << 10
-"""Writes below this size are copied: that is cheap, and they must not pin whole slabs."""
+"""Writes below this size are copied: that is cheap, and they must not pin whole buffers."""
 
 
 @dataclass(frozen=True, slots=True)
 class SlabSlice:
-    """Bytes `[start, stop)` of a receive slab, owned by the holder of this object."""
+    """Bytes `[start, stop)` of a receive buffer, owned by the holder of this object."""
 
     slab: memoryview
     start: int
@@ -41,7 +41,7 @@ class SlabSlice:
 
 
 class ReceiveBuffer:
-    """A client's receive slabs; `free_area` is the free area for the next request."""
+    """A client's buffers for incoming writes; the next request is received into `free_area`."""
 
     def __init__(self, *, request_bytes: int, bytes_max: int) -> None:
         assert request_bytes <= SLAB_BYTES
@@ -71,7 +71,7 @@ class ReceiveBuffer:
         return SlabSlice(slab, start, stop)
 
     def trim(self) -> None:
-        """Free the unreferenced slabs."""
+        """Free the receive buffers that nothing refers to."""
         for index in range(len(self._slabs) - 1, -1, -1):
             if self._count(index) == self._idle_count:
                 del self._slabs[index]
@@ -86,5 +86,8 @@ class ReceiveBuffer:
         return memoryview(self._slabs[-1])
 
     def _count(self, index: int) -> int:
-        """Count the references to a slab: every view holds one, through the buffer it shares."""
+        """Count the references to a receive buffer.
+
+        Every view holds one, through the buffer it shares.
+        """
         return sys.getrefcount(self._slabs[index])

@@ -42,7 +42,10 @@ class Protections:
 
     @property
     def keeps_versions(self) -> bool:
-        """Whether this client may change the names of locked files; for the S3 gateway only."""
+        """Whether this client may change the names of files under S3 Object Lock.
+
+        For the S3 gateway only.
+        """
         return self._names.keeps_versions
 
     @keeps_versions.setter
@@ -50,7 +53,10 @@ class Protections:
         self._names.keeps_versions = value
 
     async def get(self, ino: int) -> Protection:
-        """Return the protection of an inode. Its retention period may have ended. Raises ENOENT."""
+        """Return the retention, legal hold and flags of an inode.
+
+        Its retention period may have ended. Raises ENOENT.
+        """
         return (await self._names.getattr(ino)).protection or UNPROTECTED
 
     def is_locked(self, attr: Attr) -> bool:

@@ -29,12 +29,12 @@ from cfs.fs.client.shards.router import Router
 ATTRS_MAX = 32_768
 NAMES_MAX = 65_536
 LAYOUT_BYTES = 64 << 20
-"""Length of the file range covered by one layout request."""
+"""Length of the file range covered by one request for extents."""
 DEPTH_MAX = 4096
 
 
 class SnapshotFile:
-    """An open file in a snapshot; stands in for `File`."""
+    """An open file in a snapshot; stands in for the state object of a live file."""
 
     error = None
     error_count = 0
@@ -182,7 +182,7 @@ class SnapshotView:
         return tiles, at
 
     async def layout(self, number: int, request: meta.Layout) -> meta.LayoutReply:
-        """Send a layout request, filling in the shard, inode and snapshot."""
+        """Request a snapshot file's extents, filling in the shard, inode and snapshot."""
         reply: meta.LayoutReply = await self._call("meta.layout", number, request)
         return reply
 
@@ -236,7 +236,7 @@ class SnapshotView:
         return attr if attr.nlink else None
 
     async def _within(self, number: int, scope: int) -> bool:
-        """Return whether a directory is below `scope` in its snapshot."""
+        """Return whether a directory is below a given ancestor directory in its snapshot."""
         if scope == ROOT_INO:
             return True
         cached = self._inside.get((number, scope))

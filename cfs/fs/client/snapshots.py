@@ -32,7 +32,10 @@ KERNEL_CACHE_S = 86_400.0
 
 
 class LiveNames(Protocol):
-    """The methods of `Names` that this module needs."""
+    """The interface for reading live attributes and recording removed hard links in the trash.
+
+    `Names` implements it.
+    """
 
     async def getattr(self, ino: int) -> Attr: ...
 
@@ -40,7 +43,7 @@ class LiveNames(Protocol):
 
 
 class LiveDirectories(Protocol):
-    """The methods of `Directories` that this module needs."""
+    """The interface for listing a directory in batches; `Directories` implements it."""
 
     def pages(self, ino: int, *, plain: bool = False) -> AsyncIterator[list[Listed]]: ...
 
@@ -75,7 +78,7 @@ class Snapshots:
         return KERNEL_CACHE_S if slot_of(ino) else 0.0
 
     def lease(self, ino: int) -> int | None:
-        """Return a constant lease epoch for snapshot inodes, and None for `.snapshots` itself."""
+        """Return a constant lease generation for snapshot inodes; None for `.snapshots` itself."""
         return 0 if slot_of(ino) else None
 
     # --- names and attributes
@@ -122,7 +125,7 @@ class Snapshots:
         )
 
     async def list_page(self, ino: int, cookie: int, limit: int) -> list[Listed]:
-        """List one page of a snapshot directory or the trash."""
+        """List one batch of entries from a snapshot directory or the trash."""
         if ino == TRASH:
             return await self.trash.listing(cookie, limit)
         return await self.snapshot_view.listing(ino, cookie, limit)
@@ -130,7 +133,7 @@ class Snapshots:
     # --- trash commands
 
     async def find_restorable(self, name: bytes) -> tuple[int, bool]:
-        """Return the inode to restore for a trash entry, and whether the entry is a link note.
+        """Return the inode to restore for a trash entry, and whether it is a removed hard link.
 
         Raises ENOENT, EXDEV for a directory.
         """

@@ -46,14 +46,17 @@ from cfs.net.tasks import run_all
 
 NAME = b".trash"
 TRASH = SNAPSHOT_BIT
-"""The trash directory's inode number: snapshot slot 0 with no directory."""
+"""The inode number of the virtual trash directory.
+
+It is encoded as snapshot slot 0 with no directory.
+"""
 PAGE = 1024
 MERGED = 256
-"""Entries buffered per shard while the shards' listings are merged."""
+"""Trash entries buffered per shard while the shards' listings are merged."""
 PAGES_PER_CALL = 16
-"""Maximum pages scanned per call, which limits the duration of a selective query."""
+"""Maximum batches of trash entries scanned per call, to bound a selective query's duration."""
 REPLY_BYTES_MAX = 60_000
-"""Maximum size of a JSON page; an extended attribute holds 65,536 bytes."""
+"""Maximum size of one JSON batch of trash entries; an extended attribute holds 65,536 bytes."""
 SMALL_BYTES = 128
 """The buffer size that programs such as Python try first in getxattr(2).
 
@@ -65,7 +68,7 @@ ENTRIES = b"user.cfs.entries."
 PURGE = b"user.cfs.purge"
 NOTE = b"user.cfs.note"
 NAME_BYTES = 240
-"""Maximum length of a trash entry name, so that `INFO` plus the name is a valid xattr name."""
+"""Maximum length of a trash entry name, so that with its prefix it is a valid xattr name."""
 PATHS_MAX = 100_000
 """Maximum number of cached directory paths."""
 WALKS_MAX = 4
@@ -85,7 +88,7 @@ class Trash:
         below: Callable[[int], AsyncIterator[Listed]],
         removed: Callable[[float], Awaitable[None]],
     ) -> None:
-        """`below` yields the subdirectories of a directory.
+        """Create the view of the trash; `below` yields the subdirectories of a directory.
 
         `removed` waits, up to a deadline, for this client's queued removals to reach the shards.
         """
@@ -137,7 +140,10 @@ class Trash:
         raise FsError(errno.ENOENT)
 
     async def entry_attr(self, record: TrashEntry) -> Attr:
-        """Return a trash entry's attributes; for a link note, its file's while that exists."""
+        """Return a trash entry's attributes.
+
+        A removed hard link has the attributes of its file while that exists.
+        """
         if (link := link_notes.read(record.attr)) is not None:
             with contextlib.suppress(FsError):
                 return await self._attr_of(link.ino)
@@ -150,7 +156,10 @@ class Trash:
     # --- extended attributes
 
     async def getxattr(self, attribute: bytes) -> bytes:
-        """Return the JSON xattr that describes one trash entry or a page. Raises ENODATA."""
+        """Return the JSON xattr that describes one trash entry or a batch of them.
+
+        Raises ENODATA.
+        """
         if attribute.startswith(INFO):
             record = await self.find(attribute.removeprefix(INFO))
             return json.dumps(await self._describe(record)).encode()
@@ -164,7 +173,10 @@ class Trash:
         return value
 
     async def run_command(self, attribute: bytes, value: bytes) -> None:
-        """Permanently delete the inodes in a purge xattr, ignoring missing ones. Raises EINVAL."""
+        """Permanently delete the trashed inodes listed in an xattr value, ignoring missing ones.
+
+        Raises EINVAL.
+        """
         if attribute != PURGE:
             raise FsError(errno.EROFS, "the attributes of the trash are read-only")
         inos = _numbers(value.split())
@@ -186,7 +198,7 @@ class Trash:
         await run_all(purge, by_shard)
 
     async def _page(self, position: bytes) -> bytes:
-        """Return a JSON page with as many trash entries from `position` on as fit."""
+        """Return as many trash entries from `position` on as fit into one JSON reply."""
         fields = _numbers(position.split(b"."))
         if fields is None or len(fields) not in {3, 4}:
             raise FsError(errno.ENODATA)
@@ -338,14 +350,14 @@ class _Walk:
         self._next: list[TrashEntry | None] | None = None
         self._ready: deque[Listed] = deque()
         self._count = 0
-        """Number of entries produced so far."""
+        """Number of trash entries produced so far."""
 
     def can_resume(self, at: int) -> bool:
         """Return whether this listing can resume after its first `at` entries."""
         return at > 0 and self._count - len(self._ready) <= at <= self._count
 
     async def page(self, at: int, limit: int) -> list[Listed]:
-        """Return up to `limit` entries, skipping the first `at`."""
+        """Return up to `limit` trash entries, skipping the first `at`."""
         while self._ready and self._ready[0].cookie <= at + 2:
             self._ready.popleft()
         while len(self._ready) < limit:

@@ -69,16 +69,16 @@ RestoreQuota = Callable[[int, int], Awaitable[None]]
 
 
 class DirectoryFrame(msgspec.Struct, array_like=True):
-    """A directory being copied: its stage, and the cookie of the last finished source entry."""
+    """A directory being copied: its phase, and the readdir position reached in the source."""
 
     source: int
     target: int
     stage: int = _CLEAN
     cookie: int = 0
     project: int = 0
-    """The quota tree of the target."""
+    """The id of the directory quota that covers the copy's target."""
     links: int = 0
-    """The temporary hard-link directory, if this directory is the root of a quota tree."""
+    """The temporary directory that tracks copied hard links, if a directory quota starts here."""
     in_annex: bool = False
 
 
@@ -94,7 +94,7 @@ class CopyProgress(msgspec.Struct, array_like=True):
 
     @property
     def entries(self) -> int:
-        """The number of source entries processed."""
+        """The number of source directory entries processed."""
         return self.files + self.directories + self.unchanged
 
 
@@ -134,7 +134,7 @@ class TreeCopy:
         self._restore_quota = restore_quota
         self._temporary_count = 0
         self._unlisted: dict[int, int] = {}
-        """Copies of hard-linked files that could not be put into a links directory."""
+        """Copies of hard-linked files that could not be linked into a tracking directory."""
         self._unvisited: list[list[Listed]] = []
         """For each directory on the stack, the listed subdirectories still to be visited."""
         self.cursor = Cursor()
@@ -150,12 +150,15 @@ class TreeCopy:
         return EntryCopier(self._files, self._caller)
 
     async def _owns(self, frame: DirectoryFrame) -> bool:
-        """Return whether the job may copy or remove a directory's hidden annex."""
+        """Return whether the job may copy or remove a directory's hidden S3 subdirectory."""
         both = await self._files.getattr(frame.source), await self._files.getattr(frame.target)
         return all(map(self._entries.owns, both))
 
     async def begin(self, source: int, parent: int, name: bytes) -> None:
-        """Start at the source's root; a single file is copied at once. Raises ENOENT, Refused."""
+        """Start a tree copy at the source's root; a single file is copied at once.
+
+        Raises ENOENT, Refused.
+        """
         if b"/" in name:  # this client could name an annex, and would work in it as root
             raise FsError(errno.EINVAL, f"{name!r} is not a file name")
         attr = await self._files.getattr(source)
@@ -170,7 +173,7 @@ class TreeCopy:
         await self._enter(Listed(name, source, 0, 0, attr), parent)
 
     async def resume(self, cursor: bytes) -> None:
-        """Resume from the cursor that an earlier attempt saved."""
+        """Resume a tree copy from the position that an earlier attempt saved."""
         self.cursor = msgspec.msgpack.decode(cursor, type=Cursor)
         self._unvisited = [[] for _ in self.cursor.stack]
         stack, self.cursor.stack = self.cursor.stack, []
@@ -185,7 +188,7 @@ class TreeCopy:
                 await self._clean(frame, everything=False)
 
     async def step(self) -> bool:
-        """Process the next directory page; return whether work remains."""
+        """Process the next batch of directory entries of a tree copy; True if work remains."""
         stack = self.cursor.stack
         if len(stack) == 1 and self.cursor.passes == _FIRST_PASS:
             self.cursor.passes = _LAST_PASS
@@ -221,7 +224,7 @@ class TreeCopy:
                 return
 
     def _plan_second_pass(self) -> None:
-        """Schedule a second pass by inserting the root at the bottom of the directory stack."""
+        """Schedule a second copy pass by putting the root at the bottom of the directory stack."""
         if self.cursor.passes == _ONLY_PASS:
             self.cursor.passes = _FIRST_PASS
             top = self.cursor.stack[0]
@@ -444,7 +447,7 @@ class TreeCopy:
         done.files += 1
 
     async def _is_protected(self, wanted: Attr, parent: int, existing: Attr | None) -> bool:
-        """Return whether a protected target already matches the source and can be skipped.
+        """Return whether a write-protected target already matches the source and can be skipped.
 
         Raises EPERM if a protected directory would have to change. A temporary name is not tried
         first: it could not be removed from an append-only directory.
@@ -532,7 +535,10 @@ class TreeCopy:
     async def _link_again(
         self, wanted: Attr, parent: int, name: bytes, existing: Attr | None
     ) -> bool:
-        """Link to an earlier copy or the unchanged original; return whether that succeeded."""
+        """Hard-link to a file's earlier copy or its unchanged original.
+
+        Return whether that succeeded.
+        """
         files, caller = self._files, self._caller
         ino = await self._copy_of(wanted)
         if not ino and self._restore and (original := await self._entries.original(wanted)):
@@ -580,7 +586,7 @@ class TreeCopy:
                 raise
 
     def _quota_root(self) -> DirectoryFrame:
-        """Return the topmost directory on the stack that is in the current quota tree."""
+        """Return the topmost directory being copied that is under the current directory quota."""
         stack = self.cursor.stack
         return next(frame for frame in stack if frame.project == stack[-1].project)
 

@@ -13,7 +13,7 @@ from cfs.fs.client.contents import Contents
 
 
 class Trees:
-    """Tree operations of `Files`."""
+    """The client's operations that start and control jobs that copy directory trees."""
 
     def __init__(self, client: Client, contents: Contents) -> None:
         self._client = client

@@ -95,7 +95,7 @@ class Dedupe:
             self._recent.popitem(last=False)
 
     def forget(self, segments: Iterable[bytes]) -> None:
-        """Stop deduplicating against segments that garbage collection has condemned."""
+        """Stop deduplicating against segments that garbage collection is about to delete."""
         condemned = set(segments)
         for segment in condemned:
             self._forgotten[segment] = None
@@ -176,5 +176,5 @@ class Dedupe:
 
 
 def _without_proof(ref: ChunkRef) -> ChunkRef:
-    """Return a verified reference without its proof, which shard logs do not store."""
+    """Return a verified chunk reference without its authentication tag, which shards omit."""
     return msgspec.structs.replace(ref, proof=b"") if ref.proof else ref

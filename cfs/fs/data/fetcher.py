@@ -93,7 +93,7 @@ class Fetcher:
         return _assemble(used, await self._gather(used), offset, length)
 
     def cached(self, extents: Sequence[Extent], offset: int, length: int) -> bytes | None:
-        """Return the same data as `read` if all chunks are cached, else None. Raises Corrupt."""
+        """Return a file range's data if all of its chunks are cached, else None. Raises Corrupt."""
         used = _overlapping(extents, offset, length)
         if not self._has_keys(used):
             return None
@@ -160,7 +160,10 @@ class Fetcher:
         return plains, wanted
 
     async def _join(self, wanted: dict[bytes, Extent], plains: dict[bytes, bytes]) -> None:
-        """Fetch the chunks not in flight and wait for the rest; some may remain in `wanted`."""
+        """Fetch chunks, waiting instead for those that another task is already fetching.
+
+        Some may remain in `wanted`.
+        """
         joined = {c: flight for c in wanted if (flight := self._flights.get(c)) is not None}
         own = [extent for chunk_id, extent in wanted.items() if chunk_id not in joined]
         if own:
@@ -242,7 +245,10 @@ class Fetcher:
                 self.keep(extent.chunk_id, flight.plain)
 
     async def _recover(self, segment: Segment, extent: Extent, corrupt: Corrupt) -> bytes:
-        """Try fragment combinations until the chunk authenticates. Raises Corrupt."""
+        """Decode a chunk from different sets of erasure-coded fragments until it authenticates.
+
+        Raises Corrupt.
+        """
         if not self.cipher.knows(extent.key_version):
             raise corrupt
         self.counters.auth_failures += 1

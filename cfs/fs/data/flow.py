@@ -1,4 +1,4 @@
-"""The pipeline that takes one write or pack through worker threads to the network.
+"""The pipeline that takes the chunks of one upload through worker threads to the network.
 
 A write is processed in batches of up to `Limits.batch_bytes` of plaintext:
 
@@ -47,7 +47,7 @@ _OFFLOAD_BYTES = 32 << 10
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """The batch size and concurrency limits of one `Uploader`."""
+    """The batch size and concurrency limits of one chunk uploader."""
 
     batch_bytes: int = 8 << 20
     """Plaintext bytes passed to a worker thread at once; at least 1 MiB."""
@@ -67,7 +67,7 @@ class Cut:
 
 
 class Engine:
-    """The resources shared by all writes of one `Uploader`."""
+    """The resources shared by all writes of one chunk uploader."""
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class Engine:
 
 
 class Flow:
-    """The pipeline of one `write` or `pack`; afterwards `refs` locates every chunk."""
+    """The pipeline of one upload of chunks; afterwards `refs` holds each chunk's location."""
 
     def __init__(
         self,
@@ -100,7 +100,10 @@ class Flow:
         fast: bool = False,
         settled: Callable[[], None] = lambda: None,
     ) -> None:
-        """`fast` selects lighter compression; `settled` is called when `refs` has grown."""
+        """Set up an upload pipeline; `fast` selects lighter compression.
+
+        `settled` is called when `refs` has grown.
+        """
         self._engine = engine
         self._settled = settled
         self._avoid = avoid
@@ -143,7 +146,10 @@ class Flow:
         sealed: Sequence[EncryptedChunk],
         accept: Callable[[ChunkRef], bool] = lambda _ref: True,
     ) -> None:
-        """Store encrypted chunks, reusing dedupe hits that `accept` allows. Raises NoSpace."""
+        """Store encrypted chunks, reusing already stored duplicates that `accept` allows.
+
+        Raises NoSpace.
+        """
         unique = list({chunk.chunk_id: chunk for chunk in sealed}.values())
         hits = await self._engine.dedupe.find([c.chunk_id for c in unique], self._avoid)
         for chunk in unique:
@@ -164,7 +170,7 @@ class Flow:
         self._raise()
 
     def _end(self) -> None:
-        """Return the held budget and drop the reference to the progress callback."""
+        """Release an upload's share of the in-flight byte limit, and drop its progress callback."""
         self._engine.budget.release(self._held)
         self._settled = lambda: None
 
@@ -183,7 +189,10 @@ class Flow:
         return fresh
 
     async def _acquire(self, count: int) -> None:
-        """Acquire byte budget; before waiting, send held data, as other flows may need it."""
+        """Reserve part of the in-flight byte limit, sending buffered data before any wait.
+
+        Other uploads may need the bytes that this one holds.
+        """
         budget = self._engine.budget
         if not budget.take_now(count):
             await self._drain()
@@ -273,7 +282,7 @@ class _Batch:
 
 
 def _chunk_and_hash(cipher: ChunkCipher, pieces: Sequence[Piece]) -> tuple[list[Cut], int]:
-    """Chunk and hash pieces; return the chunks and the length of the unchunked tail."""
+    """Split data into hashed chunks; return them and the length of the unchunked tail."""
     cuts = []
     left = 0
     for piece in pieces:

@@ -72,7 +72,7 @@ class ReadCounters:
 
 
 class Fragments:
-    """Reads ranges of segments."""
+    """Reads byte ranges of stored data segments from their fragments on the storage nodes."""
 
     def __init__(
         self,
@@ -116,7 +116,9 @@ class Fragments:
     async def alternatives(
         self, segment: Segment, at: int, length: int
     ) -> AsyncIterator[Callable[[], bytes]]:
-        """Yield the range as decoded from each other combination of fragments, likeliest first.
+        """Yield a byte range as decoded from each other set of erasure-coded fragments.
+
+        The likeliest set comes first.
 
         Each item computes its bytes when called. At most `k + m` fragments are read, once each.
         """
@@ -168,7 +170,7 @@ class Fragments:
         raise _worst(failed)
 
     async def _copy(self, span: _Range) -> Buffer:
-        """Read a replicated segment from any member."""
+        """Read a replicated segment from any node of its placement group."""
         failed: list[CfsError] = []
         for attempt in range(2):
             members = self._nodes.candidates(span.segment.segment_id)

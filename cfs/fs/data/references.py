@@ -29,7 +29,10 @@ from cfs.net.ports import Threads
 from cfs.net.tasks import open_tasks
 
 READ_S = 5.0
-"""Timeout for reading one query's unproven chunks: up to 8 MiB, or 1,024 small chunks."""
+"""Timeout for reading the chunks of one dedupe query whose references are not authenticated.
+
+These are up to 8 MiB, or 1,024 small chunks.
+"""
 CONCURRENCY = 8
 
 
@@ -50,10 +53,10 @@ class References:
         self._threads = threads
         self._cipher = cipher
         self.read = 0
-        """Number of chunks that were read because their reference had no valid proof."""
+        """Number of chunks read back because their dedupe index entry was not authenticated."""
 
     async def verify(self, refs: Collection[ChunkRef]) -> tuple[list[ChunkRef], Sequence[ChunkRef]]:
-        """Return the valid references, and those of them to republish with a proof."""
+        """Return the valid chunk references, and those to republish with an authentication tag."""
         confirmed = await self._tables.confirmed(refs)
         cipher = self._cipher()
         if cipher is None:
@@ -69,7 +72,7 @@ class References:
         return proved + authentic, self.prove(authentic)
 
     def prove(self, refs: Sequence[ChunkRef]) -> Sequence[ChunkRef]:
-        """Return the references with proofs attached, if this process has the key."""
+        """Return chunk references with authentication tags, if this process has the key."""
         cipher = self._cipher()
         return refs if cipher is None else [cipher.prove(ref) for ref in refs]
 

@@ -17,7 +17,7 @@ from cfs.core.api.meta import Extent
 from cfs.fs.data.fragment_client import Buffer
 
 PIECE_BYTES_MIN = 1 << 20
-"""Minimum size of a split piece: four maximal chunks, so that it has a chunk boundary."""
+"""Minimum size of a slice passed to the chunker: four maximal chunks, so it has a boundary."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,10 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """Bytes `[start, stop)` of a memory slab; the next part may be contiguous with them."""
+    """Bytes `[start, stop)` of a memory buffer.
+
+    The next upload part may be contiguous with them.
+    """
 
     slab: memoryview
     start: int
@@ -56,7 +59,10 @@ class Feed(Protocol):
         ...
 
     async def next(self) -> Part | None:
-        """Return the next part, or None at the end; a part must not change until durable."""
+        """Return the next buffer to upload, or None at the end.
+
+        It must not change until durable.
+        """
         ...
 
     @property
@@ -76,16 +82,19 @@ class Source(Protocol):
     """Supplies the data of a write in batches for chunking."""
 
     async def take(self) -> list[Piece]:
-        """Return the next batch, empty at the end; only its last piece may leave a tail."""
+        """Return the next batch of data slices to chunk, empty at the end.
+
+        Only its last slice may leave an unchunked tail.
+        """
         ...
 
     def put_back(self, count: int) -> None:
-        """Take back the last piece's unchunked tail, unless its run ended there."""
+        """Take back the bytes after the last chunk boundary, unless their range ended there."""
         ...
 
 
 class Runs:
-    """A `Source` over complete runs of data; small runs share a batch."""
+    """Supplies complete byte ranges to the chunker; small ranges share a batch."""
 
     def __init__(self, runs: Sequence[Run], batch_bytes: int) -> None:
         self._runs = runs
@@ -95,7 +104,7 @@ class Runs:
         self._ended_inside = False
 
     async def take(self) -> list[Piece]:
-        """Return the next batch of pieces; empty at the end."""
+        """Return the next batch of data slices to chunk; empty at the end."""
         pieces: list[Piece] = []
         bytes_left = self._batch_bytes
         self._ended_inside = False
@@ -118,13 +127,13 @@ class Runs:
         return pieces
 
     def put_back(self, count: int) -> None:
-        """Rewind over the last piece's unchunked tail, unless its run ended there."""
+        """Rewind to the last chunk boundary, unless the byte range being chunked has ended."""
         if self._ended_inside:
             self._at -= count
 
 
 class Stream:
-    """A `Source` over data that is still arriving from a `Feed`."""
+    """Supplies the chunker with the data of a streaming upload as it arrives."""
 
     def __init__(self, feed: Feed, batch_bytes: int) -> None:
         self._feed = feed
@@ -135,9 +144,9 @@ class Stream:
         self._fed = True
         self._ended = False
         self._end = Part(memoryview(b""), 0, 0)
-        """The slice of the last input part that went into the previous piece."""
+        """The part of the last input buffer that was last passed to the chunker."""
         self._joined: memoryview | None = None
-        """The previous piece, if it was copied together from several parts."""
+        """The data last passed to the chunker, if it was joined from several buffers."""
 
     async def take(self) -> list[Piece]:
         """Wait for a batch of data and return it as one piece; empty at the end."""
@@ -157,7 +166,7 @@ class Stream:
         return [piece]
 
     def put_back(self, count: int) -> None:
-        """Prepend the last piece's unchunked tail to the buffered input."""
+        """Prepend the bytes after the last chunk boundary to the buffered input."""
         if not count:
             return
         end = self._end
@@ -184,7 +193,7 @@ class Stream:
             self._parts.append(part)
 
     def _next_piece(self) -> memoryview:
-        """Remove and return the next piece from the buffered input."""
+        """Remove and return the next slice to chunk from the buffered input."""
         front = self._parts[0]
         size = front.stop - front.start
         self._joined = None

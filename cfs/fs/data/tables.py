@@ -24,11 +24,11 @@ from cfs.fs.data.nodes import Nodes
 from cfs.net.tasks import open_tasks
 
 CACHED_MAX = 1024
-"""Maximum cached segment tables, at one hash per chunk: a few MiB."""
+"""Maximum cached chunk tables of segments, at one hash per chunk: a few MiB."""
 HEAD_BYTES = 4096
 """Size of the first read of a segment, enough for a table of 78 chunks."""
 READ_TIMEOUT_S = 0.5
-"""Timeout for reading segment tables: twice that of a dedupe index query."""
+"""Timeout for reading chunk tables of segments: twice that of a dedupe index query."""
 CONCURRENCY = 16
 
 
@@ -41,7 +41,7 @@ class Tables:
         self._cache: OrderedDict[tuple[bytes, int, int, int], frozenset[int]] = OrderedDict()
 
     async def confirmed(self, refs: Collection[ChunkRef]) -> list[ChunkRef]:
-        """Return the references that their segments' tables confirm."""
+        """Return the chunk references that are listed in the chunk tables of their segments."""
         unknown = {_cache_key(ref): ref for ref in refs if _cache_key(ref) not in self._cache}
         if unknown:
             limiter = trio.CapacityLimiter(CONCURRENCY)
@@ -70,7 +70,7 @@ class Tables:
                 return
 
     async def _head(self, node: int, ref: ChunkRef) -> Buffer:
-        """Read a segment from its beginning to the end of its table."""
+        """Read a segment from its beginning to the end of its chunk table."""
         if (
             ref.data < 1
             or ref.parity < 0

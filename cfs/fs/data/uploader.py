@@ -51,7 +51,7 @@ class Uploader:
         nursery: trio.Nursery | None = None,
         keep: Callable[[bytes, bytes], None] = lambda _chunk_id, _plain: None,
     ) -> None:
-        """Create an uploader; without the keys in `cipher` it can only `pack`.
+        """Create an uploader; without the keys in `cipher` it can only store encrypted chunks.
 
         `keep` receives the plaintext chunks of small writes, because fresh data is often read next.
         `session` returns a session id under which no other writer has ever stored segments; it may
@@ -84,7 +84,7 @@ class Uploader:
     async def write(
         self, runs: Sequence[Run], *, avoid: Collection[bytes] = ()
     ) -> list[list[Extent]]:
-        """Store the runs durably and return each run's extents, in order.
+        """Store byte ranges durably and return each range's extents, in order.
 
         Dedupe hits in the segments `avoid` are ignored. Waits while fewer than `m + 1` failure
         domains are live. Raises NoSpace. A cancelled or failed write leaves only unreferenced data.
@@ -150,7 +150,7 @@ class Uploader:
         return await self.dedupe.find(chunk_ids)
 
     def inline(self, offset: int, data: Buffer) -> Extent:
-        """Encrypt up to 256 KiB (normally 16 KiB) into an inline extent."""
+        """Encrypt up to 256 KiB (normally 16 KiB) into an extent embedded in metadata."""
         assert self.cipher is not None
         encrypted = self.cipher.encrypt(data)
         self._keep(encrypted.chunk_id, bytes(data))
@@ -170,7 +170,7 @@ class Uploader:
         self.nodes.spare(nodes)
 
     def forget(self, segments: Iterable[bytes]) -> None:
-        """Stop deduplicating against segments that garbage collection has condemned."""
+        """Stop deduplicating against segments that garbage collection is about to delete."""
         self.dedupe.forget(segments)
 
     async def _published(self, refs: Sequence[ChunkRef]) -> None:

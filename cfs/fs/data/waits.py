@@ -16,7 +16,7 @@ class Waits:
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
-        """Measure the enclosed block as one wait, retries included."""
+        """Measure the enclosed block as one wait for storage nodes, retries included."""
         token = object()
         self._began[token] = trio.current_time()
         try:
@@ -25,6 +25,6 @@ class Waits:
             del self._began[token]
 
     def longest_s(self) -> float:
-        """Return the age of the oldest wait; 0.0 if there is none."""
+        """Return the age of the oldest wait for storage nodes; 0.0 if there is none."""
         began = next(iter(self._began.values()), None)
         return 0.0 if began is None else trio.current_time() - began

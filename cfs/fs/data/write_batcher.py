@@ -57,16 +57,19 @@ class _Round:
 
 
 class WriteBatcher:
-    """Batches the small writes of one `Uploader`."""
+    """Batches the small writes of one chunk uploader."""
 
     def __init__(self, write: Write) -> None:
-        """`write` stores a batch durably; its error is raised to every writer in the batch."""
+        """Create a write batcher whose `write` callback stores a batch durably.
+
+        Its error is raised to every writer in the batch.
+        """
         self._write = write
         self._queue: list[_Writer] = []
         self._in_flight = 0
 
     async def write(self, runs: Sequence[Run], size: int) -> list[list[Extent]]:
-        """Store runs totalling `size` bytes; return each run's extents.
+        """Store byte ranges totalling `size` bytes; return each range's extents.
 
         After a return or cancellation the runs are no longer read. Raises as `Uploader.write`.
         """
@@ -123,7 +126,7 @@ class WriteBatcher:
                 writer.wakeup = trio.Event()
 
     async def _leave(self, writer: _Writer) -> None:
-        """Detach a writer, making sure that its buffers are no longer read."""
+        """Detach a writer from its batch, making sure that its buffers are no longer read."""
         if writer.completed:
             writer.round = None  # the round refers to all its writers
             return

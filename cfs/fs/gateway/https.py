@@ -81,7 +81,7 @@ class ClusterCertificate:
         authority: Callable[[], int],
         clock: WallClock,
     ) -> None:
-        """Prepare certificate requests for `run`. `authority` identifies the current CA."""
+        """Prepare to request HTTPS certificates; `authority` identifies the current CA."""
         self._names = tuple(dict.fromkeys(names))
         self._issue = issue
         self._authority = authority

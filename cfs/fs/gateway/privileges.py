@@ -26,7 +26,9 @@ def may_have_privileges(files: Files, ino: int, *, ids: bool) -> bool:
 
 
 async def drop_privileges(files: Files, ino: int, writer: Caller | None) -> None:
-    """Remove the privileges of a file before `writer` modifies it. None stands for root.
+    """Remove the set-id bits and capabilities of a file before `writer` modifies it.
+
+    None stands for root.
 
     The set-group-id bit of a file that its group cannot execute stays for members of that group.
     """

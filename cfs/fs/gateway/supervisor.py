@@ -11,7 +11,10 @@ import socket
 
 VARIABLE = "NOTIFY_SOCKET"
 BACKGROUND = "CFS_BACKGROUND"
-"""Set for a process that another `cfs` command started: its readiness is not the service's."""
+"""Environment variable that marks a child of a `cfs` command, not the systemd service itself.
+
+Its readiness is not the service's.
+"""
 
 
 def in_service() -> bool:

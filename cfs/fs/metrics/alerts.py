@@ -26,7 +26,7 @@ groups:
 """
 _GROUP = "job, cluster"
 _HOLD = "30m:15s"
-"""Range and resolution of the subquery that holds a leader's last value."""
+"""Range and resolution of the PromQL subquery that keeps the leader's last metric value."""
 _HINT = "; cfs status shows the details"
 
 

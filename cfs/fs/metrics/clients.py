@@ -22,7 +22,10 @@ BUSY_S = 1.0
 
 
 def client(page: Page, files: Files, others: Sequence[Files] = ()) -> None:
-    """Add a client's metrics to the page; the stall time also covers the `others`."""
+    """Add a client's metrics to the Prometheus output.
+
+    The stall time also covers the clients in `others`.
+    """
     parts = files.client
     fetcher, uploader = parts.fetches, parts.uploads
     assert isinstance(fetcher, Fetcher)
@@ -42,7 +45,7 @@ def client(page: Page, files: Files, others: Sequence[Files] = ()) -> None:
 
 
 def mount(page: Page, meter: Meter) -> None:
-    """Add a mount's FUSE request metrics to the page."""
+    """Add a mount's FUSE request metrics to the Prometheus output."""
     for operation, latencies in meter.operations.items():
         if any(latencies.counts):
             page.put(table.OPERATIONS, latencies, operation)
@@ -53,7 +56,7 @@ def mount(page: Page, meter: Meter) -> None:
 
 
 def s3(page: Page, meter: S3Meter) -> None:
-    """Add an S3 gateway's request metrics to the page."""
+    """Add an S3 gateway's request metrics to the Prometheus output."""
     for method, latencies in meter.requests.items():
         page.put(table.S3_REQUESTS, latencies, method)
     for status, count in ({500: 0, 503: 0} | meter.errors).items():  # rate() needs the zero

@@ -39,7 +39,7 @@ class ClusterMetrics:
         self._problems: tuple[Problem, ...] = ()
 
     async def run(self) -> None:
-        """Refresh the status every `POLL_S` while this node is the leader, until cancelled."""
+        """Refresh the cluster status periodically while this node is leader, until cancelled."""
 
         async def step() -> None:
             self._status = (
@@ -60,7 +60,7 @@ class ClusterMetrics:
         return status
 
     def show(self, page: Page) -> None:
-        """Add the cluster-wide metrics to the page if this node is the root leader."""
+        """Add the cluster-wide metrics to a scrape if this node is the root leader."""
         root_server = self._root_server
         if self._status is None or not root_server.replica.leads:
             return
@@ -75,7 +75,7 @@ class ClusterMetrics:
 
 
 def show_replication(page: Page, state: Replication, received_bytes: int) -> None:
-    """Add the site replication metrics to the page."""
+    """Add the site replication metrics to the Prometheus output."""
     for role in SiteRole:
         page.put(table.SITE_ROLE, int(state.site.role == role), role)
     page.put(table.SITE_TERM, state.site.term)
@@ -85,7 +85,7 @@ def show_replication(page: Page, state: Replication, received_bytes: int) -> Non
 
 
 def show_status(page: Page, status: Status, problems: Iterable[Problem]) -> None:
-    """Add the health, problem, node and usage metrics of a cluster status to the page."""
+    """Add the health, problem, node and usage metrics of a cluster status to a scrape."""
     for health in HEALTH:
         page.put(table.HEALTH, int(status.health == health), health)
     counts = Counter(problem.kind.name for problem in problems)

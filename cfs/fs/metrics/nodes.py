@@ -18,7 +18,7 @@ from cfs.net.histogram import Histogram
 
 
 def meta(page: Page, heartbeat: Heartbeat, *, log_writes: Histogram, packed: int) -> None:
-    """Add a metadata node's metrics to the page."""
+    """Add a metadata node's metrics to the Prometheus output."""
     roles = Counter(load.role for load in heartbeat.groups)
     for role in ("leader", "follower", "candidate", "learner", "doubtful"):
         page.put(table.REPLICAS, roles[role], role)
@@ -31,7 +31,7 @@ def meta(page: Page, heartbeat: Heartbeat, *, log_writes: Histogram, packed: int
 
 
 def storage(page: Page, stat: StoreStat, writes: Mapping[str, Histogram]) -> None:
-    """Add a storage node's metrics to the page; `writes` is keyed by disk name."""
+    """Add a storage node's metrics to the Prometheus output; `writes` is keyed by disk name."""
     page.put(table.CAPACITY, stat.capacity)
     page.put(table.FREE, stat.free)
     page.put(table.STORED, stat.allocated)

@@ -1,4 +1,4 @@
-"""A page of `/metrics`: samples of the table's metrics, in Prometheus's text format.
+"""The response to `/metrics`: samples of the declared metrics in Prometheus's text format.
 
     # HELP name meaning
     # TYPE name counter
@@ -29,7 +29,7 @@ class Page:
         self._samples: dict[str, dict[tuple[str, ...], float | Histogram]] = {}
 
     def put(self, metric: Metric, value: float | Histogram, *labels: str) -> None:
-        """Add a sample, with the label values in the order that the metric declares."""
+        """Add a metric sample, with the label values in the order that the metric declares."""
         assert len(labels) == len(metric.labels), f"{metric.name} has the labels {metric.labels}"
         assert isinstance(value, Histogram) == (metric.type == Type.HISTOGRAM), metric.name
         samples = self._samples.setdefault(metric.name, {})

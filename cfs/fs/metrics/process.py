@@ -21,7 +21,7 @@ _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 def resources(page: Page, *, version: str, role: str, started_ms: int, epoch: int) -> None:
-    """Add the process's version, start time and resource usage to the page; see proc(5)."""
+    """Add the process's version, start time and resource usage to a scrape; see proc(5)."""
     page.put(table.BUILD, 1, version, role)
     page.put(table.STARTED, started_ms / 1000)
     page.put(table.CPU, time.process_time())
@@ -33,7 +33,7 @@ def resources(page: Page, *, version: str, role: str, started_ms: int, epoch: in
 
 
 def network(page: Page, events: Mapping[str, int], usage: Usage) -> None:
-    """Add the RPC request and connection failure metrics to the page."""
+    """Add the RPC request and connection failure metrics to the Prometheus output."""
     for event, count in list(events.items())[:EVENTS_MAX]:
         page.put(table.NETWORK_EVENTS, count, event)
     for method, latencies in usage.answered.items():

@@ -38,7 +38,10 @@ class NodeTransport(MemberTransport):
     """A transport that listens on the addresses at which other machines reach this host."""
 
     async def listen(self, host: str, port: int) -> TlsListener:
-        """See `Transport.listen`. Raises ConfigurationError, too."""
+        """Listen for TLS connections at the address where other machines reach this host.
+
+        Raises ConfigurationError, in addition to the errors of `Transport.listen`.
+        """
         if port > PORT_MAX:
             raise ConfigurationError(
                 f"{port} is not a valid port; join this node again with another"

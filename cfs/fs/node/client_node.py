@@ -43,7 +43,7 @@ class ClientNode:
     def __init__(self, directory: Path, *, ports: Ports | None = None) -> None:
         self.files: Files
         self.has_files = False
-        """Whether `files` has been set."""
+        """Whether this process's file system client has been created."""
         self._others: list[Files] = []
         self.collectors: list[Callable[[Page], None]] = []
         """Services that start later in this process add their metrics here."""
@@ -196,7 +196,7 @@ async def connect(
 
 @asynccontextmanager
 async def open_files(directory: Path) -> AsyncIterator[Files]:
-    """Yield the `Files` of the client enrolled in `directory`, and commit all data on exit."""
+    """Yield the file system client enrolled in `directory`, and commit all data on exit."""
     node = ClientNode(directory)
     async with trio.open_nursery() as nursery:
         files = await node.start(nursery)

@@ -1,4 +1,4 @@
-"""Finds the identity directory, and so the cluster, that a command or program should use.
+"""Finds the credentials directory, and so the cluster, that a command or program should use.
 
 The first of these sources that applies is used:
 
@@ -45,7 +45,7 @@ CLIENTS = (Role.CLIENT, Role.READER)
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """An identity directory and the cluster member that it belongs to."""
+    """A directory of credentials and the cluster member that it belongs to."""
 
     directory: Path
     member: Membership
@@ -62,7 +62,7 @@ class Mount:
 
 
 def find(roles: tuple[str, ...], given: tuple[Path, ...] = ()) -> tuple[Path, str]:
-    """Return an identity directory with the first available of `roles`, and the reason.
+    """Find the credentials directory for the first available role, and explain the choice.
 
     `given` holds the command's path arguments. Raises ConfigurationError.
     """
@@ -101,7 +101,7 @@ def find(roles: tuple[str, ...], given: tuple[Path, ...] = ()) -> tuple[Path, st
 
 
 def identities(place: Path) -> list[Identity]:
-    """List the identities in a directory, its subdirectories and their `admin` directories."""
+    """List the credentials in a directory, its subdirectories and their `admin` directories."""
     candidates = []
     for directory in (place, *_below(place, "*"), *_below(place, "*/admin")):
         with contextlib.suppress(CfsError, OSError):
@@ -110,13 +110,13 @@ def identities(place: Path) -> list[Identity]:
 
 
 def client_in(place: Path) -> Path:
-    """Return the client's directory that `place` is or contains, as `--dir` does for a mount."""
+    """Return the client directory at or inside a path, as `--dir` does for a mount."""
     inside = [] if (place / FILE_NAME).exists() else identities(place)
     return select(inside, CLIENTS, place) or place
 
 
 def refuse_excluded(default: Path) -> None:
-    """Raise ConfigurationError if a directory that was not named holds an excluded cluster."""
+    """Raise ConfigurationError if the environment forbids using a default directory's cluster."""
     if os.environ.get(EXCLUDE_VARIABLE) and any(map(is_excluded, identities(default))):
         raise ConfigurationError(
             f"the cluster in {default} is listed in {EXCLUDE_VARIABLE}: name it with --dir"
@@ -170,7 +170,7 @@ def remember(state: Path) -> None:
 
 
 def remembered() -> Iterator[Path]:
-    """Yield the `cfs up` states recorded for the working directory and its ancestors."""
+    """Yield the `cfs up` state directories recorded for the working directory and its ancestors."""
     with contextlib.suppress(OSError, RuntimeError):
         memory, here = _records_directory(), Path.cwd()
         for above in (here, *here.parents):
@@ -179,7 +179,7 @@ def remembered() -> Iterator[Path]:
 
 
 def _search_steps(given: tuple[Path, ...]) -> Iterator[tuple[bytes, tuple[Path, ...], str]]:
-    """Yield the search steps as (required cluster id or empty, directories, reason)."""
+    """Yield where to search for credentials: (required cluster id or "", directories, reason)."""
     named = os.environ.get(VARIABLE)
     if named:
         yield b"", (Path(named),), VARIABLE
@@ -193,7 +193,7 @@ def _search_steps(given: tuple[Path, ...]) -> Iterator[tuple[bytes, tuple[Path, 
 
 
 def _search_near_mount(mount: Mount) -> Iterator[tuple[bytes, tuple[Path, ...], str]]:
-    """Yield the search step for a mount's cluster, if its client directory is readable."""
+    """Yield credential locations for a mount's cluster, if its client directory is readable."""
     points = {other.point for other, _ in _mounts() if other.device == mount.device}
     for daemon in (daemon for point in points for daemon in daemons(point)):
         with contextlib.suppress(CfsError, OSError):
@@ -204,7 +204,7 @@ def _search_near_mount(mount: Mount) -> Iterator[tuple[bytes, tuple[Path, ...], 
 
 
 def select(candidates: list[Identity], roles: tuple[str, ...], place: Path) -> Path | None:
-    """Select an identity by role, preferring `place` itself to its subdirectories."""
+    """Select credentials by role, preferring those in a directory to those in its children."""
     for role in roles:
         of_role = [i.directory for i in candidates if i.member.role == role]
         if place in of_role:

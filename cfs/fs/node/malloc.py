@@ -42,9 +42,9 @@ class Memory(NamedTuple):
 
 
 DATA = Memory(arenas=2, kept_bytes=32 << 20)
-"""Settings for data processes, whose native code allocates large buffers in many threads."""
+"""Malloc settings for data processes, whose native code allocates large buffers in many threads."""
 METADATA = Memory(arenas=1, kept_bytes=8 << 20)
-"""Settings for metadata nodes, where a second arena wasted up to 64 MiB."""
+"""Malloc settings for metadata nodes, where a second arena wasted up to 64 MiB."""
 
 
 def keep_freed(memory: Memory) -> None:

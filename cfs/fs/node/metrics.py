@@ -45,7 +45,7 @@ class MonitoringHandler:
         self._health_error = health_error
 
     async def answer(self, request: Request) -> Response:
-        """See `cfs.net.http.message.RequestHandler`."""
+        """Answer an HTTP request for `/metrics` or `/health`."""
         if request.method not in {"GET", "HEAD"}:
             return _text(405, b"only GET and HEAD are allowed\n", {"allow": "GET, HEAD"})
         match request.path.rstrip("/"):
@@ -58,7 +58,7 @@ class MonitoringHandler:
         return _text(404, b"not found; available routes:\n" + _INDEX)
 
     def page(self) -> str:
-        """Returnthe text of `/metrics`."""
+        """Return the text of `/metrics`."""
         process, page = self._process, Page()
         common.resources(
             page,

@@ -71,7 +71,7 @@ class Ports(Protocol):
         ...
 
     def memory_bytes(self) -> int:
-        """Returnthis process's anonymous memory."""
+        """Return the size of this process's anonymous memory in bytes."""
         ...
 
 
@@ -91,15 +91,15 @@ class SystemPorts:
         self.core_count = len(os.sched_getaffinity(0))
 
     def network(self, counters: Counters) -> Network:
-        """See `Ports.network`."""
+        """Return a transport that authenticates with this node's identity."""
         return NodeTransport(self.home, counters, clock=self.clock, threads=self.threads)
 
     def log_directory(self) -> Directory:
-        """See `Ports.log_directory`."""
+        """Lock the directory of the metadata log."""
         return RealDirectory(self.directory / "wal")
 
     def state_store(self) -> ViewableStore:
-        """See `Ports.state_store`."""
+        """Open the key-value store of the metadata state."""
         path = self.directory / "state"
         member = self.home.membership()
         path.mkdir(parents=True, exist_ok=True)
@@ -111,15 +111,15 @@ class SystemPorts:
         return LmdbStore(path, map_bytes=largest_map_bytes(), reserve_bytes=self.meta_reserve_bytes)
 
     def disks(self) -> list[DiskPath]:
-        """See `Ports.disks`."""
+        """Return the configured locations of a storage node's disks."""
         configured = self.configuration.storage.disks
         paths = [self.directory / d for d in configured] or [self.directory / "disk"]
         return [path_of(path) for path in paths]
 
     def note(self, name: str) -> StateFile:
-        """See `Ports.note`."""
+        """Return a handle for a small state file in the node's directory."""
         return RealStateFile(self.directory / name)
 
     def memory_bytes(self) -> int:
-        """See `Ports.memory_bytes`."""
+        """Return the size of this process's anonymous memory in bytes."""
         return rss_anon_bytes()

@@ -44,7 +44,7 @@ GC_THRESHOLDS = 50_000, 20, 50
 
 
 class Process:
-    """A cluster member's process, built from its node directory and the machine's `ports`."""
+    """A cluster member's process, built from its node directory and the machine's resources."""
 
     def __init__(
         self,
@@ -158,7 +158,7 @@ def run_until_signal(
     before_stop: Callable[[], Awaitable[None]] | None = None,
     memory: Memory = DATA,
 ) -> None:
-    """Claim the directory, set up logging and run `main(nursery)` until SIGTERM or SIGINT.
+    """Lock the node directory, set up logging and run `main` until SIGTERM or SIGINT.
 
     If `claim` is false, another process still holds the directory, and `main` claims it later.
     After the signal, a node waits for local mounts that are still flushing (`stopping`). Then

@@ -22,7 +22,7 @@ def encoding_of(data: bytes) -> str:
 
 
 def read_secret(data: bytes) -> str:
-    """Decode a saved secret whose own characters are ASCII. Damage is left for its parser."""
+    """Decode an ASCII token or key from a saved text file, leaving any damage to its parser."""
     encoding = encoding_of(data)
     try:
         text = data.decode(encoding)

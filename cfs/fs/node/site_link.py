@@ -187,7 +187,10 @@ async def linked(make: Callable[[Mapping[str, Handler]], Process]) -> AsyncItera
 
 
 class Incoming:
-    """See `cfs.fs.root.sites.link.Incoming`."""
+    """A stream of metadata records exported by the peer site.
+
+    Implements `cfs.fs.root.sites.link.Incoming`.
+    """
 
     def __init__(
         self, pool: Pool, node: int, request: ExportState, reply: ExportStateReply
@@ -199,7 +202,7 @@ class Incoming:
         self.whole = reply.whole
 
     async def next(self) -> bytes | None:
-        """Return the next batch of exported records, or None at the end."""
+        """Return the next batch of exported metadata records, or None at the end."""
         if self._ended:
             return None
         request = self._request
@@ -215,7 +218,10 @@ class Incoming:
 
 
 class SiteLink:
-    """See `cfs.fs.root.sites.link.Link`."""
+    """A connection to the peer site's cluster, for replication.
+
+    Implements `cfs.fs.root.sites.link.Link`.
+    """
 
     def __init__(self, process: Process, clients: list[Files]) -> None:
         self._process = process

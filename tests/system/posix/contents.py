@@ -1,4 +1,4 @@
-"""Reading, writing, seeking, allocating, copying, mapping and locking open files."""
+"""Conformance cases for reading, writing, seeking, allocating, copying, mapping and locking."""
 
 from tests.system.posix.table import rows
 

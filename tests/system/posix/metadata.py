@@ -1,4 +1,4 @@
-"""Conformance rows for attributes, extended attributes and timestamp updates."""
+"""Conformance test cases for attributes, extended attributes and timestamp updates."""
 
 # ruff: noqa: E501 - rows are read as lines
 

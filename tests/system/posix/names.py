@@ -1,4 +1,4 @@
-"""Conformance rows for creating, removing, linking and renaming directory entries."""
+"""Conformance test cases for creating, removing, linking and renaming directory entries."""
 
 # ruff: noqa: E501 - rows are read as lines
 

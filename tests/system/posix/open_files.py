@@ -1,4 +1,4 @@
-"""The row commands that operate on open files.
+"""The commands of POSIX conformance cases that operate on open files.
 
 A row names the descriptors it opens.
 """
@@ -33,7 +33,7 @@ _mmap.argtypes = [
 
 
 class OpenFiles(Words):
-    """All row commands: those of `Words`, plus those for open files."""
+    """Interprets all commands of POSIX conformance cases, including those on open files."""
 
     def do_open(self, name, path, flags, mode="0644"):
         bits = 0
@@ -147,7 +147,7 @@ class OpenFiles(Words):
         fcntl.fcntl(self._fd(fd), fcntl.F_OFD_SETLK, wanted)
 
     def do_refused(self, *call):
-        """Run a call that must fail, and continue with the row."""
+        """Run a call that must fail, and continue with the test case."""
         result = outcome(self, " ".join(call))
         assert result.startswith("E"), result
 

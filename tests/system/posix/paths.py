@@ -1,4 +1,4 @@
-"""Every operation that takes a path, under every condition a path can be in."""
+"""Conformance cases for every operation that takes a path, with every kind of path."""
 
 from tests.system.posix.table import Row
 

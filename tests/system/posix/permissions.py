@@ -1,4 +1,4 @@
-"""Conformance rows for permissions, owners, sticky directories and set-id bits."""
+"""Conformance test cases for permissions, owners, sticky directories and set-id bits."""
 
 # ruff: noqa: E501 - rows are read as lines
 
@@ -9,7 +9,7 @@ _SCRIPT = "#!/bin/true"
 
 
 def _classes():
-    """Yield rows checking that owner, group and others each obey only their own bits."""
+    """Yield test cases checking that owner, group and others each obey only their own bits."""
     for user, shift in (("ann", 6), ("cat", 3), ("bob", 0)):
         for bits in range(8):
             for letter, bit in (("r", 4), ("w", 2)):
@@ -27,7 +27,7 @@ def _classes():
 
 
 def _directories():
-    """Yield rows for the read, search and write permissions of directories."""
+    """Yield test cases for the read, search and write permissions of directories."""
     for user, shift in (("ann", 6), ("cat", 3), ("bob", 0)):
         for bits in range(8):
             mode = f"{bits << shift:04o}"

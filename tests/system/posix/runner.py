@@ -1,4 +1,4 @@
-"""Execute all conformance rows in a directory and print the unexpected outcomes.
+"""Execute all conformance test cases in a directory and print the unexpected outcomes.
 
 Run as a program: python -m tests.system.posix.runner DIRECTORY. Prints JSON: how many rows there
 are, and a list of [row, outcome] where the outcome is not the expected one.
@@ -14,17 +14,17 @@ from tests.system.posix import contents, metadata, names, paths, permissions
 from tests.system.posix.open_files import OpenFiles, outcome
 
 USERS = {"root": (0, ()), "ann": (20001, ()), "bob": (20002, ()), "cat": (20003, (20001,))}
-"""User and group number, and supplementary groups: cat is in ann's group."""
+"""The uid, gid and supplementary groups of each test user; `cat` is in the group of `ann`."""
 TABLES = (paths, names, permissions, contents, metadata)
 
 
 def table():
-    """Return the rows of all conformance tables."""
+    """Return the test cases of all conformance tables."""
     return [row for module in TABLES for row in module.ROWS]
 
 
 def run_row(base, row, number):
-    """Execute one row in its own directory and return the outcome."""
+    """Execute one POSIX conformance case in its own directory and return the outcome."""
     words = OpenFiles()
     here = f"row{number}"
     os.chdir(base)

@@ -1,4 +1,4 @@
-"""The syntax of a conformance row: `user | setup | calls | outcome`.
+"""The syntax of a conformance test case: `user | setup | calls | outcome`.
 
 Setup is done by root and must succeed. The calls are the user's; the outcome is that of the last:
 the name of an errno, `ok`, or the text it gives. Calls are separated by `;`, words by blanks.
@@ -22,7 +22,7 @@ class Row(NamedTuple):
 
 
 def rows(text):
-    """Read a table; a line that begins with # is a comment."""
+    """Parse a table of POSIX conformance cases; a line that begins with # is a comment."""
     parsed = []
     for line in text.splitlines():
         if line.strip() and not line.lstrip().startswith("#"):

@@ -1,4 +1,4 @@
-"""The row commands for directory entries and attributes; each wraps one system call.
+"""The conformance test commands for directory entries and attributes; each wraps one system call.
 
 Arguments are strings, results are compared as strings, and errors are raised as OSError.
 """
@@ -34,7 +34,7 @@ def checked(result):
 
 
 class Words:
-    """Interprets row commands and tracks the descriptors that a row has opened."""
+    """Interprets the commands of a POSIX conformance case, and tracks its open descriptors."""
 
     def __init__(self):
         self._files = {}

@@ -27,7 +27,7 @@ class Identities:
         return home.path
 
     def save(self, path):
-        """Stand in for `Identity.save`, which `write_identity` calls."""
+        """Stand in for saving a member's credentials (`Identity.save`), for `write_identity`."""
 
 
 @pytest.fixture
@@ -154,7 +154,10 @@ def test_a_member_without_admin_rights_is_advised_to_join_as_an_administrator(
 def test_a_directory_that_the_caller_cannot_read_is_skipped(
     identities, resolve, tmp_path, monkeypatch
 ):
-    """Permission errors are injected, because root can read everything."""
+    """Tests the search for cluster credentials when one directory is unreadable.
+
+    Permission errors are injected, because root can read everything.
+    """
     closed = identities.make(".state/admin", "admin")
     mine = identities.make(tmp_path / "etc/admin", "admin")
     access, read_bytes = os.access, Path.read_bytes

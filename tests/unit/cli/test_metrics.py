@@ -39,7 +39,7 @@ def send_requests(port, *requests):
 
 
 def serve(story, *, health_error="", **options):
-    """Run `story(port)` in a thread while the monitoring service is up."""
+    """Run a test function in a thread while the monitoring service is up."""
     port = free_port()
 
     async def main():

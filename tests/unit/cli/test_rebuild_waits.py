@@ -1,4 +1,4 @@
-"""`cfs node rebuild-meta` while the other nodes elect a leader."""
+"""Tests `cfs node rebuild-meta` while the other nodes elect a leader."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def status(role: str, *voters: int) -> SimpleNamespace:
 
 
 def terms_after(*answers: SimpleNamespace) -> dict[int, int]:
-    """Return node 2's starting terms, given a fixed sequence of status replies."""
+    """Return the Raft terms at which rebuilt node 2 starts, given scripted status replies."""
     fetch = mock.Mock(side_effect=answers)
     with mock.patch.object(rebuild_meta, "fetch", fetch), mock.patch.object(waiting, "PAUSE_S", 0):
         return rebuild_meta.terms_after_elections(Path("meta2"), 2)

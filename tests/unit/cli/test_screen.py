@@ -105,7 +105,10 @@ def test_a_command_prints_names_literally(tmp_path):
 
 
 def test_all_commands_use_the_escaping_console():
-    """Rich's default console would interpret brackets in names as markup."""
+    """All commands print through the console that escapes untrusted text.
+
+    Rich's default console would interpret brackets in names as markup.
+    """
     offenders = set()
     for path in COMMANDS.rglob("*.py"):
         text = path.read_text()

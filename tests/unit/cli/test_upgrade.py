@@ -1,4 +1,4 @@
-"""`cfs admin upgrade finish` right after a node was started."""
+"""Tests `cfs admin upgrade finish` right after a node was started."""
 
 from __future__ import annotations
 

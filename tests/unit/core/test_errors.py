@@ -21,6 +21,9 @@ def test_errors_round_trip_over_the_wire(kind: type[CfsError]) -> None:
 
 
 def test_locked_and_plan_again_are_distinguished() -> None:
-    """The previous release sent both `Locked` and `PlanAgain` as `Locked`."""
+    """A lock conflict and a request to replan a transaction decode as different errors.
+
+    The previous release sent both `Locked` and `PlanAgain` as `Locked`.
+    """
     assert type(from_wire([7, 11, "", {"txid": b"t", "coordinator": 3}])) is Locked
     assert type(from_wire([7, 11, "", {"txid": b"", "coordinator": -1}])) is PlanAgain

@@ -86,7 +86,7 @@ def test_a_stored_record_ends_with_its_last_non_default_field(
 
 
 def test_only_the_levels_module_converts_stored_records_to_builtins() -> None:
-    """`to_builtins` keeps added default fields, so replicas of two releases would diverge.
+    """msgspec's `to_builtins` keeps new default fields, so two releases' replicas would diverge.
 
     Administrative commands are exempt because they are never stored.
     """
@@ -141,7 +141,10 @@ def test_every_command_and_field_is_of_a_known_level_and_later_ones_are_last(
 
 
 def test_new_commands_and_fields_declare_their_level() -> None:
-    """An addition without a feature level would reach old replicas that cannot read it."""
+    """Every new replicated command and field declares the feature level that introduces it.
+
+    An addition without a feature level would reach old replicas that cannot read it.
+    """
     kinds = levels.contained_structs(root_commands.AnyCommand) | levels.contained_structs(
         shard_commands.Command
     )

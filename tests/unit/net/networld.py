@@ -66,14 +66,14 @@ class World:
         }
 
     def statfs(self, context, request, payload):
-        """Reply inline and echo the payload."""
+        """Answer a test RPC immediately and echo the payload."""
         del context
         return meta.StatFsReply(
             inodes=request.shard, logical_bytes=len(payload), inline_bytes=0
         ), payload
 
     async def getxattr(self, context, request, _payload):
-        """Block the request until `release` is set."""
+        """Block a test RPC until the test sets the `release` event."""
         self.started.append((request.ino, context.deadline))
         try:
             await self.release.wait()
@@ -89,7 +89,7 @@ class World:
         return meta.XattrReply(at=77)
 
     def lookup(self, context, request, payload):
-        """Fail with NotFound."""
+        """Fail a test RPC with NotFound."""
         del context, payload
         raise NotFound("no such name", name=request.name)
 
@@ -103,7 +103,7 @@ async def until(condition, limit_s=8):
 
 @asynccontextmanager
 async def running(make, world, **pool_options):
-    """Run and yield `(server, pool)`; node 1 is the server."""
+    """Run an RPC server as node 1, and yield it with a connection pool."""
     listener = await make("meta", "m1").listen(HOST, 0)
     server = Server(
         listener=listener,

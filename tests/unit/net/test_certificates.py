@@ -1,4 +1,4 @@
-"""Certificates, identities, tokens, wrapped secrets."""
+"""Tests of certificates, member identities, join tokens and encrypted secrets."""
 
 import pytest
 import trio

@@ -1,4 +1,7 @@
-"""One connection: calls both ways, errors, deadlines, cancellation, backpressure, silence."""
+"""Tests one RPC connection: two-way calls, errors, deadlines, cancellation and backpressure.
+
+Silent peers are covered too.
+"""
 
 import pytest
 import trio

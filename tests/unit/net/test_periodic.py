@@ -12,7 +12,10 @@ from cfs.net.periodic import run_periodically
 
 
 def play(outcomes, **options):
-    """Run one step per outcome until the last one is raised; return each start time and error."""
+    """Run a periodic worker through scripted outcomes; return each step's start time and error.
+
+    The run ends when the last outcome is raised.
+    """
     worker, steps = SimpleNamespace(last_error=""), []
 
     async def step():

@@ -311,7 +311,7 @@ def test_disconnect_closes_both(make):
 
 @pytest.mark.parametrize("turns", range(5))
 def test_a_pool_that_is_ending_is_unavailable(turns: int) -> None:
-    """Posting is safe at every step of shutdown, also just after the nursery closes."""
+    """Sending a one-way message is safe throughout shutdown, even after the nursery closes."""
 
     async def main() -> None:
         pool = Pool(

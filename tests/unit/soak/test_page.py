@@ -11,7 +11,7 @@ MIB = 1 << 20
 
 
 def life(pid, *, start, memory):
-    """Return samples of a process, ten seconds apart; sample n has `memory(n)` MiB."""
+    """Return memory samples of a process, ten seconds apart; sample n has `memory(n)` MiB."""
     return [
         Sample(at=start + 10 * n, pid=pid, memory=memory(n) * MIB, descriptors=20, threads=9)
         for n in range(50)

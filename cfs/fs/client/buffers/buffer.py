@@ -13,7 +13,7 @@ from cfs.fs.client.buffers.file import File
 
 SMALL_WRITER_BYTES = 256 << 10
 RESERVE_DIVISOR = 16
-"""The reserve for files with little dirty data is the limit divided by this number."""
+"""Divisor of the dirty-data limit that gives the reserve for files with little dirty data."""
 
 
 class Buffer:
@@ -42,7 +42,10 @@ class Buffer:
         return self.used * 2 > self._bytes_max
 
     def add(self, count: int) -> None:
-        """Add `count` bytes to the usage; a negative count frees memory and wakes writers."""
+        """Add `count` bytes to the dirty-data total.
+
+        A negative count frees memory and wakes writers.
+        """
         self.used += count
         if count < 0:
             self._freed.set()

@@ -22,15 +22,15 @@ from cfs.core.api.meta import Extent
 from cfs.fs.client.receive_buffer import SlabSlice
 
 RUN_BYTES_MAX = 1 << 20
-"""A dirty run stops growing at this length, because growing it copies it repeatedly.
+"""A dirty byte range stops growing at this length, because growing it copies it repeatedly.
 
 At 16 MiB, a sequential writer of 1 MiB per call spent 1.2 ms/MiB here, a third of the client's
 time.
 """
 RUN_COST = 256
-"""Memory overhead in bytes that is accounted for each dirty run."""
+"""Memory overhead in bytes that is accounted for each dirty byte range."""
 HOLE_BYTES_MAX = 1 << 20
-"""The longest hole that is buffered; longer holes are sent to the shard directly."""
+"""The longest punched file hole that is buffered; longer holes are sent to the shard directly."""
 _ZEROES = memoryview(bytes(HOLE_BYTES_MAX))
 
 Buffer = bytearray | memoryview
@@ -45,11 +45,11 @@ class Dirty:
         self._starts: list[int] = []
         self._runs: list[Buffer] = []
         self._slices: list[SlabSlice | None] = []
-        """Each run's position in a receive slab, or None if the run owns its memory."""
+        """Each dirty range's position in a shared receive buffer; None if it owns its memory."""
         self.size = 0
         """Total dirty bytes, including holes."""
         self.holes = 0
-        """Total length of the buffered holes, in bytes."""
+        """Total length of the file holes punched but not yet committed, in bytes."""
 
     def __bool__(self) -> bool:
         return bool(self._starts)
@@ -75,7 +75,7 @@ class Dirty:
         return self.size == self.end - self.start and not self.holes
 
     def runs(self) -> Iterator[tuple[int, Buffer]]:
-        """Yield (offset, data) for each dirty run in offset order."""
+        """Yield (offset, data) for each dirty byte range in offset order."""
         yield from zip(self._starts, self._runs, strict=True)
 
     def write(self, offset: int, data: Any) -> None:
@@ -104,7 +104,7 @@ class Dirty:
         self._insert(offset, bytearray(data), None)
 
     def keep(self, offset: int, slab_slice: SlabSlice) -> None:
-        """Store a slab slice at `offset` without copying, and take ownership of it."""
+        """Take ownership of a receive buffer slice as dirty data at `offset`, without copying."""
         index = bisect_right(self._starts, offset) - 1
         if index == len(self._starts) - 1 and index >= 0:
             before = self._slices[index]
@@ -122,7 +122,7 @@ class Dirty:
         self._insert(offset, slab_slice.view, slab_slice)
 
     def punch(self, offset: int, length: int) -> None:
-        """Store a hole of up to `HOLE_BYTES_MAX`, replacing overlapped dirty data."""
+        """Buffer a file hole of up to `HOLE_BYTES_MAX`, replacing overlapped dirty data."""
         slab_slice = SlabSlice(_ZEROES, 0, length)
         self._insert(offset, slab_slice.view, slab_slice)
 
@@ -167,7 +167,10 @@ class Dirty:
         return self._starts[index] + low, self._runs[index][low:high], slab_slice
 
     def take_first(self) -> tuple[int, SlabSlice]:
-        """Remove the first run and return its offset and memory. The run no longer grows."""
+        """Remove the first dirty byte range and return its offset and memory.
+
+        The range no longer grows.
+        """
         slab_slice = self._slices.pop(0)
         run = self._runs.pop(0)
         self._count(run, slab_slice, -1)
@@ -182,7 +185,7 @@ class Dirty:
         return index < len(self._starts) and self._starts[index] < offset + length
 
     def joined(self) -> list[tuple[int, bytes | Buffer]]:
-        """Return the dirty runs without holes, merging adjacent runs with a single copy."""
+        """Return the dirty byte ranges without holes, merging adjacent runs with a single copy."""
         groups: list[tuple[int, list[Buffer]]] = []
         end = -1
         for start, run, slab_slice in zip(self._starts, self._runs, self._slices, strict=True):
@@ -196,14 +199,14 @@ class Dirty:
         return [(start, runs[0] if len(runs) == 1 else b"".join(runs)) for start, runs in groups]
 
     def spans(self) -> list[tuple[int, int, bool]]:
-        """Return (offset, length, is_hole) for each dirty run in offset order."""
+        """Return (offset, length, is_hole) for each dirty byte range in offset order."""
         return [
             (start, len(run), _is_hole(slab_slice))
             for start, run, slab_slice in zip(self._starts, self._runs, self._slices, strict=True)
         ]
 
     def with_holes(self, extents: list[Extent]) -> list[Extent]:
-        """Return the uploaded `extents` merged with this map's holes, in offset order."""
+        """Return the uploaded `extents` merged with the buffered file holes, in offset order."""
         if not self.holes:
             return extents
         holes = [Extent(offset=at, length=length) for at, length, hole in self.spans() if hole]
@@ -222,7 +225,9 @@ class Dirty:
         return tail
 
     def take_over(self, newer: Dirty) -> None:
-        """Overlay the runs of `newer` without copying; `newer` must not be used afterwards.
+        """Overlay the dirty ranges of `newer` on these without copying.
+
+        `newer` must not be used afterwards.
 
         An upload may be reading the existing runs, so they no longer grow.
         """

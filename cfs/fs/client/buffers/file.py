@@ -34,9 +34,9 @@ from cfs.fs.client.receive_buffer import SlabSlice
 TILES_MAX = 16_384
 """Maximum extents cached per file (about 1 GiB of chunks, 8 MiB of memory)."""
 GAP_TILES_MAX = 5_000
-"""Number of extents that are guaranteed to fit into one layout reply."""
+"""Number of extents that are guaranteed to fit into one reply to a file layout request."""
 RANDOM_READ_DIVISOR = 16
-"""Divides the layout prefetch for random reads of files with too many extents to cache."""
+"""Factor by which random reads prefetch fewer extents if a file has too many to cache."""
 _OFFSET = attrgetter("offset")
 _INLINE = ExtentKind.INLINE
 
@@ -45,7 +45,7 @@ class Streaming(Protocol):
     """A flush that also picks up data written while it runs; see `stream`."""
 
     def wrote(self) -> None:
-        """Notify the stream that the file has more dirty data."""
+        """Notify the running flush that the file has more dirty data."""
 
 
 class File:
@@ -94,9 +94,14 @@ class File:
         self.inode = inode
         self.opens = 0
         self.local_locks_epoch = -1
-        """The lease epoch in which no other client has locks on the file; see `lock_table`."""
+        """The lease generation during which no other client has locks on the file.
+
+        See `lock_table`.
+        """
         self.pinned = False
-        """Whether the client holds the OPEN pin that keeps an unlinked file alive.
+        """Whether the client holds the shard's reference that keeps an unlinked file alive.
+
+        This reference is the OPEN pin.
 
         Without the pin, a READ or WRITE lease protects an open file, because an unlink recalls the
         lease.
@@ -124,14 +129,14 @@ class File:
         self.flush_after = 0.0
         self.flush_lock = FifoLock()
         self.commit_queued = False
-        """Whether the commit of `flushing` is queued, so that new operations follow it."""
+        """Whether the data being flushed has its commit queued, ahead of any new operation."""
         self.stream: Streaming | None = None
         """The streaming flush in progress, if any."""
         self.journal: Journal | None = None
         self.synced_epoch = -1
-        """The lease epoch of the last successful `fsync`; -1 after a failed commit."""
+        """The lease generation of the last successful `fsync`; -1 after a failed commit."""
         self.unanswered_times: tuple[int | None, int | None] | None = None
-        """The mtime and ctime of a journal's only record, if it was not acknowledged.
+        """The mtime and ctime of an unacknowledged write that is alone in an fsync journal.
 
         The leader may have replayed that record, which would explain the next data version.
         """
@@ -169,7 +174,7 @@ class File:
 
     @property
     def attrs_predictable(self) -> bool:
-        """Whether the attributes from `view` will still be correct after the next commit.
+        """Whether the locally computed attributes will still be correct after the next commit.
 
         The allocated size cannot be predicted when data is overwritten.
         """
@@ -259,7 +264,10 @@ class File:
     # --- dirty bytes
 
     def write(self, offset: int, data: bytes | SlabSlice, now_ns: int) -> int:
-        """Buffer a write, copying all but slab slices; return the change in memory use."""
+        """Buffer a write, copying all but receive buffer slices.
+
+        Return the change in memory use.
+        """
         before = self.dirty.cost
         if isinstance(data, SlabSlice):
             self.dirty.keep(offset, data)
@@ -270,7 +278,7 @@ class File:
         return self.dirty.cost - before
 
     def punch(self, offset: int, length: int, now_ns: int) -> int:
-        """Buffer a hole; return the change in memory use."""
+        """Buffer a punched file hole; return the change in memory use."""
         before = self.dirty.cost
         self.dirty.punch(offset, length)
         self.size = max(self.size, offset + length)
@@ -301,7 +309,7 @@ class File:
         return change
 
     def flush_more(self) -> int:
-        """Move the dirty data into `flushing`; return the change in memory use."""
+        """Add the dirty data to the data being flushed; return the change in memory use."""
         assert self.flushing is not None
         before = self.flushing.cost + self.dirty.cost
         self.flushing.take_over(self.dirty)
@@ -309,7 +317,7 @@ class File:
         return self.flushing.cost - before
 
     def put_back(self) -> int:
-        """Mark the data in `flushing` dirty again; return the change in memory use."""
+        """Mark the data being flushed dirty again; return the change in memory use."""
         change = self.flush_more()
         assert self.flushing is not None
         self.dirty, self.flushing = self.flushing, None
@@ -347,7 +355,7 @@ class File:
         return clip(self.tiles, offset, stop)
 
     def whole(self, size: int) -> list[Extent] | None:
-        """Return all committed extents as after a resize to `size`, or None if not cached."""
+        """Return a file's committed extents as if it were resized to `size`; None if uncached."""
         if not size:
             return []
         if self.tiles_epoch != self.inode.epoch or self.tiles_start:
@@ -358,7 +366,7 @@ class File:
         return None if _lacks_bytes(tiles) else tiles
 
     def missing_range(self, offset: int, stop: int, ahead: int) -> tuple[int, int]:
-        """Return the `(offset, length)` of the layout request for reading `[offset, stop)`.
+        """Return the `(offset, length)` whose extents must be fetched to read `[offset, stop)`.
 
         The request adjoins the cached range, so random reads cache a whole file's layout in a few
         requests. If the gap is too large, the request covers only the area about to be read.
@@ -448,7 +456,7 @@ class File:
 
 
 def _lacks_bytes(tiles: list[Extent]) -> bool:
-    """Return whether a split inline extent lost its data and must be fetched again."""
+    """Return whether an extent stored in the metadata was split and must be fetched again."""
     return any(tile.kind is _INLINE and not tile.inline for tile in tiles)
 
 

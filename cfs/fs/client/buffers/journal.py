@@ -23,9 +23,12 @@ from cfs.fs.client.shards.lane import PendingOp
 from cfs.fs.client.shards.router import Router
 
 AGE_S_MAX = 0.25
-"""Journal lifetime; below `Limits.flush_age_s`, so unsynced data is flushed within a second."""
+"""Maximum time that a file's fsync journal stays open.
+
+It is below `Limits.flush_age_s`, so unsynced data is flushed within a second.
+"""
 BYTES_MAX = 512 << 10
-"""Maximum data in a journal; the closing commit carries all of it in one request."""
+"""Maximum data in a file's fsync journal; the closing commit carries all of it in one request."""
 
 
 class Journal:
@@ -36,27 +39,27 @@ class Journal:
     ) -> None:
         self.name = name
         self.lock = FifoLock()
-        """Serializes records; `fsync` calls that wait here share the next record."""
+        """Serializes journal writes; `fsync` calls that wait here share the next write."""
         self.durable_count = 0
         self.whole = True
-        """Whether every record added to the journal is durable."""
+        """Whether every record added to the file's fsync journal is durable."""
         self.last: Commit | None = None
         self.closing: PendingOp | None = None
-        """The commit that closes the journal, once it is queued."""
+        """The commit that closes the file's fsync journal, once it is queued."""
         self.closed = trio.Event()
         self.ended = trio.Event()
-        """Set when the closing commit has completed and the flush lock is released."""
+        """Set when the fsync journal's final commit is done and the flush lock is released."""
         self._at = at
         self._router = router
         self._group = group_of(shard_of(Ino(name.ino)))
         self._commit = commit
         self._bytes = 0
         self._nodes: Sequence[int] = router.voters(self._group)
-        """Recipients of the next record: at first all voters, then the fastest majority."""
+        """Replicas that get the next journal write: all voters, later the fastest majority."""
         self._decided = trio.Event()
 
     async def add(self, commit: Commit) -> bool:
-        """Make a commit durable as the next record, or close the journal and return False."""
+        """Append a write durably to the fsync journal, or close the journal and return False."""
         self.last, self.whole = commit, False
         self._bytes += sum(extent.length for extent in commit.extents if extent.inline)
         fits = self._bytes <= BYTES_MAX and len(commit.extents) <= EXTENTS_MAX
@@ -69,7 +72,7 @@ class Journal:
         return self.whole
 
     def close(self) -> PendingOp:
-        """Queue the closing commit, unless it is already queued, and return it."""
+        """Queue the commit that closes the fsync journal, unless already queued, and return it."""
         if self.closing is None:
             self.closing = self._commit()
             self.closed.set()
@@ -104,7 +107,10 @@ class Journal:
 
 
 def majority(acks: dict[int, RecordKept]) -> list[int]:
-    """Return a majority of a leader and voters of its term; empty if there is none yet."""
+    """Return a Raft majority, leader included, that acknowledged a journal write in one term.
+
+    The result is empty if there is no such majority yet.
+    """
     for leader, ack in acks.items():
         if leader in ack.voters:
             others = [n for n in acks if n != leader and n in ack.voters]

@@ -1,4 +1,4 @@
-"""Manages a client's `File` objects and their WRITE leases.
+"""Manages a client's per-file state and its WRITE leases.
 
 An inode has one `File` for as long as it is open, dirty or write-leased. A task may keep a `File`
 across an await only while one of these holds. The WRITE lease is acquired before the first byte is
@@ -30,12 +30,15 @@ from cfs.net.log import LOG
 TILES_IDLE_MAX = 64
 """Maximum extents cached for a closed file whose WRITE lease is retained."""
 INLINE_IDLE_MAX = 6 << 10
-"""Maximum inline bytes cached per closed file; 24 MiB for `Limits.writable` files."""
+"""Maximum bytes of metadata-embedded file data that are cached per closed file.
+
+That makes 24 MiB for `Limits.writable` files.
+"""
 RETURN_PAUSE_S = 0.003
 
 
 class Ownership:
-    """File states and WRITE leases."""
+    """Tracks a client's per-file state, and acquires and releases the files' WRITE leases."""
 
     def __init__(
         self,
@@ -50,7 +53,7 @@ class Ownership:
     ) -> None:
         self.inodes = inodes
         self.files: OrderedDict[File, None] = OrderedDict()
-        """All `File` objects, ordered by when they last became idle."""
+        """The state objects of all files, ordered by when the files last became idle."""
         self.losses: set[int] = set()
         """Inodes with changes that were acknowledged to the application but not stored."""
         self.unclean: dict[File, None] = {}
@@ -63,12 +66,12 @@ class Ownership:
         self._limits = limits
         self._settled = 0
         self.begun: Callable[[File], None] = lambda _file: None
-        """Called with each new `File`."""
+        """Callback that receives each newly created per-file state object."""
         self.acquire_batch: Callable[[int, float], Awaitable[bool]]
-        """Acquires the leases on an inode and its likely successors; see `EntryLeases`."""
+        """Callback that leases an inode and those likely to be used next; see `EntryLeases`."""
 
     def file(self, ino: int) -> File:
-        """Return the `File` of an inode, creating it if necessary."""
+        """Return the client's file state of an inode, creating it if necessary."""
         inode = self.inodes[ino]
         file = inode.file
         if file is None:
@@ -90,7 +93,7 @@ class Ownership:
         self.unclean.pop(file, None)
 
     def settle(self, file: File) -> None:
-        """Drop an idle `File`; write-leased files are retained up to a limit."""
+        """Drop the state of a closed, clean file; write-leased files are retained up to a limit."""
         if not file.idle or file.inode.file is not file:
             return
         if file.inode.modes & Lease.WRITE:

@@ -57,7 +57,7 @@ RETRY_FOR_S = 1.0
 """How long a refused reservation is retried, so that other clients can release theirs."""
 RETRY_PAUSE_S = 0.2
 FULL_S = 6.0
-"""Once retries are exhausted, reservations fail fast until this long after the first refusal."""
+"""How long after a first refusal quota reservations fail fast, once retries are used up."""
 
 
 class _Reservation:
@@ -84,17 +84,17 @@ class Quotas:
         self._cached_limits: dict[int, tuple[int, frozenset[Domain]]] = {}
         self._charged: dict[File, _Reservation] = {}
         self._refused: dict[tuple[Domain, ...], float] = {}
-        """Time of the first refused reservation, by set of quota domains."""
+        """Time of the first refused space reservation, for each set of applicable quotas."""
         self._timeout_s = 60.0
 
     def start(self, nursery: trio.Nursery) -> None:
-        """Start the task that releases unused reservations."""
+        """Start the task that releases unused quota reservations."""
         nursery.start_soon(self._run)
 
     # --- limits
 
     def limited(self, shard: int, *domains: Domain) -> bool | None:
-        """Return whether any of the domains has a quota in a shard; None if not cached."""
+        """Return whether any given user, group or tree has a quota in a shard; None if uncached."""
         version = self._version(shard)
         if not version:
             return False
@@ -104,7 +104,7 @@ class Quotas:
         return not cached[1].isdisjoint(domains)
 
     async def fetch_limits(self, shard: int, deadline: float) -> None:
-        """Fetch a shard's limited quota domains, unless they are cached."""
+        """Fetch which users, groups and directory trees have quotas in a shard, unless cached."""
         if self.limited(shard) is not None:
             return
         request = GetLimits(shard=shard)
@@ -200,7 +200,7 @@ class Quotas:
         return True
 
     async def cap_totals(self, totals: Totals, tree: int, deadline: float) -> Totals:
-        """Return the cluster's totals capped by a directory quota."""
+        """Return the cluster's space statistics capped by a directory quota."""
         reply: GetQuotaReply = await self._router.call(
             ROOT_GROUP, "root.quota", GetQuota(tree=tree), deadline=deadline
         )

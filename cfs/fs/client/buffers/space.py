@@ -33,11 +33,17 @@ AMPLE = 4 << 30
 STALE_S = 3.0
 """Free-space statistics older than this never admit a write."""
 STORED_MAX = 1024
-"""Maximum flushes tracked individually; further flushes are merged into the last entry."""
+"""Maximum number of recent flushes that free-space accounting tracks individually.
+
+Further flushes are merged into the last one.
+"""
 BEAT_S = 0.5
 """Allowance for the transit time of a storage node's heartbeat."""
 SETTLED_S = 3.0
-"""Time until statistics reflect stored data: they lag up to 1 s, and heartbeats 0.5 s."""
+"""Time until free-space statistics reflect stored data.
+
+They lag up to 1 s, and heartbeats 0.5 s.
+"""
 UNKNOWN_RETRY_S = 0.25
 """Poll interval while a new root leader has not yet received all storage heartbeats."""
 INODES_MAX = 1 << 40
@@ -54,7 +60,10 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True):
     inodes: int
     inodes_max: int = INODES_MAX
     available: int = 0
-    """The part of `free` that the cluster can actually store; set by `Attributes.statfs`."""
+    """The part of the free space that the cluster can actually store.
+
+    Set by `Attributes.statfs`.
+    """
     known: bool = True
     """Whether every storage node has reported; unknown free space is not treated as zero."""
     age_s: float = 0.0
@@ -71,7 +80,10 @@ class Space:
         limits: Limits,
         spare: Callable[[Iterable[int]], None] = lambda _nodes: None,
     ) -> None:
-        """`spare` is called with the storage nodes that are nearly full; see `Uploads.spare`."""
+        """Create the free-space tracker; `spare` is called with the nearly full storage nodes.
+
+        See `Uploads.spare`.
+        """
         self._router = router
         self._spare = spare
         self._buffer = buffer
@@ -91,7 +103,7 @@ class Space:
         self._nursery = nursery
 
     def admits(self, count: int) -> bool:
-        """Return whether sufficiently recent statistics show space for `count` more bytes."""
+        """Return whether recent free-space statistics show space for `count` more bytes."""
         now = trio.current_time()
         age_s = now - self._seen_at
         if age_s >= STALE_S or now < self._full_until:
@@ -111,14 +123,14 @@ class Space:
             await self.totals()
 
     def stored(self, count: int) -> None:
-        """Record flushed bytes that the cached statistics may not include yet."""
+        """Record flushed bytes that the cached free-space statistics may not include yet."""
         self._stored_bytes += count
         if len(self._stored) >= STORED_MAX:
             count += self._stored.pop()[1]
         self._stored.append((trio.current_time(), count))
 
     def _forget_stored(self) -> None:
-        """Drop the flush records that the cached statistics already include."""
+        """Stop tracking flushed bytes that the cached free-space statistics already include."""
         included_until = self._sampled_at - self._totals.age_s - BEAT_S
         while self._stored and self._stored[0][0] < included_until:
             self._stored_bytes -= self._stored.popleft()[1]
@@ -128,7 +140,7 @@ class Space:
         self._full_until = trio.current_time() + 1.0
 
     async def check(self, count: int) -> bool:
-        """Refresh stale statistics, then return whether `count` bytes may be buffered.
+        """Refresh stale free-space statistics, then return whether `count` bytes may be buffered.
 
         If the result depends on recently stored data, which may be counted twice, this waits for
         newer statistics. Raises DeadlineExceeded if free space stays unknown for the whole
@@ -155,7 +167,10 @@ class Space:
         return self._totals.free - margin - self._buffer.used
 
     async def totals(self) -> Totals:
-        """Return the cluster's totals, at most 1 s old unless the root group is unreachable."""
+        """Return the cluster's space statistics.
+
+        They are at most 1 s old unless the root group is unreachable.
+        """
         async with self._lock:
             if trio.current_time() < self._seen_at + self._limits.space_age_s:
                 return self._totals

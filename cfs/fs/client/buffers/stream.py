@@ -28,11 +28,17 @@ from cfs.fs.data.source import Part
 from cfs.net.tasks import open_tasks
 
 STREAM_BYTES_MIN = 4 << 20
-"""Minimum dirty bytes for streaming; less (one or two segments) is uploaded in one step."""
+"""Minimum dirty bytes for uploading a file while it is being written.
+
+Less (one or two segments) is uploaded in one step.
+"""
 STREAM_BYTES_MAX = 1 << 30
-"""Maximum stream length; chunk references are held until the end, about 5 MiB of them."""
+"""Maximum bytes in one streaming upload.
+
+Chunk references are held until the end, about 5 MiB of them.
+"""
 PAUSE_S = 0.01
-"""A stream ends when the writer is idle for this long, so that its data is not held up."""
+"""A streaming upload ends when the writer is idle for this long, so its data is not held up."""
 COMMIT_BYTES = 16 << 20
 COMMIT_S = 0.1
 """Uploaded extents are batched for up to this long, or `COMMIT_BYTES`, before a commit.
@@ -50,12 +56,12 @@ class Stream:
     def __init__(
         self, file: File, commit: Commit, charge: Callable[[int], None], until: int | None
     ) -> None:
-        """`charge` is called with the change in memory use when dirty data is consumed."""
+        """Set up a streaming flush; `charge` receives memory use changes as data is consumed."""
         assert file.flushing is None
         self.offset = file.dirty.start
         self.whole = until is not None
         self.taken = Dirty()
-        """Data that the stream has consumed but not committed: the file's `flushing`."""
+        """Data that a streaming upload has consumed but not committed (the file's `flushing`)."""
         self._file = file
         self._commit = commit
         self._charge = charge
@@ -66,10 +72,16 @@ class Stream:
         self._progress = trio.Event()
         self._ended = False
         self._errors: list[CfsError] = []
-        """The error that ended the stream; popped when raised, to avoid a reference cycle."""
+        """The error that ended a streaming upload.
+
+        Popped when raised, to avoid a reference cycle.
+        """
 
     async def run(self, uploads: Uploads, avoid: Sequence[bytes]) -> None:
-        """Upload and commit all consumed data except a partial chunk. Raises the first error."""
+        """Upload and commit a file's streamed data, except a partial last chunk.
+
+        Raises the first error.
+        """
         async with open_tasks() as nursery:
             nursery.start_soon(self._commit_all, nursery.cancel_scope)
             try:
@@ -83,13 +95,13 @@ class Stream:
             raise self._errors.pop()
 
     def wrote(self) -> None:
-        """Notify the stream that the file has more dirty data."""
+        """Notify the running flush that the file has more dirty data."""
         self._wrote.set()
 
     # --- the feed
 
     async def next(self) -> Part | None:
-        """Return the next contiguous dirty run, or None to end the stream."""
+        """Return the next contiguous dirty byte range, or None to end the stream."""
         if self._errors:
             return None
         if not self._more():
@@ -127,7 +139,10 @@ class Stream:
     # --- commits
 
     def _is_worth_a_commit(self) -> bool:
-        """Return whether enough is uploaded to commit, which may unblock the writer."""
+        """Return whether the uncommitted uploads reach a size limit or a third of the dirty data.
+
+        Committing them may unblock the writer.
+        """
         uploaded = end_of(self._uploaded) - self._uploaded[0].offset
         return uploaded >= min(COMMIT_BYTES, self._file.held // 3)
 

@@ -28,7 +28,7 @@ class Unlinked:
         self._writeback = writeback
         self._expected: list[int] = []
         self._written_ns: dict[int, int] = {}
-        """By inode, the time of the last write before the removal."""
+        """The time of each unlinked file's last write before its removal, by inode."""
 
     @contextlib.contextmanager
     def expecting(self, ino: int) -> Iterator[None]:

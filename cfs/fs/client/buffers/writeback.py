@@ -287,7 +287,7 @@ class Writeback:
     async def _finish_queued_commit(
         self, file: File, lane: Lane, waiting: PendingOp, token: int
     ) -> None:
-        """Process the reply to the queued commit of `flushing`, then release the flush lock."""
+        """Process the reply to the queued commit of flushed data, then release the flush lock."""
         try:
             _, result = await lane.result(waiting, deadline=math.inf)
             self._cache.store_change(result.attrs[0], token)
@@ -395,7 +395,7 @@ class Writeback:
     # --- journals
 
     def _may_record(self, file: File) -> bool:
-        """Return whether the dirty data fits a journal record and nothing must precede it."""
+        """Return whether dirty data fits an fsync journal write and awaits no earlier operation."""
         lane = self._session.trusted_lane(file.inode.shard)
         return (
             file.synced_epoch == file.inode.epoch
@@ -406,7 +406,7 @@ class Writeback:
         )
 
     def _begin_journal(self, file: File) -> Journal | None:
-        """Open a journal if its first record can be sent immediately."""
+        """Open an fsync journal for a file if the first write to it can be sent immediately."""
         shard = self._session.shard_state(file.inode.shard)
         if shard is None or self._router.level() < levels.JOURNALS:
             return None
@@ -430,7 +430,10 @@ class Writeback:
         return journal
 
     async def _record(self, file: File, journal: Journal) -> bool:
-        """Write the dirty data to the journal; return False if it must be flushed instead."""
+        """Write the dirty data to the file's fsync journal.
+
+        Return False if it must be flushed instead.
+        """
         await journal.lock.acquire()
         try:
             if journal.closing is not None:
@@ -464,7 +467,7 @@ class Writeback:
         )
 
     def _replayed(self, file: File, journal: Journal) -> None:
-        """Handle a lease lost before a journal's commit: the leader has replayed the records."""
+        """Handle a lease lost with an fsync journal open, which the shard leader has replayed."""
         assert file.flushing is not None
         if journal.durable_count:
             file.base_version = journal.name.data_version + 1

@@ -54,7 +54,10 @@ class Cache:
         self._leases = leases
         self._entries = 0
         self._entries_max = limits.entries
-        """Entry count that triggers eviction; raised while pinned inodes exceed the limit."""
+        """Number of cached directory entries that triggers eviction.
+
+        Raised while pinned inodes exceed the limit.
+        """
 
     # --- lookups
 
@@ -106,7 +109,7 @@ class Cache:
         return inode.listing
 
     def present(self, ino: int) -> list[CachedEntry]:
-        """Return the cached positive entries of a complete directory, in any order."""
+        """Return the cached positive entries of a fully listed directory, in any order."""
         inode = self._inodes.get(ino)
         if inode is None or not inode.complete or not self.leased(inode):
             return []
@@ -181,7 +184,7 @@ class Cache:
         return inode is not None and bool(inode.modes & _DATA)
 
     def store_name(self, parent: int, name: CachedEntry, token: int) -> None:
-        """Cache a positive or negative entry, if it is leased and nothing newer is cached."""
+        """Cache a positive or negative directory entry if leased and nothing newer is cached."""
         inode = self._inodes.get(parent)
         if inode is None or not inode.modes & _DATA or not self._fences.passes(token, parent):
             return
@@ -203,7 +206,7 @@ class Cache:
             self._shrink()
 
     def invalidate_name(self, parent: int, name: bytes) -> None:
-        """Invalidate a directory entry and fence off replies to earlier requests."""
+        """Invalidate a directory entry and keep replies to earlier requests out of the cache."""
         self._fences.close_ino(parent)
         inode = self._inodes.get(parent)
         if inode is not None:
@@ -246,7 +249,7 @@ class Cache:
         self.store_name(parent, name, token)
 
     def complete(self, ino: int, token: int, folded: NameFilter | None = None) -> None:
-        """Mark a directory as fully cached, if its lease has been held since `token`."""
+        """Mark a directory as fully cached, if its lease has been held since the listing began."""
         inode = self._inodes.get(ino)
         if inode is not None and inode.modes & _DATA and self._fences.passes(token, ino):
             inode.complete = True
@@ -306,7 +309,7 @@ class Cache:
         self._entries_max = max(limits.entries, self._entries + limits.entries // 8)
 
     def _fold(self) -> None:
-        """Shrink large delegated directories by moving old entries into their Bloom filters.
+        """Shrink the cache of large write-leased directories by moving names into Bloom filters.
 
         Old negative entries are dropped first. Entries of queued operations are never touched, and
         folding stops when the cache is half full.
@@ -357,7 +360,7 @@ def _defer(inode: Inode, attr: Attr) -> None:
 
 
 def _with_cookies(names: list[CachedEntry]) -> list[CachedEntry] | None:
-    """Predict the readdir cookies of new entries; return None on a hash collision."""
+    """Predict the readdir cookies of new directory entries; return None on a hash collision."""
     hashes: set[int] = set()
     out: list[CachedEntry] = []
     for name in names:

@@ -34,7 +34,7 @@ class DirectoryReader:
         self._limits = limits
 
     async def list_small(self, inodes: Iterable[Inode], deadline: float) -> None:
-        """List the small directories among the delegated `inodes`, concurrently."""
+        """Cache the listings of the small directories among write-leased inodes, concurrently."""
         async with open_tasks() as nursery:
             for inode in inodes:
                 if worth_listing(inode):

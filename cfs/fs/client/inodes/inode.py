@@ -56,19 +56,25 @@ class Inode:
         self.shard = shard_of(Ino(ino))
         self.attr: Attr | None = None
         self.atime_ns = UNREAD_NS
-        """Time of the last local read, if later than the atime in `attr`."""
+        """Time of the last local read, if later than the atime in the cached attributes."""
         self.modes = 0
         """The lease modes held, as recorded by the shard; see `leases`."""
         self.recall: trio.Event | None = None
-        """Present during a lease recall; set when the reply to the recall is sent."""
+        """An event that exists during a lease recall and is set once the recall is answered."""
         self.epoch = 0
-        """Changes on every invalidation, so an unchanged value means one continuous lease."""
+        """The lease generation, which changes whenever the cached inode is invalidated.
+
+        An unchanged value means one continuous lease.
+        """
         self.pins = 0
-        """Reference count that prevents eviction, held by a `File` or in-flight operations."""
+        """Reference count that prevents eviction, held by file state or in-flight operations."""
         self.file: File | None = None
         """The file's data state while it is open, dirty or write-leased."""
         self.pending: PendingOp | None = None
-        """The inode's last queued operation; while set, `attr` is newer than any reply."""
+        """The inode's last queued operation.
+
+        While set, the cached attributes are newer than any reply.
+        """
         self.newer: Attr | None = None
         """The newest attributes received while operations were queued; applied afterwards."""
         self.local_only = False
@@ -78,7 +84,7 @@ class Inode:
         self.barred = 0
         """Number of in-flight operations that block queueing new operations on the inode."""
         self.prefetch: trio.Event | None = None
-        """Present while a prefetch is in flight; set when it completes or fails."""
+        """An event that exists while the inode is prefetched and is set on success or failure."""
         self.locks: dict[Owner, OwnerLocks] | None = None
         """Locks that local applications hold on the file, by owner; see `lock_table`."""
         self.uses = 0
@@ -90,13 +96,16 @@ class Inode:
         self.entries: dict[bytes, CachedEntry] = {}
         self.complete = False
         self.folded: NameFilter | None = None
-        """Bloom filter of a complete directory's evicted names; none has a queued operation."""
+        """Bloom filter of a fully listed directory's evicted names; none has a queued operation."""
         self.listing: list[CachedEntry] | None = None
         """The directory's positive entries in cookie order."""
         self.taking: FifoLock | None = None
-        """Held by the task that is acquiring the directory's delegation."""
+        """Lock held by the task that is acquiring the directory's exclusive lease."""
         self.strides: dict[bool, Stride] | None = None
-        """Lease-batching state for subdirectories (key True) and other entries (key False)."""
+        """Access patterns for batching lease requests on a directory's children.
+
+        The key is True for subdirectories and False for other entries.
+        """
         self.lease_batch: tuple[int, ...] = ()
         """The directories whose leases were acquired in one batch with this one, in order."""
         self.predictor: EntryPredictor | None = None
@@ -133,11 +142,11 @@ class Inode:
         return True
 
     def decides(self, name: bytes) -> bool:
-        """Return whether a complete directory's cache can decide if `name` exists."""
+        """Return whether a fully listed directory's cache can decide if `name` exists."""
         return self.folded is None or name in self.entries or name not in self.folded
 
     def fold(self, name: bytes) -> None:
-        """Move a directory entry from the cache into the Bloom filter."""
+        """Evict a cached directory entry, remembering its name only in a Bloom filter."""
         if self.folded is None:
             self.folded = NameFilter()
         del self.entries[name]
@@ -145,7 +154,9 @@ class Inode:
         self.listing = None
 
     def relist(self, old: CachedEntry | None, new: CachedEntry) -> None:
-        """Update the sorted `listing` after an entry change if cheap, else invalidate it.
+        """Update a directory's cached sorted listing in place after a change, or invalidate it.
+
+        It is updated only if that is cheap.
 
         Removals are applied in place, so alternating readdir and unlink does not sort repeatedly.
         """
@@ -170,13 +181,16 @@ class OwnerLocks:
     def __init__(self) -> None:
         self.ranges: tuple[Range, ...] = ()
         self.reported: tuple[Range, ...] = ()
-        """The ranges that the shard will have on record once queued operations are applied."""
+        """The locked ranges that the shard will record once queued operations are applied."""
         self.fhs: set[int] = set()
         """The handles through which the locks were taken, if the gateway supplied them."""
         self.busy = 0
         """Number of lock requests in flight."""
         self.unsure = False
-        """Whether an interrupted lock's undo is unconfirmed; forces a full unlock on close."""
+        """Whether the rollback of an interrupted lock request is unconfirmed.
+
+        This forces a full unlock on close.
+        """
 
 
 class Stride:
@@ -188,11 +202,14 @@ class Stride:
         self.taken = taken
         self.last = first
         self.guess: CachedEntry | None = None
-        """The predicted next entry; correct if removed or changed by the next lease request."""
+        """The predicted next directory entry.
+
+        Correct if removed or changed by the next lease request.
+        """
         self.version = 0
-        """The predicted entry's attribute version when its lease was acquired."""
+        """The predicted directory entry's attribute version when its lease was acquired."""
         self.fetch_next = False
-        """Whether to fetch the next entries from the shard, as the cache predicted wrongly."""
+        """Whether to fetch the next directory entries from the shard, after a misprediction."""
 
 
 class Inodes(OrderedDict[int, Inode]):
@@ -202,7 +219,7 @@ class Inodes(OrderedDict[int, Inode]):
     """
 
     shrink: Callable[[], None]
-    """Evicts unused inodes; see `Cache`."""
+    """Callback that evicts unused inodes from the client's cache; see `Cache`."""
 
     def __init__(self, count_max: int) -> None:
         super().__init__()
@@ -211,7 +228,7 @@ class Inodes(OrderedDict[int, Inode]):
         self.epochs = itertools.count(1)
 
     def file(self, ino: int) -> File | None:
-        """Return an inode's `File`, if it has one."""
+        """Return the data state of an open, dirty or write-leased file; None for other inodes."""
         inode = self.get(ino)
         return None if inode is None else inode.file
 

@@ -30,11 +30,11 @@ LENGTH = 128 << 10
 """Bytes prefetched from the start of each file: the size of the kernel's first read."""
 PREFETCHED_MAX = 256
 PREFETCHED_BYTES_MAX = 4 << 20
-"""Maximum prefetched inline data for files that are not open yet."""
+"""Maximum bytes of prefetched small-file data for files that are not open yet."""
 
 
 class _Prefetched(msgspec.Struct, frozen=True):
-    """The prefetched layout of a file that is not open."""
+    """The prefetched extent list of a file that is not open."""
 
     epoch: int
     data_version: int
@@ -53,7 +53,7 @@ class SiblingPrefetcher:
         self._weight = 0
 
     def take(self, file: File) -> None:
-        """Pass a prefetched layout to a newly created `File`."""
+        """Pass a file's prefetched extents to its newly created state object."""
         if file.inode.parent:
             self._apply_prefetched(file)
             if file.tiles:

@@ -12,9 +12,9 @@ from cfs.fs.client.inodes.name import CachedEntry
 
 WINDOW_MIN = 8
 WINDOW_MAX = 64
-"""Maximum prefetch window in entries; the window doubles up to this size."""
+"""Maximum prefetch window in directory entries; the window doubles up to this size."""
 SKIPPED_MAX = 8
-"""Largest step between accessed entries that still counts as sequential."""
+"""Largest step between accessed directory entries that still counts as sequential."""
 DIRECTORIES_MAX = 16
 ENTRIES_MAX = 8_192
 """Traversals are not tracked in directories with more entries than this."""
@@ -44,7 +44,9 @@ class Walks:
         self._walks: OrderedDict[int, _Walk] = OrderedDict()
 
     def ahead(self, parent: int, ino: int, *, linked: bool = False) -> list[CachedEntry]:
-        """Record an access to an entry; return the entries to prefetch if it is sequential.
+        """Record an access to a directory entry.
+
+        Return the entries to prefetch if it is sequential.
 
         `linked` means that the inode may have another hard link in the same directory.
         """

@@ -22,7 +22,10 @@ from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.shards.session import Session
 
 REACH = 512
-"""Inode numbers checked on each side of the requested one; a tenth of a request's cost."""
+"""How many inode numbers on each side of a requested one are checked for xattr prefetch.
+
+Checking them takes a tenth of a request's cost.
+"""
 
 
 class XattrNames:

@@ -40,20 +40,20 @@ from cfs.net.log import LOG
 FAILED_MAX = 65_536
 """Maximum number of directories with an unreported error."""
 ENTRIES_PER_USE = 128
-"""A large directory is listed and delegated after one change per this many entries."""
+"""A large directory is listed and leased exclusively after one change per this many entries."""
 
 
 class Delegations:
-    """Acquires and tracks the delegations that allow operations to be applied locally."""
+    """Acquires and tracks the exclusive leases that allow operations to be applied locally."""
 
     def __init__(
         self, *, session: Session, leases: Leases, fences: Fences, cache: Cache,
         ownership: Ownership, limits: Limits, invalidate_kernel: Callable[[int], None],
     ) -> None:  # fmt: skip
         self.failed: dict[int, FsError] = {}
-        """By directory, a loss caused by session expiry; the next operation there reports it."""
+        """Errors for changes lost to session expiry, by directory; its next operation fails."""
         self.unsynced: dict[int, FsError] = {}
-        """By directory, a single refused operation, which only the next fsync reports."""
+        """The error of a single refused operation, by directory; only the next fsync reports it."""
         self._session = session
         self._leases = leases
         self._fences = fences
@@ -73,7 +73,7 @@ class Delegations:
 
     @property
     def wanted(self) -> bool:
-        """Whether delegations are enabled for this client."""
+        """Whether this client requests exclusive directory leases (delegations)."""
         return self._limits.delegate
 
     # --- held delegations
@@ -86,7 +86,10 @@ class Delegations:
         return inode
 
     def local_directory(self, ino: int) -> Inode | None:
-        """Return the directory if its entries may be changed locally; ignores session expiry."""
+        """Return a directory if a lease lets this client change it in its cache.
+
+        Session expiry is ignored.
+        """
         inode = self.owned(ino)
         if inode is None or not inode.complete or inode.attr is None or not inode.attr.nlink:
             return None
@@ -108,7 +111,7 @@ class Delegations:
                 self._invalidate_kernel(old)
 
     def recalled(self, ino: int) -> None:
-        """Start the backoff for a directory whose delegation was recalled."""
+        """Delay new requests for a directory's exclusive lease after that lease was recalled."""
         start_backoff(self._inodes[ino], self._limits)
         self._retained.pop(ino, None)
 
@@ -119,7 +122,10 @@ class Delegations:
     # --- acquiring
 
     async def directory(self, ino: int, deadline: float) -> Inode | None:
-        """Return a locally changeable directory, acquiring its delegation if worthwhile."""
+        """Return a directory under an exclusive lease, trying to acquire one; None without it.
+
+        The lease is not requested during a backoff, or for a large directory with few changes.
+        """
         inode = self.local_directory(ino)
         return inode if inode is not None else await self._take(ino, deadline)
 
@@ -173,7 +179,7 @@ class Delegations:
     # --- inode numbers
 
     def take_number(self, shard: int) -> int:
-        """Return a reserved inode number, or 0 if `reserve` must be called first."""
+        """Return a reserved inode number, or 0 if more must be reserved from the shard first."""
         first, stop = self._numbers.get(shard, (0, 0))
         if first >= stop:
             return 0

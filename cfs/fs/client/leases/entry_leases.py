@@ -31,7 +31,7 @@ BATCH_MAX = 256
 DIRECTORY_BATCH_MAX = 64
 """Maximum directory leases per request; lower because most are also listed."""
 MISPREDICTION_PENALTY = 4
-"""Number of leases acquired individually after a misprediction."""
+"""Number of leases acquired individually after mispredicting a directory's access order."""
 SEARCH_ENTRIES_MAX = 8_192
 """Largest directory, in entries, that is searched for an inode's name."""
 
@@ -53,10 +53,10 @@ class EntryLeases:
         self._owned = owned
         self._keep = keep
         self._last_streak = 0
-        """The prediction streak of the previous directory, with which the next one starts."""
+        """The run of correct access-order predictions, carried over to the next directory."""
 
     async def take(self, parent: int, entry: CachedEntry, deadline: float) -> bool:
-        """Acquire the WRITE leases on a directory entry and its predicted successors.
+        """Acquire the WRITE leases on a directory entry and those likely to be used next.
 
         Returns False if no request was made. The successors are in the directory's shard, so the
         entry must be too.
@@ -94,7 +94,7 @@ class EntryLeases:
         return True
 
     async def acquire_batch(self, ino: int, deadline: float) -> bool:
-        """Acquire a batch of leases starting at an inode whose entry is cached (`chmod -R`)."""
+        """Lease an inode with a cached name together with its next siblings, as for `chmod -R`."""
         inode = self._inodes.get(ino)
         if inode is None:
             return False
@@ -112,14 +112,14 @@ class EntryLeases:
         return [inode for inode in map(self._owned, directories) if inode is not None]
 
     def _later_in_batch(self, directory: Inode) -> list[Inode]:
-        """Return the directories after `directory` in its lease batch that are still held."""
+        """Return the still-leased directories that followed `directory` in one lease request."""
         row = directory.lease_batch
         return self._held(row[row.index(directory.ino) + 1 :] if row else ())
 
     async def _predict(
         self, parent: int, stride: Stride, entry: CachedEntry, deadline: float
     ) -> tuple[int, ...]:
-        """Predict the next entries, changing strategy after a misprediction."""
+        """Predict the next directory entries, changing strategy after a misprediction."""
         inode = self._inodes[parent]
         if self._mispredicted(stride, inode):
             stride.taken, stride.fetch_next = (
@@ -152,7 +152,10 @@ class EntryLeases:
         return tuple(dict.fromkeys(name.ino for name in selected[:count]))
 
     def _mispredicted(self, stride: Stride, parent: Inode) -> bool:
-        """Return whether the predicted entry is still untouched, so the prediction was wrong."""
+        """Return whether the directory entry predicted to be used next is still untouched.
+
+        If so, the prediction was wrong.
+        """
         guess = stride.guess
         inode = self._owned(guess.ino) if guess is not None else None
         if (
@@ -171,7 +174,10 @@ class EntryLeases:
     async def _names_after(
         self, inode: Inode, start: CachedEntry, deadline: float
     ) -> list[CachedEntry]:
-        """Fetch the entries that follow `start`; few of a large directory's entries are cached."""
+        """Fetch the directory entries that follow `start`.
+
+        Few of a large directory's entries are cached.
+        """
         with self._fences.request() as token:
             request = meta.ReadDir(
                 shard=inode.shard, session=self._session.id, ino=inode.ino,
@@ -187,7 +193,7 @@ class EntryLeases:
     def _batchable(
         self, parent: Inode, names: Iterable[CachedEntry], like: CachedEntry
     ) -> list[CachedEntry]:
-        """Select the entries that can share a lease batch with `like`.
+        """Select the directory entries whose leases can be requested together with a given one's.
 
         A batch holds only directories or no directories. `names` may be stale.
         """

@@ -17,7 +17,7 @@ from cfs.core.ids import Ino, shard_of
 
 
 class Fences:
-    """Request tokens and the fences that keep stale replies out of one client's cache."""
+    """Tracks in-flight requests, to keep replies that raced with a lease loss out of the cache."""
 
     __slots__ = ("_dropping", "_in_flight", "_inos", "_shards", "_token")
 
@@ -29,14 +29,14 @@ class Fences:
         self._dropping: set[int] = set()
 
     def begin(self) -> int:
-        """Take a token for a request that is about to be sent."""
+        """Register a request about to be sent; return a token for detecting a stale reply."""
         self._token = token = self._token + 1
         self._in_flight[token] = None
         return token
 
     @contextlib.contextmanager
     def request(self) -> Iterator[int]:
-        """Hold a token while a request is in flight and its reply is processed."""
+        """Track a request for stale-reply detection until its reply has been processed."""
         token = self.begin()
         try:
             yield token
@@ -44,7 +44,7 @@ class Fences:
             self.end(token)
 
     def end(self, token: int) -> None:
-        """Release a token once its reply has been processed or abandoned."""
+        """Stop tracking a request once its reply has been processed or abandoned."""
         del self._in_flight[token]
         if self._inos:
             if not self._in_flight:
@@ -63,7 +63,10 @@ class Fences:
         self._dropping.add(ino)
 
     def release_ino(self, ino: int) -> None:
-        """Undo `hold_ino`; replies to requests made so far remain uncacheable."""
+        """Allow caching of replies about an inode again.
+
+        Replies to requests made so far remain uncacheable.
+        """
         self._dropping.discard(ino)
         self.close_ino(ino)
 

@@ -25,7 +25,7 @@ from cfs.fs.client.shards.lane import Lane
 
 
 class Touched(msgspec.Struct, frozen=True):
-    """The entries and inodes that an operation changes, as far as known before its reply."""
+    """The directory entries and inodes that an operation changes, as known before its reply."""
 
     names: tuple[tuple[int, bytes], ...] = ()
     """The changed directory entries, as (directory, name) pairs."""
@@ -38,7 +38,10 @@ class Touched(msgspec.Struct, frozen=True):
 
 
 class MutationObserver(Protocol):
-    """The methods of the lease `Holder` that this module needs."""
+    """The interface through which the client's caches learn of an upcoming mutation.
+
+    The lease `Holder` implements it.
+    """
 
     def touched(self, op: Any) -> Touched:
         """Return the directory entries and inodes that an operation changes."""
@@ -50,13 +53,16 @@ class MutationObserver(Protocol):
 
 
 class InFlight:
-    """Reference counts of the entries and inodes affected by in-flight mutations."""
+    """Reference counts of the directory entries and inodes affected by in-flight mutations."""
 
     def __init__(self, inodes: Inodes) -> None:
         self.names: dict[tuple[int, bytes], int] = {}
         self.ends: dict[tuple[int, bytes], int] = {}
         self.bars = 0
-        """Total number of blocks on queueing, summed over `Inode.barred`."""
+        """Number of holds that keep new operations on inodes from being queued, over all inodes.
+
+        It is the sum of `Inode.barred`.
+        """
         self._inodes = inodes
         self.resolve: Callable[[int, bytes], tuple[int, bool]] = _unknown
         """Resolves a directory entry from the current cache; see `touched_by`."""
@@ -105,7 +111,7 @@ class InFlight:
         self.ending(touched.ends)
 
     def end(self, touched: Touched) -> None:
-        """Stop hiding cached state, after the reply has arrived or if nothing was sent."""
+        """Make the cached state that an operation affects usable again, once answered or unsent."""
         _count_down(self.names, touched.names)
         for ino in touched.inos:
             inode = self._inodes[ino]
@@ -136,7 +142,7 @@ class InFlight:
             self.ends[name] = self.ends.get(name, 0) + 1
 
     def ended(self, ends: Iterable[tuple[int, bytes]]) -> None:
-        """Unmark directory entries that `ending` marked as being deleted."""
+        """Unmark directory entries whose inodes an in-flight operation might have deleted."""
         _count_down(self.ends, ends)
 
 

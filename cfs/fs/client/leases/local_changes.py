@@ -75,7 +75,10 @@ class LocalChanges:
     # --- creating
 
     async def create(self, op: meta.Create, deadline: float) -> Attr | None:
-        """Create an inode locally, or return None. Raises as `Create`."""
+        """Create an inode in the cache under a lease; None if that is not possible.
+
+        Raises as `Create`.
+        """
         created = self.try_create(op)
         if created is None and await self._prepare((op.parent,), deadline):
             await self._quotas.fetch_limits(self._inodes[op.parent].shard, deadline)
@@ -86,7 +89,7 @@ class LocalChanges:
         return created
 
     def try_create(self, op: meta.Create) -> Attr | None:
-        """Non-blocking form of `create`."""
+        """Create an inode if that needs no waiting."""
         lane = self._ready((op.parent, op.name))
         if lane is None:
             return None
@@ -131,7 +134,10 @@ class LocalChanges:
         return attr
 
     async def link(self, op: meta.Link, deadline: float) -> Attr | None:
-        """Create a hard link locally, or return None. Raises as `Link`."""
+        """Create a hard link in the cache under a lease; None if that is not possible.
+
+        Raises as `Link`.
+        """
         linked = self.try_link(op)
         if linked is None and await self._prepare((op.parent,), deadline):
             await self._flush(op.ino, deadline)
@@ -139,7 +145,7 @@ class LocalChanges:
         return linked
 
     def try_link(self, op: meta.Link) -> Attr | None:
-        """Non-blocking form of `link`."""
+        """Create a hard link if that needs no waiting."""
         lane = self._ready((op.parent, op.name))
         target = self._held(op.ino, lane) if lane is not None else None
         if lane is None or target is None:
@@ -169,7 +175,10 @@ class LocalChanges:
     # --- removing
 
     async def unlink(self, op: meta.Unlink, deadline: float) -> bool | None:
-        """Unlink a non-directory locally, or return None. Raises as `Unlink`."""
+        """Unlink a non-directory in the cache under a lease; None if that is not possible.
+
+        Raises as `Unlink`.
+        """
         done = self.try_unlink(op)
         if done is None and await self._prepare((op.parent,), deadline):
             entry = self._find(self._inodes[op.parent], op.name)
@@ -181,7 +190,7 @@ class LocalChanges:
         return done
 
     def try_unlink(self, op: meta.Unlink) -> bool | None:
-        """Non-blocking form of `unlink`; returns True on success."""
+        """Unlink a non-directory if that needs no waiting; return True on success."""
         lane = self._ready((op.parent, op.name))
         if lane is None:
             return None
@@ -194,7 +203,10 @@ class LocalChanges:
         return self._remove(lane, inode, entry, op, subdirectories=0)
 
     async def rmdir(self, op: meta.Rmdir, deadline: float) -> bool | None:
-        """Remove an empty directory locally, or return None. Raises as `Rmdir`."""
+        """Remove an empty directory in the cache under a lease; None if that is not possible.
+
+        Raises as `Rmdir`.
+        """
         done = self.try_rmdir(op)
         if done is None and await self._prepare((op.parent,), deadline):
             entry = self._find(self._inodes[op.parent], op.name)
@@ -204,7 +216,7 @@ class LocalChanges:
         return done
 
     def try_rmdir(self, op: meta.Rmdir) -> bool | None:
-        """Non-blocking form of `rmdir`; returns True on success."""
+        """Remove an empty directory if that needs no waiting; return True on success."""
         lane = self._ready((op.parent, op.name))
         if lane is None or op.name in DOTS:
             return None
@@ -240,7 +252,10 @@ class LocalChanges:
     # --- renaming
 
     async def rename(self, op: meta.Rename, deadline: float) -> bool | None:
-        """Rename an entry locally, or return None. Raises as `Rename`."""
+        """Rename a directory entry in the cache under a lease; None if that is not possible.
+
+        Raises as `Rename`.
+        """
         done = self.try_rename(op)
         if done is None and await self._prepare((op.parent, op.new_parent), deadline):
             entries = self._delegations.entries
@@ -257,7 +272,7 @@ class LocalChanges:
         return done
 
     def try_rename(self, op: meta.Rename) -> bool | None:
-        """Non-blocking form of `rename`; returns True on success."""
+        """Rename a directory entry if that needs no waiting; return True on success."""
         if op.flags not in {0, renaming.NOREPLACE}:
             return None
         lane = self._ready((op.parent, op.name), (op.new_parent, op.new_name))
@@ -327,7 +342,10 @@ class LocalChanges:
     # --- attributes
 
     async def setattr(self, op: meta.SetAttr, deadline: float) -> Attr | None:
-        """Change attributes locally, or return None. Raises as `SetAttr`."""
+        """Change attributes in the cache under a lease; None if that is not possible.
+
+        Raises as `SetAttr`.
+        """
         changed = self.try_setattr(op)
         if changed is None and op.size is None and self._delegations.wanted:
             await self._delegations.entries.acquire_batch(op.ino, deadline)
@@ -339,7 +357,7 @@ class LocalChanges:
         return changed
 
     def try_setattr(self, op: meta.SetAttr) -> Attr | None:
-        """Non-blocking form of `setattr`."""
+        """Change an inode's attributes if that needs no waiting."""
         inode = self._delegations.owned(op.ino)
         lane = self._session.trusted_lane(inode.shard) if inode is not None else None
         if inode is None or lane is None or self._held(op.ino, lane) is None:
@@ -378,7 +396,7 @@ class LocalChanges:
         return inode.attr
 
     def try_xattr(self, op: meta.SetXattr | meta.RemoveXattr) -> bool:
-        """Set or remove an xattr locally if all are cached; return whether that was done.
+        """Set or remove an xattr in the cache if all of the inode's are cached; True if done.
 
         ACLs are not handled here. Raises as the operation.
         """
@@ -432,7 +450,7 @@ class LocalChanges:
     # --- preconditions for local operations
 
     def _ready(self, *entries: tuple[int, bytes]) -> Lane | None:
-        """Return the lane for a local operation on these entries, or None if not ready.
+        """Return the send queue for a cached change to directory entries; None if it must wait.
 
         Each entry is a (directory, name) pair.
         """
@@ -455,7 +473,7 @@ class LocalChanges:
         return lane if lane is not None and self._queue.admits(lane, parents) else None
 
     async def _prepare(self, parents: tuple[int, ...], deadline: float) -> bool:
-        """Acquire delegations and wait for queue space; return whether a retry may succeed."""
+        """Acquire directory leases and wait for queue space; return whether a retry may succeed."""
         shard = -1
         for ino in parents:
             inode = await self._delegations.directory(ino, deadline)
@@ -471,7 +489,7 @@ class LocalChanges:
         return lane is not None
 
     def _held(self, ino: int, lane: Lane) -> Inode | None:
-        """Return the inode if it is in the lane's shard and may be changed locally."""
+        """Return an inode if it is in the send queue's shard and may be changed in the cache."""
         inode = self._delegations.owned(ino)
         if inode is None or self._session.trusted_lane(inode.shard) is not lane:
             return None
@@ -480,7 +498,10 @@ class LocalChanges:
         return inode if self._queue.admits(lane, (ino,)) else None
 
     def _removable(self, ino: int, lane: Lane) -> Inode | None:
-        """Return the inode if it may be unlinked locally; an open file must be pinned first."""
+        """Return the inode if it may be unlinked without waiting for its shard.
+
+        An open file must be pinned first.
+        """
         file = self._inodes.file(ino)
         if file is not None and file.opens and not file.pinned:
             return None
@@ -550,7 +571,7 @@ def _is_flagged(inode: Inode) -> bool:
 
 
 def _is_reclaimable(inode: Inode) -> bool:
-    """Return whether the shard may reclaim an inode, because it has no link and no pin."""
+    """Return whether the shard may reclaim an inode, because it has no link and is not open."""
     return not cached_attr(inode).nlink and (inode.file is None or not inode.file.pinned)
 
 

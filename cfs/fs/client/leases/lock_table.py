@@ -37,11 +37,14 @@ from cfs.net.log import LOG
 _NONE = int(LockKind.NONE)
 
 USES_MIN = 4
-"""Lock requests on a file without a WRITE lease before local locking is attempted."""
+"""Number of lock requests on a file after which the client tries to grant locks itself.
+
+This applies to files without a WRITE lease.
+"""
 
 
 class LockTable:
-    """All locks of one client."""
+    """All file locks of one client."""
 
     def __init__(
         self, *, session: Session, fences: Fences, ownership: Ownership, limits: Limits
@@ -85,7 +88,7 @@ class LockTable:
     # --- local locking
 
     def is_local(self, ino: int) -> bool:
-        """Return whether locks on a file may currently be granted locally."""
+        """Return whether locks on a file may currently be granted without asking its shard."""
         file = self._inodes.file(ino)
         return (
             file is not None
@@ -105,7 +108,10 @@ class LockTable:
         return None
 
     def take(self, ino: int, key: Owner, wanted: Range) -> OwnerLocks:
-        """Lock a range locally; requires `is_local`. Raises EAGAIN, ENOLCK."""
+        """Lock a byte range without contacting the shard; requires `is_local`.
+
+        Raises EAGAIN, ENOLCK.
+        """
         blocker = self.blocker(ino, key, wanted.start, wanted.end, wanted.kind)
         if blocker is not None:
             raise FsError(errno.EAGAIN, f"process {blocker.pid} has locked inode {ino}")
@@ -119,7 +125,7 @@ class LockTable:
         return record
 
     def unlock(self, ino: int, key: Owner, start: int = 0, end: int = OFFSET_MAX) -> None:
-        """Unlock a range locally; requires `is_local`."""
+        """Unlock a byte range without contacting the shard; requires `is_local`."""
         record = self.of(ino).get(key)
         if record is not None:
             record.ranges = set_range(record.ranges, start, end, _NONE, 0)
@@ -159,7 +165,7 @@ class LockTable:
     # --- enabling local locking
 
     def recalled(self, ino: int) -> None:
-        """Disable local locking for a file whose lease was recalled, and start a backoff."""
+        """Stop granting a file's locks in the client after a lease recall, and start a backoff."""
         file = self._inodes.file(ino)
         if file is None or file.local_locks_epoch != file.inode.epoch:
             return
@@ -167,7 +173,7 @@ class LockTable:
         start_backoff(file.inode, self._limits)
 
     async def claim(self, ino: int, deadline: float) -> None:
-        """Try to enable local locking for a frequently locked file."""
+        """Try to obtain the right to grant a frequently locked file's locks in the client."""
         file = self._candidate(ino)
         if file is None:
             return
@@ -228,7 +234,7 @@ class LockTable:
 
 
 def restoring(op: Lock, ranges: tuple[Range, ...]) -> Iterator[Lock]:
-    """Yield the lock operations that restore `op`'s range to its state in `ranges`."""
+    """Yield the lock operations that undo a lock request, given the ranges held before it."""
     at = op.start
 
     def piece(start: int, end: int, kind: int, pid: int) -> Lock:

@@ -25,18 +25,24 @@ class EntryPredictor:
     __slots__ = ("_count", "_misses", "_orders")
 
     def __init__(self, names: list[CachedEntry], among: int = 0) -> None:
-        """`among` is the number of entries, negative ones included, scanned to find `names`."""
+        """Set up the prediction of a directory's access order from its `names`.
+
+        `among` is the number of entries, negative ones included, scanned to find them.
+        """
         self._count = max(len(names), among)
         self._misses = 0
         self._orders = [(key, sorted(names, key=key)) for key in _KEYS]
 
     @property
     def stale(self) -> bool:
-        """Whether enough predictions have missed to justify sorting again."""
+        """Whether enough access predictions have missed to justify sorting the directory again."""
         return self._misses * NAMES_PER_MISS > self._count
 
     def after(self, last: CachedEntry, entry: CachedEntry, count: int) -> list[CachedEntry]:
-        """Return up to `count` entries after `entry`, in the order that best fits `last`."""
+        """Predict up to `count` directory entries that a traversal visits after `entry`.
+
+        They come in the order that best fits `last`.
+        """
         candidates = []
         for key, names in self._orders:
             first = bisect_right(names, key(entry), key=key)
@@ -46,12 +52,12 @@ class EntryPredictor:
         return names[first : first + count]
 
     def missed(self) -> None:
-        """Record a prediction that produced no usable entries."""
+        """Record that predicting a traversal's next directory entries produced nothing usable."""
         self._misses += 1
 
 
 def cookie_of(name: CachedEntry) -> int:
-    """Return an entry's readdir cookie, predicting it for a locally created entry."""
+    """Return a directory entry's readdir cookie, predicting it for a locally created entry."""
     return (
         name.cookie if name.cookie != UNKNOWN_COOKIE else keys.cookie(keys.name_hash(name.name), 0)
     )

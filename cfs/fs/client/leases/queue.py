@@ -1,4 +1,4 @@
-"""The queue of locally acknowledged operations, and their ordering with all others.
+"""Queues metadata operations acknowledged before they are sent, and orders others after them.
 
 Under a delegation (`delegation`) an operation completes in the cache and is queued, chained, in the
 shard's data lane. An inode with queued operations is *pending*: its cached attributes are newer

@@ -73,7 +73,7 @@ class Recalls:
         client.fences.close_ino(ino)
 
     async def _pin(self, ino: int) -> None:
-        """Pin an open file that its lease kept alive so far."""
+        """Register a file as open with its shard, since its lease will no longer keep it alive."""
         try:
             await self._client.pin(ino, self._client.deadline())
         except CfsError as error:

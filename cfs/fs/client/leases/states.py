@@ -113,7 +113,7 @@ class Leases:
     # --- granted
 
     def granted(self, inode: Inode, modes: int) -> None:
-        """Note that the shard has granted READ, WRITE or both."""
+        """Note that the shard has granted a READ lease, a WRITE lease or both."""
         if modes & ~inode.modes:
             before = state_of(inode)
             inode.modes |= modes
@@ -133,7 +133,7 @@ class Leases:
 
     @contextlib.asynccontextmanager
     async def recalled(self, ino: int) -> AsyncIterator[Inode]:
-        """Hold an inode in the RECALLED state for the block, one recall at a time."""
+        """Mark an inode's lease as being recalled during a `with` block, one recall at a time."""
         self._fences.close_ino(ino)
         inode = self._inodes[ino]
         inode.pins += 1
@@ -174,7 +174,7 @@ class Leases:
         assert state_of(inode) is NEXT[before][Step.LOST]
 
     def release(self, ino: int) -> None:
-        """Schedule a WRITE lease without uncommitted changes for release by the next `send`."""
+        """Schedule a WRITE lease without uncommitted changes for release in the next batch."""
         self._releases.setdefault(shard_of(Ino(ino)), []).append(ino)
 
     def send(self, nursery: trio.Nursery) -> None:

@@ -1,4 +1,4 @@
-"""Lanes: queues that sequence, batch and retry a session's mutations in one shard.
+"""Send queues (lanes) that number, batch and retry a session's mutations in one shard.
 
 Each shard has two lanes, which share one sequence. The *names* lane carries operations that may
 wait for a recall from another client. The *data* lane carries commits and size changes of files
@@ -71,12 +71,12 @@ class SequenceNumbers:
     def __init__(self, first: int = 1) -> None:
         self.next = first
         self.held = False
-        """Whether numbering is suspended because another process may take over the session."""
+        """Whether sequence numbering is paused, as another process may take over the session."""
         self._open: dict[int, None] = {}
 
     @property
     def open(self) -> bool:
-        """Whether any batch is still awaiting its reply."""
+        """Whether any batch of operations is still awaiting its reply."""
         return bool(self._open)
 
     def take(self, count: int) -> tuple[int, int]:
@@ -110,13 +110,16 @@ class PendingOp:
         self.done = trio.Event()
         self.abandoned = False
         self.withdrawn = False
-        """Whether the operation was removed from the lane before it was sent."""
+        """Whether the operation was removed from the send queue before it was sent."""
         self.unleased = False
         """Whether the session, and so the operation's leases, expired while it was pending."""
         self.at = 0
         self.result: meta.OpResult | None = None
         self.error: CfsError | None = None
-        """An error without a shard result; set before `settle` when a dependency fails."""
+        """The operation's error if it failed without a result from its shard.
+
+        It is set before `settle` when a dependency fails.
+        """
         self.size = OPERATIONS[type(op)].weight(op)
 
     def settle(self) -> None:
@@ -189,7 +192,10 @@ class Lane:
 
     @property
     def may_be_passed(self) -> bool:
-        """Whether a journal record may bypass the lane: every operation has a waiting caller."""
+        """Whether an fsync journal write may overtake the queued metadata operations.
+
+        It may if every operation has a waiting caller.
+        """
         return not any(w.chained or w.abandoned for w in chain(self._in_flight, self._queue))
 
     def session_expired(self) -> None:
@@ -269,7 +275,7 @@ class Lane:
         return batch
 
     async def _linger(self) -> None:
-        """Wait briefly so that lazy operations can fill a batch."""
+        """Wait briefly so that non-urgent operations can fill a batch."""
         if self._urgent or len(self._queue) >= self._limits.batch_ops:
             return
         self._ready = trio.Event()
@@ -302,7 +308,7 @@ class Lane:
         self._pump()
 
     async def _send_batch(self, batch: list[PendingOp], first: int, acked: int) -> None:
-        """Send a batch until every operation has a result; retries keep their numbers."""
+        """Send a batch until every operation has a result; retries keep their sequence numbers."""
         pause_s = PAUSE_MIN_S
         done, step = 0, len(batch)
         skipped: list[PendingOp] = []
@@ -343,7 +349,7 @@ class Lane:
             self._abandoned(waiting.op)
 
     async def _send_part(self, part: list[PendingOp], first: int, acked: int) -> meta.MutateReply:
-        """Send operations in one request, or raise the first one's dependency error."""
+        """Send operations in one request, or raise if the first depends on one that failed."""
         if part[0].error is not None:
             raise part[0].error
         request = meta.Mutate(
@@ -366,7 +372,7 @@ class Lane:
             self._abandoned(waiting.op)
 
     def _fail_dependents(self, failed: PendingOp, behind: list[PendingOp]) -> None:
-        """Mark the chained operations that must not run after `failed`, directly or not.
+        """Mark the queued operations that depend, directly or not, on a failed one as not to run.
 
         `behind` is the rest of its batch. The marked ones are settled when their turn comes.
         """
@@ -385,7 +391,7 @@ class Lane:
 
 
 class PiggybackedSetAttr:
-    """A `SetAttr` that may share a round trip with the file's commit."""
+    """An attribute change that may share a round trip with the file's commit."""
 
     __slots__ = ("_lane", "_waiting", "op")
 

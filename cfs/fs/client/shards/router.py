@@ -49,7 +49,7 @@ class Router:
         return self._view.map.level
 
     def leader(self, group: int) -> int | None:
-        """Return the last known leader of `group`."""
+        """Return the last known leader of a Raft group."""
         return self._leaders.known.get(group)
 
     async def call_node(self, node: int, method: str, request: Any, *, timeout_s: float) -> Any:

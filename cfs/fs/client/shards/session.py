@@ -133,11 +133,11 @@ class Session:
         self.renew_now()
 
     def numbering(self) -> dict[int, int]:
-        """Return the next sequence number for each shard in use."""
+        """Return the next operation sequence number for each shard in use."""
         return {shard: numbers.next for shard, numbers in self._numberings.items()}
 
     def adopt(self, numbering: dict[int, int]) -> None:
-        """Continue another process's sequence numbers and reassert its session."""
+        """Resume another process's session with the shards, continuing its sequence numbers."""
         for shard, number in numbering.items():
             state = self._enter(shard, SequenceNumbers(number))
             state.term_s = ADOPTED_S  # marks it as already open, so pins are reasserted
@@ -152,7 +152,10 @@ class Session:
         return await self._call(shard, method, request, deadline)
 
     async def mutate(self, shard: int, op: Any, *, deadline: float) -> tuple[int, meta.OpResult]:
-        """Apply an operation exactly once, after the queue; return (applied index, result)."""
+        """Apply an operation exactly once, after all queued ones.
+
+        Return (applied index, result).
+        """
         touched = self._holder.touched(op)
         async with self._queue.synchronous(op, touched, deadline):
             state = self._shards.get(shard)
@@ -162,18 +165,21 @@ class Session:
             return await in_flight.send(state.names, op, touched, self._holder, deadline)
 
     def trusted_lane(self, shard: int) -> Lane | None:
-        """Return the shard's data lane if its leases are currently valid."""
+        """Return the shard's send queue for file data operations if its leases are valid."""
         state = self._shards.get(shard)
         return state.data if state and trio.current_time() < state.trust_until else None
 
     async def data_lane(self, shard: int, deadline: float) -> Lane:
-        """Return the lane for operations that never wait for recalls, once leases are valid."""
+        """Return the send queue for operations that never wait for lease recalls.
+
+        Wait until the leases are valid first.
+        """
         return (await self.ensure(shard, deadline)).data
 
     # --- releasing leases
 
     def drop(self, ino: int, modes: int) -> None:
-        """Release volatile lease modes on `ino` with the next renewal."""
+        """Release an inode's unreplicated (volatile) leases with the next session renewal."""
         self._fences.close_ino(ino)
         state = self._shards.get(shard_of(Ino(ino)))
         if state is not None:
@@ -187,7 +193,7 @@ class Session:
             state.deferred_drops[ino] = state.trust_until
 
     def drop_pin(self, ino: int) -> None:
-        """Release the OPEN pin of `ino` with the next renewal."""
+        """Release the shard's open-file reference on an inode with the next session renewal."""
         state = self._shards.get(shard_of(Ino(ino)))
         if state is not None:
             state.drops[ino] = state.drops.get(ino, 0) | Lease.OPEN
@@ -259,7 +265,7 @@ class Session:
     async def _open(
         self, state: ShardSession, deadline: float, seen: float, *, expired: bool = False
     ) -> None:
-        """Open or reassert the session, unless it was renewed since `seen` was read."""
+        """Open or re-establish the session with a shard, unless it was renewed in the meantime."""
         async with state.opening:
             if state.trust_until != seen and trio.current_time() < state.trust_until:
                 return
@@ -291,7 +297,10 @@ class Session:
         return [Held(ino, modes) for ino, modes in held.items()]
 
     def _pins_in_use(self, state: ShardSession) -> list[int]:
-        """Return the pins of closed files that queued operations still need; see `queue`."""
+        """Return the open-file references of closed files that queued operations still need.
+
+        See `queue`.
+        """
         pins = (ino for ino, modes in state.drops.items() if modes & Lease.OPEN)
         return [ino for ino in pins if self._queue.concerns(ino)]
 
@@ -321,7 +330,7 @@ class Session:
             self.renew_now()
 
     def renew_now(self) -> None:
-        """Start one round of renewals, one call to each node that leads shards in use."""
+        """Start one round of session renewals, one call to each node that leads shards in use."""
         assert self._nursery is not None
         if self._stopped:
             return
@@ -406,7 +415,10 @@ class Session:
         return drops
 
     def _undo_drops(self, drops: list[Held]) -> None:
-        """Reschedule pin releases after a failed renewal; a leftover READ only costs a recall."""
+        """Reschedule the release of open-file references after a failed session renewal.
+
+        A leftover READ only costs a recall.
+        """
         for lease in drops:
             self._fences.release_ino(lease.ino)
             if lease.modes & Lease.OPEN and not self._holder.pinned(lease.ino):

@@ -1,4 +1,4 @@
-"""Per-shard session state: lanes, lease validity, and pending lease releases."""
+"""Per-shard session state: send queues, lease validity, and pending lease releases."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class ShardSession:
         self.limits = -1
         """The last seen version of the shard's quota limits; see `quotas`."""
         self.trash = False
-        """Whether the trash is enabled, as of the reply that set `trust_until`."""
+        """Whether the trash is enabled, as of the reply that last extended the leases."""
         self.full = False
         """Whether the shard's disks were full as of its last reply."""
         self.trust_until = -math.inf

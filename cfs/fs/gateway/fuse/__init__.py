@@ -1,4 +1,4 @@
-"""FUSE mounts: two bindings and the code that they share.
+"""FUSE mounts: two implementations of the protocol and the code that they share.
 
 kernel/        the default binding, which speaks the kernel's FUSE protocol directly
 libfuse/       the alternative binding, through pyfuse3

@@ -53,7 +53,7 @@ class Thread(NamedTuple):
     capabilities: int
 
     def has(self, capability: Capability, over: Attr | None = None) -> bool:
-        """Return whether the thread has a capability on the host or, if given, `over` an inode.
+        """Return whether the thread has a capability on the host or over a given inode.
 
         A capability in a user namespace counts for inodes whose owner is mapped there.
         """
@@ -74,7 +74,7 @@ class Thread(NamedTuple):
 
 
 def read_thread(pid: int) -> Thread | None:
-    """Read a thread's fsuid, fsgid, groups and capabilities, or None if it is invisible."""
+    """Read a thread's fsuid, fsgid, groups and capabilities, or None if it is not in /proc."""
     try:
         if Path("/proc/self").readlink().name != str(os.getpid()):
             return None  # this /proc belongs to another pid namespace, with different ids
@@ -91,7 +91,7 @@ def read_thread(pid: int) -> Thread | None:
 
 
 def groups_of(pid: int) -> tuple[int, ...]:
-    """Read a thread's supplementary groups; empty if the thread is invisible."""
+    """Read a thread's supplementary groups; empty if the thread is not in /proc."""
     thread = read_thread(pid)
     return () if thread is None else thread.groups
 

@@ -52,7 +52,7 @@ class _Pending:
         self.again = False
         self.done = trio.Event()
         self.releasable = trio.Event()
-        """Set when the lease may be released."""
+        """Event set once kernel cache invalidation allows the inode's lease to be released."""
         self.attributes_dropped = False
         """The kernel's cached attributes have been invalidated."""
 
@@ -96,7 +96,7 @@ class Invalidator:
         self._nursery: trio.Nursery | None = None
 
     def start(self, nursery: trio.Nursery) -> None:
-        """Set the nursery for invalidations, which may outlive the recall that began them."""
+        """Set the nursery for invalidations, which may outlive the lease recall that began them."""
         self._nursery = nursery
 
     async def invalidate(self, ino: int) -> None:
@@ -174,11 +174,11 @@ class Invalidator:
             done.set()
 
     def pending(self, ino: int) -> bool:
-        """Return whether the kernel may still cache pages read before the last recall."""
+        """Return whether the kernel may still cache pages read before the last lease recall."""
         return ino in self._pending or ino in self._inodes.tainted
 
     async def settled(self, ino: int) -> None:
-        """Wait until the kernel caches no pages read before the last recall."""
+        """Wait until the kernel caches no pages read before the last lease recall."""
         if ino in self._inodes.tainted and ino not in self._pending and not self._stopped:
             self._begin(ino)
         while (pending := self._pending.get(ino)) is not None:
@@ -192,7 +192,7 @@ class Invalidator:
         return drop is not None and drop.end < size
 
     async def before_size(self, ino: int, size: int) -> None:
-        """Wait until the kernel can safely be given `size` as a file's size.
+        """Wait until a file size can be reported without exposing zero padding in the page cache.
 
         Pages read in the meantime extend to that size, so the loop repeats only if the file is
         truncated again.
@@ -206,7 +206,10 @@ class Invalidator:
             await drop.done.wait()
 
     def _begin_padding_drop(self, ino: int) -> _Drop:
-        """Record the start of a padded page's invalidation; later pages are tracked separately."""
+        """Record the start of invalidating a file's zero-padded last page.
+
+        Later pages are tracked separately.
+        """
         end = self._inodes.ends.pop(ino)
         drop = self._ends[ino] = _Drop(end)
         return drop
@@ -234,7 +237,7 @@ class Invalidator:
             pending.releasable.set()
 
     def write_ends(self, ino: int) -> None:
-        """Record the end of a write announced with `write_begins`."""
+        """Record the end of a write for which the kernel may have held a page locked."""
         left = self._writes[ino] - 1
         if left:
             self._writes[ino] = left

@@ -40,7 +40,10 @@ class Inodes:
         self.ends: dict[int, int] = {}
         """The offset from which a cached page may hold zero padding, by inode."""
         self._readers: dict[int, int] = {}
-        """The only thread that read the zero-padded page, by inode; 0 if several or unknown."""
+        """The only thread that read a file's zero-padded last page, by inode.
+
+        0 if several or unknown.
+        """
         self._owners: dict[int, int] = {}
         """The last reported uid and gid in one integer, by inode; omitted for root."""
         self.reowned: set[int] = set()
@@ -137,7 +140,7 @@ class Inodes:
         return tuple(self.tainted | self._kept.keys())
 
     def restore(self, counts: dict[int, int], tainted: Iterable[int]) -> None:
-        """Restore the lookup counts and tainted inodes from the previous mount daemon."""
+        """Restore lookup counts and the inodes with stale pages from the previous mount daemon."""
         self._counts = dict(counts)
         self.tainted = set(tainted)
 
@@ -146,7 +149,7 @@ class Inodes:
         return ino in self._counts or ino == self._root
 
     def may_keep(self, ino: int, lease: int | None) -> bool:
-        """Return whether an open may keep cached pages, given the current lease epoch."""
+        """Return whether an open may keep the page cache, because the lease was held throughout."""
         if lease is None:
             self._kept.pop(ino, None)
             return False

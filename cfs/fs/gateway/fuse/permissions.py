@@ -48,7 +48,7 @@ class Origin(Protocol):
 
 
 class Permissions:
-    """Selects the credentials that `Files` checks for a request; None skips the check."""
+    """Selects the credentials that the client checks for a FUSE request; None skips the check."""
 
     def __init__(self, files: Files, inodes: Inodes, callers: Callers) -> None:
         self._files = files
@@ -58,7 +58,10 @@ class Permissions:
         """The kernel removes set-group-id from a new file whose creator is not in its group."""
 
     def caller(self, origin: Origin) -> Caller | None:
-        """Return the caller for a request that the kernel has decided on current attributes."""
+        """Return the credentials to recheck after a valid kernel check: None without root squash.
+
+        The kernel's check is valid if it used current attributes.
+        """
         return self.credentials(origin) if self.callers.squash else None
 
     def credentials(self, origin: Origin) -> Caller | None:
@@ -80,7 +83,10 @@ class Permissions:
     # --- new inodes
 
     def creator(self, origin: Origin, mode: int = 0) -> Creator:
-        """Return the owner of a new inode and the caller; `mode` is that of a new file."""
+        """Return a new inode's owner and its creator's credentials.
+
+        `mode` is that of a new file.
+        """
         unchecked = mode & _RUNS_AS_GROUP == _RUNS_AS_GROUP and not self.kernel_strips_group_id
         caller = self.credentials(origin) if unchecked else self.caller(origin)
         if caller is None:
@@ -104,7 +110,7 @@ class Permissions:
     # --- changes that only the owner may make
 
     def is_decided(self, ino: int, mode: int | None) -> bool:
-        """Return, without blocking, whether the kernel checked against the current owner.
+        """Return, without blocking, whether the kernel's permission check used the current owner.
 
         `mode`: the new mode, if one is set.
         """
@@ -115,7 +121,7 @@ class Permissions:
         self, origin: Origin, ino: int, change: Callable[[Caller | None], Awaitable[_T]], *,
         mode: int | None = None, uid: int | None = None, gid: int | None = None,
     ) -> _T:  # fmt: skip
-        """Call `change` with the caller for a change that only the inode's owner may make.
+        """Run an owner-only inode change, passing it the credentials that must be checked.
 
         `mode`, `uid` and `gid` are the values that it sets. The change is made in the name of the
         owner that the kernel knew, so the shard refuses it if a chown gets there first.
@@ -140,7 +146,7 @@ class Permissions:
         return self._inodes.has_owner(attr) and not (grants and attr.ino in self._inodes.reowned)
 
     async def drop_group_id(self, origin: Origin, ino: int) -> None:
-        """Clear the set-id bits of a file that is about to change if its group bit must go.
+        """Clear a setgid file's set-id bits before a change by a user who may not keep them.
 
         Concerns only files that their group cannot execute: others lose the bit in any case.
         """
@@ -168,7 +174,7 @@ class Permissions:
         return True
 
     async def remover(self, origin: Origin, *names: Name) -> Caller | None:
-        """Return the caller for a request that removes or replaces these names."""
+        """Return the credentials to check for a request that removes or replaces these names."""
         for parent, name in names:
             if parent not in self._inodes.sticky:
                 continue
@@ -195,7 +201,7 @@ class Permissions:
         self, origin: Origin, ino: int, name: bytes,
         change: Callable[[Caller | None], Awaitable[None]], *, drops_group_id: bool | None = False,
     ) -> None:  # fmt: skip
-        """Call `change` with the caller for setting or removing an extended attribute.
+        """Run a change of an extended attribute, passing it the credentials that must be checked.
 
         `drops_group_id`: the kernel says that a new access ACL clears set-group-id; None: this
         kernel does not tell.

@@ -90,7 +90,10 @@ class Gateway:
         )
         """The lifecycle worker, which must run on at least one gateway."""
         self.migration = Migration(tree, registry, access)
-        """The bucket migration worker, which must run on at least one gateway."""
+        """The worker that converts buckets to the current layout.
+
+        One gateway or more must run it.
+        """
         settings = SettingsOperations(buckets, files)
         locks = LockOperations(buckets, objects)
         self._buckets = buckets

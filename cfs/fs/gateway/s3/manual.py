@@ -1,4 +1,7 @@
-"""Writes the tables of operations and headers in `docs/s3.md` from `members`."""
+"""Generates the tables of supported S3 operations and headers in `docs/s3.md`.
+
+Their source is `members`.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +24,11 @@ _TOPICS = {
     "Objects": "Object",
     "Buckets": "Bucket",
 }
-"""An operation belongs to the first topic whose pattern its name contains."""
+"""The manual's topics for S3 operations, each with a name pattern; the first match wins."""
 
 
 def tables() -> str:
-    """Return the operations by topic, and the headers that are refused."""
+    """Return the manual's tables of S3 operations by topic, and of refused headers."""
     by_topic: dict[str, list[str]] = {topic: [] for topic in reversed(_TOPICS)}
     for name in sorted(APPLIED):
         topic = next(topic for topic, pattern in _TOPICS.items() if re.search(pattern, name))
@@ -43,6 +46,6 @@ def tables() -> str:
 
 
 def page(text: str) -> str:
-    """Return the page with current tables; the text around them stays."""
+    """Return the S3 manual page with regenerated tables; the text around them stays."""
     before, _, rest = text.partition(_BEGIN)
     return f"{before}{_BEGIN}\n{tables()}\n{_END}{rest.partition(_END)[2]}"

@@ -1,4 +1,4 @@
-"""Erasure coding survives the loss of any m of k+m fragments, and its layout is frozen."""
+"""Erasure coding survives the loss of any m of k+m fragments, and its layout never changes."""
 
 import itertools
 import random

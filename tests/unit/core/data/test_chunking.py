@@ -1,4 +1,4 @@
-"""Chunk boundaries are frozen and depend only on the preceding bytes."""
+"""Chunk boundaries never change between releases, and depend only on the preceding bytes."""
 
 import itertools
 import random

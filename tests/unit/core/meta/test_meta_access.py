@@ -34,7 +34,10 @@ CHR, FIFO = 0o020000, 0o010000
 
 
 class Tree(World):
-    """Directory `d` (owner 10, group 20) with file `f` (10, 20), directory `s`, link `l`."""
+    """A test directory with a file, a subdirectory and a link, for permission checks.
+
+    Directory `d` (owner 10, group 20) holds file `f` (10, 20), directory `s` and link `l`.
+    """
 
     def __init__(self, directory: int = 0o755, file: int = 0o644) -> None:
         super().__init__()

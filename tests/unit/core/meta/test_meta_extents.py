@@ -16,7 +16,7 @@ SETTINGS = settings(max_examples=200, deadline=None, derandomize=True)
 
 @st.composite
 def runs(draw: st.DrawFn) -> list[Extent]:
-    """Ordered, disjoint extents, with gaps and holes."""
+    """Generate ordered, disjoint file extents, with gaps and holes."""
     at, out = draw(st.integers(0, 60)), []
     for _ in range(draw(st.integers(1, 6))):
         length, skip = draw(st.integers(1, 12)), draw(st.integers(0, 3))

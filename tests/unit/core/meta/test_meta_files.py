@@ -1,4 +1,4 @@
-"""File data in a shard: size limits, pages, references, packing and garbage collection."""
+"""Tests file data in a shard: size limits, extent lists, references, packing and collection."""
 
 from __future__ import annotations
 

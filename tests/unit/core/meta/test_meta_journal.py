@@ -1,4 +1,4 @@
-"""A journal is replayed in order, once, and never over later bytes."""
+"""A file's fsync journal is replayed in order, once, and never over newer data."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ SIZE = 100_000
 
 
 def large(offset: int, label: int, *, of: int = 4) -> Extent:
-    """Return an extent for one of `of` equal chunks that fill a segment."""
+    """Return an extent for one of several equal chunks that fill a segment."""
     extent = chunk(offset, SIZE, label)
     return replace(
         extent, at=label % of * SIZE, stored=SIZE, segment_length=built_length(of, of * SIZE)

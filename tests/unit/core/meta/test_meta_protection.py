@@ -1,4 +1,4 @@
-"""A shard enforces inode protection against both clients and transactions."""
+"""A shard enforces retention and chattr flags against both clients and transactions."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ SEGMENT = bytes(range(16))
 
 
 def batch(op: commands.ClientOp) -> bytes:
-    """Encode an entry with one operation."""
+    """Encode a Raft log entry that holds one client operation."""
     ops = commands.ClientOps(session=1, first_seq=2, acked=1, ops=(op,))
     return commands.encode_batch(commands.Batch(5, (ops,)))
 

@@ -1,4 +1,4 @@
-"""The mapping from segments to placement groups is frozen and uniform."""
+"""The mapping from segments to placement groups is fixed across releases and uniform."""
 
 from __future__ import annotations
 

@@ -30,7 +30,10 @@ def admit(root: Root, name: str, *, domain: str = "") -> int:
 
 
 def placed(count: int) -> tuple[Root, list[int]]:
-    """A cluster of `count` storage nodes, all four groups on the first three, with data."""
+    """Return a cluster of `count` storage nodes, with four placement groups on the first three.
+
+    The cluster holds data.
+    """
     root = Root()
     root.do(CREATE)
     nodes = [admit(root, f"s{n}") for n in range(1, count + 1)]

@@ -13,7 +13,7 @@ NODE = Node(
 
 
 def new_cluster():
-    """A root group with a cluster in it."""
+    """Return the cluster management state machine with a newly created cluster."""
     store = MemoryStore()
     apply(
         store,
@@ -32,7 +32,7 @@ def apply(store, command):
 
 
 def note(store, *keys, at, repaired=False, kind="fragment", where="s1 disk"):
-    """Record findings with these keys."""
+    """Record scrub findings with these keys."""
     batch = tuple(
         Finding(kind=kind, key=key, where=where, detail="bad", repaired=repaired) for key in keys
     )

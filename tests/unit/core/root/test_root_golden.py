@@ -1,4 +1,4 @@
-"""Golden bytes of root records and commands, which every later release must read."""
+"""Golden bytes of cluster management records and commands, which every later release must read."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The root state machine: unique ids, single-use tokens and append-only placement."""
+"""Tests of the cluster state machine: unique ids, single-use tokens and append-only placement."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ class Inline:
 
 
 class Cluster:
-    """A metadata node that leads all groups, as a backup sees it."""
+    """A metadata node that leads all Raft groups, as a backup sees it."""
 
     def __init__(self, path: Path) -> None:
         self.store = LmdbStore(path, sync=False)

@@ -1,4 +1,4 @@
-"""Random operation histories on a small tree, applied to a model and to a client.
+"""Random operation sequences on a small tree, applied to a model and to a client.
 
 A model file keeps every version of its data, because data and directory entries survive a crash
 independently; only operations on the same file order the two.

@@ -14,7 +14,10 @@ from tests.unit.fs.client.world import World, run
 def test_pinned_inodes_are_not_scanned_for_each_new_inode(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A scan per new inode would take 10,000,000,000 steps with 100,000 open files."""
+    """The inode cache does not scan for evictions on each new inode while its inodes are in use.
+
+    A scan per new inode would take 10,000,000,000 steps with 100,000 open files.
+    """
     scans: list[int] = []
     original = Cache._evict_oldest
     monkeypatch.setattr(

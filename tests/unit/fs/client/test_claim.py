@@ -1,4 +1,4 @@
-"""Tests for shared and exclusive claims on the file system."""
+"""Tests for shared and exclusive client locks on the whole file system."""
 
 from __future__ import annotations
 

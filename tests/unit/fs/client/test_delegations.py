@@ -1,4 +1,4 @@
-"""Model-based tests of delegations with two clients, faults and crashes."""
+"""Model-based tests of exclusive directory leases with two clients, faults and crashes."""
 
 from __future__ import annotations
 
@@ -53,7 +53,10 @@ async def outcome(files: Files, op: Op) -> Any:
 
 
 async def in_step(world: World, seed: int, count: int, clients: list[Files], fault: Any) -> None:
-    """Run a history on alternating clients; each must see the others' changes immediately."""
+    """Run an operation sequence on alternating clients.
+
+    Each must see the others' changes immediately.
+    """
     rng = random.Random(seed)
     model = Model()
     log: list[tuple[int, Op]] = []
@@ -271,7 +274,7 @@ class Crash:
 
 
 async def live(world: World, ops: list[Op], crash: Crash) -> tuple[int, list[int]]:
-    """Run a history until the crash; return its progress and the completed fsyncs."""
+    """Run an operation sequence until the crash; return its progress and the completed fsyncs."""
     begun = 0
     synced: list[int] = []
 
@@ -299,7 +302,7 @@ async def live(world: World, ops: list[Op], crash: Crash) -> tuple[int, list[int
 
 
 def versions_allowed(node: Inode, prefix: int) -> range:
-    """Return the data versions of a file that are consistent with a history prefix."""
+    """Return the data versions of a file that are consistent with a prefix of the operations."""
     low, high = 0, len(node.versions)
     for index, version, sets in node.marks:
         if index <= prefix:
@@ -310,7 +313,7 @@ def versions_allowed(node: Inode, prefix: int) -> range:
 
 
 def check_prefix(ops: list[Op], begun: int, synced: list[int], state: Any) -> None:
-    """Assert that a shard's state is a prefix of the history that includes all fsyncs."""
+    """Assert that a shard's state is a prefix of the operations that includes all fsyncs."""
     shape, data = stored(state)
     needed = names_needed(ops[:begun], synced)
     model = Model()
@@ -325,7 +328,7 @@ def check_prefix(ops: list[Op], begun: int, synced: list[int], state: Any) -> No
 
 
 def names_needed(ops: list[Op], synced: list[int]) -> int:
-    """Return the shortest prefix that includes every synced namespace operation."""
+    """Return the shortest operation prefix that includes every synced namespace operation."""
     model = Model()
     needed = 0
     last: dict[int, int] = {}
@@ -639,7 +642,10 @@ def test_file_moved_to_the_trash_keeps_its_dirty_data(size: int) -> None:
 
 
 def test_setting_times_on_an_unlinked_file_loses_no_later_operations() -> None:
-    """With write-back caching, the kernel sets the times of a file after unlinking it."""
+    """Setting the times of an unlinked file loses no later operations.
+
+    With write-back caching, the kernel sets the times of a file after unlinking it.
+    """
 
     async def scenario(world: World) -> None:
         files = await world.client("a")
@@ -657,7 +663,7 @@ def test_setting_times_on_an_unlinked_file_loses_no_later_operations() -> None:
 
 
 def test_truncated_and_recalled_file_is_flushed_after_a_new_write() -> None:
-    """Regression for simulator seed 4017692246: a stale `File` object was flushed."""
+    """Regression for simulator seed 4017692246: a file's stale state object was flushed."""
 
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")

@@ -74,7 +74,10 @@ def test_tree_traversal_batches_directory_leases(pattern: str) -> None:
 
 
 def test_directory_with_a_parent_in_another_shard_is_delegated(monkeypatch: Any) -> None:
-    """Top-level directories are in other shards, so their leases cannot be batched."""
+    """A client gets an exclusive lease on a directory whose parent is in another shard.
+
+    Top-level directories are in other shards, so their leases cannot be batched.
+    """
     monkeypatch.setattr(entry_leases, "shard_of", lambda ino: ino == ROOT_INO)
 
     async def scenario(world: World) -> None:

@@ -128,7 +128,7 @@ def test_caches_are_not_trusted_past_the_term() -> None:
 
 
 async def cut_off_while_dirty(world: World, a: Files, at: int) -> tuple[int, Attr]:
-    """Sync 20 bytes to /f, write one dirty byte at `at`, then partition client a."""
+    """Sync 20 bytes to /f, write one dirty byte at `at`, then partition the writing client."""
     fh, attr = await a.create_file(1, b"f", 0o644, os.O_RDWR)
     await a.write(fh, 0, b"x" * 20)
     await a.fsync(fh)

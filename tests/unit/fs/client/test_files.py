@@ -1,4 +1,4 @@
-"""Tests `Files` against the real metadata service, on virtual time."""
+"""Tests the file system client against the real metadata service, on virtual time."""
 
 from __future__ import annotations
 

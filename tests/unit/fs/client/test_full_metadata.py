@@ -38,7 +38,10 @@ async def add_until_refused(files, parent: int, accepted: list[bytes]) -> None:
 
 @pytest.mark.parametrize("heeds_the_warning", [True, False])
 def test_operations_that_were_acknowledged_are_stored(monkeypatch, heeds_the_warning) -> None:
-    """Also covers clients of earlier releases, which ignore the shard's disk-full flag."""
+    """Acknowledged operations are stored even when a shard's disks are full.
+
+    Also covers clients of earlier releases, which ignore the shard's disk-full flag.
+    """
     if not heeds_the_warning:
         monkeypatch.setattr(Session, "is_full", lambda _self, _shard: False)
 

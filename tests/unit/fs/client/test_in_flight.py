@@ -285,7 +285,10 @@ def test_no_local_create_while_a_remotely_renamed_directory_is_removed() -> None
 
 
 def test_rename_onto_a_concurrently_created_link_is_a_no_op() -> None:
-    """Per rename(2) both links remain, although the target did not exist at the start."""
+    """Renaming a file onto a concurrently created hard link to itself changes nothing.
+
+    Per rename(2) both links remain, although the target did not exist at the start.
+    """
 
     async def main(world: World) -> None:
         files = await world.client("a", delegate=False)

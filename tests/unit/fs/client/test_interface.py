@@ -1,4 +1,4 @@
-"""Tests that `Files` declares its operations and forwards them unchanged."""
+"""Tests that the file system client declares its operations and forwards them unchanged."""
 
 from __future__ import annotations
 

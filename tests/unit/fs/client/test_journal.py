@@ -1,4 +1,4 @@
-"""Tests the durability rule for journal records; `tests.sim.journals` has full scenarios."""
+"""Tests the durability rule for fsync journal writes; `tests.sim.journals` has full scenarios."""
 
 from __future__ import annotations
 

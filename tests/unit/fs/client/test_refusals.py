@@ -34,7 +34,7 @@ def refuse(monkeypatch):
 
 
 async def delegated(world: World, **limits) -> tuple[Files, int]:
-    """Return a client and its delegated directory /d, which holds the stored file `old`."""
+    """Return a client and its write-leased directory /d, which holds the stored file `old`."""
     files = await world.client("a", **limits)
     directory = (await files.mkdir(1, b"d", 0o755)).ino
     await files.list_directory("/d")

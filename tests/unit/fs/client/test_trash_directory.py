@@ -57,7 +57,7 @@ async def trash_entries(files: Files, among: str = "") -> list[dict[str, Any]]:
 
 
 async def listed(files: Files, limit: int) -> list[bytes]:
-    """List the trash like a kernel whose buffer holds only part of each page."""
+    """List the trash like a kernel whose buffer holds only part of each batch of entries."""
     handle, cookie, names = await files.opendir(TRASH), 0, []
     while page := await files.readdir(handle, cookie, limit):
         taken = page[: max(1, len(page) * 2 // 3)]

@@ -108,7 +108,7 @@ def test_interrupted_copy_resumes_and_completes(
 def test_exclusive_mount_never_sees_a_partial_file(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """An exclusive mount caches sizes indefinitely, so files are linked only when complete."""
+    """A copied file is linked only when complete, as a sole-client mount caches sizes forever."""
 
     async def scenario(world: World) -> None:
         files = await world.client("a")

@@ -118,7 +118,7 @@ class View:
 
 
 class Peer:
-    """A client as the service sees it."""
+    """A fake client connection, as the metadata service sees it."""
 
     def __init__(self, world: World, name: str) -> None:
         self.world = world

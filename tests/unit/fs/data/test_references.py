@@ -60,7 +60,7 @@ def test_reference_without_a_proof_is_verified_once_and_republished(proof: bytes
 
 
 def test_index_entry_with_a_wrong_location_is_rejected() -> None:
-    """The index returns the next chunk's location and proof for each chunk."""
+    """A faulty dedupe index answers each query with the next chunk's location and tag."""
     cluster = Cluster(3, Profile(2, 1))
 
     async def main() -> None:
@@ -79,7 +79,10 @@ def test_index_entry_with_a_wrong_location_is_rejected() -> None:
 
 
 def test_forged_segment_is_rejected() -> None:
-    """The segment has a valid table but random data, which only decryption detects."""
+    """A forged segment on a storage node is rejected as a target for deduplication.
+
+    The segment has a valid table but random data, which only decryption detects.
+    """
     cluster = Cluster(3, Profile(2, 1))
     ends = itertools.accumulate(chunking.cut(DATA), initial=0)
     pieces = [DATA[a:b] for a, b in itertools.pairwise(ends)]

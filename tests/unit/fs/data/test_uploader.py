@@ -91,7 +91,7 @@ def test_chunk_boundaries_do_not_depend_on_batches() -> None:
 
 
 class ListFeed:
-    """A `Feed` over a fixed list of parts."""
+    """A source for a streaming upload that supplies a fixed list of buffers."""
 
     def __init__(self, parts: list[Part], *, whole: bool, offset: int = 5) -> None:
         self.offset = offset
@@ -108,7 +108,7 @@ class ListFeed:
 
 
 def parts_of(data: bytes, seed: int) -> list[Part]:
-    """Split data into slab parts of varied sizes, some contiguous in memory."""
+    """Split data into buffer slices of varied sizes, some contiguous in memory."""
     rng = random.Random(seed)
     parts = []
     at = 0

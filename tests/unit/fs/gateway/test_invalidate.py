@@ -178,7 +178,10 @@ def test_invalidation_waits_for_an_in_flight_store() -> None:
 
 
 def test_an_in_flight_padded_page_is_dropped_before_a_larger_size_is_reported():
-    """A page invalidated before its store arrived would stay cached with its zero padding."""
+    """A zero-padded page being cached is invalidated before a larger file size is reported.
+
+    A page invalidated before its store arrived would stay cached with its zero padding.
+    """
     done, proceed = [], threading.Event()
 
     def store(_ino, _offset, _data):

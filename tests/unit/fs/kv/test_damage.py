@@ -34,11 +34,11 @@ def test_a_store_that_hit_damage_is_checked_at_the_next_start(
 
 
 SHORT_SEEDS = (3, 72)
-"""Seeds that produce a file that ends before the last page in its meta page."""
+"""Random seeds that produce an LMDB file shorter than the page count in its header."""
 
 
 def change_at_random(path: Path, chance: random.Random) -> int:
-    """Make random commits, checking the file after each; return how often it was short."""
+    """Make random LMDB commits, checking the file after each; count how often it ended early."""
     file, short = path / "data.mdb", 0
     span, size = chance.choice((300, 3000)), chance.choice((20, 500, 6000))
     with lmdb.open(str(path), map_size=1 << 28, sync=False, readahead=False) as env:

@@ -1,4 +1,4 @@
-"""Three hosts in one process: in-memory links that can be cut, disks that outlive a host."""
+"""Three Raft hosts in one process: in-memory links that can be cut, disks that outlive a host."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ FAST = Settings(
 
 
 class InlineThreads:
-    """`Threads` for virtual time."""
+    """A fake thread pool that runs calls inline, for tests on virtual time."""
 
     async def run(self, function: Callable[[*_Args], _T], *args: *_Args) -> _T:
         await trio.lowlevel.checkpoint()
@@ -40,7 +40,7 @@ class InlineThreads:
 
 
 def run_virtually(main: Callable[[], Any], monkeypatch: Any) -> None:
-    """Run hosts, which must have `inline_log`, on virtual time and without syncing their state."""
+    """Run Raft hosts on virtual time, without syncing their state; they need `inline_log`."""
     monkeypatch.setitem(globals(), "TrioThreads", InlineThreads)
     monkeypatch.setitem(globals(), "LmdbStore", functools.partial(LmdbStore, sync=False))
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
@@ -54,7 +54,7 @@ async def until(condition: Callable[[], bool], seconds: float = 8) -> None:
 
 
 class TrioThreads:
-    """`Threads` implemented with `trio.to_thread`."""
+    """A thread pool implemented with `trio.to_thread`."""
 
     async def run(self, function: Callable[[*_Args], _T], *args: *_Args) -> _T:
         return await trio.to_thread.run_sync(function, *args)
@@ -76,7 +76,7 @@ class Counter:
 
 
 class Node:
-    """A host with its disk."""
+    """A test node that hosts Raft replicas, with its disk."""
 
     def __init__(self, cluster: Cluster, node: int, path: Path, directory: Directory) -> None:
         self.cluster = cluster
@@ -184,7 +184,7 @@ class Cluster:
                 await trio.sleep(0.01)
 
     async def settled(self, group: int = 1) -> list[Group]:
-        """Wait until all live replicas applied the same index."""
+        """Wait until all live replicas applied the same Raft log index."""
         leader = await self.leader(group)
         await until(lambda: {g.applied for g in self.live(group)} == {leader.last_index})
         return self.live(group)
@@ -200,7 +200,7 @@ async def running(
     reserve_bytes: int = 0,
     **options: Any,
 ) -> AsyncIterator[tuple[Cluster, trio.Nursery]]:
-    """Run three nodes that all hold `groups`."""
+    """Run three nodes that each hold a replica of the given Raft groups."""
     cluster = Cluster(path, **options)
     async with trio.open_nursery() as nursery:
         for node in cluster.nodes.values():

@@ -1,4 +1,4 @@
-"""Tests when followers adopt the leader's outcome and when they execute an entry."""
+"""Tests when Raft followers reuse the leader's result and when they execute a log entry."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ENTRIES = 8 * OWN_EVERY
 
 
 class Counted(Counter):
-    """A state machine that records which entries it executed."""
+    """A state machine that records which Raft log entries it executed."""
 
     def __init__(self, group: Group) -> None:
         self.ran: list[int] = []

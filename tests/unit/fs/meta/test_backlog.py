@@ -1,4 +1,4 @@
-"""The backlog returns exactly the entries that it was given, from any index."""
+"""The Raft log retained for lagging replicas returns exactly its entries, from any index."""
 
 import pytest
 

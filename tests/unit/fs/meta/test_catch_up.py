@@ -23,11 +23,11 @@ pytestmark = pytest.mark.slow
 VALUE_BYTES = 8 << 10
 WRITE_S = 0.05
 SNAPSHOT_S = 5.0
-"""Snapshot duration, during which twelve times the in-memory log is written."""
+"""Duration of a Raft snapshot transfer, during which the in-memory log turns over twelve times."""
 
 
 class Scene:
-    """Three nodes under writes, of which `away` is cut off and needs a snapshot."""
+    """Three nodes under writes, of which one (`away`) is partitioned and needs a Raft snapshot."""
 
     def __init__(self, cluster, nursery, leader):
         self.cluster = cluster
@@ -52,7 +52,7 @@ class Scene:
                 await trio.sleep(WRITE_S)
 
     async def caught_up(self, seconds=2 * SNAPSHOT_S):
-        """Wait until the replica follows closely while the writes go on, then compare."""
+        """Wait until a lagging replica has caught up under ongoing writes, then compare states."""
         await until(
             lambda: self.cluster.group(self.away).applied + 2 >= self.leader.commit, seconds
         )

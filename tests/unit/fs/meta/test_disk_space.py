@@ -1,4 +1,4 @@
-"""Tests that a cancelled flush leaves the state ready for the next flush."""
+"""Tests that a cancelled flush leaves the metadata store ready for the next flush."""
 
 import pytest
 import trio
@@ -8,7 +8,7 @@ from cfs.net.system import TrioThreads
 
 
 class State:
-    """A fake state that counts flushes and checks that they do not overlap."""
+    """A fake metadata store that counts flushes and checks that they do not overlap."""
 
     def __init__(self):
         self.flushing = False

@@ -1,4 +1,4 @@
-"""A cluster of hosts: proposals, failover, restart, snapshots, membership, failing disks."""
+"""A cluster of Raft hosts: proposals, failover, restart, snapshots, membership, failing disks."""
 
 from __future__ import annotations
 
@@ -412,7 +412,7 @@ async def _write_until_failure(leader: Group, number: int, acknowledged: dict[by
 
 @story
 async def test_a_crash_between_installing_and_the_logs_restart(tmp_path: Path) -> None:
-    """LMDB already shows the snapshot, the log still ends before it: the state wins."""
+    """After a crash, an installed Raft snapshot in LMDB overrides a log that ends before it."""
     async with running(tmp_path) as (cluster, nursery):
         victim = cluster.nodes[3]
         await cluster.propose(b"early=1")
@@ -495,7 +495,10 @@ async def test_followers_acknowledge_only_what_their_disk_holds(tmp_path: Path) 
 
 @story
 async def test_a_node_that_is_stopped_while_it_removes_a_replica_ends(tmp_path: Path) -> None:
-    """A task waiting for a record behind the batch in flight fails when the log stops."""
+    """A task waiting for a queued write-ahead log record fails when the log stops.
+
+    The record is behind the batch in flight.
+    """
     async with running(tmp_path) as (cluster, nursery):
         await cluster.settled()
         node = cluster.nodes[1]

@@ -17,7 +17,7 @@ from tests.unit.fs.meta.test_service import Peer, World, create, run
 
 
 def edge(owner: int, *holders: int) -> LockEdge:
-    """Return a wait-for edge in session 1 whose ticket equals its owner."""
+    """Return an edge of the lock wait-for graph, in session 1 and with its owner as ticket."""
     return LockEdge(session=1, owner=owner, ticket=owner, holders=tuple((1, h) for h in holders))
 
 

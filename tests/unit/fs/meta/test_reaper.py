@@ -1,4 +1,4 @@
-"""Tests that the reaper reclaims inodes in bounded steps."""
+"""Tests that deleted inodes are reclaimed in the background in bounded steps."""
 
 from __future__ import annotations
 

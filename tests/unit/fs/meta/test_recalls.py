@@ -1,4 +1,4 @@
-"""Recalls that are not answered: how long a client that hangs may hold others up."""
+"""Tests how long a hung client that ignores lease recalls may block other clients."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from tests.unit.fs.meta.test_service import create, run
 
 ATTEMPT_S = Limits().attempt_s
 OVER_S = RECALL_S_MAX + 10
-"""Upper limit for a recall: its timeout, a lease term and a last attempt."""
+"""Upper limit for a lease recall: its timeout, a lease term and a last attempt."""
 
 
 async def hang(world, peer, session, nursery):
-    """Make a client keep renewing its session but never answer a recall."""
+    """Make a client keep renewing its session but never answer a lease recall."""
 
     async def renew():
         while True:

@@ -1,4 +1,4 @@
-"""Tests that a recovery point is exported as of its mark, despite later changes."""
+"""Tests that a recovery point is exported as of the time it was taken, despite later changes."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def seen(group: GroupState) -> dict[bytes, bytes]:
 
 
 def arrived(state: State, group: GroupState, before: dict[bytes, bytes], since: int, mark: int):
-    """Apply a mark's export to `before`; return the result and whether it was a delta."""
+    """Apply a recovery point's export to `before`; return the result and whether it was a delta."""
     assert group.tracker is not None
     changed = group.tracker.between(since, mark)
     out = Outgoing(state.store, group.group, dict(group.tracker.before or {}), changed)

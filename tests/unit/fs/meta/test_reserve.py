@@ -1,4 +1,4 @@
-"""Tests that hosts keep running on their reserves when another program fills the disk."""
+"""Tests that Raft hosts keep running on reserved space when another program fills the disk."""
 
 from __future__ import annotations
 

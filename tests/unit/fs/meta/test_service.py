@@ -24,7 +24,7 @@ SHARDS = 4
 
 
 class Group:
-    """A fake single-replica group that commits immediately."""
+    """A fake single-replica Raft group that commits immediately."""
 
     journals = SimpleNamespace(by_serial=dict)
 
@@ -301,7 +301,7 @@ def test_operations_across_shards():
 
 @pytest.mark.parametrize("nested", [False, True])
 def test_a_directory_is_empty_once_its_last_name_has_moved(nested):
-    """Rmdir succeeds even if the coordinator died right after deciding the move."""
+    """Rmdir succeeds even if a cross-shard rename's coordinator died right after deciding."""
 
     async def test(world, a, b):
         d = {}

@@ -1,4 +1,4 @@
-"""Tests snapshot streaming and staging, and the pool-based Raft sender."""
+"""Tests the transfer of Raft snapshots, and sending Raft messages through a connection pool."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def test_a_missing_or_changed_record_is_detected(store: LmdbStore) -> None:
 
 
 class Pool:
-    """A fake pool that records posted messages and can be down."""
+    """A fake connection pool that records posted messages and can be down."""
 
     def __init__(self) -> None:
         self.posted: list[RaftMessages] = []

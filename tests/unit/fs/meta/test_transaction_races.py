@@ -34,7 +34,7 @@ def rename(parent, name, new_parent, new_name):
 
 
 def once_while_planned(world, name, meanwhile):
-    """Run `meanwhile` once, right after planning has looked up `name`."""
+    """Run a callback once, right after a cross-shard transaction's planner looks up `name`."""
     original = world.service.handlers["meta.lookup"]
     done = []
 
@@ -51,7 +51,7 @@ def once_while_planned(world, name, meanwhile):
 
 
 def delegated(world, peer, session, directory, *ops):
-    """Return a function that runs `ops` under a delegation of `directory`, without latches."""
+    """Return a function to run operations under an exclusive directory lease, without latches."""
 
     async def work():
         shard = shard_of(Ino(directory))

@@ -1,4 +1,4 @@
-"""The write-ahead log: bytes, replay, torn tails, damage, reclaim, failing disks."""
+"""Tests of the write-ahead log: format, replay, torn tails, damage, reclaim, failing disks."""
 
 from __future__ import annotations
 

@@ -102,7 +102,10 @@ def test_requests_and_replies_round_trip(command):
 
 
 def test_default_arguments_are_omitted():
-    """An older leader would refuse an argument that it does not know."""
+    """Administrative requests omit arguments that have their default values.
+
+    An older leader would refuse an argument that it does not know.
+    """
     assert admin.pack(admin.TokenCreate(role="client")).arguments == {"role": "client"}
     assert admin.pack(admin.Revoke(node="s1")).arguments == {"node": "s1"}
 

@@ -149,7 +149,7 @@ class Bench:
         self.collector = self.make()
 
     def make(self) -> Collector:
-        """Create a collector as a new leader would."""
+        """Create a garbage collector as a new leader would."""
         c = self.cluster
         sweep = Sweep(view=c.view, shards=self.shards, calls=c.calls)
         return Collector(
@@ -388,7 +388,7 @@ def test_a_silent_node_that_is_in_is_waited_for(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("what", ["shard", "root"])
 def test_every_interruption_is_resumed(tmp_path: Path, what: str) -> None:
-    """Fail the nth step for every n; a new leader's collector must finish the round."""
+    """Fail the nth step for every n; a new leader's garbage collector must finish the round."""
 
     async def scenario(b: Bench) -> None:
         for nth in range(1, 30):

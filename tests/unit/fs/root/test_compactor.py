@@ -34,7 +34,7 @@ CHUNK = 50_000
 
 
 class Cluster:
-    """Two shards, the segments that storage nodes hold, and a collector that frees at once."""
+    """A fake cluster of two shards, stored segments, and a garbage collector without delay."""
 
     def __init__(self) -> None:
         self.world = World(count=2)
@@ -150,7 +150,7 @@ class Cluster:
         )
 
     def busy(self, ino: int, commits: int) -> None:
-        """Overwrite the same bytes at each commit, and append a record."""
+        """Emulate a database: overwrite the same bytes at each commit, and append a record."""
         for n in range(commits):
             extents = self.written(CHUNK, CHUNK, 500)
             extents[-1] = replace(extents[-1], offset=2 * CHUNK + n * 500)

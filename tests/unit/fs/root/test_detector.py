@@ -35,7 +35,7 @@ class Watch:
             self.detector.beat(self.now, Heartbeat(node_id=node, epoch=1, started_ms=0))
 
     def run(self, seconds: float, *beating: int) -> list[StateChange]:
-        """Poll twice a second and apply the state changes, as the root group would."""
+        """Poll the failure detector twice a second and apply its node state changes."""
         changes: list[StateChange] = []
         for _ in range(int(seconds * 2)):
             self.now += 0.5

@@ -20,7 +20,7 @@ from cfs.fs.root.placement.redundancy import BATCH_GROUPS, DOWN_WAIT_S, Redundan
 
 
 class Cluster:
-    """Storage nodes without data; the profile needs three."""
+    """A fake cluster of empty storage nodes whose erasure profile needs three of them."""
 
     def __init__(self, nodes: int = 4) -> None:
         self.states = dict.fromkeys(range(1, nodes + 1), NodeState.IN)
@@ -148,7 +148,10 @@ def test_a_rebalance_keeps_the_share_of_a_node_that_is_down_for_a_moment() -> No
 
 
 def test_groups_endangered_by_a_second_failure_are_repaired_first() -> None:
-    """The original plan would have continued with groups that lost only one member."""
+    """Placement groups endangered by a second node failure are repaired first.
+
+    The original plan would have continued with groups that lost only one member.
+    """
     cluster = Cluster(nodes=9)
     lists = [(1, 2, 4), (1, 3, 5)] * 2 * BATCH_GROUPS
     cluster.lists = lambda: [SimpleNamespace(members=m) for m in lists]  # type: ignore[method-assign]
@@ -175,7 +178,10 @@ def test_groups_endangered_by_a_second_failure_are_repaired_first() -> None:
 
 
 def test_groups_moved_by_another_job_are_replanned() -> None:
-    """Concurrent drains each hold a plan that predates the others' last batch."""
+    """A drain replans the placement groups that another job has moved.
+
+    Concurrent drains each hold a plan that predates the others' last batch.
+    """
     cluster = Cluster(nodes=6)
     lists = [(1, 2, 3)] * 2 * BATCH_GROUPS
     cluster.lists = lambda: [SimpleNamespace(members=m) for m in lists]  # type: ignore[method-assign]

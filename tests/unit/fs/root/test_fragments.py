@@ -19,7 +19,7 @@ SEGMENT = b"s" * 16
 def test_a_segment_is_lost_when_too_few_fragments_are_there_once_it_is_referred_to(
     holders: tuple[int, ...], lost: int
 ) -> None:
-    """A segment that was being written during the listing is complete once referenced."""
+    """Fragments still being written during a listing are complete once metadata refers to them."""
     nodes = [SimpleNamespace(node_id=n, role=Role.STORAGE, state=NodeState.IN) for n in (1, 2, 3)]
     view = SimpleNamespace(
         map=SimpleNamespace(nodes=nodes), node=lambda n: nodes[n - 1] if n else None

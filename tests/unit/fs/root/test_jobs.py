@@ -1,4 +1,4 @@
-"""Jobs: started once, run, paused, resumed from the cursor, failed, cancelled, taken over."""
+"""Tests of background jobs: start, pause, resume, failure, cancellation and leader change."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ STEPS = 5
 
 
 class World:
-    """A leading root replica; `seen` holds the cursor at which each job run started."""
+    """A fake cluster leader that records the saved position at which each job run started."""
 
     def __init__(self) -> None:
         self.host = FakeHost(1)

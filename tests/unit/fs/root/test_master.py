@@ -112,7 +112,10 @@ class Cluster:
     async def replace(
         self, leader: int, cursor: bytes = b""
     ) -> tuple[dict[str, Any] | None, bytes]:
-        """Run the rotation on `leader`; return its result (None if it crashed) and cursor."""
+        """Run a master key rotation on `leader`.
+
+        Return its result (None if it crashed) and cursor.
+        """
         record: Any = SimpleNamespace(
             number=1, done=0, total=0, findings=0, message="", last_error="", cursor=cursor,
             unit="secrets",

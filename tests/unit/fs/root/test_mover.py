@@ -19,7 +19,10 @@ SEGMENT = b"s" * 16
 
 
 class Stores:
-    """Fragments of one segment of 1+1 in group 2: `holders` have copies."""
+    """Fake storage nodes, of which `holders` have a copy of one mirrored (1+1) segment.
+
+    The segment is in placement group 2.
+    """
 
     def __init__(self, lost: int, holders: list[int]) -> None:
         self.lost = lost

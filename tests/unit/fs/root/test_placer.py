@@ -1,4 +1,7 @@
-"""The placer replans freely until data exists, then only grows lists and moves replicas."""
+"""Placement is replanned freely only while the cluster holds no data.
+
+Afterwards the placer only grows member lists and moves replicas.
+"""
 
 from __future__ import annotations
 

@@ -72,7 +72,7 @@ class Shards:
 
 
 class Site:
-    """Shards with a file each for the user, and the worker."""
+    """Test shards that each hold one file of a user, and the worker that divides the quota."""
 
     def __init__(self, replica: Replica | None = None) -> None:
         self.world = World(SHARDS)

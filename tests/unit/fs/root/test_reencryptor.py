@@ -92,7 +92,10 @@ class Cluster:
         return self.world.one(shard_of_group(GroupId(group)), command)
 
     async def run(self, cursor: bytes = b"") -> tuple[dict[str, Any] | None, bytes]:
-        """Run the job as a new leader; return its result (None if it crashed) and cursor."""
+        """Run the re-encryption job as a new leader.
+
+        Return its result (None if it crashed) and cursor.
+        """
         nodes = Nodes(lambda: self.storage.map)
         reader = Fragments(
             client=FragmentClient(self.storage), nodes=nodes, refresh=None, counters=ReadCounters()

@@ -257,7 +257,10 @@ def test_nothing_is_declared_lost_while_a_node_is_down() -> None:
 
 @pytest.mark.parametrize("indexed", [True, False])
 def test_an_interrupted_relink_resumes(*, indexed: bool) -> None:
-    """Fail the nth step, n = 1, 2, ...: the next leader finds the rest from the cursor on."""
+    """After a failure at any step, the next leader resumes the search for moved chunks.
+
+    Step n fails, for n = 1, 2, ...; the search continues from the saved cursor.
+    """
     cluster = Cluster(indexed=indexed)
     files = mostly_dead(cluster, count=3)
     restore = cluster.back_up()
@@ -279,7 +282,10 @@ def test_an_interrupted_relink_resumes(*, indexed: bool) -> None:
 
 
 def test_a_condemned_segment_is_not_used_as_a_target() -> None:
-    """The index prefers a segment that the backup's shards have condemned; there is another."""
+    """A metadata restore never points extents at a segment that is marked for deletion.
+
+    The index prefers a segment that the backup's shards have condemned; there is another.
+    """
     cluster = Cluster()
     files = mostly_dead(cluster)
     restore = cluster.back_up()

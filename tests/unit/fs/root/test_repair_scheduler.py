@@ -1,4 +1,4 @@
-"""A repair that could not place some groups is retried as soon as placement changes."""
+"""A repair that could not place some placement groups is retried once placement changes."""
 
 from __future__ import annotations
 

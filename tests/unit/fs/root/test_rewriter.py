@@ -1,4 +1,4 @@
-"""After `reencode`, no segment has an old profile, even one referenced during the job."""
+"""After a re-encode job no segment has an old erasure profile, even one referenced meanwhile."""
 
 from __future__ import annotations
 
@@ -27,11 +27,14 @@ GROUP = 40
 CHUNK = EncryptedChunk(ChunkId(b"c" * 32), 1, 200_000, b"sealed" * 30_000)
 WHOLE, _ = container.build([CHUNK])
 COLLECTED_AFTER = 4
-"""The number of scans after which the collector frees a queued, unreferenced segment."""
+"""The number of scans after which garbage collection frees a queued, unreferenced segment."""
 
 
 class Cluster:
-    """One 2+1 segment under a 2+2 profile, referenced during the scans in `referred_at`."""
+    """A fake 2+2 cluster with one segment still coded 2+1, referenced only during chosen scans.
+
+    `referred_at` lists those scans.
+    """
 
     def __init__(self, referred_at: Collection[int], *, readable: bool = True) -> None:
         self.referred_at = referred_at

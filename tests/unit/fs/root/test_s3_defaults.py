@@ -1,4 +1,4 @@
-"""Whether new buckets are private: in new clusters, in older ones, and beside an older leader."""
+"""Tests whether new buckets are private in new clusters, older ones, and with an older leader."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ SEGMENTS = tuple(n.to_bytes(16, "big") for n in range(1, 41))
 
 
 class Cluster:
-    """Four storage nodes with 2+1 fragments, which `lose` can remove."""
+    """Four fake storage nodes with 2+1 erasure-coded fragments, which a test can remove."""
 
     def __init__(self) -> None:
         self.held = {
@@ -106,7 +106,7 @@ class Cluster:
         return ListFragmentsReply(fragments=fragments, end=len(rows) <= request.limit), b""
 
     async def step(self, after: bytes, *, repair: bool) -> Step:
-        """Verify five segments, as `Stripes` does."""
+        """Verify five segments, standing in for one step of the scrub (`Stripes`)."""
         self.steps.append(after)
         page = [s for s in SEGMENTS if s > after][:5]
         findings = []
@@ -139,7 +139,7 @@ def scrub(cluster: Any, **spec: Any) -> dict[str, Any]:
 
 @pytest.fixture(params=[3, 1000])
 def cluster(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    """A cluster whose listings take either many small pages or a single one."""
+    """A cluster whose fragment listings take either many small replies or a single one."""
     monkeypatch.setattr(gaps, "PAGE", request.param)
     return Cluster()
 
@@ -203,7 +203,10 @@ def test_a_scrub_of_one_node_checks_only_its_fragments(cluster: Cluster) -> None
 
 
 def test_an_older_leader_can_read_the_scrub_cursor() -> None:
-    """An older leader's cursor has fewer fields, and it ignores the extra ones."""
+    """A leader of an older release can read the saved position of a scrub.
+
+    An older leader's cursor has fewer fields, and it ignores the extra ones.
+    """
 
     class Place(msgspec.Struct, array_like=True, kw_only=True):
         stage: str = "rest"

@@ -150,7 +150,7 @@ class World:
     async def call(
         self, node: int, method: str, request: Any, payload: Any = b"", *, timeout_s: float
     ) -> tuple[Any, Any]:
-        """Serve `store.list` as a complete, an empty or an unreachable node."""
+        """Answer a fragment listing request as a complete, an empty or an unreachable node."""
         del payload, timeout_s
         assert method == "store.list"
         if node in self.cut:
@@ -194,7 +194,7 @@ class World:
         return SimpleNamespace(mode=stat.S_IFREG, target=b"", size=GROUPS, allocated=0, nlink=1)
 
     async def observe(self) -> tuple[root.Status, Explained]:
-        """Return the status, and the explanation of a file that spans all placement groups."""
+        """Return the cluster status, and `cfs explain` for a file on all placement groups."""
         cluster_map = read_map(self.kv)
         assert cluster_map is not None
         self.view = ClusterView(cluster_map, node_id=1)
@@ -219,7 +219,7 @@ class World:
 
 
 def observe(world: World) -> tuple[root.Status, Explained]:
-    """Return a cluster's status and file explanation, on virtual time."""
+    """Return a cluster's status and a file's `cfs explain` output, on virtual time."""
     return trio.run(world.observe, clock=trio.testing.MockClock(autojump_threshold=0))
 
 

@@ -22,7 +22,7 @@ HOLDERS = ((1, 0), (2, 1), (3, 2))
 
 
 class Cluster:
-    """Three storage nodes and one shard, which refers to a segment that is written meanwhile."""
+    """A fake cluster of three storage nodes and a shard, with a segment written during a scrub."""
 
     def __init__(self, held_after: dict[int, int]) -> None:
         self.held_after = held_after
@@ -30,7 +30,7 @@ class Cluster:
         self.listings = dict.fromkeys(held_after, 0)
         self.proved: list[Stripe] = []
         self.repairers: list[tuple[int, int]] = []
-        """For each verify call: the node called, and the repairer announced at that time."""
+        """The node called for each scrub verification, and the node then authorized to repair."""
         nodes = [
             SimpleNamespace(node_id=n, role=Role.STORAGE, state=NodeState.IN) for n in held_after
         ]

@@ -1,4 +1,4 @@
-"""The orphan sweep checks every stored fragment, for any number of nodes and pages."""
+"""The orphan sweep checks every stored fragment, for any number of nodes and batches."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class Shards:
 
 
 async def one_round(cluster: Cluster, limit: int = LIMIT) -> int:
-    """Sweep until every node is fully listed; return the number of calls."""
+    """Scan for orphaned fragments until every node is fully listed; return the number of calls."""
     for calls in range(1, 100):
         orphans = await cluster.sweep.orphans(limit)
         assert len(orphans) <= limit

@@ -1,4 +1,4 @@
-"""The cluster view never goes back, refreshes on a newer epoch and is stored on disk."""
+"""The cached cluster map never regresses, refreshes on a newer epoch and is stored on disk."""
 
 from __future__ import annotations
 
@@ -144,7 +144,10 @@ def test_a_node_directory_follows_the_feature_level_and_keeps_its_identity(
 
 
 def test_hold_waits_for_the_epoch_and_stores_the_map_on_disk(tmp_path: Path) -> None:
-    """A storage node acknowledges a fence after `hold`, so the fence survives a restart."""
+    """A node can wait for a cluster map epoch, and has stored that map on disk on return.
+
+    A storage node acknowledges a fence after `hold`, so the fence survives a restart.
+    """
     home = NodeDirectory(tmp_path)
 
     async def main() -> None:

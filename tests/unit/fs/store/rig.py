@@ -15,7 +15,10 @@ DISK_ID = b"disk-identifier!"
 
 
 class CrashStore(MemoryStore):
-    """A `MemoryStore` that reverts to its last sync on `crash`; `error` makes writes fail."""
+    """An in-memory key-value store that reverts to its last sync on `crash`.
+
+    `error` makes writes fail.
+    """
 
     def __init__(self) -> None:
         super().__init__()

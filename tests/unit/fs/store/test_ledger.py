@@ -87,7 +87,7 @@ class Node1(World):
         )  # fmt: skip
 
     def serve(self, *names: str, missing: str = "") -> list[str]:
-        """Put a fragment and return the warnings; remount the disk `missing` meanwhile."""
+        """Store a fragment and return the node's warnings, remounting a missing disk meanwhile."""
         service = self.node(*names)
         warnings: list[str] = []
 

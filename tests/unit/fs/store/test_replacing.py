@@ -30,7 +30,7 @@ class Map:
 
 
 class Leader:
-    """A fake root leader that reports `repairer`, or raises it if it is an error."""
+    """A fake cluster leader that names the node authorized to repair, or raises a given error."""
 
     def __init__(self, repairer):
         self.repairer = repairer
@@ -45,7 +45,7 @@ class Leader:
 
 
 def judge(disk, repairer):
-    """Check whether storage1 may replace the fragment; return the segments queried."""
+    """Check whether node storage1 may overwrite a stored fragment; return the segments queried."""
     leader = Leader(repairer)
     check = Replacements(leader=leader, cluster_map=Map, threads=Threads()).check
     trio.run(check, disk, segment_of(1), 0, "storage1")

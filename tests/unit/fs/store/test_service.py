@@ -1,4 +1,4 @@
-"""The storage service over several disks: placement, choice, faults, group commit, real files."""
+"""Tests a multi-disk storage service: placement, disk choice, faults, group commit, real files."""
 
 from __future__ import annotations
 

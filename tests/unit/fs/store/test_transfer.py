@@ -1,4 +1,4 @@
-"""Tests a storage node's part in moves: listing, fetching, fencing and dropping."""
+"""Tests a storage node's part in data migration: listing, fetching, fencing and dropping."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Forwarding headers count only from trusted proxies, and chunks end only with CRLF."""
+"""Forwarding headers count only from trusted proxies, and HTTP chunks end only with CRLF."""
 
 from ipaddress import ip_network
 from typing import Any

@@ -49,7 +49,7 @@ async def pieces(path):
 
 
 def serve(story, **options):
-    """Start an HTTP server and await `story(service, port)`."""
+    """Start an HTTP server and await a test function."""
 
     async def main():
         with trio.fail_after(20):

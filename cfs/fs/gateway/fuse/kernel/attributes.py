@@ -45,7 +45,7 @@ _SETXATTR_EXT = Struct("=I4x")
 
 
 class _Values(TypedDict):
-    """The values of a SETATTR other than the size, as `Files.setattr` takes them."""
+    """The values of a FUSE SETATTR other than the size, as `Files.setattr` takes them."""
 
     mode: int | None
     uid: int | None
@@ -59,7 +59,7 @@ class Attributes(Handlers):
     """FUSE handlers for inode attributes, extended attributes and statfs."""
 
     extended_setxattr = False
-    """The kernel sends SETXATTR in the layout of `Init.SETXATTR_EXT`."""
+    """Whether the kernel sends FUSE SETXATTR in its extended layout (`Init.SETXATTR_EXT`)."""
 
     def getattr(self, request: Request) -> HandlerResult:
         """Handle the FUSE GETATTR request."""

@@ -46,14 +46,17 @@ class _Listing:
         """The buffered directory entries may lack attributes."""
 
     def refill(self, entries: list[Listed], *, plain: bool = False) -> bool:
-        """Replace the buffer with newly fetched entries; return False if there are none."""
+        """Replace the buffer with newly fetched directory entries.
+
+        Return False if there are none.
+        """
         self.entries = entries
         self.index = 0
         self.plain = plain
         return bool(entries)
 
     def seek(self, cookie: int, *, plus: bool) -> bool:
-        """Seek past `cookie`; return whether entries follow, with attributes if `plus`."""
+        """Seek past a readdir cookie; return whether entries follow, with attributes if `plus`."""
         entries = self.entries
         if not cookie or not entries or (plus and self.plain):
             return False
@@ -86,7 +89,7 @@ class _Page:
         return True
 
     def add(self, ino: int, cookie: int, kind: int, name: bytes, entry: bytes = NO_ENTRY) -> None:
-        """Append a directory entry for which `fits` has reserved space."""
+        """Append a directory entry to a readdir reply in which its space is reserved."""
         if self.plus:
             self.parts.append(entry)
         self.parts.append(message.dirent(ino, cookie, kind, name))

@@ -30,24 +30,30 @@ from cfs.core.errors import FsError
 _LOG = structlog.get_logger()
 
 ENTRY_S = 1.0
-"""The maximum entry timeout, which limits how long a recall waits for a locked directory."""
+"""The maximum time for which the kernel may cache a directory entry.
+
+It limits how long a recall waits for a locked directory.
+"""
 MARGIN_S = 0.1
-"""Margin on entry timeouts: the kernel counts in ticks, from when it applies the reply."""
+"""Margin on directory entry timeouts.
+
+The kernel counts in ticks, from when it applies the reply.
+"""
 RACE_S = 0.05
 """The time within which the kernel is assumed to have applied a LOOKUP reply."""
 PAUSE_S, PAUSE_MAX_S = 2.0, 64.0
-"""Initial and maximum backoff during which a recalled directory's entries are not cached."""
+"""Initial and maximum time for which a directory's entries stay uncached after a lease recall."""
 NAMES_MAX = 65_536
 """Maximum number of tracked directory entries; further entries are not cached."""
 PAUSES_MAX = 16_384
 REFUSED_S = 60.0
-"""How long an entry stays uncached while the retry of its refused change is awaited.
+"""How long a directory entry stays uncached while the kernel's retry after ESTALE is awaited.
 
 The caller may wait this long for the directory lock. If the entry were cached by then, the retry
 would wait with the lock held and delay other callers even more.
 """
 REFUSED_MAX = 4096
-"""Maximum number of entries awaiting an ESTALE retry; exceeds the concurrent callers."""
+"""Maximum number of directory entries awaiting an ESTALE retry; exceeds the concurrent callers."""
 THREADS = 8
 
 Name = tuple[int, bytes]
@@ -67,13 +73,13 @@ class Entries:
         self._given: dict[int, dict[bytes, float]] = {}
         self._count = 0
         self._raced: dict[int, dict[bytes, tuple[float, int]]] = {}
-        """The time and thread of each entry's last revalidating LOOKUP, by directory."""
+        """The time and thread of each directory entry's last revalidating LOOKUP, by directory."""
         self._changing: set[Name] = set()
         """Directory entries that a shard is currently changing."""
         self._refused: dict[Name, float] = {}
-        """Entries awaiting an ESTALE retry, with the time until which they stay uncached."""
+        """Directory entries awaiting an ESTALE retry, each with the end of its uncached period."""
         self._refused_last: dict[int, tuple[frozenset[Name], float]] = {}
-        """By thread: the entries of its last refused change, and the deadline for its retry."""
+        """Each thread's directory entries last refused with ESTALE, and its retry deadline."""
         self._pauses: dict[int, tuple[float, float]] = {}
 
     def grant_timeout(self, parent: int, name: bytes, left_s: float, *, raced: int | None) -> float:
@@ -105,7 +111,9 @@ class Entries:
     async def begin_change(
         self, names: Collection[Name], pid: int, *, retried: Callable[[int], bool] = lambda _: True
     ) -> None:
-        """Wait until these entries are uncached in the kernel; they stay so until `changed`.
+        """Wait until these directory entries are uncached in the kernel.
+
+        They stay so until `changed`.
 
         Raises ESTALE to force a lookup, after which thread `pid` repeats its request. If the thread
         would not retry (`retried`), or has retried with a different entry, this waits for the
@@ -140,7 +148,7 @@ class Entries:
         return bool(self._refused)
 
     def record_retry(self, names: Collection[Name], pid: int) -> None:
-        """Record a change that bypassed `begin_change`, since it may be an awaited retry.
+        """Record a namespace change that needed no waiting, since it may be an ESTALE retry.
 
         A retry completes immediately if its directory was delegated in the meantime.
         """
@@ -157,7 +165,7 @@ class Entries:
         return self._given.get(parent, {}).get(name, 0.0)
 
     def moved(self, parent: int, name: bytes, new_parent: int, new_name: bytes) -> float:
-        """Carry an entry's timeout across a rename; return the remaining seconds."""
+        """Carry a directory entry's timeout across a rename; return the remaining seconds."""
         until = self._until(parent, name)
         left = until - trio.current_time()
         if left <= 0:

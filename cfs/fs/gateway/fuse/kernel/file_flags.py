@@ -30,7 +30,10 @@ _FSXATTR = Layout(Struct("=II4xII8x"), 0x08, 0x10)
 
 GETTERS = {0x80086601: _FLAGS, 0x80046601: _FLAGS, 0x801C581F: _FSXATTR}
 SETTERS = {0x40086602: _FLAGS, 0x40046602: _FLAGS, 0x401C5820: _FSXATTR}
-"""By ioctl number: GETFLAGS or SETFLAGS of 64-bit and 32-bit programs, then the fsxattr call."""
+"""The argument layouts of the ioctls that set inode flags, by ioctl number.
+
+Both tables list the flags ioctl of 64-bit and 32-bit programs, then the fsxattr call.
+"""
 
 
 def encode(layout: Layout, protection: Protection) -> bytes:
@@ -40,7 +43,10 @@ def encode(layout: Layout, protection: Protection) -> bytes:
 
 
 def decode(layout: Layout, data: memoryview) -> tuple[bool, bool]:
-    """Return whether a setter asks for immutable and for append-only. Raises EINVAL, EOPNOTSUPP."""
+    """Return whether a chattr ioctl asks for immutable and for append-only.
+
+    Raises EINVAL, EOPNOTSUPP.
+    """
     if len(data) < layout.body.size:
         raise FsError(errno.EINVAL)
     flags, *others = layout.body.unpack_from(data)

@@ -37,12 +37,18 @@ _LOG = structlog.get_logger()
 SOCKET = "mount.sock"
 _FORMAT = Format("the state of a mount", "the current daemon continues to serve the mount")
 FORMAT = _FORMAT.version
-"""The format version of the handover state. A successor with another version is refused."""
+"""The format version of the state that a mount daemon passes to its successor.
+
+A successor with another version is refused.
+"""
 IDMAP_FEATURE = "idmap"
-"""A daemon can serve requests that do not name their user (`Init.ALLOW_IDMAP`)."""
+"""The handover feature name for serving idmapped mounts, whose requests may name no user.
+
+See `Init.ALLOW_IDMAP`.
+"""
 STATE_BYTES_MAX = 1 << 30
 MESSAGE_TIMEOUT_S = 30.0
-"""Timeout for each message of the handover, including the successor's confirmation."""
+"""Timeout for each message of a mount handover, including the successor's confirmation."""
 DRAIN_TIMEOUT_S = 90.0
 """Timeout for the old daemon to complete its requests and commit its changes."""
 _LENGTH = Struct("=I")
@@ -72,9 +78,12 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
 
     format: int
     takes_requests: bool = False
-    """The successor resumes the requests in `State.unanswered`; older daemons do not."""
+    """Whether the new mount daemon resumes blocked lock requests; older releases do not.
+
+    They are passed in `State.unanswered`.
+    """
     features: str = ""
-    """The successor's additional capabilities, separated by spaces."""
+    """The new mount daemon's additional capabilities, separated by spaces."""
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True):
@@ -110,7 +119,10 @@ class HandoverSocket:
         self, pause: Callable[[], None],
         *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:  # fmt: skip
-        """Accept successors until cancelled, calling `pause` for each; `hand_over` must follow."""
+        """Accept takeover requests from new mount daemons until cancelled.
+
+        `pause` is called for each; `hand_over` must follow.
+        """
         async with listen(self._directory, SOCKET, 1) as listening:
             task_status.started()
             while True:
@@ -132,7 +144,7 @@ class HandoverSocket:
     async def hand_over(
         self, prepare: Callable[[Hello], Awaitable[State]], *descriptors: int
     ) -> None:
-        """Pass the mount to the successor and exit. Returns only if the handover failed."""
+        """Pass the mount to the new daemon and exit. Returns only if the handover failed."""
         successor, self._successor = self._successor, None
         assert successor is not None
         with successor:
@@ -191,7 +203,7 @@ async def take(directory: Path) -> InheritedMount:
 
 
 def _refusal(hello: Hello) -> str:
-    """Return the reason why a successor's handover request is refused."""
+    """Return the reason why a new daemon's request to take over the mount is refused."""
     if hello.format == FORMAT:
         return "another process is taking it over"
     return (

@@ -1,4 +1,4 @@
-"""Serves `Files` at a mount point with the kernel binding, from mount to shutdown.
+"""Serves the file system at a mount point directly over /dev/fuse, from mount to shutdown.
 
 A process may serve several mounts, but each needs its own `Files`. The kernel caches data under the
 leases of that `Files`, and is not notified of changes that other users of the same `Files` make.
@@ -58,7 +58,7 @@ async def serve_mount(
     meter: Meter | None = None,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Mount `files` and serve until unmounted, SIGTERM, SIGINT or cancelled.
+    """Mount the file system and serve until unmounted, SIGTERM, SIGINT or cancelled.
 
     Another process may take the mount over through `handover`; this process then exits without
     returning. The successor passes the state that it received as `taken`. `meter` collects request
@@ -207,7 +207,10 @@ class MountTransfer:
         )
 
     def abort(self) -> None:
-        """Resume service after a failed handover. The next `serve` restarts blocked requests."""
+        """Resume service after a failed mount handover.
+
+        The next `serve` restarts blocked requests.
+        """
         self._files.keep_on()
         self._operations.replies.prefetcher.paused = False
 

@@ -31,13 +31,13 @@ REGION_BYTES = 4 << 20
 SMALL_BYTES = 64 << 10
 """The largest read that counts as random. Larger reads come from kernel readahead."""
 READS = 3
-"""Number of reads in a region that triggers its prefetch."""
+"""Number of reads in a file region that triggers its prefetch."""
 READS_EACH = 1
-"""Average reads per region before a file is prefetched: a tenth of a full read's cost."""
+"""Average reads per file region before a file is prefetched: a tenth of a full read's cost."""
 CONCURRENCY = 2
 """Concurrent prefetches: one region is fetched while another is passed to the kernel."""
 REGIONS_MAX = 4096
-"""Maximum number of regions whose reads are counted."""
+"""Maximum number of file regions whose reads are counted."""
 MEMORY_PART = 4
 """Files larger than physical memory divided by this number are not prefetched."""
 
@@ -100,7 +100,7 @@ class RegionPrefetcher:
             await self.wait_idle(ino)
 
     async def run(self) -> None:
-        """Prefetch queued regions until cancelled."""
+        """Prefetch queued file regions until cancelled."""
         async with open_tasks() as nursery:
             while True:
                 await self._slots.acquire()

@@ -19,13 +19,16 @@ from cfs.fs.gateway.fuse.kernel.session import Session
 
 
 class Relay(Session):
-    """A FUSE session that restarts the requests suspended by a handover or by `settle`."""
+    """Restarts FUSE requests that were suspended for a handover to another mount daemon.
+
+    `settle` also suspends requests.
+    """
 
     unanswered: tuple[bytes, ...] = ()
-    """Suspended FUSE requests, which the next `serve` restarts."""
+    """Suspended FUSE requests, which are restarted when serving resumes."""
 
     async def serve(self, nursery: trio.Nursery) -> bool:
-        """Restart the suspended requests, then serve as `Session.serve` does."""
+        """Restart the suspended FUSE requests, then serve new ones as `Session.serve` does."""
         self._nursery = nursery
         unanswered, self.unanswered = self.unanswered, ()
         for request in unanswered:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import trio
 
 RETRY_S = 5.0
-"""How long a busy machine may take to repeat an open."""
+"""How long a busy machine may take to retry an open(2) that failed with ESTALE."""
 THREADS_MAX = 4096
 
 
@@ -21,7 +21,10 @@ class Reopening:
 
     def __init__(self) -> None:
         self._refused: dict[int, tuple[int, float]] = {}
-        """By thread: the removed inode (0 for a CREATE), and the deadline for the retry."""
+        """The removed inode and retry deadline of each thread's open that failed with ESTALE.
+
+        The inode is 0 for a CREATE.
+        """
 
     def refused(self, thread: int, ino: int = 0) -> None:
         """Record that a thread's open is refused with ESTALE."""
@@ -30,11 +33,14 @@ class Reopening:
             del self._refused[next(iter(self._refused))]
 
     def expects(self, thread: int) -> bool:
-        """Return whether a thread is repeating an open."""
+        """Return whether a thread is retrying an open(2) that failed with ESTALE."""
         return thread in self._refused and self._refused[thread][1] > trio.current_time()
 
     def arrived(self, thread: int) -> int | None:
-        """Note a request that ends a system call; return the refused inode if it is a repeat."""
+        """Return the inode whose open failed with ESTALE if this request is the thread's retry.
+
+        Call this for each request that ends a system call; it clears the expected retry.
+        """
         if thread not in self._refused:
             return None
         ino, until = self._refused.pop(thread)

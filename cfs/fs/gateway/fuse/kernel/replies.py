@@ -93,7 +93,7 @@ class Replies:
         return message.entry(attr, self.entry_s(parent, name, ino, raced=raced), self.attr_s(ino))
 
     def sized_reply(self, attr: Attr, reply: Callable[[], bytes]) -> HandlerResult:
-        """Return a reply that contains a file size, deferred until zero padding is invalidated."""
+        """Return a reply with a file size once the kernel's zero-padded last page is dropped."""
         if self.invalidator.padding_hides(attr.ino, attr.size):
             return self._deferred_reply(attr, reply)
         return reply()

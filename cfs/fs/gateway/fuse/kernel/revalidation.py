@@ -35,7 +35,7 @@ _TWO_ENTRIES = (Opcode.RENAME, Opcode.RENAME2)
 def with_revalidation(
     table: dict[int, Handler], entries: Entries, reopening: Reopening
 ) -> dict[int, Handler]:
-    """Wrap the namespace handlers so that entries stay uncached while a shard changes them."""
+    """Wrap FUSE handlers so that directory entries stay uncached while a shard changes them."""
     return table | {
         int(o): _revalidating(table[o], entries, reopening, two=o in _TWO_ENTRIES)
         for o in (*_ONE_ENTRY, *_TWO_ENTRIES)
@@ -66,7 +66,10 @@ def _revalidating(
         pid, creates = request.pid, request.opcode == Opcode.CREATE
 
         def retried(thread: int) -> bool:
-            """Return whether the request may be refused; called only if it then is."""
+            """Return whether to fail a request with ESTALE, because the kernel will retry it.
+
+            Called only if a true result leads to that refusal.
+            """
             if again or not retries_estale(thread):
                 return False
             if creates:

@@ -146,7 +146,7 @@ class Session:
         return self._reading.cancelled_caught
 
     def pause(self) -> None:
-        """Read no more requests until `serve` is called again."""
+        """Read no more FUSE requests until `serve` is called again."""
         self._reading.cancel()
 
     async def settle(self, deadline: float) -> None:

@@ -31,7 +31,7 @@ class Spans(Handlers):
         self._contents = contents
 
     def _optional_method(self, name: str) -> Any:
-        """Return an optional method of `Files`. Raises ENOSYS if it is missing."""
+        """Return an optional method of the file system client. Raises ENOSYS if it is missing."""
         method = getattr(self.files, name, None)
         if method is None:
             raise FsError(errno.ENOSYS)

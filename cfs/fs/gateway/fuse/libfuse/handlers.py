@@ -1,4 +1,4 @@
-"""The handlers of a pyfuse3 mount, which translate FUSE requests to `Files` calls.
+"""The handlers of a pyfuse3 mount, which translate FUSE requests to client calls.
 
 The kernel caches attributes and pages for the guaranteed remainder of the lease, or until a recall.
 It never caches directory entries; `Files` serves lookups from its leased cache. The write-back
@@ -127,7 +127,7 @@ class FuseHandlers(pyfuse3.Operations):
         return entry
 
     async def _report(self, attr: Attr, *, set_here: bool = False) -> pyfuse3.EntryAttributes:
-        """Return attributes for the kernel, once stale zero padding is invalidated."""
+        """Return attributes for the kernel, once a stale zero-padded last page is invalidated."""
         await self.invalidator.before_size(attr.ino, attr.size)
         self.inodes.reported(attr, set_here=set_here)
         return self._attributes(attr)

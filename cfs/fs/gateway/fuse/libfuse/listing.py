@@ -6,7 +6,7 @@ from cfs.fs.client.listing import Listed
 
 
 class Listing:
-    """A page of directory entries and the position of the next one to return."""
+    """A batch of directory entries and the position of the next one to return."""
 
     __slots__ = ("entries", "index", "ino")
 

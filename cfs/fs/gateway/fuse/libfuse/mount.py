@@ -1,4 +1,4 @@
-"""Serves `Files` at a mount point with the pyfuse3 binding, from mount to shutdown.
+"""Serves the file system at a mount point through pyfuse3, from mount to shutdown.
 
 pyfuse3 supports one session per process, so a process has one mount, which needs its own `Files`.
 The kernel caches data under the leases of that `Files`, and is not notified of changes that other
@@ -44,7 +44,7 @@ async def serve_mount(
     options: MountOptions,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Mount `files` and serve until unmounted, SIGTERM, SIGINT or cancelled.
+    """Mount the file system and serve until unmounted, SIGTERM, SIGINT or cancelled.
 
     All changes are committed on return, and the mount is removed unless a signal stopped it. Raises
     OSError or RuntimeError if mounting fails, and any error from the final commit. `files` is

@@ -11,7 +11,7 @@ from cfs.fs.gateway.fuse.libfuse.handlers import FuseHandlers, translate_errors
 from cfs.fs.gateway.fuse.orders import ATTRIBUTE, execute
 
 REPLIES_MAX = 64
-"""Maximum number of control replies kept for their senders to read."""
+"""Maximum number of mount control replies kept for their senders to read."""
 _NAME = ATTRIBUTE.encode()
 
 
@@ -21,7 +21,7 @@ class ControlHandlers(FuseHandlers):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._replies: dict[tuple[int, int], bytes] = {}
-        """The last control reply, by uid and thread."""
+        """The last mount control reply, by uid and thread."""
 
     @translate_errors
     async def setxattr(self, inode: int, name: bytes, value: bytes, ctx: Any) -> None:
@@ -40,7 +40,7 @@ class ControlHandlers(FuseHandlers):
 
     @translate_errors
     async def getxattr(self, inode: int, name: bytes, ctx: Any) -> bytes:
-        """Return this thread's last control reply, or an ordinary extended attribute."""
+        """Return this thread's last mount control reply, or an ordinary extended attribute."""
         if name != _NAME:
             return await super().getxattr(inode, name, ctx)
         reply = self._replies.get((ctx.uid, ctx.pid))

@@ -34,7 +34,7 @@ SUBRESOURCES = {
     "requestPayment": ("GetBucketRequestPayment", ""),
     "website": ("GetBucketWebsite", ""),
 }
-"""By S3 subresource: the operation name, and its policy action if that differs."""
+"""The operation name of each S3 subresource, and its policy action if that differs."""
 
 
 class FixedResponses:

@@ -78,7 +78,7 @@ def _validate(rule: ExpiryRule) -> None:
 
 
 def _check_filter(rule: Tree) -> None:
-    """Refuse a rule that selects its objects in two ways. Raises MalformedXML."""
+    """Refuse an S3 lifecycle rule that selects its objects in two ways. Raises MalformedXML."""
     if rule.all("Prefix") and rule.all("Filter"):
         raise S3Error("MalformedXML", "a rule has either a Prefix or a Filter, not both")
     if any(len(element.all()) > 1 for element in rule.all("Filter")):

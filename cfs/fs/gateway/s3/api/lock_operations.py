@@ -1,4 +1,4 @@
-"""The operations of Object Lock: a bucket's configuration, retention, legal holds, the bypass.
+"""The S3 Object Lock operations: configuration, retention, legal holds and governance bypass.
 
 Only an object's owner or root changes its lock. Bypassing governance retention also takes the
 bucket's owner, root, or a policy that allows `s3:BypassGovernanceRetention`. A key that is limited
@@ -76,7 +76,7 @@ class LockOperations:
         return xml("Retention", [("Mode", retention.mode.name), ("RetainUntilDate", until)])
 
     async def put_retention(self, request: S3Request) -> Response:
-        """`PutObjectRetention`; an empty document removes the period."""
+        """Handle S3 `PutObjectRetention`; an empty document removes the retention period."""
         document = parse(await self._buckets.body(request), "Retention")
         retention = None
         if document.all():

@@ -1,4 +1,4 @@
-"""The headers and query parameters of each operation: every one is applied or refused.
+"""The headers and query parameters of each S3 operation: every one is applied or refused.
 
 `APPLIED` lists, by the names of the S3 API, the operations and the members that each carries out.
 `UNSUPPORTED` lists the features whose headers are refused wherever they appear. A test compares

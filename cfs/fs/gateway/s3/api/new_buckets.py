@@ -30,9 +30,9 @@ class NewBucket(NamedTuple):
     acl: Grants | None
     """The new bucket's ACL; None leaves the permissions to the umask."""
     explicit: bool
-    """The request names the ACL; otherwise it is the cluster's default."""
+    """Whether the request specifies the bucket's ACL; otherwise the cluster's default applies."""
     settings: dict[str, Any]
-    """Fields of `Settings`, in the order in which they are written."""
+    """The new bucket's settings, in the order in which they are written."""
 
     @classmethod
     def of(cls, files: Files, request: S3Request, user: Key, body: bytes) -> NewBucket:
@@ -73,7 +73,10 @@ class NewBucket(NamedTuple):
             await files.sync_names()
 
     async def compare(self, files: Files, bucket: Bucket) -> None:
-        """Refuse the request if an existing bucket lacks an option. Raises S3Error."""
+        """Refuse `CreateBucket` if the bucket exists but lacks a requested option.
+
+        Raises S3Error.
+        """
         settings = await read_settings(files, bucket.ino)
         # The request cannot name a default retention, and any region is as good as another.
         has = {"lock": settings.lock and LockConfiguration(), "region": self.settings.get("region")}

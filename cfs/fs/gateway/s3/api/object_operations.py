@@ -59,7 +59,7 @@ _ATTRIBUTES = {"ETag", "Checksum", "ObjectParts", "StorageClass", "ObjectSize"}
 
 
 class Source(NamedTuple):
-    """The source of a copy; it is read with the credentials that its own bucket admits."""
+    """The source object of an S3 copy, read with the credentials authorized for its bucket."""
 
     bucket: Admitted
     key: bytes
@@ -185,7 +185,7 @@ class ObjectOperations:
         metadata: ObjectMetadata,
         destination: Destination,
     ) -> Destination:
-        """Revalidate an upload's deferred ACL and lock headers; apply them to its destination."""
+        """Revalidate and apply the ACL and Object Lock headers saved with a multipart upload."""
         headers = deferred(metadata.headers)
         metadata.headers = {n: value for n, value in metadata.headers.items() if n not in headers}
         destination = NewObject.of(self.files, request, bucket, headers).at(destination)

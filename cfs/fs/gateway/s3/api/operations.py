@@ -75,12 +75,12 @@ _NAMES = {
         for kind in ("AnnotationTable", "InventoryTable", "JournalTable")
     },
 }
-"""Unimplemented operations whose names cannot be derived from `SUBRESOURCES`."""
+"""Unimplemented S3 operations whose names cannot be derived from their subresource."""
 _LISTS = {
     "analytics": "id", "annotation": "annotationName", "intelligent-tiering": "id",
     "inventory": "id", "metrics": "id",
 }  # fmt: skip
-"""Subresources whose GET is a List operation unless the given parameter is present."""
+"""S3 subresources whose GET is a List operation unless the given parameter is present."""
 _POSSIBLE_SUBRESOURCE = re.compile(r"(?!x-|content-|response-|versionId$)[a-z][A-Za-z-]{0,63}")
 """Matches possible subresource names, excluding query headers and an empty versionId."""
 

@@ -39,7 +39,7 @@ class SharingOperations:
         return Response(headers={"content-type": "application/json"}, body=text.encode())
 
     async def policy_status(self, request: S3Request) -> Response:
-        """Handle S3 `GetBucketPolicyStatus`, considering the policy, the ACL and `--public`."""
+        """Handle S3 `GetBucketPolicyStatus`, considering the policy, ACL and public flag."""
         bucket = await self._buckets.open(request)
         public = (
             await is_published(self._files, request.access, bucket.name, bucket.ino)

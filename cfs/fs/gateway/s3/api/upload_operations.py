@@ -165,7 +165,7 @@ class UploadOperations:
         return Response(status=204)
 
     async def remove_bucket(self, request: S3Request) -> Response:
-        """Handle S3 `DeleteBucket`, discarding incomplete uploads and `leftovers`."""
+        """Handle S3 `DeleteBucket`, discarding incomplete uploads and non-object files."""
         try:
             return await self._buckets.remove(request)
         except S3Error as error:

@@ -85,7 +85,7 @@ class VersionOperations:
     async def _expanded(
         self, bucket: Bucket, histories: list[_History], remaining: int
     ) -> list[Version | bytes]:
-        """Expand keys into their versions, stopping once there are `remaining` results."""
+        """Expand object keys into their versions, stopping once there are `remaining` results."""
         await run_all(partial(self._load_names, bucket), histories)
         wanted: list[_History] = []
         count = 0
@@ -136,14 +136,14 @@ class VersionOperations:
 
 @dataclass(slots=True)
 class _History:
-    """A key or a common prefix of a page, and as much of its versions as has been read."""
+    """An object key or common prefix in an S3 version listing, with the versions read so far."""
 
     key: bytes
     entry: Entry | None
     has_older: bool
     is_common: bool
     names: list[VersionEntry] = field(default_factory=list)
-    """The directory entries of noncurrent versions not yet loaded into `older`."""
+    """The directory entries of noncurrent object versions that are not loaded yet."""
     older: list[Version] = field(default_factory=list)
 
     def all(self) -> list[Version]:

@@ -23,7 +23,10 @@ REFRESH_S = 5.0
 REFRESH_MIN_S = 0.5
 """Minimum interval between refreshes, which any client can trigger with unknown keys."""
 Groups = Callable[[Key], Awaitable[tuple[int, ...] | None]]
-"""Returns the current groups of a key's user; None if this machine does not know the user."""
+"""Returns the current groups of an access key's user.
+
+None if this machine does not know the user.
+"""
 
 
 class AccessTable:
@@ -48,7 +51,7 @@ class AccessTable:
         return self._keys.get(access)
 
     async def current(self, key: Key) -> Key:
-        """Return a key with its user's groups as of the last refresh."""
+        """Return an access key with its user's groups as of the last refresh."""
         if self._groups is None or not key.uid:
             return key
         cache = self._current
@@ -59,7 +62,10 @@ class AccessTable:
         return cache[key.access]
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Refresh the access table periodically. Raises Refused if the cluster predates S3."""
+        """Refresh the S3 access keys and bucket definitions periodically.
+
+        Raises Refused if the cluster predates S3.
+        """
         await self.refresh()
         task_status.started()
         await run_periodically(
@@ -67,7 +73,10 @@ class AccessTable:
         )
 
     async def refresh(self) -> None:
-        """Fetch the access table, unless it was just fetched. Raises CfsError."""
+        """Fetch the S3 access keys and bucket definitions, unless it was just fetched.
+
+        Raises CfsError.
+        """
         async with self._fetching:
             if trio.current_time() < self._fetched_at + REFRESH_MIN_S:
                 return

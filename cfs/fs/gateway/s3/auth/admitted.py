@@ -26,15 +26,18 @@ class Admitted(Bucket):
     """The attributes of the bucket's directory."""
     settings: Settings
     private: bool
-    """S3 has set the bucket's ACL, so new objects are private."""
+    """Whether the bucket's ACL was set through S3, which makes new objects private."""
     legacy: bool
-    """Neither the cluster nor the bucket has enabled ACLs, so they change nothing."""
+    """Whether S3 ACLs have no effect, since neither the cluster nor the bucket enabled them."""
     by_policy: bool = False
-    """The request borrows the credentials of the bucket policy's author."""
+    """Whether the request runs with the credentials of the bucket policy's author."""
     guest: Caller | None = None
-    """A listing with borrowed credentials shows only directories that this caller may read."""
+    """The requester whose read permissions filter a listing that runs as another user."""
     only: int = 0
-    """The one inode that the request was authorized for, or `ABSENT`; 0: any."""
+    """The only inode that an S3 request is authorized for; 0 allows any.
+
+    The value may also be `ABSENT`.
+    """
 
     @property
     def has_acls(self) -> bool:

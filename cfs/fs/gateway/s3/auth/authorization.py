@@ -1,4 +1,4 @@
-"""Decides whether a request may enter a bucket, and with whose credentials it runs.
+"""Decides whether a request may access a bucket, and with whose credentials it runs.
 
 1. The limits of the access key and every Deny of the bucket's policy apply first.
 2. A request runs with its caller's credentials wherever those suffice. An anonymous one runs as
@@ -40,17 +40,17 @@ _ON_OBJECT = actions.READS | actions.TAGGINGS | actions.OWNED
 _PUBLISHED = {
     "GetObject", "GetObjectAttributes", "GetObjectTagging", "ListBucket", "GetBucketLocation",
 }  # fmt: skip
-"""The actions that `--public` allows: reading and listing current objects."""
+"""The S3 actions that a public bucket allows: reading and listing current objects."""
 _PERMISSIONS = {
     "GetObject": grants.READ, "GetObjectAttributes": grants.READ,
     "GetObjectAcl": grants.READ_ACP, "PutObjectAcl": grants.WRITE_ACP,
     "GetBucketAcl": grants.READ_ACP, "PutBucketAcl": grants.WRITE_ACP,
     **dict.fromkeys(actions.LISTINGS, grants.READ), **dict.fromkeys(actions.WRITES, grants.WRITE),
 }  # fmt: skip
-"""The permission of an ACL that allows an action."""
+"""The S3 ACL permission that allows each policy action."""
 
 Refresh = Callable[[s3.Key], Awaitable[s3.Key]]
-"""Returns a key with its user's current groups."""
+"""Returns an access key with its user's current groups."""
 
 
 class AccessRequest(NamedTuple):
@@ -72,7 +72,10 @@ class AccessRequest(NamedTuple):
 
     @property
     def needed(self) -> set[str]:
-        """The actions that a policy must allow; tags come with the right to write an object."""
+        """The actions that a bucket policy must allow for this request.
+
+        Tags come with the right to write an object.
+        """
         implied = set(self.implied) - {"PutObjectTagging"}
         return {self._of_version(action) for action in (self.action, *implied)}
 
@@ -87,7 +90,7 @@ class AccessRequest(NamedTuple):
 
 
 class Authorization:
-    """Admits requests to the buckets of one file system."""
+    """Authorizes S3 requests to the buckets of one file system."""
 
     def __init__(self, buckets: Buckets, tree: Tree, versions: Versions, refresh: Refresh) -> None:
         self.files = tree.files
@@ -97,7 +100,7 @@ class Authorization:
         self._buckets = buckets
 
     async def open(self, name: str, access: s3.Access, intent: AccessRequest) -> Admitted:
-        """Admit a request to a bucket. Raises NoSuchBucket, AccessDenied."""
+        """Authorize an S3 request to a bucket. Raises NoSuchBucket, AccessDenied."""
         _check_key(name, intent)
         directory = await self._buckets.open(name, access, GATEWAY)
         attr = await self.files.getattr(directory.ino)
@@ -233,7 +236,7 @@ class _Decision:
         return not bucket.private and action != actions.BYPASS
 
     async def _is_ignored(self, attr: Attr) -> bool:
-        """Return whether the caller's access to an inode rests on an ignored public grant."""
+        """Return whether access to an inode depends on a public grant that the bucket ignores."""
         if self._bucket.has_acls and not self._bucket.settings.block.ignore_acls:
             return False
         public = grants.is_public(await grants.recorded(self._files, attr) or ())
@@ -242,7 +245,10 @@ class _Decision:
     # --- borrowed access
 
     async def _as_guest(self, sponsor: Principal) -> Admitted | None:
-        """Authorize the request through a public policy or `--public`; None if not allowed."""
+        """Authorize the request through a public policy or the bucket's public flag.
+
+        None if not allowed.
+        """
         intent, guest = self._intent, self._caller
         bucket = replace(self._bucket, principal=sponsor)
         want = READ | SEARCH if intent.action in actions.LISTINGS else SEARCH
@@ -263,7 +269,10 @@ class _Decision:
         return replace(bucket, only=file.attr.ino) if is_open else None
 
     async def _is_open(self, attr: Attr, want: int) -> bool:
-        """Return whether a guest may access an inode, or is blocked only by an S3 ACL."""
+        """Return whether a public-access requester may use an inode, disregarding S3 ACLs.
+
+        True if POSIX permissions allow the access, or if the permissions were set by an S3 ACL.
+        """
         if permits(attr, self._caller, want):
             return True
         return await grants.recorded(self._files, attr) is not None
@@ -319,7 +328,10 @@ class _Decision:
         return await is_published(self._files, self._access, bucket.name, bucket.ino)
 
     async def _author(self) -> Principal | None:
-        """Return the author of a policy that allows the request, while that user has a key."""
+        """Return the author of a bucket policy that allows the request.
+
+        The author must still have an access key.
+        """
         if self._verdict is Verdict.SILENT:
             return None
         uid = policy.author_of(self._bucket.settings)
@@ -359,7 +371,7 @@ def _check_key(name: str, intent: AccessRequest) -> None:
 
 
 def limited_key(key: s3.Key, operation: str) -> S3Error:
-    """Return the error for a limited key that tries to widen access or weaken a protection."""
+    """Return the error for a bucket-limited access key that widens access or weakens protection."""
     return S3Error(
         "AccessDenied",
         f"key {key.access} is limited to some buckets and may not {operation}; use a key that was "

@@ -44,7 +44,10 @@ def shares(headers: Mapping[str, str]) -> bool:
 def from_headers(
     headers: Mapping[str, str], access: Access, owner: int, bucket_owner: int
 ) -> Grants | None:
-    """Return the grants for an inode of `owner`; None if no header names any. Raises S3Error."""
+    """Return the S3 ACL grants in request headers for an inode of `owner`; None if absent.
+
+    Raises S3Error.
+    """
     explicit = [
         Grant(_grantee(*_split(name, text), access), _permission(name))
         for name, value in headers.items()
@@ -137,7 +140,7 @@ def _grantee(kind: str, name: str, access: Access) -> str:
 
 
 def _normalized(grants: list[Grant], owner: int) -> Grants:
-    """Name the owner by role, so that the grants survive chown, and drop duplicates."""
+    """Replace the owner's uid in ACL grants by a role that survives chown; drop duplicates."""
     if len(grants) > GRANTS_MAX:
         raise S3Error("InvalidArgument", f"an ACL has at most {GRANTS_MAX} grants")
     by_role = (

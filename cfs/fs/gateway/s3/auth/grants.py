@@ -40,11 +40,11 @@ ALL_USERS = "http://acs.amazonaws.com/groups/global/AllUsers"
 AUTHENTICATED = "http://acs.amazonaws.com/groups/global/AuthenticatedUsers"
 GROUPS = (ALL_USERS, AUTHENTICATED)
 TRIES = 4
-"""Attempts to set an ACL while concurrent requests overwrite one of its two attributes."""
+"""Attempts to set an ACL while concurrent requests overwrite one of its two xattrs."""
 
 
 class Grant(NamedTuple):
-    """One permission for `OWNER`, one of `GROUPS`, or a uid in decimal."""
+    """An S3 ACL grant: one permission for the owner, a predefined group, or a decimal uid."""
 
     grantee: str
     permission: str
@@ -69,7 +69,7 @@ def is_public(grants: Iterable[Grant]) -> bool:
 
 
 def allows(grants: Iterable[Grant], uid: int | None, permission: str) -> bool:
-    """Return whether the grants give a user a permission; None is an anonymous caller."""
+    """Return whether S3 ACL grants give a user a permission; None is an anonymous caller."""
     names = {ALL_USERS} if uid is None else {*GROUPS, str(uid)}
     return any(
         grant.grantee in names and grant.permission in {permission, FULL} for grant in grants
@@ -89,7 +89,7 @@ async def recorded(files: Files, attr: Attr) -> Grants | None:
 
 
 async def effective(files: Files, attr: Attr) -> Grants:
-    """Return the recorded grants, or else the closest description of the POSIX permissions."""
+    """Return an inode's stored S3 ACL, or else the closest match to its POSIX permissions."""
     grants = await recorded(files, attr)
     if grants is not None:
         return grants
@@ -104,7 +104,9 @@ async def effective(files: Files, attr: Attr) -> Grants:
 
 
 async def apply(files: Files, attr: Attr, grants: Grants, caller: Caller | None) -> bool:
-    """Replace an inode's permissions; not yet durable on return. Raises EPERM unless the owner's.
+    """Replace an inode's permissions with an S3 ACL; not yet durable on return.
+
+    Raises EPERM unless the caller is the owner.
 
     Returns False if other requests kept changing them meanwhile.
     """

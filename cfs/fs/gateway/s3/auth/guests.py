@@ -1,4 +1,4 @@
-"""Limits on a guest: a caller whom an ACL, a public policy or `--public` lets into a bucket.
+"""Limits on guests: S3 requesters admitted only by an ACL, a public policy or a public bucket.
 
 A guest borrows a sponsor's credentials to pass the permissions that S3 itself has set. Permissions
 set on a mount still apply, so `chmod` closes a file or a directory to guests.
@@ -18,14 +18,14 @@ from cfs.fs.gateway.s3.objects.walk import LAST
 
 
 async def may_reach(tree: Tree, bucket: Admitted, key: bytes, guest: Caller) -> bool:
-    """Return whether a guest may search every directory between the bucket and a key."""
+    """Return whether an S3 guest user may search every directory from a bucket to an object."""
     return all(
         permits(directory, guest, SEARCH) for directory in await _directories(tree, bucket, key)
     )
 
 
 async def may_write(tree: Tree, bucket: Admitted, key: bytes, guest: Caller) -> bool:
-    """Return whether the bucket's owner can lend a guest write access to a key's directory."""
+    """Return whether an ACL or policy grantee may write a key's directory as the bucket's owner."""
     directories = await _directories(tree, bucket, key)
     last = directories[-1] if directories else bucket.attr
     shared = last.uid == bucket.attr.uid or permits(last, guest, WRITE)
@@ -38,14 +38,17 @@ async def may_write(tree: Tree, bucket: Admitted, key: bytes, guest: Caller) -> 
 
 
 async def page(tree: Tree, lister: Lister, bucket: Admitted, query: ListQuery) -> Page:
-    """Return a page of a listing without the keys in directories that the guest may not read."""
+    """Return a page of an S3 listing without keys in directories that the requester cannot read."""
     guest = bucket.guest
     if guest is None:
         return await lister.page(bucket, query)
     cache: dict[bytes, bytes] = {}
 
     async def closed(key: bytes) -> bytes:
-        """Return the prefix of the outermost unreadable directory above a key; empty if none."""
+        """Return the prefix of the outermost unreadable directory above an object key.
+
+        Empty if none.
+        """
         parent = key[: key.removesuffix(b"/").rfind(b"/") + 1]
         if parent not in cache:
             above = await _directories(tree, bucket, parent[: keys.KEY_BYTES_MAX])
@@ -68,7 +71,7 @@ async def page(tree: Tree, lister: Lister, bucket: Admitted, query: ListQuery) -
 
 
 async def _directories(tree: Tree, bucket: Admitted, key: bytes) -> list[Attr]:
-    """Return the existing directories on the path of a key, below the bucket's own."""
+    """Return the existing directories on the path of an object key, below the bucket's own."""
     if not key:
         return []
     return (await tree.route(Bucket(bucket.name, bucket.ino, GATEWAY), key)).directories[1:]

@@ -37,9 +37,9 @@ class Verdict(IntEnum):
     DENIED = 0
     SILENT = 1
     EVERYBODY = 2
-    """An Allow for the principal `*` matches."""
+    """The verdict that a bucket policy allows the request for the principal `*`."""
     NAMED = 3
-    """An Allow that names the caller matches."""
+    """The verdict that a bucket policy allows the request for this caller by name."""
 
 
 class Statement(NamedTuple):
@@ -159,12 +159,12 @@ def evaluate(
 
 
 def signed(policy: str, uid: int) -> PolicyAuthor:
-    """Return the record that makes a user the author of a policy."""
+    """Return the authorship record of a bucket policy: a uid and the policy's digest."""
     return PolicyAuthor(uid=uid, sha256=hashlib.sha256(policy.encode()).hexdigest())
 
 
 def author_of(settings: Settings) -> int | None:
-    """Return the uid of the policy's author; None if an older release has set the policy."""
+    """Return the uid of a bucket policy's author; None if an older release has set the policy."""
     author = settings.author
     return author.uid if author and author == signed(settings.policy, author.uid) else None
 

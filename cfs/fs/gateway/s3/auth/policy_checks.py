@@ -31,7 +31,7 @@ _ON_BUCKETS = tuple(f"s3:{action}".lower() for action in actions.ON_BUCKETS)
 
 
 def check_policy(text: str, bucket: str, access: Access, *, by_root: bool) -> None:
-    """Check a policy that is about to be stored. Raises MalformedPolicy.
+    """Check a bucket policy that is about to be stored. Raises MalformedPolicy.
 
     Root, who makes the access keys, may name a user ahead of that user's first key.
     """

@@ -124,7 +124,7 @@ class Condition(NamedTuple):
     """The operator name in lower case, without negation or `IfExists`."""
 
     def check(self) -> None:
-        """Refuse a comparison that no request could meet. Raises MalformedPolicy."""
+        """Refuse a bucket policy condition that no request could meet. Raises MalformedPolicy."""
         kind = "numeric" if self.operator.startswith("numeric") else self.operator
         if _KEY_OF_KIND.get(kind, self.key) != self.key:
             problem = f"{self.operator} compares only {_KEY_OF_KIND[kind]}"
@@ -168,7 +168,7 @@ class Condition(NamedTuple):
 
 
 def read_conditions(block: Any) -> tuple[Condition, ...]:
-    """Read the conditions of a statement. Raises MalformedPolicy."""
+    """Read the conditions of a bucket policy statement. Raises MalformedPolicy."""
     if not isinstance(block, dict) or not all(isinstance(item, dict) for item in block.values()):
         raise S3Error("MalformedPolicy", 'Condition must be {"OPERATOR": {"KEY": VALUE}}')
     return tuple(

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 
 LANGUAGE = "2012-10-17"
-"""The `Version` of the policies that have variables."""
+"""The bucket policy language `Version` that supports policy variables."""
 USER = "aws:username"
 _VARIABLE = re.compile(
     rf"\$\{{(?:(?P<sign>[*?$])\}}|(?P<user>{USER})(?:, *'(?P<default>[^']*)')?\}})?", re.IGNORECASE
@@ -48,6 +48,6 @@ def escaped(text: str) -> str:
 
 
 def check_variables(template: str) -> None:
-    """Refuse variables that never have a value. Raises MalformedPolicy."""
+    """Refuse bucket policy variables that never have a value. Raises MalformedPolicy."""
     if fill(template, "user") is None:
         raise S3Error("MalformedPolicy", f"{template} has a variable other than ${{{USER}}}")

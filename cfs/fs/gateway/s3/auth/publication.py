@@ -20,24 +20,24 @@ from cfs.fs.client.files import Files
 
 _PREFIX = b"trusted.s3.public."
 _NAME_BYTES_MAX = 200
-"""A longer bucket name is replaced by its SHA-256, to fit an attribute's name."""
+"""Longest bucket name used verbatim in an xattr name; longer ones use their SHA-256."""
 
 
 async def is_published(files: Files, access: Access, name: str, ino: int) -> bool:
-    """Return whether an administrator has published this directory under this bucket name."""
+    """Return whether an administrator has made this directory public under this bucket name."""
     if not any(bucket.public and bucket.name == name for bucket in access.buckets):
         return False
     return await files.find_xattr(ROOT_INO, _attribute(name)) in {None, b"%d" % ino}
 
 
 async def bind(files: Files, name: str, ino: int) -> None:
-    """Limit the publication of a name to one directory; durable on return."""
+    """Tie a bucket name's public access to one directory; durable on return."""
     await files.setxattr(ROOT_INO, _attribute(name), b"%d" % ino)
     await files.sync_names()
 
 
 async def unbind_others(files: Files, names: Iterable[str]) -> None:
-    """Remove the publication records of all buckets except those named."""
+    """Remove the public-access records of all buckets except those named."""
     kept = set(map(_attribute, names))
     for attribute in await files.listxattr(ROOT_INO):
         if attribute.startswith(_PREFIX) and attribute not in kept:

@@ -16,7 +16,7 @@ BLANKS = " \t"
 KeyOf = Callable[[str], Key | None]
 """Callback that looks up an access key by its id."""
 Query = list[tuple[str, str]]
-"""Names and values of a query, decoded."""
+"""The decoded names and values of a URL query string."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

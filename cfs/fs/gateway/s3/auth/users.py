@@ -22,7 +22,7 @@ def key_of_user(uid: int, access: Access) -> Key | None:
 
 
 def names_of(key: Key, access: Access) -> set[str]:
-    """Return every principal that stands for the holder of a key.
+    """Return every principal that stands for the holder of an access key.
 
     The names on the user's other keys count too: a key made by uid must not escape a Deny by name.
     """

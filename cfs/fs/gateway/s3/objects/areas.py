@@ -1,4 +1,4 @@
-"""The hidden directories that hold unusual keys, noncurrent versions and multipart uploads.
+"""The hidden directories for S3 keys that are not valid paths, old versions and uploads.
 
 From level 4 on an *area* is the annex of a directory (`cfs.core.api.annex`), and a key is stored in
 the area of the innermost directory on its path. Below that level a bucket has one area, the
@@ -29,28 +29,30 @@ _MODE = 0o700
 
 
 class Area(NamedTuple):
-    """An existing hidden directory for unusual keys, versions and multipart uploads."""
+    """A hidden directory for S3 keys that are not valid paths, old versions and uploads."""
 
     dentry: DirEntry
     attr: Attr
     principal: Principal
-    """The identity used to read and modify the hidden area."""
+    """The identity used to read and modify the hidden S3 directory."""
 
     @property
     def is_annex(self) -> bool:
-        """Whether the hidden area is a directory's annex rather than a bucket's legacy `.s3`."""
+        """Whether this hidden S3 state is per directory, rather than in a bucket's legacy `.s3`."""
         return self.dentry.name == ANNEX
 
 
 class Areas:
-    """Finds, creates and removes hidden areas and their subdirectories."""
+    """Finds, creates and removes hidden S3 state directories and their subdirectories."""
 
     def __init__(self, routes: Routes) -> None:
         self._routes = routes
         self._files = routes.files
 
     async def on(self, bucket: Bucket, route: Route) -> AsyncIterator[tuple[Area, bytes]]:
-        """Yield the hidden areas on a key's path, each with the key relative to its directory.
+        """Yield the hidden state directories on an object key's path, each with the relative key.
+
+        The key is relative to the directory that the hidden one belongs to.
 
         They come in the order in which entries move, so a reader misses none that is moving.
         """
@@ -64,14 +66,14 @@ class Areas:
                     yield annex, route.rest(depth)
 
     async def of(self, bucket: Bucket) -> AsyncIterator[Area]:
-        """Yield the hidden areas of a bucket's top directory: `.s3` first, then the annex."""
+        """Yield the hidden state directories at a bucket's top, the legacy `.s3` first."""
         if (legacy := await self.legacy(bucket)) is not None:
             yield legacy
         if (annex := await self.annex(bucket.ino)) is not None:
             yield annex
 
     async def annex(self, directory: int) -> Area | None:
-        """Return a directory's hidden annex, if it has one."""
+        """Return a directory's hidden subdirectory for S3 state, if it has one."""
         attr = await self._routes.child(directory, ANNEX)
         return None if attr is None else Area(DirEntry(directory, ANNEX), attr, GATEWAY)
 
@@ -97,13 +99,16 @@ class Areas:
             return True  # it was just removed, so it holds nothing
 
     async def home(self, bucket: Bucket, route: Route) -> tuple[Area, bytes]:
-        """Return the hidden area for a key's new entries, and the key relative to that area."""
+        """Return the hidden directory for an object key's new state, and the key relative to it."""
         if self._files.annexes.available:
             return await self.make(bucket, route.guard.ino), route.rest(len(route.dentries))
         return await self.make(bucket, bucket.ino), route.rest(0)
 
     async def make(self, bucket: Bucket, directory: int) -> Area:
-        """Return a directory's hidden area, creating it if needed. Raises AccessDenied, ENOENT."""
+        """Return a directory's hidden S3 subdirectory, creating it if needed.
+
+        Raises AccessDenied, ENOENT.
+        """
         if self._files.annexes.available:
             attr = await self._routes.enter(directory, ANNEX, GATEWAY, marked=False)
             return Area(DirEntry(directory, ANNEX), attr, GATEWAY)
@@ -121,17 +126,20 @@ class Areas:
         return area
 
     async def close(self, area: Area) -> None:
-        """Take search permission on `.s3` away from other users; earlier releases gave it."""
+        """Remove other users' search permission from a bucket's hidden `.s3` directory.
+
+        Earlier releases granted it.
+        """
         if area.principal is GATEWAY and area.attr.mode & 0o077:
             await self._files.setattr(area.attr.ino, mode=_MODE)
 
     async def find(self, area: Area, names: Sequence[bytes]) -> Attr | None:
-        """Return the attributes of the inode at a path within a hidden area, if any."""
+        """Return the attributes of the inode at a path within a hidden S3 directory, if any."""
         steps = await self._follow(area, names)
         return steps[-1][1] if len(steps) > len(names) else None
 
     async def directory(self, area: Area, names: Sequence[bytes]) -> int | None:
-        """Return the inode number of the directory at a path within a hidden area, if any."""
+        """Return the inode of the directory at a path within a hidden S3 directory, if any."""
         attr = await self.find(area, names)
         return attr.ino if attr is not None and stat.S_ISDIR(attr.mode) else None
 
@@ -146,7 +154,10 @@ class Areas:
         return steps
 
     async def enter(self, area: Area, names: Sequence[bytes]) -> int:
-        """Return a directory in a hidden area, creating it and its parents. Raises ENOENT."""
+        """Return a directory in a hidden S3 directory, creating it and its parents.
+
+        Raises ENOENT.
+        """
         parent = area.attr.ino
         for name in names:
             attr = await self._routes.enter(
@@ -160,7 +171,7 @@ class Areas:
         return parent
 
     async def clear(self, area: Area, names: Sequence[bytes]) -> None:
-        """Remove the empty directories along a path in a hidden area, and the area if empty."""
+        """Remove empty directories along a path in a hidden S3 directory, including that one."""
         routes = self._routes
         for dentry, _ in reversed(await self._follow(area, names)):
             attr = await routes.child(*dentry)

@@ -67,7 +67,7 @@ class Buckets:
         return bucket
 
     async def open_as(self, name: str, access: s3.Access, principal: Principal) -> Bucket | None:
-        """Open a bucket, if it exists; no policy applies. Raises EACCES."""
+        """Open a bucket, if it exists; no bucket policy applies. Raises EACCES."""
         resolved = await self._resolve(_settings(access, name))
         if resolved is None:
             return None
@@ -91,7 +91,7 @@ class Buckets:
         return await resolve(self._files, settings.name, follow=False)
 
     async def open_to(self, key: s3.Key, access: s3.Access) -> list[Listed]:
-        """List the buckets granted to a key, or else those its user may write, sorted by name.
+        """List the buckets granted to an access key, or else those its user may write, by name.
 
         Buckets that the user can only read are not listed, but are accessible by name.
         """

@@ -108,7 +108,10 @@ class Expiry:
         return removed
 
     def _author(self, rule: ExpiryRule, directory: Attr) -> Principal:
-        """Return the user who set a rule; for a rule of an earlier release, the bucket's owner."""
+        """Return the user who set a lifecycle rule.
+
+        For a rule of an earlier release, return the bucket's owner.
+        """
         author = rule.author
         if author is None:
             owner_keys = (key for key in self._access.table.keys if key.uid == directory.uid)

@@ -1,4 +1,4 @@
-r"""How keys map to file names, and the names used for keys that cannot be paths.
+r"""How object keys map to file names, and the names used for keys that cannot be paths.
 
 A key is the path of a file below its bucket's directory. That works for ordinary object
 names, but not for some keys that S3 allows: with an empty part (`a//b`, `a/`), `.` or
@@ -30,9 +30,9 @@ NONCURRENT = b"versions"
 UNFINISHED = b".s3~"
 KEY_BYTES_MAX = 1024
 MORE = b"+"
-"""Prefix of a directory name that holds a non-final piece of a long key."""
+"""Prefix of a directory name that holds a non-final piece of a long object key."""
 END = b"="
-"""Prefix of the name that holds the final piece of a key."""
+"""Prefix of the name that holds the final piece of an object key."""
 PIECE = 240
 """Characters of a percent-encoded key per file name, below the name length limit."""
 _TO_KEY = {0xDC00 + byte: 0xEF00 + byte for byte in range(0x80, 0x100)}
@@ -65,14 +65,14 @@ def parts_of(key: bytes) -> list[bytes]:
 
 
 def part_of(name: bytes) -> bytes:
-    """Return a file name as it appears in keys."""
+    """Return a file name as it appears in S3 object keys."""
     if name.isascii():
         return name
     return name.decode("utf-8", "surrogateescape").translate(_TO_KEY).encode()
 
 
 def name_of(part: bytes) -> bytes:
-    """Return the file name that is not UTF-8 and appears as `part`, or else `part` itself."""
+    """Convert an object key component to its file name, restoring bytes that are not UTF-8."""
     if part.isascii():
         return part
     text = part.decode("utf-8", "surrogateescape")

@@ -37,7 +37,10 @@ _NS_PER_MS = 1_000_000
 
 
 class NewLock(NamedTuple):
-    """The lock that a request asks for; the bucket's default applies without a `retention`."""
+    """The S3 Object Lock that a request asks for.
+
+    The bucket's default applies without a `retention`.
+    """
 
     retention: Retention | None
     hold: bool
@@ -57,7 +60,7 @@ class NewLock(NamedTuple):
     def at(
         self, destination: Destination, tree: Tree, versions: Versions, bucket: Admitted, key: bytes
     ) -> Destination:
-        """Add the locking step to a new object's destination, if the object needs a lock."""
+        """Arrange for a new object to get its S3 Object Lock when stored, if it needs one."""
         default = bucket.settings.lock
         if default is None or not (self.retention or self.hold or default.mode):
             return destination
@@ -118,7 +121,10 @@ def check_future(files: Files, retention: Retention | None) -> None:
 
 
 def read_retention(mode: str, until: str, code: str) -> Retention:
-    """Read a mode and an ISO 8601 date, to the millisecond. Raises S3Error with `code`."""
+    """Parse a retention mode and an ISO 8601 date, to the millisecond.
+
+    Raises S3Error with `code`.
+    """
     try:
         date = datetime.fromisoformat(until)
     except ValueError:

@@ -34,7 +34,7 @@ class ObjectMetadata(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The stored metadata of an S3 object. Empty fields are omitted."""
 
     version: int = 0
-    """`Attr.data_version` that `etag`, `checksum` and `parts` belong to."""
+    """The file data version for which the stored ETag, checksum and part sizes are valid."""
     etag: str = ""
     type: str = ""
     headers: dict[str, str] = {}
@@ -51,7 +51,7 @@ class ObjectMetadata(msgspec.Struct, kw_only=True, omit_defaults=True):
     part_sums: dict[str, list[str]] = {}
     """The parts' checksums, by algorithm; omitted if the attribute would be too large."""
     packed_parts: bytes = b""
-    """The deflated part lengths, stored instead of `parts` when that would not fit."""
+    """The deflated part lengths, stored instead of the plain list when that would not fit."""
     id: str = ""
     """The version id, in a versioned bucket; see `versions`."""
     deleted: bool = False
@@ -59,7 +59,7 @@ class ObjectMetadata(msgspec.Struct, kw_only=True, omit_defaults=True):
     ino: int = 0
     """The inode that the metadata describes; 0 in records from earlier releases."""
     key: int = 0
-    """The `key_digest` of the object's original key; 0 in records from earlier releases."""
+    """The fingerprint of the object's original key; 0 in records from earlier releases."""
     upload: str = ""
     """The id of the multipart upload that created the object."""
 
@@ -150,7 +150,7 @@ def key_digest(bucket: str, key: bytes) -> int:
 
 
 def arrival_ns(attr: Attr, metadata: ObjectMetadata, bucket: str, key: bytes) -> int:
-    """Return when a file became the object of a key, or a later time where that is not known.
+    """Return when a file appeared under its S3 key, or an upper bound if that is unknown.
 
     Programs can set a file's mtime and bring old files in by renaming, but cannot set its ctime.
     """

@@ -1,4 +1,6 @@
-"""The background task that migrates buckets from `.s3` to annexes (`relocation`).
+"""The background task that moves hidden S3 state from per-bucket to per-directory storage.
+
+`relocation` moves it from `.s3` into annexes.
 
 It passes over all buckets when the gateway starts, when the cluster reaches level 4, and from time
 to time: restoring an old snapshot brings `.s3` back. Below level 4 a pass only closes `.s3` to
@@ -24,7 +26,7 @@ _LOG = structlog.get_logger()
 
 
 class Migration:
-    """The background worker that moves each bucket's legacy `.s3` directory into annexes."""
+    """The background worker that splits each bucket's legacy `.s3` into per-directory state."""
 
     def __init__(self, tree: Tree, buckets: Buckets, access: AccessTable) -> None:
         self._tree = tree
@@ -32,7 +34,7 @@ class Migration:
         self._access = access
 
     async def run(self) -> None:
-        """Migrate buckets periodically and on feature level changes, until cancelled."""
+        """Convert legacy buckets periodically and on feature level changes, until cancelled."""
         annexes = self._tree.files.annexes
         while True:
             available, due = annexes.available, trio.current_time() + REPEAT_S
@@ -44,7 +46,7 @@ class Migration:
                 await trio.sleep(POLL_S)
 
     async def run_once(self) -> None:
-        """Run one migration pass over all buckets. Raises CfsError."""
+        """Run one pass that converts all buckets from the legacy layout. Raises CfsError."""
         for listed in await self._buckets.all(self._access.table):
             bucket = Bucket(listed.name, listed.ino, GATEWAY)
             try:

@@ -63,7 +63,7 @@ class NewObject:
         return cls(files, bucket, owner.uid, owner.gid, None if bucket.legacy else wanted)
 
     def at(self, destination: Destination) -> Destination:
-        """Add the step that sets owner and permissions to a new object's destination."""
+        """Arrange for a new object to get its owner and permissions when it is stored."""
         return destination._replace(prepare=self._prepare)
 
     async def _prepare(self, attr: Attr, replaced: Attr | None) -> None:

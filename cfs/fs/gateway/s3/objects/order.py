@@ -49,11 +49,11 @@ class Window:
         """The inode number of each name at the time of the scan."""
         self.version = version
         self.whole = whole
-        """The sorted range extends to the end of the directory."""
+        """The range of sorted names extends to the end of the directory."""
         self.read_at = trio.current_time()
 
     def covers(self, first: bytes) -> bool:
-        """Return whether this sorted range can serve a listing that starts at `first`."""
+        """Return whether this range of sorted names can serve a listing that starts at `first`."""
         return first >= self.first and (self.whole or first <= self.names[-1])
 
 
@@ -126,7 +126,7 @@ class Order:
 
 
 def _plain(page: list[Listed]) -> Iterator[tuple[bytes, int]]:
-    """Yield the files and subdirectories of a visible directory, named as in keys."""
+    """Yield the files and subdirectories of a visible directory, named as in object keys."""
     for entry in page:
         if keys.is_reserved(entry.name):
             continue
@@ -139,7 +139,10 @@ def _plain(page: list[Listed]) -> Iterator[tuple[bytes, int]]:
 def _quoted(
     page: list[Listed], pieces: bytes, todo: list[tuple[int, bytes]]
 ) -> Iterator[tuple[bytes, int]]:
-    """Yield the complete keys in a hidden directory; add continuation directories to `todo`."""
+    """Yield the object keys stored in a hidden directory, queueing subdirectories of long keys.
+
+    These continuation directories are added to `todo`.
+    """
     for entry in page:
         if entry.name.startswith(keys.END):
             yield keys.decode_hidden([keys.MORE + pieces, entry.name]), entry.ino

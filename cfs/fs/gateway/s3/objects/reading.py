@@ -109,7 +109,7 @@ async def checksum(
 
 
 async def check_unchanged(files: Files, attr: Attr) -> None:
-    """Raise ENOENT, as for a replaced object, if a file's bytes have changed since `attr`."""
+    """Raise ENOENT, as for a replaced object, if a file's data changed after `attr` was read."""
     if (await files.getattr(attr.ino)).data_version != attr.data_version:
         raise FsError(errno.ENOENT, "a program changed the file while it was read")
 

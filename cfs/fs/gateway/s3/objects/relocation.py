@@ -46,7 +46,7 @@ class Relocation:
     # --- keys that are no longer blocked
 
     async def unblock(self, bucket: Bucket, key: bytes) -> None:
-        """Turn hidden keys into visible files after the object blocking them is deleted."""
+        """Move objects from hidden storage to their paths once a conflicting object is deleted."""
         if not self._files.annexes.available:
             return
         route = await self._tree.route(bucket, key)
@@ -63,7 +63,7 @@ class Relocation:
                     await self._make_visible(bucket, base + rest, annex, rest)
 
     async def _make_visible(self, bucket: Bucket, key: bytes, area: Area, rest: bytes) -> None:
-        """Move one hidden key to its visible path, with its owner's credentials."""
+        """Move one object from hidden storage to its visible path, with its owner's credentials."""
         source, attr = await self._entry(area, keys.KEYS, rest)
         if attr.uid != bucket.principal.uid:
             caller = Caller(attr.uid, attr.gid) if attr.uid else None
@@ -81,7 +81,7 @@ class Relocation:
     # --- `.s3`
 
     async def migrate(self, bucket: Bucket) -> bool:
-        """Move the contents of a bucket's `.s3` into annexes; return whether `.s3` is gone.
+        """Move a bucket's legacy `.s3` state into per-directory storage; True if `.s3` is gone.
 
         `bucket` is open to root. A `.s3` that a user owns is moved with that user's credentials.
         """
@@ -139,7 +139,7 @@ class Relocation:
     async def _move(
         self, area: Area, section: bytes, rest: bytes, bucket: Bucket, route: Route
     ) -> None:
-        """Move the object or the versions of a key into the annex of its innermost directory.
+        """Move an object or its versions into the hidden S3 state of its innermost directory.
 
         Names cannot move between quota trees, so it is the innermost one of the same tree.
         """
@@ -185,7 +185,7 @@ class Relocation:
                         await self._files.unlink(*source, ino=attr.ino)
 
     async def _entry(self, area: Area, section: bytes, rest: bytes) -> tuple[DirEntry, Attr]:
-        """Find a key's directory entry in a hidden area. Raises ENOENT."""
+        """Find a key's directory entry in a hidden S3 directory. Raises ENOENT."""
         *names, last = keys.encode_hidden(rest)
         parent = await self._areas.directory(area, [section, *names])
         if parent is None:
@@ -197,7 +197,7 @@ class Relocation:
     async def _relative_keys(
         self, area: Area, section: bytes, prefix: bytes
     ) -> AsyncIterator[bytes]:
-        """Yield the relative keys with a given prefix in one section of a hidden area."""
+        """Yield the relative keys with a given prefix in one section of a hidden S3 directory."""
         ino, first = await self._areas.directory(area, [section]), prefix
         while ino is not None:
             try:

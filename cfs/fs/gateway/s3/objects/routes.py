@@ -64,7 +64,7 @@ class DirEntry(NamedTuple):
 
 
 class Route(NamedTuple):
-    """The existing directories on a key's path, all of which the requester may search."""
+    """The existing directories on an object key's path, all of which the requester may search."""
 
     parts: list[bytes]
     directories: list[Attr]
@@ -74,16 +74,19 @@ class Route(NamedTuple):
 
     @property
     def guard(self) -> Attr:
-        """The innermost directory: its permissions apply to the key, wherever that is stored."""
+        """The innermost directory on an object key's path, whose permissions govern the object.
+
+        They apply wherever the object is stored.
+        """
         return self.directories[-1]
 
     @property
     def is_complete(self) -> bool:
-        """Whether all parent directories of the key exist."""
+        """Whether all parent directories of the object key exist."""
         return len(self.directories) == len(self.parts)
 
     def rest(self, depth: int) -> bytes:
-        """Return the key relative to the directory at `depth`."""
+        """Return the object key relative to the directory at `depth`."""
         return b"/".join(self.parts[depth:])
 
     def check_addition(self, caller: Caller | None) -> None:
@@ -118,7 +121,7 @@ class Routes:
         self._unfinished = Unfinished(files, entropy or SystemEntropy())
 
     async def route(self, bucket: Bucket, key: bytes, *, make: bool = False) -> Route:
-        """Resolve a key through its existing directories. Raises EACCES.
+        """Resolve an object key through its existing directories. Raises EACCES.
 
         With `make`, create the missing directories as far as the key is a valid path. That raises
         ENOENT if a directory is concurrently removed with its last key.
@@ -148,7 +151,10 @@ class Routes:
     async def step(
         self, parent: int, part: bytes, principal: Principal
     ) -> tuple[bytes, Attr | None]:
-        """Look up one key component; return its file name and, if it exists, its attributes."""
+        """Look up one object key component.
+
+        Return its file name and, if it exists, its attributes.
+        """
         attr = await self.child(parent, part, principal) if keys.is_part(part) else None
         if attr is None and (name := keys.name_of(part)) != part and keys.is_part(name):
             attr = await self.child(parent, name, principal)
@@ -208,7 +214,7 @@ class Routes:
         )
 
     async def _make_marked(self, parent: int, name: bytes, principal: Principal, mode: int) -> Attr:
-        """Create a prefix directory, marked before it is named so it never appears as an object."""
+        """Create a directory for a key prefix, marked first so it never appears as an object."""
         async with self._unfinished.name(parent, is_directory=True) as unfinished:
             attr = await self._make(parent, unfinished, principal, mode)
             await folders.mark_made(self.files, attr)

@@ -46,7 +46,7 @@ class ExpiryRule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     larger: int = 0
     """Match only objects larger than this many bytes."""
     not_empty: bool = False
-    """Match only non-empty objects, which `larger` cannot express."""
+    """Whether a lifecycle rule matches only non-empty objects, which `larger` cannot express."""
     smaller: int = 0
     """Match only objects smaller than this many bytes; 0 means no limit."""
     days: int = 0
@@ -62,13 +62,16 @@ class ExpiryRule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     uploads_days: int = 0
     """Abort incomplete multipart uploads this many days after they start."""
     old_form: bool = False
-    """The rule was sent with its Prefix outside a Filter, and is returned in that form."""
+    """The lifecycle rule was sent with its Prefix outside a Filter, and is returned that way."""
     author: Caller | None = None
-    """The credentials of the rule's author, used to apply it; None from earlier releases."""
+    """The credentials of a lifecycle rule's author, used to apply it.
+
+    None from earlier releases.
+    """
 
 
 class PolicyAuthor(msgspec.Struct, frozen=True, kw_only=True):
-    """The user who set a policy; the digest keeps it from counting for another policy."""
+    """The user who set a bucket policy, with a digest that ties the record to that policy."""
 
     uid: int
     sha256: str
@@ -85,7 +88,10 @@ class PublicAccessBlock(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
 
 
 class LockConfiguration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Object Lock is enabled; with a `mode`, new objects are retained for `days` or `years`."""
+    """A bucket's Object Lock configuration, with an optional default retention for new objects.
+
+    With a `mode`, they are retained for `days` or `years`.
+    """
 
     mode: str = ""
     days: int = 0
@@ -154,7 +160,7 @@ def check_size(encoded: bytes) -> None:
 
 
 async def write_setting(files: Files, bucket: Bucket, name: str, value: Any) -> None:
-    """Set a field of the settings, as the bucket's owner. Raises AccessDenied, EntityTooLarge."""
+    """Set one S3 bucket setting, as the bucket's owner. Raises AccessDenied, EntityTooLarge."""
     attr = await files.getattr(bucket.ino)
     principal = bucket.principal
     if principal.caller is not None and principal.uid != attr.uid:

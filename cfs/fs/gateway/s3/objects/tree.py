@@ -47,9 +47,9 @@ class Location(NamedTuple):
     keep: Callable[[Attr], Awaitable[None]] | None = None
     """Callback that preserves the replaced object as a version before it is unlinked."""
     route: Route | None = None
-    """The key's resolved path; None for a part or delete marker, private to its owner."""
+    """The object key's resolved path; None for a part or delete marker, private to its owner."""
     occupied: bool = False
-    """The location is valid only for replacing an existing file; new files go elsewhere."""
+    """Whether an object may be stored here only to replace a file; new files go elsewhere."""
 
 
 class Destination(NamedTuple):
@@ -58,14 +58,16 @@ class Destination(NamedTuple):
     find: Callable[[], Awaitable[Location]]
     """Callback that returns the object's location, creating its parent directories."""
     near: Callable[[], Awaitable[Location]] | None = None
-    """Callback that returns a provisional location without creating directories.
+    """Callback that returns an object's provisional location without creating directories.
 
     See `Tree.near`. None if `find` creates no visible directories.
     """
     clean_up: Callable[[], Awaitable[None]] | None = None
     """Callback that removes the newly created directories if storing the object fails."""
     prepare: Callable[[Attr, Attr | None], Awaitable[None]] | None = None
-    """Callback that adjusts the new file before it is named; also receives the replaced one.
+    """Callback that adjusts a new object's file before it is linked into place.
+
+    Also receives the replaced one.
 
     It runs after `inheritance`.
     """
@@ -136,7 +138,10 @@ class Tree(Routes):
         return None
 
     async def _hidden(self, bucket: Bucket, route: Route) -> list[ObjectFile]:
-        """Find a key's files in hidden areas. Only races and renames leave more than one."""
+        """Find a key's files in hidden S3 state directories.
+
+        Only races and renames leave more than one.
+        """
         matches = []
         async for area, rest in self.areas.on(bucket, route):
             *names, last = keys.encode_hidden(rest)
@@ -151,7 +156,10 @@ class Tree(Routes):
     # --- creating
 
     async def check_writable(self, bucket: Bucket, key: bytes) -> Route:
-        """Check that the requester may create or delete a key's object. Raises AccessDenied."""
+        """Check that the requester may create or delete an object key's object.
+
+        Raises AccessDenied.
+        """
         route = await retry_on_enoent(partial(self.route, bucket, key))
         route.check_addition(bucket.principal.caller)
         return route
@@ -212,7 +220,9 @@ class Tree(Routes):
         return route
 
     async def remove_found(self, bucket: Bucket, key: bytes, file: ObjectFile) -> bool:
-        """Delete exactly this file of a key; return False if it was already replaced or removed.
+        """Delete one specific file of an S3 object.
+
+        Return False if it was already replaced or removed.
 
         Directories that the gateway created for the key are removed if they become empty.
         """
@@ -242,7 +252,7 @@ class Tree(Routes):
     async def clean_up(
         self, bucket: Bucket, key: bytes, *, deleted: bool = False, emptied: bool = False
     ) -> None:
-        """Remove the empty directories on a key's path, both hidden and visible.
+        """Remove the empty directories on an object key's path, both hidden and visible.
 
         `deleted` means that the request deletes the key, so a directory that the key names is
         removed regardless of its creator. `emptied` means that a file was removed, which must not
@@ -268,7 +278,10 @@ class Tree(Routes):
     async def _clear(
         self, bucket: Bucket, key: bytes, dentry: DirEntry, attr: Attr, *, named: bool
     ) -> bool:
-        """Remove an empty directory that has no key of its own; return whether it was removed."""
+        """Remove an empty directory that is not itself an S3 object.
+
+        Return whether it was removed.
+        """
         if not stat.S_ISDIR(attr.mode) or attr.size > LEFT_MAX:
             return False
         if not named and not await folders.is_disposable(self.files, attr):
@@ -286,5 +299,5 @@ class Tree(Routes):
 
 
 def _is_folder(route: Route) -> bool:
-    """Return whether a key ends with `/` and names an existing directory."""
+    """Return whether an object key ends with `/` and names an existing directory."""
     return route.is_complete and not route.parts[-1]

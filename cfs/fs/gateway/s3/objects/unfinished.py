@@ -44,7 +44,7 @@ class Unfinished:
     async def sweep(
         self, parent: int, entries: Sequence[tuple[bytes, int, bool]], now_ns: int
     ) -> bool:
-        """Remove entries if all are abandoned temporaries; return whether they were.
+        """Remove directory entries if all are abandoned temporary files; return whether they were.
 
         Raises ENOENT.
         """

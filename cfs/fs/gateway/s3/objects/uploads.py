@@ -58,7 +58,10 @@ PART_BYTES_MIN = 5 << 20
 ID_CHARACTERS = 32
 QUICK_PARTS_MAX = 1000
 QUICK_BYTES_MAX = 16 << 30
-"""Uploads within this size and `QUICK_PARTS_MAX` complete in about ten seconds."""
+"""Largest multipart upload that completes in about ten seconds, given few enough parts.
+
+`QUICK_PARTS_MAX` limits the parts.
+"""
 CONCURRENCY = 64
 
 
@@ -73,7 +76,10 @@ class Record(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The checksum algorithm for the upload's parts."""
     composite: bool = False
     uid: int | None = None
-    """The initiator's uid; None in records from earlier releases, which rely on `user`."""
+    """The uid of a multipart upload's initiator.
+
+    None in records from earlier releases, which rely on `user`.
+    """
 
 
 class Upload(NamedTuple):
@@ -283,7 +289,7 @@ class Uploads:
         return stored
 
     async def _stored(self, bucket: Bucket, upload: Upload) -> Attr | None:
-        """Return the object that an upload has become already, if any."""
+        """Return the object that a multipart upload created, if it was already completed."""
         file = await self._tree.lookup(bucket, upload.key)
         with suppress_errno(errno.ENOENT):
             if file and (await read_metadata(self._files, file.attr)).upload == upload.id:
@@ -310,7 +316,7 @@ class Uploads:
 
     @asynccontextmanager
     async def _counted_once(self, parts: list[Part]) -> AsyncIterator[None]:
-        """Take parts out of the quotas while the object grows; count them again if that fails."""
+        """Exempt upload parts from quotas while they are joined; count them again on failure."""
         annexes = self._files.annexes
         inos = [part.attr.ino for part in parts] if annexes.available else []
         try:

@@ -110,7 +110,7 @@ class Versions:
         return f"{_TIME_MAX - self._clock.time_ns():016x}{self._entropy.random_bytes(4).hex()}"
 
     async def begin(self, bucket: Bucket, key: bytes, metadata: ObjectMetadata) -> Destination:
-        """Assign a new object's version id and return its destination.
+        """Assign a new object's version id and return where the object will be stored.
 
         In a versioned bucket, the destination preserves the replaced object.
         """
@@ -186,7 +186,7 @@ class Versions:
         return None
 
     async def _lookup(self, bucket: Bucket, key: bytes, version: str) -> ObjectFile | None:
-        """Look up a version, current first, so that one becoming noncurrent is not missed."""
+        """Look up an object version, current first, so one becoming noncurrent is not missed."""
         return await self._current(bucket, key, version) or await self._older(bucket, key, version)
 
     async def _current(self, bucket: Bucket, key: bytes, version: str) -> ObjectFile | None:
@@ -388,7 +388,10 @@ class Versions:
             await self._confirm(bucket, key, kept[0])
 
     async def _confirm(self, bucket: Bucket, key: bytes, restored: VersionEntry) -> None:
-        """Undo a version's restoration if it raced with a deletion. Raises ENOENT."""
+        """Undo making an older object version current if that raced with a deletion.
+
+        Raises ENOENT.
+        """
         kept = await self._kept(bucket, key)
         # a link can also revive a file from the trash
         if restored[:2] not in [entry[:2] for entry in kept]:

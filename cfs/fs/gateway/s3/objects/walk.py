@@ -48,7 +48,7 @@ class ListQuery(NamedTuple):
     """Start after this key or, if it is a common prefix, after all keys under it."""
     limit: int = KEYS_MAX
     continued: bool = False
-    """The listing continues an earlier page, which ended at `after`."""
+    """Whether the S3 listing continues an earlier page, which ended at the key `after`."""
     versions: bool = False
     """Also list the keys that have only noncurrent versions or delete markers."""
 
@@ -67,25 +67,25 @@ class Item:
 
 @dataclass(slots=True)
 class _Cursor:
-    """A listing's position in a visible directory, or in a hidden `keys` or `versions`."""
+    """An S3 listing's position in a visible directory or a hidden one of keys or versions."""
 
     ino: int
     base: bytes
-    """The key prefix of the cursor's directory."""
+    """The key prefix of the listing cursor's directory."""
     section: bytes = b""
-    """The directory's name within its hidden area; empty for a visible directory."""
+    """The directory's name within its hidden S3 directory; empty for a visible directory."""
     window: Window | None = None
     at: int = 0
     is_fresh: bool = True
-    """The cursor's cached inode numbers still belong to current objects."""
+    """The listing cursor's cached inode numbers still belong to current objects."""
     has_area: bool = True
-    """A file unlinked from this directory may survive as a noncurrent version."""
+    """Whether a file unlinked from this directory may survive as a noncurrent S3 version."""
     subdirectories: dict[bytes, Attr | None] = field(default_factory=dict)
     """Prefetched attributes of upcoming subdirectories; None if removed or without keys."""
 
 
 def common_prefix(key: bytes, prefix: bytes, delimiter: bytes) -> bytes:
-    """Return the common prefix that a key rolls up into, or empty if there is none."""
+    """Return the common prefix that an object key rolls up into, or empty if there is none."""
     if not delimiter or not key.startswith(prefix):
         return b""
     at = key.find(delimiter, len(prefix))
@@ -154,7 +154,7 @@ class Walk:
         self._floor = prefix + LAST
 
     async def _take(self, cursor: _Cursor, item: Item) -> None:
-        """Merge a cursor's current entry into its key's item, and advance the cursor."""
+        """Merge a listing cursor's current entry into its key's item, and advance the cursor."""
         assert cursor.window is not None
         if not cursor.section and item.key.endswith(b"/"):
             await self._take_directory(cursor, item)
@@ -192,7 +192,7 @@ class Walk:
         )
 
     async def _prefetch(self, cursor: _Cursor) -> None:
-        """Prefetch the attributes of a cursor's current and upcoming subdirectories."""
+        """Prefetch the attributes of a listing cursor's current and upcoming subdirectories."""
         assert cursor.window is not None
         near = cursor.window.names[cursor.at : cursor.at + min(AHEAD, self._query.limit + 1)]
         wanted = [name for name in near if (cursor.base + name).startswith(self._query.prefix)]
@@ -218,7 +218,7 @@ class Walk:
                 await self._seek(_Cursor(ino, base, section))
 
     async def _seek(self, cursor: _Cursor) -> None:
-        """Put a cursor on the heap at its next wanted name; drop it if it has none."""
+        """Move a listing cursor to its next matching name on the merge heap; drop it at its end."""
         first = self._first_name(cursor)
         if first is None:
             return
@@ -247,7 +247,7 @@ class Walk:
             )
 
     def _first_name(self, cursor: _Cursor) -> bytes | None:
-        """Return the smallest name of a cursor that can lead to a wanted key; None: none can."""
+        """Return the smallest name in a directory that can match an S3 listing, or None."""
         if not self._floor.startswith(cursor.base):
             return b"" if self._floor < cursor.base else None
         rest = self._floor[len(cursor.base) :]
@@ -262,7 +262,7 @@ class Walk:
         return self._caller is None or access.permits(directory, self._caller, LIST)
 
     async def _may_see(self, key: bytes) -> bool:
-        """Return whether a hidden key would be listed if it were a file at its path."""
+        """Return whether an object in hidden storage would be listed as a file at its path."""
         if self._caller is None or not 0 < len(key) <= keys.KEY_BYTES_MAX:
             return self._caller is None
         with suppress_errno(errno.EACCES):

@@ -327,14 +327,14 @@ class _Moved(Exception):
 
 
 def _moved(error: FsError) -> Exception:
-    """Convert an error that a concurrent change can cause to `_Moved`; keep any other."""
+    """Convert an error that a concurrent change can cause to a retry signal; keep any other."""
     if error.errno in {errno.ENOENT, errno.EEXIST, errno.ESTALE, errno.EISDIR}:
         return _Moved()
     return error
 
 
 def _is_hidden(location: Location) -> bool:
-    """Return whether an object is in a hidden area, where the shard checks no permissions."""
+    """Return whether an object is in a hidden directory, where the shard checks no permissions."""
     return location.route is not None and location.parent != location.route.guard.ino
 
 

@@ -28,7 +28,7 @@ from cfs.net.tasks import open_tasks
 STEP_BYTES = 4 << 20
 """Bytes per batch passed to a hashing thread."""
 DUE_MAX = 2048
-"""Maximum pieces per hashing batch. Each costs 500 bytes, even for a one-byte chunk."""
+"""Maximum buffers per hashing batch. Each costs 500 bytes, even for a one-byte chunk."""
 BEHIND_BYTES_MAX = 48 << 20
 """Maximum unhashed bytes; below the dirty data limit, so one body needs no extra memory."""
 

@@ -78,7 +78,10 @@ class Tree:
         return default
 
     def flag(self, name: str) -> bool:
-        """Return a child that is true or false; false if it is absent. Raises MalformedXML."""
+        """Return the boolean value of a child XML element; false if it is absent.
+
+        Raises MalformedXML.
+        """
         text = self.get(name, "false").strip().lower()
         if text not in {"true", "false"}:
             raise S3Error("MalformedXML", f"<{name}> must be true or false, not {text}")

@@ -40,7 +40,7 @@ class Form:
 
 
 class FormFile:
-    """The file of a form: a body that ends where the next part begins."""
+    """The file in an HTML upload form, read as a stream that ends at the next MIME boundary."""
 
     length: int | None = None
 
@@ -102,7 +102,7 @@ class FormFile:
 
 
 async def read_form(request: Request) -> Form:
-    """Read a form up to its file. Raises S3Error, BadRequest."""
+    """Read the fields of an HTML upload form that precede its file. Raises S3Error, BadRequest."""
     match = _BOUNDARY.match(request.headers.get("content-type", ""))
     if match is None:
         raise S3Error(

@@ -77,7 +77,7 @@ class Payload:
         self._chunk_signature = ""
         self._first = True
         self._announced = ""
-        """A trailer with a checksum that has not arrived yet."""
+        """The name of an announced HTTP checksum trailer that has not arrived yet."""
         if md5 or "content-md5" in headers:
             self.md5 = self._digest(hashlib.md5(usedforsecurity=False))
         if "content-md5" in headers:
@@ -278,7 +278,10 @@ class Payload:
             )
 
     async def _line(self, *, strict: bool = False) -> bytes:
-        """Read a line; `strict`: it frames a chunk. Some SDKs end a trailer with a bare LF."""
+        """Read a line of a chunked request body; `strict` requires CRLF, as around a chunk.
+
+        Some SDKs end a trailer with a bare LF.
+        """
         line = await self._body.line(LINE_BYTES_MAX)
         if line.endswith(b"\n"):
             if strict and not line.endswith(b"\r\n"):

@@ -75,7 +75,7 @@ UNSUPPORTED = frozenset({
     "Transition", "NoncurrentVersionTransition", "Location", "Bucket", "ChecksumXXHASH3",
     "ChecksumXXHASH64", "ChecksumXXHASH128", "DefaultEventHold", "EventHold", "EventHoldDuration",
 })  # fmt: skip
-"""Elements that S3 defines for features that the gateway lacks."""
+"""XML elements that S3 defines for features that the gateway lacks."""
 
 
 class ShapeCheck:

@@ -32,7 +32,7 @@ def read_tags(body: bytes, limit: int = TAGS_MAX) -> dict[str, str]:
 
 
 def tags_in(element: Tree, limit: int) -> dict[str, str]:
-    """Read the `Tag` children of an element. Raises S3Error."""
+    """Read the `Tag` children of an S3 XML element. Raises S3Error."""
     pairs = [(tag.get("Key"), tag.get("Value")) for tag in element.all("Tag")]
     tags = dict(pairs)
     if len(tags) < len(pairs):

@@ -30,7 +30,7 @@ def check_whole(headers: Mapping[str, str], whole: ObjectMetadata) -> None:
 
 
 def check_parts(named: Iterable[Mapping[str, str]], stored: Iterable[ObjectMetadata]) -> None:
-    """Refuse the checksum of a part that was not uploaded with it. Raises InvalidPart."""
+    """Refuse a listed part checksum that the part was not uploaded with. Raises InvalidPart."""
     for checksums, metadata in zip(named, stored, strict=True):
         for name, value in checksums.items():
             if value and name not in metadata.checksum:

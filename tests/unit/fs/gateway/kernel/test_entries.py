@@ -141,7 +141,7 @@ def test_a_renamed_entry_keeps_its_timeout() -> None:
 
 
 def test_a_cached_entry_is_looked_up_again_before_it_changes() -> None:
-    """The request fails once with ESTALE, and the kernel retries with the entry uncached."""
+    """A namespace change fails once with ESTALE; the kernel retries with the dentry uncached."""
 
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         del kernel
@@ -168,7 +168,10 @@ def test_a_cached_entry_is_looked_up_again_before_it_changes() -> None:
 
 @pytest.mark.parametrize("refused", [b"", FsError(errno.EEXIST)])
 def test_a_change_that_completes_immediately_counts_as_the_retry(refused: bytes | FsError) -> None:
-    """The thread's next change gets its own ESTALE instead of waiting for the timeout."""
+    """A namespace change that completes immediately counts as the kernel's ESTALE retry.
+
+    The thread's next change gets its own ESTALE instead of waiting for the timeout.
+    """
 
     async def later() -> bytes:
         return b""
@@ -239,7 +242,7 @@ def test_a_retry_without_a_lookup_waits_for_the_entry_timeout() -> None:
 
 @pytest.mark.parametrize("inside", [True, False])
 def test_callers_inside_the_kernel_are_not_refused(inside: bool) -> None:  # noqa: FBT001
-    """In-kernel callers never retry or, under overlayfs, retry with a different name."""
+    """In-kernel callers never retry after ESTALE or, under overlayfs, retry with another name."""
 
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         del kernel
@@ -273,7 +276,10 @@ def test_a_late_retry_is_not_refused_again() -> None:
 
 
 def test_a_long_wait_for_the_directory_lock_does_not_delay_other_callers() -> None:
-    """The retried entry stays uncached, or the caller would hold the lock until it expired."""
+    """A long wait for the kernel's directory lock does not delay other callers.
+
+    The retried entry stays uncached, or the caller would hold the lock until it expired.
+    """
 
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         del kernel

@@ -15,7 +15,7 @@ INO, FH, SIZE = 7, 3, 4 * REGION_BYTES
 
 
 class Ports:
-    """A fake `Files` and `Invalidator` for one file, which records the prefetched regions."""
+    """A fake client and kernel cache for one file, which records the prefetched regions."""
 
     def __init__(self) -> None:
         self.lease: int | None = 1

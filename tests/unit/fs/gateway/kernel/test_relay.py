@@ -130,7 +130,7 @@ def test_a_lock_waiter_gets_the_lock_from_the_successor_daemon(minor: int) -> No
 
 @pytest.mark.parametrize("minor", PROTOCOLS)
 def test_a_lock_waiter_gets_the_lock_after_a_failed_handover(minor: int) -> None:
-    """An older successor is refused if the kernel cannot resend blocked lock requests."""
+    """An older daemon cannot take over a mount if the kernel cannot resend blocked locks."""
 
     async def scenario() -> None:
         async with blocked_lock(minor) as (world, kernel, daemon, ino, free, waits):
@@ -151,7 +151,10 @@ def test_a_lock_waiter_gets_the_lock_after_a_failed_handover(minor: int) -> None
 
 
 def test_a_handover_format_mismatch_is_reported_and_the_mount_stays(tmp_path: Path) -> None:
-    """Covers both a newer successor and a newer running daemon."""
+    """A format mismatch in a mount handover is reported, and the mount keeps running.
+
+    Covers both a newer successor and a newer running daemon.
+    """
     paused: list[None] = []
 
     async def scenario() -> None:

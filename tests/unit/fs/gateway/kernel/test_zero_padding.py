@@ -28,7 +28,7 @@ MODE = Struct("=IIQQQqqqIIIIIIII").pack(
 
 
 class Pages:
-    """The last page of a file, which is locked until `unlocked`."""
+    """A fake page cache whose last page of a file stays locked until the test unlocks it."""
 
     def __init__(self) -> None:
         self.zeroes_from: int | None = None

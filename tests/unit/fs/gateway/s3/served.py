@@ -41,7 +41,7 @@ NUMBERS = itertools.count(1)
 BOTH_LAYOUTS = pytest.mark.parametrize(
     "served", [1, 4], indirect=True, scope="session", ids=["dot-s3", "annexes"]
 )
-"""Runs a test at level 1, where hidden state is in `.s3`, and at level 4."""
+"""Runs a test with both layouts of hidden S3 state: feature level 1 (`.s3`) and level 4."""
 
 
 class Served:

@@ -21,7 +21,7 @@ def grants_of(answer: dict[str, Any]) -> list[tuple[str, str]]:
 
 
 def store(users: Users, how: str, bucket: str, key: str, **options: Any) -> None:
-    """Store an object as Ann by small PUT, large PUT, copy or multipart upload."""
+    """Store an object as test user Ann by small PUT, large PUT, copy or multipart upload."""
     s3, target = users.ann, {"Bucket": bucket, "Key": key}
     if how == "copy":
         s3.put_object(Bucket=bucket, Key="source", Body=b"data", ACL="public-read")

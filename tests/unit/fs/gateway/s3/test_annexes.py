@@ -1,4 +1,4 @@
-"""At level 4 the gateway's state belongs to its directory, and no mount can see or change it."""
+"""At feature level 4 hidden S3 state belongs to its directory; no mount can see or change it."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def propose(served: Served, *wanted: commands.Command) -> None:
 
 
 def fill(s3, bucket: str) -> dict[tuple[str, str], tuple[bytes, str]]:
-    """Store two versions of each kind of key; return `contents`."""
+    """Store two versions of each kind of S3 key; return the bucket's data and ETags."""
     set_versioning(s3, bucket)
     for key in KEYS:
         for body in (b"1", b"2"):
@@ -46,7 +46,7 @@ def fill(s3, bucket: str) -> dict[tuple[str, str], tuple[bytes, str]]:
 
 
 def contents(s3, bucket: str) -> dict[tuple[str, str], tuple[bytes, str]]:
-    """Return bytes and ETag by key and version."""
+    """Return the data and ETag of every object in a bucket, by key and version id."""
     by_version = {}
     for key, version, _, is_marker in versions_of(s3, bucket):
         if not is_marker:

@@ -34,7 +34,7 @@ Request = Callable[[], object]
 
 
 class Scenario(NamedTuple):
-    """A request, and the bytes of the object before and after it; None: there is no object."""
+    """An S3 request with the object's data before and after it; None means no object."""
 
     request: Request
     before: bytes | None

@@ -45,7 +45,10 @@ DATE = "Mon, 01 Jan 2024 00:00:00 GMT"
 FAR = "Mon, 01 Jan 99999999999999999999 00:00:00 GMT"
 STARS = "*a" * 7 + "*b"
 MANY = "a" * 60
-"""A string that a regular expression for `STARS` would take many seconds to reject."""
+"""A string that a backtracking match of a many-wildcard pattern would take seconds to reject.
+
+The pattern is `STARS`.
+"""
 few = settings(seeded, max_examples=10)
 
 
@@ -108,7 +111,7 @@ class Client:
         return Reply(answer.status, code, answer.headers, answer.body)
 
     def set_xattr(self, path: str, name: bytes, value: bytes) -> None:
-        """Set an attribute as a program on a mount does."""
+        """Set an extended attribute as a program on a mount does."""
         files = self.served.files
         self.served.do(files.setxattr, self.attr(path).ino, name, value)
         self.served.do(files.sync)

@@ -18,7 +18,7 @@ KEYS = (b"d/f", b"d//x", b"new/")
 
 
 class Site:
-    """The storage half of a gateway, and one bucket."""
+    """One site's S3 object storage layer, without HTTP, and one bucket."""
 
     def __init__(self, files: Files, ino: int) -> None:
         self.files, self.bucket, self.tree = files, Bucket("b", ino, GATEWAY), Tree(files)

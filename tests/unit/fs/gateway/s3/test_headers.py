@@ -40,7 +40,10 @@ def test_a_presigned_url_can_set_a_non_ascii_download_name(
 
 @pytest.mark.parametrize("name", ["voilà", "Å", "Åse", "日本語の入力"])
 def test_utf_8_in_a_header_round_trips(served: Served, bucket: str, name: str) -> None:
-    """In Latin-1, the bytes 0x85 and 0xA0 are a line break and a space."""
+    """UTF-8 text in an S3 object's header is returned unchanged.
+
+    In Latin-1, the bytes 0x85 and 0xA0 are a line break and a space.
+    """
     s3, target = served.client(), {"Bucket": bucket, "Key": "a"}
     disposition = f"attachment; filename={name}"
     s3.put_object(**target, ContentDisposition=disposition)

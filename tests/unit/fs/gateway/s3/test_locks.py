@@ -1,4 +1,4 @@
-"""Object Lock through S3, and that a mount or a lifecycle rule does not get around it."""
+"""Tests S3 Object Lock, and that neither a mount nor a lifecycle rule can bypass it."""
 
 import errno
 import os

@@ -1,4 +1,4 @@
-"""Every input member of every supported operation in botocore's model is applied or refused."""
+"""Every parameter of every supported S3 operation in botocore's model is applied or refused."""
 
 import base64
 import socket
@@ -27,7 +27,10 @@ def test_the_table_lists_the_operations_that_are_served(served: Served) -> None:
 
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_each_member_is_listed_as_applied_or_is_refused(served: Served, name: str) -> None:
-    """The bucket does not exist, so a member that slips through gives a 404."""
+    """Each parameter of an S3 operation is either listed as applied or refused.
+
+    The bucket does not exist, so a parameter that slips through gives a 404.
+    """
     applied = members.APPLIED[name] | members.EVERYWHERE
     method, target = request_for(name, "-absent-")
     copies = {"x-amz-copy-source": "a/b"} if "x-amz-copy-source" in applied else {}
@@ -42,7 +45,7 @@ def test_each_member_is_listed_as_applied_or_is_refused(served: Served, name: st
 
 
 def elements_of(shape: Any) -> dict[str, Any]:
-    """Return the children of an element of the model, by their names in XML."""
+    """Return the children of an element in botocore's S3 model, by their names in XML."""
     if shape.type_name == "list":
         return {shape.member.serialization["name"]: shape.member}
     return {
@@ -150,7 +153,10 @@ def test_a_full_object_checksum_is_verified_or_refused(s3, bucket, begun) -> Non
 
 
 def test_no_body_is_read_before_authorization(served: Served, bucket: str) -> None:
-    """The server sends `100 Continue` when it first reads the body."""
+    """The S3 gateway reads no request body before it authorizes the request.
+
+    The server sends `100 Continue` when it first reads the body.
+    """
     for name in OPERATIONS:
         method, target = request_for(name, bucket)
         head = f"{method} {target} HTTP/1.1\r\nhost: h\r\nexpect: 100-continue\r\n"

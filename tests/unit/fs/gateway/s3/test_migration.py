@@ -1,4 +1,7 @@
-"""A bucket in the layout of release 21860db is served at every level, and migrated at level 4."""
+"""A bucket in an older release's layout is always served, and migrated at feature level 4.
+
+That release is 21860db.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,10 @@ FILES = {
     ".s3/versions/=gone%2Ff/e4": "e4", ".s3/versions/=gone%2Ff/e5": "e5",
     f".s3/uploads/{'a' * 32}/00001": "",
 }  # fmt: skip
-"""Version ids by path. The bytes of a file are its path; `e4` is a delete marker."""
+"""The S3 version id of each test file, by path.
+
+The bytes of a file are its path; `e4` is a delete marker.
+"""
 VERSIONS = sorted([
     ("/lead", "null", True, False), ("d/", "null", True, False), ("d//x", "null", True, False),
     ("d/f", "e1", True, False), ("d/f", "e2", False, False), ("d/f", "null", False, False),
@@ -39,7 +45,7 @@ VERSIONS = sorted([
 
 @pytest.fixture
 def served() -> Iterator[Served]:
-    """A gateway at level 3 with the bucket as that release wrote it."""
+    """An S3 gateway at feature level 3, with a bucket as release 21860db wrote it."""
     with serve(level=3) as running:
         running.do(write_old_bucket, running)
         yield running

@@ -120,7 +120,10 @@ def test_if_range_resumes_only_the_same_object(s3, served, bucket):
 
 
 def test_listing_and_head_report_the_same_modification_time(s3, bucket):
-    """Otherwise `aws s3 sync --exact-timestamps` would copy the object on every run."""
+    """An S3 listing and a HEAD request report the same modification time.
+
+    Otherwise `aws s3 sync --exact-timestamps` would copy the object on every run.
+    """
     target = {"Bucket": bucket, "Key": "t"}
     s3.put_object(**target, Body=b"")
     listed = s3.list_objects_v2(Bucket=bucket)["Contents"][0]["LastModified"]

@@ -39,7 +39,7 @@ def bob(served):
 
 @pytest.fixture
 def mount(served, bucket) -> Mount:
-    """Root's view of a bucket that belongs to Ann."""
+    """Root's view of a bucket that belongs to test user Ann."""
     view = Mount(served, bucket)
     view.chown("", ANN)
     view.chmod("", 0o755)

@@ -23,7 +23,7 @@ from tests.unit.fs.gateway.s3.test_versions import set_versioning, versions_of
 
 pytestmark = BOTH_LAYOUTS
 STEPS_BACK = pytest.mark.parametrize("step", ["link", "rename"])
-"""The file operations by which a previous version replaces the current one."""
+"""The file operations by which a previous S3 object version replaces the current one."""
 
 
 @contextmanager

@@ -68,7 +68,10 @@ def test_presigned_urls(s3, served, bucket, version):
 
 
 def test_user_metadata_in_a_presigned_url(s3, served, bucket):
-    """Some SDKs put metadata in the query, where a name sorts before its extensions."""
+    """User metadata in the query of a presigned URL is stored with the object.
+
+    Some SDKs put metadata in the query, where a name sorts before its extensions.
+    """
     path = f"{served.url}/{bucket}/k"
     names = {"x-amz-meta-file-name": "a b.txt", "x-amz-meta-file": "1", "X-Amz-Meta-Note": "x\r\ny"}
     request = AWSRequest("PUT", path, params=names)

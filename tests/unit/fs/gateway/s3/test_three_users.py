@@ -1,4 +1,4 @@
-"""Random histories of three users: S3 allows none of them what the mount would deny.
+"""Random operation sequences of three users: S3 allows none of them what the mount would deny.
 
 The mount is the oracle. Before each request it is asked, with the same user's credentials, to do
 the same to the file, or to a stand-in with the same owner in the key's directory. No bucket here
@@ -58,7 +58,7 @@ class History:
     # --- the oracle
 
     def directory_of(self, key: str) -> str:
-        """Return the innermost directory on the path of a key."""
+        """Return the innermost directory on the path of an object key."""
         path = ""
         for part in key.split("/")[:-1]:
             if part not in self.root.names(path):
@@ -69,7 +69,7 @@ class History:
         return path
 
     def files_of(self, key: str) -> dict[str, Attr]:
-        """Return the files of a key by version id; the current one is also under ``."""
+        """Return an S3 object's files by version id; the current one is under the empty id."""
         expiry, bucket = self.served.gateway.expiry, Bucket("", self.root.stat().ino, GATEWAY)
         older = self.served.do(expiry._versions.of, bucket, key.encode())
         by_version = {version.id: version.attr for version in older}

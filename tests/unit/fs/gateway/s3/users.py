@@ -32,7 +32,7 @@ _NUMBERS = itertools.count(1)
 
 
 class Users:
-    """One S3 client for each user; Ann owns the buckets."""
+    """One S3 client for each user; test user Ann owns the buckets."""
 
     def __init__(self, served: Served) -> None:
         self.served = served
@@ -41,7 +41,7 @@ class Users:
         served.do(partial(served.files.setattr, ROOT_INO, mode=0o777))
 
     def bucket(self, *keys: str, name: str = "", **options: Any) -> str:
-        """Create a bucket of Ann's, with objects."""
+        """Create a bucket with objects, owned by the test user Ann."""
         name = name or f"anns-{next(_NUMBERS)}"
         self.ann.create_bucket(Bucket=name, **options)
         for key in keys:
@@ -49,7 +49,7 @@ class Users:
         return name
 
     def allow(self, bucket: str, principal: Any, action: Any, rest: str = "/*") -> None:
-        """Set a policy of one Allow, as Ann."""
+        """Set a bucket policy with one Allow statement, as test user Ann."""
         resources = [f"arn:aws:s3:::{bucket}", f"arn:aws:s3:::{bucket}{rest}"]
         rule = {"Effect": "Allow", "Principal": principal, "Action": action, "Resource": resources}
         self.ann.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Statement": rule}))

@@ -37,7 +37,7 @@ CHANGES = ("create", "mkdir", "write", "release", "rename", "link", "unlink", "r
            "setxattr", "removexattr")  # fmt: skip
 
 Edits = dict[str, str | None]
-"""New contents by path; None removes the file."""
+"""New file contents by path; None removes the file."""
 
 
 class Sites:
@@ -50,7 +50,10 @@ class Sites:
         self.left, self.right, self.first = left, right, first
 
     async def diverge(self, common: Edits | None = None) -> None:
-        """Promote `b`, with the tree that `first` has made."""
+        """Copy one initial tree to both test sites, then promote the secondary.
+
+        The client `first` creates the tree.
+        """
         await edit(self.first, common or {})
         await apart(self.left, self.right)
         self.a, self.b = await self.left.client("a"), await self.right.client("b")
@@ -62,13 +65,13 @@ class Sites:
         )  # fmt: skip
 
     async def merge(self, options: Options | None = None, here: Any = None) -> dict[bytes, Entry]:
-        """Merge, and return the entries that are set aside."""
+        """Merge the old primary's changes, and return those that were saved as conflicts."""
         snapshot_access = SnapshotAccess(SNAPSHOTS, self.find, self.take)
         await self.merging(here or self.b).run(options or Options(), snapshot_access)
         return {entry.path: entry for entry in await SetAside(self.b, MARK).entries()}
 
     async def apply(self, path: bytes, *, whole: bool = False) -> set[bytes]:
-        """Apply the entries at and below a path, and return the paths that this settles."""
+        """Apply a failback's unmerged changes at and below a path; return the resolved paths."""
         aside = SetAside(self.b, MARK)
         kept = next(item for item in self.right.snapshots if item.name == SNAPSHOTS.old_primary)
         common = Tree.of_snapshot(self.b, SLOT)
@@ -124,7 +127,7 @@ async def edit(files: Files, edits: Edits) -> None:
 
 
 async def contents(files: Files, top: str = "") -> Edits:
-    """Return the text of every file below a directory, without the set-aside area."""
+    """Return the text of every file below a directory, except saved failback conflicts."""
     tree: Edits = {}
     for entry in await files.list_directory(top or "/"):
         path = f"/{entry.name.decode()}"
@@ -137,7 +140,7 @@ async def contents(files: Files, top: str = "") -> Edits:
 
 
 async def apart(left: World, right: World) -> None:
-    """Copy the tree of `left` to `right`, and promote `right` with a snapshot of it."""
+    """Copy one site's tree to another, and promote the second with a snapshot of that tree."""
     state = {key: value for key, value in left.shared.state.scan(b"\0", b"\xff")
              if key[0] not in b"saWw"}  # fmt: skip
     for key, _ in list(right.shared.state.scan(b"\0", b"\xff")):
@@ -255,7 +258,7 @@ class RandomWorkload:
 
 
 def bytes_of(tree: dict[bytes, Any]) -> set[bytes]:
-    """Return the set of file contents in a result of `whole`."""
+    """Return the set of file contents in a directory tree's description."""
     return {metadata[-1] for metadata in tree.values() if len(metadata) > 2}
 
 

@@ -1,4 +1,4 @@
-"""Failback merges independent changes, sets the rest aside and keeps the promoted site's work."""
+"""Failback merges independent changes, saves conflicts and keeps the promoted site's work."""
 
 from __future__ import annotations
 
@@ -249,7 +249,7 @@ def test_unchanged_parts_of_a_large_tree_are_not_copied(monkeypatch: pytest.Monk
 
 
 class Meddling:
-    """A client that runs `act` before its `at`-th modifying call."""
+    """A client that runs a callback just before a chosen one of its modifying calls."""
 
     def __init__(self, real: Files, at: int, act: Any) -> None:
         self._real, self.left, self._act = real, at, act

@@ -181,7 +181,7 @@ class Site:
 
 
 class Copier(Follower):
-    """A follower that copies the primary's entire data list in one step."""
+    """A fake site replicator that copies all of the primary's data in one step."""
 
     def __init__(self, site: Site, site_state: SiteState) -> None:
         worker = SimpleNamespace(state="", progress="", last_error="")

@@ -1,4 +1,4 @@
-"""Replication does not transfer staged records again, and never publishes incomplete data."""
+"""Site replication never resends metadata already received, nor exposes incomplete data."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ Answers = dict[tuple[int, int], Any]
 
 
 class Pages:
-    """A fake `Chunks` for which the data of some pages no longer exists at the primary."""
+    """A fake chunk replicator for which some extents' data no longer exists at the primary."""
 
     gone: frozenset[bytes] = frozenset()
 
@@ -42,7 +42,7 @@ class Pages:
 
 
 class Site:
-    """A fake secondary site whose shards only record the staged records."""
+    """A fake secondary site whose shards only collect the replicated metadata they receive."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, "Chunks", Pages)
@@ -75,7 +75,7 @@ class Site:
         return Shown(left=False)
 
     async def bring(self, number: int, pieces: Sequence[Any], *, moment: int = 1) -> None:
-        """Stage a recovery point; the primary returns one piece or one error for each shard."""
+        """Transfer a recovery point from a fake primary with one batch or error per shard."""
 
         async def export(group: int, _mark: int, since: int) -> Any:
             await trio.lowlevel.checkpoint()
