@@ -365,10 +365,11 @@ class ShardLeader:
 
         Every `Reclaim` is proposed inside this block: a pin granted between the proposal and its
         application would protect nothing. None may be reclaimed while sessions of the previous
-        leader can still reassert their pins.
+        leader can still reassert their pins. They can even after the lease term, until a
+        conflicting change or `FORGET_S` ends them.
         """
         table = self.table
-        if table.unasserted and trio.current_time() < self.recalls.term_over_at:
+        if table.unasserted:
             inos = ()
         free = [i for i in dict.fromkeys(inos) if not table.opened(i) and i not in self._reaping]
         done = trio.Event()

@@ -213,3 +213,19 @@ def test_a_file_survives_a_removal_that_was_sent_before_its_create_returned(remo
         assert (await files.getattr(attr.ino)).nlink == 0
 
     run(main)
+
+
+def test_an_unlinked_file_survives_if_its_session_reaches_a_new_leader_late() -> None:
+    async def main(world: World) -> None:
+        files = await world.client("a", delegate=False)
+        handle, ino = await removed(files, 1)
+        await files.fsync(handle)
+        world.call_delay = lambda _method, _request: math.inf
+        world.lead(2)
+        await trio.sleep(20)  # longer than the lease term, shorter than the life of a session
+        world.call_delay = None
+        await trio.sleep(60)
+        assert ino in read.orphans(world.shared.state, 0, 10)
+        assert await files.read(handle, 0, 10) == b"bytes"
+
+    run(main)
