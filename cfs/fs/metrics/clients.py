@@ -49,7 +49,7 @@ def _counts(files: Files) -> dict[table.Metric, int]:
 
 
 def mount(page: Page, meter: Meter) -> None:
-    """Add a mount's FUSE request metrics to the page."""
+    """Add a mount's FUSE request metrics to the Prometheus output."""
     for operation, latencies in meter.operations.items():
         if any(latencies.counts):
             page.put(table.OPERATIONS, latencies, operation)

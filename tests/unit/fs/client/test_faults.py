@@ -128,7 +128,7 @@ def test_caches_are_not_trusted_past_the_term() -> None:
 
 
 async def cut_off_while_dirty(world: World, a: Files, at: int) -> tuple[int, Attr]:
-    """Sync 20 bytes to /f, write one dirty byte at `at`, then partition client a."""
+    """Sync 20 bytes to /f, write one dirty byte at `at`, then partition the writing client."""
     fh, attr = await a.create_file(1, b"f", 0o644, os.O_RDWR)
     await a.write(fh, 0, b"x" * 20)
     await a.fsync(fh)
@@ -437,7 +437,7 @@ def test_evicted_leases_are_released() -> None:
         for i in range(120):
             assert await a.read_file(f"/d/{i}") == b"x"
         await trio.sleep(5)
-        leader = world.services[1].led(0)
+        leader = world.services[1].shard_leader(0)
         assert len(leader.table.sessions[1].read) <= 80
         assert len(leader.table.sessions[1].opened) == 0
 

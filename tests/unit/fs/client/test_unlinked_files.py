@@ -185,3 +185,47 @@ def test_dirty_data_of_a_removed_file_stays_while_the_kernel_refers_to_it(refere
         assert not client.ownership.losses
 
     run(main)
+
+
+@pytest.mark.parametrize("removal", ["unlink", "rename"])
+def test_a_file_survives_a_removal_that_was_sent_before_its_create_returned(removal, monkeypatch):
+    monkeypatch.setattr(leader, "LINGER_S", 0.0)
+
+    async def main(world: World) -> None:
+        files = await world.client("a", delegate=False)
+        await files.mknod(1, b"other", 0o644)
+        await trio.sleep(10)  # the reaper waits after a start
+        world.call_delay = lambda method, _: {"meta.mutate": 0.5, "meta.getattr": 1}.get(method, 0)
+
+        async def remove() -> None:
+            await trio.sleep(0.1)
+            await (
+                files.unlink(1, b"f") if removal == "unlink" else files.rename(1, b"other", 1, b"f")
+            )
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(remove)
+            handle, attr = await files.create_file(1, b"f", 0o644, os.O_RDWR)
+        await trio.sleep(5)
+        await files.write(handle, 0, b"kept")
+        await files.fsync(handle)
+        assert await files.read(handle, 0, 10) == b"kept"
+        assert (await files.getattr(attr.ino)).nlink == 0
+
+    run(main)
+
+
+def test_an_unlinked_file_survives_if_its_session_reaches_a_new_leader_late() -> None:
+    async def main(world: World) -> None:
+        files = await world.client("a", delegate=False)
+        handle, ino = await removed(files, 1)
+        await files.fsync(handle)
+        world.call_delay = lambda _method, _request: math.inf
+        world.lead(2)
+        await trio.sleep(20)  # longer than the lease term, shorter than the life of a session
+        world.call_delay = None
+        await trio.sleep(60)
+        assert ino in read.orphans(world.shared.state, 0, 10)
+        assert await files.read(handle, 0, 10) == b"bytes"
+
+    run(main)

@@ -75,12 +75,12 @@ _NAMES = {
         for kind in ("AnnotationTable", "InventoryTable", "JournalTable")
     },
 }
-"""Unimplemented operations whose names cannot be derived from `SUBRESOURCES`."""
+"""Unimplemented S3 operations whose names cannot be derived from their subresource."""
 _LISTS = {
     "analytics": "id", "annotation": "annotationName", "intelligent-tiering": "id",
     "inventory": "id", "metrics": "id",
 }  # fmt: skip
-"""Subresources whose GET is a List operation unless the given parameter is present."""
+"""S3 subresources whose GET is a List operation unless the given parameter is present."""
 _POSSIBLE_SUBRESOURCE = re.compile(r"(?!x-|content-|response-|versionId$)[a-z][A-Za-z-]{0,63}")
 """Matches possible subresource names, excluding query headers and an empty versionId."""
 
@@ -111,41 +111,17 @@ def table_of(
         ("GET", "bucket", "location", "GetBucketLocation", "", buckets.location),
         ("GET", "bucket", "tagging", "GetBucketTagging", "", settings.get_tags),
         ("PUT", "bucket", "tagging", "PutBucketTagging", "", settings.put_tags),
-        (
-            "DELETE",
-            "bucket",
-            "tagging",
-            "DeleteBucketTagging",
-            "PutBucketTagging",
-            settings.remove_tags,
-        ),
+        ("DELETE", "bucket", "tagging", "DeleteBucketTagging",
+         "PutBucketTagging", settings.remove_tags),
         ("GET", "bucket", "cors", "GetBucketCors", "GetBucketCORS", settings.get_cors),
         ("PUT", "bucket", "cors", "PutBucketCors", "PutBucketCORS", settings.put_cors),
         ("DELETE", "bucket", "cors", "DeleteBucketCors", "PutBucketCORS", settings.remove_cors),
-        (
-            "GET",
-            "bucket",
-            "lifecycle",
-            "GetBucketLifecycleConfiguration",
-            "GetLifecycleConfiguration",
-            settings.get_expiry,
-        ),
-        (
-            "PUT",
-            "bucket",
-            "lifecycle",
-            "PutBucketLifecycleConfiguration",
-            "PutLifecycleConfiguration",
-            settings.put_expiry,
-        ),
-        (
-            "DELETE",
-            "bucket",
-            "lifecycle",
-            "DeleteBucketLifecycle",
-            "PutLifecycleConfiguration",
-            settings.remove_expiry,
-        ),
+        ("GET", "bucket", "lifecycle", "GetBucketLifecycleConfiguration",
+         "GetLifecycleConfiguration", settings.get_expiry),
+        ("PUT", "bucket", "lifecycle", "PutBucketLifecycleConfiguration",
+         "PutLifecycleConfiguration", settings.put_expiry),
+        ("DELETE", "bucket", "lifecycle", "DeleteBucketLifecycle",
+         "PutLifecycleConfiguration", settings.remove_expiry),
         ("GET", "object", "", "GetObject", "", objects.get),
         ("HEAD", "object", "", "HeadObject", "GetObject", objects.get),
         ("GET", "object", "attributes", "GetObjectAttributes", "", objects.attributes),
@@ -163,30 +139,18 @@ def table_of(
         ("DELETE", "object", "uploadId", "AbortMultipartUpload", "", uploads.abort),
         ("GET", "object", "uploadId", "ListParts", "ListMultipartUploadParts", uploads.list_parts),
         ("POST", "bucket", "", "PostObject", "PutObject", forms.post),
-        (
-            "GET",
-            "bucket",
-            "uploads",
-            "ListMultipartUploads",
-            "ListBucketMultipartUploads",
-            uploads.list_uploads,
-        ),
+        ("GET", "bucket", "uploads", "ListMultipartUploads",
+         "ListBucketMultipartUploads", uploads.list_uploads),
         ("GET", "bucket", "versioning", "GetBucketVersioning", "", settings.get_versioning),
         ("PUT", "bucket", "versioning", "PutBucketVersioning", "", settings.put_versioning),
-        (
-            "GET",
-            "bucket",
-            "versions",
-            "ListObjectVersions",
-            "ListBucketVersions",
-            versions.list_versions,
-        ),
+        ("GET", "bucket", "versions", "ListObjectVersions",
+         "ListBucketVersions", versions.list_versions),
         *_protection_rows(sharing, lists, locks),
         *(
             ("GET", "bucket", subresource, *names, fixed.get)
             for subresource, names in FIXED.items()
         ),
-    ]
+    ]  # fmt: skip
     return {row[:3]: Operation(row[3], row[4] or row[3], row[5]) for row in rows}
 
 
