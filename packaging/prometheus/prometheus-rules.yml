@@ -30,6 +30,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} lost unsynced writes after a long disconnection"
           description: "find the affected files in its log; cfs umount and cfs mount clear the alert; cfs status shows the details"
+      - alert: CfsNfsErrors
+        expr: increase(cfs_nfs_errors_total{error="EIO"}[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is failing NFS requests with I/O errors"
+          description: "search its log for nfs_request_failed; cfs status shows the details"
       - alert: CfsS3Errors
         expr: increase(cfs_s3_errors_total{status=~"5..",status!="501"}[15m]) > 0
         labels: {severity: warning}
@@ -335,6 +341,27 @@ groups:
         annotations:
           summary: "A storage node holds no data"
           description: "fill it with cfs admin rebalance, or remove it with cfs admin node remove; cfs status shows the details"
+      - alert: CfsAddressUnserved
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="address_unserved"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="address_unserved"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "No gateway serves a service address, so its NFS and SMB clients are stalled"
+          description: "start an NFS or SMB gateway in the address's subnet; cfs status shows the details"
+      - alert: CfsGatewayDown
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="gateway_down"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="gateway_down"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A gateway has stopped sending heartbeats"
+          description: "start it, or remove it with cfs gateway forget; cfs status shows the details"
+      - alert: CfsGatewayFailing
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="gateway_failing"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="gateway_failing"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A gateway cannot serve one of its protocols or service addresses"
+          description: "read the gateway's log; cfs status shows the details"
       - alert: CfsJobFailed
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="job_failed"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="job_failed"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1m

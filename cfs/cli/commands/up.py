@@ -58,6 +58,9 @@ OUTPUT_FILE = "log/output.log"
 PORTS_FROM = 10_000
 LOCAL_PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
 """The kernel's ephemeral port range."""
+WithMetrics = Annotated[
+    bool, typer.Option("--metrics", help="Serve /metrics and write a Prometheus configuration.")
+]
 NewestLevel = Annotated[
     bool,
     typer.Option(
@@ -107,9 +110,7 @@ def up(
         bool,
         typer.Option("--trial/--no-trial", help="Test the mount by writing and reading 1 MiB."),
     ] = True,
-    metrics: Annotated[  # noqa: FBT002
-        bool, typer.Option("--metrics", help="Serve /metrics and write a Prometheus configuration.")
-    ] = False,
+    metrics: WithMetrics = False,  # noqa: FBT002
     as_json: Json = False,  # noqa: FBT002
     newest_level: NewestLevel = False,  # noqa: FBT002
     nfs: Nfs = False,  # noqa: FBT002
@@ -131,14 +132,30 @@ def up(
         _check_followed(state, follow)
     remember(state)
     if (state / PLANNED_FILE).exists() or any(state.glob(f"storage*/{FILE_NAME}")):
-        metas, storages = (
-            _explicit_count(context, "metas", metas),
-            _explicit_count(context, "storages", storages),
-        )
+        metas = _explicit_count(context, "metas", metas)
+        storages = _explicit_count(context, "storages", storages)
     wanted = _plan(state, metas, storages)
     present = _present(state, wanted)
     addresses = _addresses(state) if metrics else NoMetrics()
     since_ms, stopped = time.time_ns() // 1_000_000, list(_missing(state, present))
+    running = _start_cluster(state, wanted, present, addresses, exists=exists)
+    if (newest_level or protocols) and not exists:
+        raise_level(state / "admin")
+    _mount(state, mountpoint, addresses)
+    hints = _gateway(state, protocols, addresses)
+    status = _settled_status(state, stopped, since_ms)
+    test_result = smoke_test(mountpoint) if tried and not status.map.follows else ""
+    warnings = unapplied_options(status.map, requested if profile else None, shards, groups)
+    warnings += map(str, _missing(state, running).values())
+    hints += addresses.write()
+    _report(status, state, mountpoint.absolute(), test_result, warnings, hints, as_json=as_json)
+
+
+def _start_cluster(
+    state: Path, wanted: list[tuple[str, str]], present: list[tuple[str, str]],
+    addresses: Addresses | NoMetrics, *, exists: bool,
+) -> list[tuple[str, str]]:  # fmt: skip
+    """Start the present nodes, add the other wanted ones, and return all that have started."""
     failed = _start_all(state, present, addresses)
     for problem in failed.values():
         if not exists:
@@ -152,26 +169,7 @@ def up(
     if not (state / "client" / FILE_NAME).exists():
         _join(state, "client", "client")
     _until_ready(state, new)
-    if (newest_level or protocols) and not exists:
-        raise_level(state / "admin")
-    _mount(state, mountpoint, addresses)
-    hints = _gateway(state, protocols, addresses)
-    status = _settled_status(state, stopped, since_ms)
-    test_result = smoke_test(mountpoint) if tried and not status.map.follows else ""
-    ended = _missing(state, [n for n in present + new if n[1] not in failed]).values()
-    warnings = [
-        *unapplied_options(status.map, requested if profile else None, shards, groups),
-        *map(str, ended),
-    ]
-    _report(
-        status,
-        state,
-        mountpoint.absolute(),
-        test_result,
-        warnings,
-        [*hints, *addresses.write()],
-        as_json=as_json,
-    )
+    return [node for node in present + new if node[1] not in failed]
 
 
 def _mount(state: Path, mountpoint: Path, addresses: Addresses | NoMetrics) -> None:
