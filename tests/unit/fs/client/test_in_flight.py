@@ -285,7 +285,10 @@ def test_no_local_create_while_a_remotely_renamed_directory_is_removed() -> None
 
 
 def test_rename_onto_a_concurrently_created_link_is_a_no_op() -> None:
-    """Per rename(2) both links remain, although the target did not exist at the start."""
+    """Renaming a file onto a concurrently created hard link to itself changes nothing.
+
+    Per rename(2) both links remain, although the target did not exist at the start.
+    """
 
     async def main(world: World) -> None:
         files = await world.client("a", delegate=False)
@@ -294,6 +297,7 @@ def test_rename_onto_a_concurrently_created_link_is_a_no_op() -> None:
 
         async def after_a_link(shard: int, op: Any, **more: Any) -> Any:
             if isinstance(op, meta.Rename):
+                files.client.session.mutate = mutate
                 await files.link(attr.ino, ROOT, b"g")
             return await mutate(shard, op, **more)
 
