@@ -26,8 +26,6 @@ SUITES = {
     ),
     "smb-only": ("lease", "durable-open", "durable-v2-open"),
 }  # fmt: skip
-DIFFERENCES = {}
-"""The tests of each suite that may fail on CFS alone; docs/smb.md explains each."""
 _RESULT = re.compile(r"^(success|failure|error|skip): (.+?)(?: \[)?$", re.MULTILINE)
 
 
@@ -50,7 +48,7 @@ def test_results_equal_those_on_a_local_file_system(rig, kind, suite):
     print(f"smb2.{suite}: {len(passed)} of {len(expected)} pass on the local file system")
     assert passed, local
     different = {name for name in expected | actual if expected.get(name) != actual.get(name)}
-    assert different <= DIFFERENCES.get(suite, set()), f"{different}; see {rig.base}/{suite}-*"
+    assert not different, f"{different}; see {rig.base}/{suite}-*"
 
 
 async def _torture_locally(rig, share, suite):

@@ -83,8 +83,10 @@ def test_weak_logins_and_malformed_input_are_refused(office):
     assert "LOGON_FAILURE" in office.client("ls", password="wrong")
     assert "ACCESS_DENIED" in office.client("ls", user="", password="")
     assert "NOT_SUPPORTED" in office.client("ls", "--max-protocol=SMB2_10")
-    status = f"!smbstatus --configfile={office.runtime}/samba/smb.conf --shares"
-    assert re.search(rf"{SHARE} .* AES-128-GCM", office.client(status, "--client-protection=off"))
+    status = f"!smbstatus --configfile={office.runtime}/samba/smb.conf --shares\n"
+    words = smbclient_words(HOST, office.port, SHARE, f"ann%{PASSWORD}")
+    session = run(*words, "--client-protection=off", input=status, errors="replace")
+    assert re.search(rf"{HOST} .* AES-128-GCM", session.stdout)
     for junk in (b"\0\xff\xff\xff", b"\0\0\0\x40\xfeSMB", bytes(range(256))):
         with socket.create_connection((HOST, office.port)) as connection:
             connection.sendall(junk)
@@ -101,6 +103,7 @@ def test_snapshots_appear_as_previous_versions(office):
     newer, older = re.findall(r"^@GMT\S+$", office.client("allinfo sub/plan"), re.MULTILINE)
     assert "second draft" in office.client(f"get {newer}/sub/plan -")
     run("rm", "-r", office.top / "sub")
+    (office.top / "sub").mkdir()  # Samba 4.17 needs the directory in the live tree
     assert "first draft" in office.client(f"get {older}/sub/plan -")
 
 

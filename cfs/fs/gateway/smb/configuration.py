@@ -66,6 +66,8 @@ keepalive = 0
 vfs objects = shadow_copy2 streams_xattr
 shadow:snapdir = .snapshots
 shadow:snapdirseverywhere = yes
+# Otherwise the module takes the share link for the mount point, and skips shorter paths.
+shadow:crossmountpoints = yes
 shadow:sort = desc
 smbd max xattr size = 65536
 # These see only the changes made through this mount, which Samba knows anyway.

@@ -15,7 +15,7 @@ def names_by_time(snapshots: Sequence[Snapshot], scopes: Container[int]) -> Iter
     """Yield a distinct name for each snapshot; one whose second is taken gets the next free one.
 
     `scopes` holds the inodes of the shares and their ancestors. Other snapshots keep their names,
-    which Samba ignores: it cannot open a snapshot that does not contain the share's directory.
+    which Samba ignores: it would show the snapshot of a share's subdirectory as an empty folder.
     """
     taken: set[int] = set()
     for snapshot in snapshots:
