@@ -50,6 +50,7 @@ ENTROPY = type("Zeroes", (), {"random_bytes": staticmethod(bytes)})()
 PLACE = record.place_of(b"d" * 16, 1, 0)
 SEALED = EncryptedChunk(ChunkId(KEY), 1, 5, b"blob")
 OTHERS = {
+    "cfs/net/oncrpc/message.py": "of ONC RPC",
     "cfs/fs/node/version.py": "the release's",
     "cfs/core/meta/acl.py": "Linux's",
     "cfs/core/meta/versions.py": "of what snapshots keep",

@@ -39,7 +39,7 @@ def _text(value: str) -> str:
     try:
         value.encode()
     except UnicodeEncodeError:
-        raise typer.BadParameter("SMB needs valid UTF-8") from None
+        raise typer.BadParameter("SMB needs valid UTF-8; choose another name or password") from None
     return value
 
 
