@@ -1,7 +1,7 @@
-"""CFS as a wheel, and its installation in a guest.
+"""CFS as a Debian package or a wheel, and its installation in a guest.
 
-A guest has no package index and no compiler, so it takes the dependencies from the environment that
-runs the tests. CFS itself is installed by pip into /opt/cfs, as docs/install.md describes.
+A guest has no package index and no compiler, so a wheel takes its dependencies from the environment
+that runs the tests. It is installed by pip into /opt/cfs, as in an installation from source.
 """
 
 from __future__ import annotations
@@ -16,6 +16,13 @@ from tests.system.cluster import run
 TOP = Path(__file__).parents[2]
 SOURCES = ("cfs", "docs", "examples", "man", "packaging", "pyproject.toml", "README.md", "LICENSE")
 SITE = f"/opt/cfs/lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"
+
+
+def build_package(directory: Path, version: str = "", source: Path = TOP) -> Path:
+    """Build the Debian package of a tree, which has the files of `tools.dist.bundle.SOURCES`."""
+    options = ("--deb-only", "--fast", "--version", version, "--source", source, "--out", directory)
+    run("env", "-C", TOP, sys.executable, "-m", "tools.dist", *options, timeout=900)
+    return next(directory.glob(f"cfs_{version or '*'}_*.deb"))
 
 
 def build_wheel(directory: Path, commit: str = "") -> Path:
@@ -44,8 +51,16 @@ def build_wheel(directory: Path, commit: str = "") -> Path:
     return next(directory.glob("cfs-*.whl"))
 
 
-def install(guest: Guest, wheel: Path) -> None:
-    """Install a wheel with its system files, in place of the one installed before."""
+def install(guest: Guest, package: Path) -> None:
+    """Install a Debian package or a wheel, in place of the version installed before."""
+    if package.suffix == ".deb":
+        guest.write(f"/root/{package.name}", package.read_bytes())
+        guest.run(f"dpkg --force-unsafe-io --install /root/{package.name}")
+    else:
+        _install_wheel(guest, package)
+
+
+def _install_wheel(guest: Guest, wheel: Path) -> None:
     if not (guest.root / "opt/cfs").exists():
         guest.run("python3 -m venv --without-pip /opt/cfs")
         assert guest.succeeds(f"test -d {SITE}"), "the tests must run on Debian's own Python"

@@ -35,11 +35,14 @@ PREFIX = Path("usr/local")
 HELPERS = Path("sbin")
 HELPER_LINKS = ("mount.fuse.cfs", "umount.cfs", "umount.fuse.cfs")
 INSTALLED = PREFIX / "share/cfs/installed"
-SOURCES = Path(__file__).parent / "system"
+SOURCES = Path(__file__).parents[1] / "system"
 PROGRAM = PREFIX / "bin/cfs"
 PAGES = PREFIX / "share/doc/cfs"
 SYSTEMD = Path("/run/systemd/system")
 USERS = PREFIX / "lib/sysusers.d/cfs.conf"
+BUNDLE = Path(sys.executable).parents[1]
+"""Contains a file BUILD if this program is from the Debian package or the single file."""
+PACKAGED = Path("usr/lib/cfs/BUILD")
 COMPLETIONS = {
     "bash": PREFIX / "share/bash-completion/completions/cfs",
     "zsh": PREFIX / "share/zsh/site-functions/_cfs",
@@ -59,6 +62,11 @@ def install_system_files(
     Also installs shell completion and the Prometheus alert rules. Run this as root after installing
     or upgrading the Python package.
     """
+    if (BUNDLE / "BUILD").is_file():
+        _leave_to_package(root, remove=remove, as_json=as_json)
+        return
+    if not remove and (root / PACKAGED).exists():
+        raise Refused("the Debian package of CFS is installed; first run 'apt-get remove cfs'")
     before = installed(root)
     if remove:
         _remove_files(root, before)
@@ -73,6 +81,15 @@ def install_system_files(
         if not remove:
             subprocess.run(["systemd-sysusers", f"/{USERS}"], check=False)  # noqa: S603, S607
         subprocess.run(["systemctl", "daemon-reload"], check=False)  # noqa: S607 - uses root's PATH
+
+
+def _leave_to_package(root: Path, *, remove: bool, as_json: bool) -> None:
+    """Succeed without changes if the Debian package provides the files. Raises Refused."""
+    if not (root / PACKAGED).exists():
+        raise Refused("this build of CFS does not manage system files; install the Debian package")
+    if remove:
+        raise Refused("the system files belong to the Debian package; run 'apt-get remove cfs'")
+    report("installed", "the Debian package has installed the files", as_json=as_json, files=[])
 
 
 def _install(root: Path, before: list[Path]) -> list[Path]:

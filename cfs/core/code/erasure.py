@@ -106,6 +106,11 @@ def reconstruct(index: int, available: Mapping[int, Bytes], profile: Profile) ->
     return _coder(profile.data, profile.parity).reconstruct(index, others)
 
 
+def encodes_directly(profile: Profile) -> bool:
+    """Return whether ISA-L computes the parity directly, rather than through the slower pyeclib."""
+    return _coder(profile.data, profile.parity).direct is not None
+
+
 def _check(available: Mapping[int, Bytes], profile: Profile, size: int) -> None:
     if len(available) < profile.data:
         raise Unavailable(
@@ -128,7 +133,7 @@ class _Coder:
         self._template = bytes(probe[0][:_LIBRARY_HEADER_BYTES])
         for index, fragment in enumerate(probe):
             assert self._header(index, 1) == fragment[:_LIBRARY_HEADER_BYTES], "foreign header"
-        self._direct = self._load_direct()
+        self.direct = self._load_direct()
 
     def encode(self, segment: bytes) -> list[Bytes]:
         size = -(-len(segment) // self.data)
@@ -140,8 +145,8 @@ class _Coder:
             rest = segment[whole * size :].ljust((self.data - whole) * size, b"\0")
             fragments += [rest[i : i + size] for i in range(0, len(rest), size)]
             places += [(rest, i) for i in range(0, len(rest), size)]
-        if self._direct is not None:
-            return [*fragments, *self._direct.of(size, places)]
+        if self.direct is not None:
+            return [*fragments, *self.direct.of(size, places)]
         return [*fragments, *self._parity_of(size, fragments)]
 
     def _parity_of(self, size: int, fragments: Sequence[Bytes]) -> list[bytes]:

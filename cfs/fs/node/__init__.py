@@ -21,6 +21,8 @@ Configuration
     logs           log format and destination
     malloc         memory allocator tuning
     version        the package version
+    release        names and verifies the files of a release
+    self_test      tests the native libraries at startup
 
 Process control
     processes      pid files; starting and stopping processes

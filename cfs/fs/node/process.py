@@ -166,10 +166,12 @@ def run_until_signal(
 
     Any error is logged, recorded in the pid file (`processes.failure`) and raised.
     """
-    from cfs.fs.node import logs  # noqa: PLC0415 - short commands do not need it
+    from cfs.fs.node import logs, self_test  # noqa: PLC0415 - short commands do not need them
 
     configuration = configuration_of(directory)
     logs.configure(configuration.log, directory)
+    for library in self_test.check_imported():
+        LOG.warning("slow_library_fallback", library=library, action="reinstall CFS")
     if claim:
         processes.claim(directory)
     # A node's files are private, but a mount's entries in system tables must be readable.

@@ -1,0 +1,31 @@
+"""Builds `cfs-linux-ARCH`: packaging/bundle/single-file.sh, followed by the bundle as a tar.gz."""
+
+from __future__ import annotations
+
+import functools
+import platform
+import shutil
+import tempfile
+from pathlib import Path
+
+from tools.dist.bundle import Source
+from tools.shell import run
+
+
+def build(source: Source, bundle: Path, directory: Path, *, fast: bool) -> Path:
+    """Write the self-extracting program into a directory. `fast` compresses less."""
+    script = functools.partial(
+        source.template, "bundle/single-file.sh", machine=platform.machine(),
+        build=(bundle / "BUILD").read_text().strip(),
+    )  # fmt: skip
+    program = directory / f"cfs-linux-{platform.machine()}"
+    with tempfile.NamedTemporaryFile() as archive, program.open("wb") as output:
+        run(
+            "tar", "--create", "--file", archive.name, "--sort=name", "--owner=0", "--group=0",
+            "--numeric-owner", f"--mtime=@{source.timestamp_s}",
+            f"--use-compress-program=gzip -n -{1 if fast else 6}", ".", cwd=bundle,
+        )  # fmt: skip
+        output.write(script(archive_line=script(archive_line=0).count("\n") + 1).encode())
+        shutil.copyfileobj(archive, output)
+    program.chmod(0o755)
+    return program
