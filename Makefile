@@ -6,6 +6,8 @@ STATE ?= .state
 MOUNT ?= mnt
 UP_OPTIONS ?=
 HOURS ?= 1
+MINUTES ?= 60
+FUZZ ?= 100
 BESIDE := tests/contract tests/crash tests/model tests/scenario tests/sim tests/unit
 THEN := $(patsubst %,tests/system/test_%.py,backup damaged_meta fsck keys posix profile quota \
   rebalance repair restores scrub snapshots trash)
@@ -45,17 +47,17 @@ sites: setup
 	@sh packaging/sites.sh $(BIN)/cfs .sites
 
 check: $(VENV)/.installed
-	$(BIN)/ruff format --check cfs tests bench
-	$(BIN)/ruff check cfs tests bench
+	$(BIN)/ruff format --check cfs tests bench tools
+	$(BIN)/ruff check cfs tests bench tools
 	$(BIN)/mypy
 	$(BIN)/pytest -q -n auto tests/unit tests/contract tests/scenario -m "not slow and not acceptance"
 
 # Two lanes run at once, because system tests mostly wait. The background lane runs mypy, BESIDE and
 # THEN, and prints its result last. It has its own temporary directory: every pytest that starts
 # would close a shared one to other users. Choose THEN so that both lanes end at about the same time.
-test: setup $(VENV)/clients/.installed
+test: setup $(VENV)/clients/.installed actionlint
 	@sh packaging/packages.sh test
-	$(BIN)/ruff check cfs tests bench
+	$(BIN)/ruff check cfs tests bench tools
 	@{ export PYTEST_DEBUG_TEMPROOT=$$(mktemp -dt b.XXXX); $(BIN)/mypy; others=$$?; \
 	  nice -n 15 $(PYTEST) -p no:cacheprovider $(BESIDE); others=$$((others | $$?)); \
 	  $(PYTEST) -p no:cacheprovider $(THEN); others=$$((others | $$?)); \
@@ -67,7 +69,7 @@ test: setup $(VENV)/clients/.installed
 	exit $$((mounts | others))
 
 # Every test that `make test` leaves out, and all system and upgrade tests at full size: hours.
-acceptance: setup $(VENV)/clients/.installed
+acceptance: release-tools $(VENV)/clients/.installed
 	@sh packaging/packages.sh test
 	@sh packaging/packages.sh guests
 	export CFS_FULL_SIZE=1; $(BIN)/pytest -m acceptance $(BESIDE); others=$$?; \
@@ -80,8 +82,16 @@ guests: setup
 
 # Crash consistency, every crash of every sequence: hours. Interrupted and begun again, it goes on.
 crash: $(VENV)/.installed
-	$(BIN)/python -m tests.crash --length 1 --progress .crash/one.jsonl
-	$(BIN)/python -m tests.crash --length 2 --progress .crash/two.jsonl
+	$(BIN)/python -m tests.crash --length 1 --progress .crash/one.jsonl $(CRASH_OPTIONS)
+	$(BIN)/python -m tests.crash --length 2 --progress .crash/two.jsonl $(CRASH_OPTIONS)
+
+.PHONY: sim fuzz
+sim: setup
+	$(BIN)/python -m tests.sim --minutes $(MINUTES) --jobs 2
+
+# The decoder tests with new random input, and FUZZ times as many examples.
+fuzz: setup
+	CFS_FUZZ=$(FUZZ) $(BIN)/pytest $$(find tests/unit -name 'test_*decoders.py')
 
 # Faults on real processes in network namespaces, a minute each: make chaos SCENARIOS="partition kill"
 chaos: setup
@@ -94,7 +104,9 @@ soak: setup
 	$(BIN)/python -m tests.soak --hours $(HOURS) --report build/soak.html
 
 bench: setup
-	$(BIN)/python -m bench.run --state $(STATE) --mount $(MOUNT)
+	$(BIN)/python -m bench.run --state $(STATE) --mount $(MOUNT) $(BENCH_OPTIONS)
+
+include tools/targets.mk
 
 man: $(VENV)/.installed
 	$(BIN)/python -m cfs.cli.manual man
@@ -116,4 +128,4 @@ offers: $(VENV)/.installed
 clean:
 	@if mountpoint -q $(MOUNT); then \
 	  echo "$(MOUNT) is mounted: run 'make down' first, then 'make clean'" >&2; exit 1; fi
-	rm -rf $(VENV) build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -5,6 +5,8 @@ set -eu
 packages="python3 python3-venv python3-dev gcc pkg-config libfuse3-dev fuse3"
 [ "${1:-}" = test ] && packages="$packages git make tar rsync acl attr ccache dbench e2fsprogs mount iproute2 nftables xfsprogs rclone restic s3cmd awscli s3fs"
 [ "${1:-}" = guests ] && packages="$packages git iproute2 mmdebstrap nftables systemd-container"
+case "${1:-}" in dist | guests | test) packages="$packages git openssl patchelf" ;; esac
+[ "${1:-}" = lintian ] && packages=lintian
 as_root=""
 [ "$(id -u)" -eq 0 ] || as_root=sudo
 

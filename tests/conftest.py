@@ -11,6 +11,7 @@ from pathlib import Path
 from hypothesis import settings
 
 from cfs.fs.node import discovery
+from tools.ci.results import pytest_runtest_logreport  # noqa: F401 - a hook
 
 settings.register_profile("seeded", derandomize=True, deadline=None)
 settings.register_profile("search", deadline=None)

@@ -4,5 +4,5 @@ make guests          (as root)
 
 image     the Debian base image, built once and cached
 guest     one guest: boot, commands, shutdown, power cut, journal; `guests` makes several
-software  CFS as a wheel, of the working tree or of a commit, and its installation in a guest
+software  CFS as a Debian package or a wheel, and its installation in a guest
 """

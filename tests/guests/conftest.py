@@ -2,7 +2,7 @@ import shutil
 
 import pytest
 
-from tests.guests.software import build_wheel
+from tests.guests.software import build_dist
 from tests.system.cluster import FULL
 from tests.system.conftest import REASON
 
@@ -18,6 +18,18 @@ def _can_boot_guests():
 
 
 @pytest.fixture(scope="session")
-def wheel(tmp_path_factory):
+def dist(tmp_path_factory):
+    """The directory with all installable files of the working tree."""
+    return build_dist(tmp_path_factory.mktemp("dist"))
+
+
+@pytest.fixture(scope="session")
+def deb(dist):
+    """The Debian package of the working tree."""
+    return next(dist.glob("*.deb"))
+
+
+@pytest.fixture(scope="session")
+def wheel(dist):
     """The wheel of the working tree."""
-    return build_wheel(tmp_path_factory.mktemp("wheel"))
+    return next(dist.glob("*.whl"))

@@ -18,10 +18,16 @@ SOURCES = ("cfs", "docs", "examples", "man", "packaging", "pyproject.toml", "REA
 SITE = f"/opt/cfs/lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"
 
 
+def build_dist(directory: Path, *options: str | Path) -> Path:
+    """Write the files of `make dist` into a directory, and return it."""
+    command = (sys.executable, "-m", "tools.dist", "--fast", "--out", directory)
+    run(*command, *options, cwd=TOP, timeout=900)
+    return directory
+
+
 def build_package(directory: Path, version: str = "", source: Path = TOP) -> Path:
     """Build the Debian package of a tree, which has the files of `tools.dist.bundle.SOURCES`."""
-    options = ("--deb-only", "--fast", "--version", version, "--source", source, "--out", directory)
-    run("env", "-C", TOP, sys.executable, "-m", "tools.dist", *options, timeout=900)
+    build_dist(directory, "--deb-only", "--version", version, "--source", source)
     return next(directory.glob(f"cfs_{version or '*'}_*.deb"))
 
 

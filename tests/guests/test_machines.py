@@ -24,11 +24,14 @@ def wait_for_health(guest):
     )
 
 
-def test_three_machines_follow_the_guide_and_boot_one_after_another(wheel, tmp_path):
+def test_three_machines_follow_the_guide_and_boot_one_after_another(deb, tmp_path):
     with guests(tmp_path / "guests", "a", "b", "c") as machines:
         by_name = {guest.name: guest for guest in machines}
         for guest in machines:
-            install(guest, wheel)
+            guest.write(f"/root/{deb.name}", deb.read_bytes())
+            for names, line in lines_of(GUIDE):
+                if names == "abc":
+                    guest.run(f"cd /root; {line}")
         token, warned = "", []
         for name, line in lines_of(GUIDE):
             if name in by_name and line != "cfs status":
@@ -57,10 +60,10 @@ def test_three_machines_follow_the_guide_and_boot_one_after_another(wheel, tmp_p
             assert guest.output("sha256sum /cfs/data") == digest
 
 
-def test_a_second_site_starts_as_the_example_says(wheel, tmp_path):
+def test_a_second_site_starts_as_the_example_says(deb, tmp_path):
     with guests(tmp_path / "guests", "a", "b") as (a, b):
         for guest in (a, b):
-            install(guest, wheel)
+            install(guest, deb)
         printed = ""
         for name, line in lines_of(SITES):
             if line == "cfs site list":

@@ -45,9 +45,9 @@ finally:
 
 
 @pytest.fixture(scope="module")
-def guest(wheel, tmp_path_factory):
+def guest(deb, tmp_path_factory):
     with guests(tmp_path_factory.mktemp("units") / "guests", "a") as (machine,):
-        install(machine, wheel)
+        install(machine, deb)
         machine.run(INIT)
         machine.run(f"{JOIN}; findmnt -no FSTYPE /cfs >/root/type-after-join")
         machine.run("head -c 5M /dev/urandom >/root/data; cp /root/data /cfs/data; sync /cfs/data")
@@ -112,7 +112,7 @@ def test_a_guest_has_no_route_out(guest):
 def test_the_units_are_valid_and_have_started_when_join_returns(guest):
     assert guest.output("cat /root/type-after-join") == "fuse.cfs"
     assert guest.output(f"systemctl is-active {UNITS}").split() == ["active"] * 4
-    verify = "systemd-analyze verify /usr/local/lib/systemd/system/cfs-*.service 2>&1"
+    verify = "systemd-analyze verify /lib/systemd/system/cfs-*.service 2>&1"
     assert guest.output(verify) == ""
 
 

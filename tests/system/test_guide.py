@@ -18,10 +18,12 @@ import pytest
 
 from tests.chaos.guard import Guard
 from tests.chaos.wires import Wires, sh
+from tests.guests.software import build_package
 from tests.system.cluster import RELEASE_MOUNTS, until
 
 TOP = Path(__file__).parents[2]
 GUIDE = TOP / "docs/install.md"
+FROM_SOURCE = TOP / "docs/install-from-source.md"
 SITES = TOP / "examples/two_sites.md"
 SOURCES = ("cfs", "docs", "examples", "man", "packaging")
 TIMEOUT_S = 120
@@ -38,6 +40,7 @@ ENVIRONMENT = {
 SYSTEMCTL = """#!/bin/sh
 for unit in "$@"; do
   file=/usr/local/lib/systemd/system/$unit.service
+  [ -e "$file" ] || file=/lib/systemd/system/$unit.service
   [ -e "$file" ] || continue
   sed -n 's/^ExecStartPre=-//p' "$file" | sh
   command=$(sed -n 's/^ExecStart=//p' "$file")
@@ -128,14 +131,19 @@ def lines_of(page):
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory):
-    """Run the common installation steps; yield the package and the resulting overlay layer."""
-    base = tmp_path_factory.mktemp("installed") / "image"
+    with installed_by(GUIDE, tmp_path_factory.mktemp("installed") / "image") as result:
+        yield result
+
+
+@contextlib.contextmanager
+def installed_by(page, base):
+    """Run a page's steps for all machines; yield the package and the resulting overlay layer."""
     base.mkdir()
     with Guard(Wires(()).space(""), base):
-        package = build(base)
+        package = build(base) if page == FROM_SOURCE else build_package(base / "package").parent
         image = Machine(base / "image", "/", package)
         try:
-            for machines, line in lines_of(GUIDE):
+            for machines, line in lines_of(page):
                 if machines == "abc":
                     image.type(line)
         finally:
@@ -161,12 +169,21 @@ def running(names, installed, base):
         yield machines
 
 
-def test_the_guide_creates_a_cluster_in_fifteen_commands(installed, tmp_path):
-    lines = lines_of(GUIDE)
-    assert sum(len(machines) for machines, _ in lines) <= 15
+def test_the_guide_creates_a_cluster_in_ten_commands(installed, tmp_path):
+    assert sum(len(machines) for machines, _ in lines_of(GUIDE)) <= 10
+    follow_the_guide(installed, tmp_path)
+
+
+@pytest.mark.acceptance
+def test_the_guide_works_after_an_installation_from_source(tmp_path):
+    with installed_by(FROM_SOURCE, tmp_path / "image") as installed:
+        follow_the_guide(installed, tmp_path)
+
+
+def follow_the_guide(installed, tmp_path):
     with running(("a", "b", "c"), installed, tmp_path / "machines") as machines:
         output = ""
-        for name, line in lines:
+        for name, line in lines_of(GUIDE):
             if name != "abc":
                 output = machines[name].type(line, output)
         assert_usable(machines)

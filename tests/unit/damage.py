@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -9,10 +10,19 @@ from contextlib import contextmanager
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 
-seeded = settings(
-    max_examples=60, deadline=None, derandomize=True, database=None,
-    suppress_health_check=[HealthCheck.too_slow],
-)  # fmt: skip
+FUZZ = int(os.environ.get("CFS_FUZZ", "0"))
+"""Set by `make fuzz`: draw new random input, and this many times as much of it."""
+
+
+def examples(count: int) -> settings:
+    """Return the settings of a decoder test that normally tries `count` fixed examples."""
+    return settings(
+        max_examples=count * (FUZZ or 1), deadline=None, derandomize=not FUZZ, database=None,
+        print_blob=True, suppress_health_check=[HealthCheck.too_slow],
+    )  # fmt: skip
+
+
+seeded = examples(60)
 DIGITS = "9" * 5000
 """A number with more digits than `int` accepts."""
 ODD = (

@@ -11,7 +11,7 @@ import base64
 import msgspec
 import pytest
 from crc32c import crc32c
-from hypothesis import example, given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cfs.core.api import meta, root
@@ -31,9 +31,9 @@ from cfs.net.frame import HEADER_BYTES, Kind, encode, parse_header
 from cfs.net.handlers import DECODE_REPLY, DECODE_REQUEST
 from cfs.net.peer import _read_error
 from cfs.net.token import PREFIX, SEVERAL_PREFIX, decode_token, decode_tokens
+from tests.unit.damage import examples, seeded
 
 pack = msgspec.msgpack.encode
-seeded = settings(max_examples=60, deadline=None, derandomize=True, database=None)
 DEEP = b"\x91" * 50_000 + b"\xc0"
 """Deeply nested msgpack arrays."""
 
@@ -91,7 +91,7 @@ def test_errors_in_answers(wire: list[object]) -> None:
 
 @pytest.mark.parametrize("table", [DECODE_REQUEST, DECODE_REPLY], ids=["requests", "replies"])
 def test_messages_of_every_method(table: dict[int, object]) -> None:
-    @settings(seeded, max_examples=30)
+    @examples(30)
     @given(packed)
     @example(b"\x92\xa1a\x81\xa1a" + DEEP)
     @example(b"\x91" + DEEP)

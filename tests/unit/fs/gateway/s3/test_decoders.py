@@ -22,7 +22,7 @@ from urllib.parse import quote
 from xml.etree import ElementTree as ET
 
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cfs.core.errors import Corrupt
@@ -35,7 +35,7 @@ from cfs.fs.gateway.s3.protocol.payload import run_hashing
 from cfs.net.http import head
 from cfs.net.http.body import StreamBody
 from cfs.net.http.message import Request
-from tests.unit.damage import DIGITS, ODD, json_values, quickly, seeded, spliced
+from tests.unit.damage import DIGITS, ODD, examples, json_values, quickly, spliced
 from tests.unit.fs.gateway.s3.served import ROOT, Served, serve
 
 pytestmark = pytest.mark.slow
@@ -46,7 +46,7 @@ FAR = "Mon, 01 Jan 99999999999999999999 00:00:00 GMT"
 STARS = "*a" * 7 + "*b"
 MANY = "a" * 60
 """A string that a regular expression for `STARS` would take many seconds to reject."""
-few = settings(seeded, max_examples=10)
+few = examples(10)
 
 
 class Reply(NamedTuple):
@@ -187,7 +187,7 @@ def test_signatures(client: Client) -> None:
     old = {"AWSAccessKeyId": "ROOT", "Signature": "AA==", "Expires": "9999999999", "versionId": "a"}
     headers = _signed("GET", "/other", "", {"host": "h", "date": DATE})
 
-    @settings(seeded, max_examples=25)
+    @examples(25)
     @given(changed(presigned()), changed(old), changed(headers))
     def check(new: dict[str, bytes], old: dict[str, bytes], headers: dict[str, bytes]) -> None:
         assert client.send_request("GET", f"/k?{as_query(new)}", signs=False).code
@@ -304,7 +304,7 @@ def test_chunks_and_trailers(client: Client) -> None:
     signing = headers | {"x-amz-content-sha256": "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER"}
     assert client.send_request("PUT", "/k", headers, plain).status == 200
 
-    @settings(seeded, max_examples=25)
+    @examples(25)
     @given(spliced(plain), spliced(signed))
     def check(plain: bytes, signed: bytes) -> None:
         client.send_request("PUT", "/k", headers, plain)
@@ -445,7 +445,7 @@ def test_policies(client: Client) -> None:
         lambda o, v: {"Condition": {o: {"aws:Referer": v}}}, operators, json_values
     )
 
-    @settings(seeded, max_examples=25)
+    @examples(25)
     @given(st.dictionaries(st.sampled_from(list(STATEMENT)), json_values, max_size=1) | conditions)
     @example({"Effect": []})
     @example({"Resource": 1})
@@ -506,7 +506,7 @@ def test_forms(client: Client) -> None:
     )  # fmt: skip
     version_4 = {"x-amz-algorithm": b"AWS4-HMAC-SHA256", "x-amz-signature": b"0"}
 
-    @settings(seeded, max_examples=50)
+    @examples(50)
     @given(spliced(good) | changed(FIELDS).map(form) | policies.map(lambda item: form({}, item)))
     @example(form({}, b"[" * 10_000))
     @example(form({"key": b"k", "redirect": b"http://["}))

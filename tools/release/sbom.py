@@ -1,0 +1,140 @@
+"""Writes the CycloneDX 1.6 bill of materials of a bundle, from the files that it contains.
+
+It lists the Debian packages that files were taken from, the Python distributions, and the libraries
+compiled into their wheels. Those come from a wheel's own bill of materials (PEP 770) if it has one,
+and from `_EMBEDDED` otherwise. Every shared object is also listed with its hash. Generic tools
+report only the Python distributions.
+"""
+
+from __future__ import annotations
+
+import json
+import platform
+import re
+import uuid
+from collections.abc import Callable, Iterator
+from importlib import metadata
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+from packaging.utils import canonicalize_name
+
+from cfs.fs.node.release import sha256_of
+from tools.dist import runtime
+from tools.shell import BuildError, run
+
+Component = dict[str, Any]
+Probe = Callable[[Path], str]
+"""Finds a library's version in a bundle."""
+
+
+def describe(bundle: Path) -> dict[str, Any]:
+    """Return the bill of materials as a JSON document."""
+    version = (bundle / "VERSION").read_text().strip()
+    product = _library("generic", "cfs", version) | {"type": "application"}
+    components = list(_debian_packages(bundle))
+    contains = {product["bom-ref"]: list(components)}
+    for distribution in sorted((bundle / runtime.PACKAGES).glob("*.dist-info")):
+        wheel = _wheel(distribution)
+        if wheel["name"] != "cfs":
+            embedded = list(_embedded(bundle, distribution, wheel["name"]))
+            contains[product["bom-ref"]].append(wheel)
+            contains[wheel["bom-ref"]] = embedded
+            components += [wheel, *embedded]
+    components += _shared_objects(bundle)
+    identity = f"{product['purl']}#{(bundle / 'BUILD').read_text()}"
+    return {
+        "bomFormat": "CycloneDX",
+        "specVersion": "1.6",
+        "serialNumber": uuid.uuid5(uuid.NAMESPACE_URL, identity).urn,
+        "version": 1,
+        "metadata": {"component": product},
+        "components": list({part["bom-ref"]: part for part in components}.values()),
+        "dependencies": [
+            {"ref": whole, "dependsOn": sorted({part["bom-ref"] for part in parts})}
+            for whole, parts in contains.items()
+            if parts
+        ],
+    }
+
+
+def _library(kind: str, name: str, version: str, qualifiers: str = "") -> Component:
+    purl = f"pkg:{kind}/{quote(name)}" + (f"@{quote(version)}" if version else "") + qualifiers
+    component = {"type": "library", "bom-ref": purl, "name": name, "purl": purl}
+    return component | ({"version": version} if version else {})
+
+
+def _debian_packages(bundle: Path) -> Iterator[Component]:
+    system = platform.freedesktop_os_release()
+    distro = f"{system['ID']}-{system.get('VERSION_ID', 'unstable')}"
+    for line in (bundle / runtime.DEBIAN_LIST).read_text().splitlines():
+        name, version, architecture, source = line.split("\t")
+        qualifiers = f"?arch={architecture}&distro={distro}&upstream={source}"
+        yield _library(f"deb/{system['ID']}", name, version, qualifiers)
+
+
+def _wheel(path: Path) -> Component:
+    distribution = metadata.Distribution.at(path)
+    component = _library("pypi", canonicalize_name(distribution.name), distribution.version)
+    fields = distribution.metadata
+    classifiers = [c for c in fields.get_all("Classifier", []) if c.startswith("License ::")]
+    names = [c.split(" :: ")[-1] for c in classifiers] or fields.get_all("License", [])
+    if "License-Expression" in fields:
+        component["licenses"] = [{"expression": fields["License-Expression"]}]
+    elif names:
+        component["licenses"] = [{"license": {"name": name.split("\n")[0]}} for name in names]
+    return component
+
+
+def _embedded(bundle: Path, distribution: Path, wheel: str) -> Iterator[Component]:
+    for path in sorted(distribution.glob("sboms/*.json")):
+        for part in json.loads(path.read_text()).get("components", ()):
+            component = _library("generic", part["name"], part.get("version", ""))
+            component |= {key: part[key] for key in ("purl", "licenses", "hashes") if key in part}
+            yield component | {"bom-ref": component["purl"]}
+    for name, probe in _EMBEDDED.get(wheel, {}).items():
+        yield _library("generic", name, probe(bundle) if probe else "")
+
+
+def _shared_objects(bundle: Path) -> Iterator[Component]:
+    for path in sorted([bundle / runtime.INTERPRETER, *bundle.rglob("*.so*")]):
+        name = str(path.relative_to(bundle))
+        hashes = [{"alg": "SHA-256", "content": sha256_of(path)}]
+        yield {"type": "file", "bom-ref": name, "name": name, "hashes": hashes}
+
+
+def _reported(module: str, parts: str) -> Probe:
+    """Ask a module, imported as `m`, for the parts of a version."""
+    program = f"import {module} as m; print(*{parts}, sep='.')"
+    return lambda bundle: run(bundle / "bin/python", "-c", program).strip()
+
+
+def _in_binary(files: str, prefix: bytes) -> Probe:
+    """Read the version that follows a prefix in a binary."""
+
+    def probe(bundle: Path) -> str:
+        for path in (bundle / runtime.PACKAGES).glob(files):
+            if match := re.search(prefix + rb"(\d+\.\d+\.\d+)", path.read_bytes()):
+                return match[1].decode()
+        raise BuildError(f"{files} contains no version; update _EMBEDDED in {__file__}")
+
+    return probe
+
+
+_AWS_PARTS = (
+    "aws-c-auth", "aws-c-cal", "aws-c-common", "aws-c-compression", "aws-c-event-stream",
+    "aws-c-http", "aws-c-io", "aws-c-mqtt", "aws-c-s3", "aws-c-sdkutils", "aws-checksums",
+    "s2n-tls",
+)  # fmt: skip
+_EMBEDDED: dict[str, dict[str, Probe | None]] = {
+    "awscrt": {"aws-lc": _in_binary("_awscrt*.so", b"AWS-LC "), **dict.fromkeys(_AWS_PARTS)},
+    "cffi": {"libffi": None},
+    "lmdb": {"liblmdb": _reported("lmdb", "m.version()")},
+    "pyeclib": {
+        "isa-l": _in_binary("pyeclib.libs/libisal*", b"isa-l-"),
+        "liberasurecode": _reported("pyeclib.ec_iface", "[m.LIBERASURECODE_VERSION]"),
+    },
+    "zstandard": {"zstd": _reported("zstandard", "m.ZSTD_VERSION")},
+}
+"""The C libraries in wheels that do not declare them; None if the wheel reveals no version."""

@@ -1,0 +1,46 @@
+# Targets for packages, releases and CI; see docs/releasing.md and docs/ci.md.
+# TAG, TARGET and RELEASE_KEY may come from a workflow's input, so the shell expands them, not make.
+KEY ?= cosign.key
+# Only `make dist VERSION=1.4.0` sets it: the name is too common to take from the environment.
+VERSION :=
+
+.PHONY: dist-tools release-tools actionlint dist lintian release publish download verify ci
+
+dist-tools: setup
+	@sh packaging/packages.sh dist
+
+release-tools: dist-tools
+	@sh packaging/conda-tool.sh cosign 3.0.4
+
+# Without actionlint its test is skipped, except on GitHub.
+actionlint: setup
+	@sh packaging/conda-tool.sh actionlint 1.7.12 || [ -z "$$GITHUB_ACTIONS" ]
+
+dist: dist-tools
+	rm -rf dist
+	$(BIN)/python -m tools.dist --version "$(VERSION)"
+
+lintian:
+	@sh packaging/packages.sh lintian
+	lintian --allow-root --fail-on error,warning dist/*.deb
+
+release: release-tools
+	$(BIN)/python -m tools.release --key "$(KEY)"
+
+publish:
+	gh release create --verify-tag --title "CFS $$TAG" --notes-file dist/RELEASE_NOTES.md \
+	  -- "$${TAG:?name the tag of the release}" dist/*
+
+download:
+	@: "$${TAG:?name the tag of the release}"
+	rm -rf dist
+	gh release download --dir dist -- "$$TAG"
+
+# Also refuses missing files, and files that the release does not list.
+verify:
+	base64 -d dist/SHA256SUMS.sig | openssl dgst -sha256 -signature /dev/stdin \
+	  -verify "$${RELEASE_KEY:?name the public key file}" dist/SHA256SUMS
+	cd dist && sha256sum -- * | grep -vxE '[0-9a-f]+  SHA256SUMS(\.sig)?' | LC_ALL=C sort -k2 | diff SHA256SUMS -
+
+ci: packages
+	@$(PYTHON) -m tools.ci "$${TARGET:?name the target to measure}"
