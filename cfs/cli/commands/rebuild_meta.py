@@ -1,7 +1,7 @@
 """`cfs node rebuild-meta`: rebuild a damaged metadata node from its peers.
 
 Runs on the node's machine while the node is stopped. The identity is kept, and the log and state
-are moved aside. At the next start the replicas are empty, do not vote until they have caught up,
+are moved aside. At the next start the replicas are empty, are recovering until they catch up,
 and are filled by their leaders. The command is refused if it could lose data: when a group has no
 other replica, or currently no leader.
 """
@@ -74,7 +74,10 @@ def _rebuild(directory: Path, *, discard: bool, as_json: bool) -> None:
 
 
 def terms_after_elections(directory: Path, node_id: int) -> dict[int, int]:
-    """Wait up to `ELECTION_WAIT_S` for leader elections, then return the node's starting terms."""
+    """Wait briefly for elections, then return the Raft terms at which a rebuilt node starts.
+
+    The wait lasts up to `ELECTION_WAIT_S`.
+    """
 
     def electing(status: Status) -> bool:
         groups = [group for group in status.map.groups if node_id in group.voters]
