@@ -55,7 +55,7 @@ def test_the_single_file_runs_a_cluster_without_python_or_a_compiler(guest, dist
     guest.run("cmp /srv/data /srv/mnt/ann/data; diff -r /etc/apt /srv/mnt/apt; cd /srv; cfs down")
 
     guest.run("rm /root/.cache/cfs/unpacked/*/lib/packages/pyeclib.libs/libisal*")
-    damaged = guest.run(UP, check=False)
+    damaged = guest.run("cfs serve meta --dir /srv/.state/meta1", check=False)
     assert damaged.returncode == 3
     assert "pyeclib failed its self-test" in damaged.stderr
 

@@ -34,7 +34,7 @@ Every process can serve `/metrics` for Prometheus and `/health` for load balance
        curl http://a.example:9310/health
 
 4. Copy the alert rules to the Prometheus server (the Debian package has them at the path below, and
-   an installation from source in `/usr/local/share/cfs`), and list every process in `prometheus.yml`:
+   a source installation in `/usr/local/share/cfs`), and list every process in `prometheus.yml`:
 
        rule_files: [/usr/share/cfs/prometheus-rules.yml]
        scrape_configs:

@@ -23,7 +23,7 @@ from cfs.fs.membership.directory import Membership
 from cfs.fs.membership.leader import RootLeader
 from cfs.fs.membership.renewal import Renewal
 from cfs.fs.membership.view import ClusterView
-from cfs.fs.node import processes
+from cfs.fs.node import processes, self_test
 from cfs.fs.node.configuration import FILE_NAME, Configuration, load
 from cfs.fs.node.malloc import DATA, Memory, keep_freed, trim_periodically
 from cfs.fs.node.ports import Ports, SystemPorts
@@ -149,6 +149,16 @@ def _defer_signals(*numbers: signal.Signals) -> list[int]:
     return received
 
 
+def _test_libraries(role: str) -> None:
+    """Run the self-test of the native libraries and log its findings. Raises ProcessError."""
+    try:
+        for library in self_test.check_imported():
+            LOG.warning("slow_library_fallback", library=library, action="reinstall CFS")
+    except processes.ProcessError as error:
+        LOG.critical("process_failed", role=role, error=str(error))
+        raise
+
+
 def run_until_signal(
     directory: Path,
     main: Callable[[trio.Nursery], Awaitable[None]],
@@ -166,12 +176,11 @@ def run_until_signal(
 
     Any error is logged, recorded in the pid file (`processes.failure`) and raised.
     """
-    from cfs.fs.node import logs, self_test  # noqa: PLC0415 - short commands do not need them
+    from cfs.fs.node import logs  # noqa: PLC0415 - short commands do not need it
 
     configuration = configuration_of(directory)
     logs.configure(configuration.log, directory)
-    for library in self_test.check_imported():
-        LOG.warning("slow_library_fallback", library=library, action="reinstall CFS")
+    _test_libraries(name)
     if claim:
         processes.claim(directory)
     # A node's files are private, but a mount's entries in system tables must be readable.
