@@ -8,6 +8,8 @@ packages="python3 python3-venv python3-dev gcc pkg-config libfuse3-dev fuse3"
 samba="samba samba-vfs-modules libnss-wrapper smbclient"
 [ "${1:-}" = test ] && packages="$packages $samba libnfs13"
 [ "${1:-}" = guests ] && packages="$packages $samba samba-testsuite user-mode-linux kmod rpcbind nfs-common cifs-utils nfs-ganesha nfs-ganesha-vfs acl rsync sqlite3"
+case "${1:-}" in dist | guests | test) packages="$packages git openssl patchelf" ;; esac
+[ "${1:-}" = lintian ] && packages=lintian
 as_root=""
 [ "$(id -u)" -eq 0 ] || as_root=sudo
 

@@ -33,10 +33,10 @@ Every process can serve `/metrics` for Prometheus and `/health` for load balance
        cfs remount /cfs
        curl http://a.example:9310/health
 
-4. Copy the alert rules to the Prometheus server (`cfs install-system-files` installs them at the
-   path below), and list every process in `prometheus.yml`:
+4. Copy the alert rules to the Prometheus server (the Debian package has them at the path below, and
+   a source installation in `/usr/local/share/cfs`), and list every process in `prometheus.yml`:
 
-       rule_files: [/usr/local/share/cfs/prometheus-rules.yml]
+       rule_files: [/usr/share/cfs/prometheus-rules.yml]
        scrape_configs:
          - job_name: cfs
            static_configs:
