@@ -79,6 +79,12 @@ cfs admin settings
 cfs admin top --watch
 # Raise the feature level after upgrading every machine
 cfs admin upgrade finish
+# Roll back the upgrade that is in progress
+cfs admin upgrade abort
+# Show the canary and the waves, and change nothing
+cfs admin upgrade start 1.4.0 --dry-run
+# Upgrade from a web server, and watch the canary for an hour
+cfs admin upgrade start 1.4.0 --from https://mirror.example/cfs/1.4.0 --soak 1h
 # List the nodes and mounts that still run the old release
 cfs admin upgrade status
 # Create a writable copy
@@ -229,6 +235,8 @@ cfs serve gateway --dir /var/lib/cfs/gateway --s3 :9000 --trusted-proxy 10.0.0.0
 cfs serve meta --dir /var/lib/cfs/meta
 # Run the node, with Prometheus metrics on port 9311
 cfs serve storage --dir /var/lib/cfs/storage --metrics :9311
+# Run the agent, as the unit cfs-upgrade does
+cfs serve upgrade
 # Use the old primary's version of a file
 cfs site apply /shop/orders.db
 # List the conflicts after a failback

@@ -17,12 +17,21 @@ from typing import Any
 import trio
 
 from cfs.core.api.insight import GetUsage, UsageReply, UsageRow
+from cfs.core.api.root import RequestTotals
+from cfs.core.errors import CfsError, Corrupt, Malformed, Unavailable
 from cfs.net.handlers import Context, Handler
 from cfs.net.histogram import Histogram
 
 WINDOW_S = 5.0
 KEYS_MAX = 256
 OTHERS = "others"
+WATCHED = (
+    "store.put", "store.get", "store.find", "meta.mutate", "meta.lookup", "meta.getattr",
+    "meta.readdir", "meta.layout", "meta.journal",
+)  # fmt: skip
+"""The methods that programs wait for, whose totals go into heartbeats."""
+_FAULTS = (CfsError, Corrupt, Malformed, Unavailable)
+"""The exact error classes that count as failures. The others are results or redirections."""
 
 _Counts = dict[tuple[str, str], list[float]]
 
@@ -39,6 +48,18 @@ class Usage:
         """Latency histograms by method."""
         self.received_bytes = 0
         self.sent_bytes = 0
+        self._raised: Counter[str] = Counter()
+        """Requests that raised an error without waiting, which `answered` omits."""
+        self._failed: Counter[str] = Counter()
+
+    def totals(self) -> dict[str, RequestTotals]:
+        """Return the totals of the `WATCHED` methods that this process has served."""
+        return {
+            name: RequestTotals(count=count, failed=self._failed[name], seconds=latency.sum_s)
+            for name in WATCHED
+            if (latency := self.answered.get(name))
+            and (count := sum(latency.counts) + self._raised[name])
+        }
 
     def wrap(self, handlers: Mapping[str, Handler]) -> dict[str, Handler]:
         """Return the handlers wrapped with metering, plus a handler for `node.usage`."""
@@ -50,7 +71,12 @@ class Usage:
 
         def counted(context: Context, request: Any, payload: Any) -> Any:
             began = trio.current_time()
-            answer = handler(context, request, payload)
+            try:
+                answer = handler(context, request, payload)
+            except CfsError as error:
+                self._raised[name] += 1
+                self._failed[name] += type(error) in _FAULTS
+                raise
             if inspect.isawaitable(answer):
                 return self._timed(name, context, request, payload, answer, began)
             self._record(name, context, request, payload, answer, began)
@@ -65,6 +91,9 @@ class Usage:
         result = None
         try:
             result = await answer
+        except CfsError as error:
+            self._failed[name] += type(error) in _FAULTS
+            raise
         finally:
             self._record(name, context, request, payload, result, began)
         return result

@@ -13,6 +13,7 @@ import trio
 import typer
 
 from cfs.cli.metrics_option import Metrics
+from cfs.cli.units import BASE_DIRECTORY
 from cfs.core.api.cluster import Role
 from cfs.core.errors import Malformed, Refused
 from cfs.fs.disk.advice import one_line
@@ -51,6 +52,16 @@ def meta(directory: Directory, metrics: Metrics = "") -> None:
 
     with _without_traceback(directory):
         run_until_signal(directory, run, name="meta", before_stop=hand_over, memory=METADATA)
+
+
+@app.command()
+def upgrade() -> None:
+    """Run this machine's upgrade agent.
+
+    The unit cfs-upgrade runs this as root. The agent carries out `cfs admin upgrade start` on this
+    machine, and only activates packages that the key in /etc/cfs/release.pub has signed.
+    """
+    importlib.import_module("cfs.fs.upgrade.agent").serve(BASE_DIRECTORY)
 
 
 @app.command()

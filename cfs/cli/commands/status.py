@@ -108,6 +108,7 @@ def _plain_node(node: NodeStatus) -> dict[str, Any]:
     heartbeat = node.heartbeat
     plain["heartbeat"] = _as_dict(heartbeat) if heartbeat else None
     if heartbeat:
+        del plain["heartbeat"]["requests"]  # internal; the metrics have the latencies
         plain["heartbeat"]["store"] = _plain_store(heartbeat.store) if heartbeat.store else None
         plain["heartbeat"]["groups"] = [_as_dict(g) for g in heartbeat.groups]
     return plain

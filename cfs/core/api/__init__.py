@@ -12,6 +12,7 @@
     store         fragments and the dedupe index (any process -> storage node)
     root          sessions, enrolment, heartbeats, the map (any process -> root leader)
     admin         administrative commands and their replies (administrator -> root leader)
+    rollout       canary upgrades (upgrade agent -> root leader)
     snapshots     listing and taking snapshots (root leader -> shard leader)
     trash         listing and purging the trash (client -> shard leader)
     s3            access keys and buckets (gateway -> root leader)

@@ -863,6 +863,23 @@ class UpgradeStatus(Request[UpgradeProgress], frozen=True, kw_only=True):
     """Return the progress of an upgrade."""
 
 
+class UpgradeWaves(msgspec.Struct, frozen=True, kw_only=True):
+    """The machines of each wave of a canary upgrade; the first wave is the canary."""
+
+    waves: tuple[tuple[str, ...], ...]
+
+
+class UpgradePlan(Request[UpgradeWaves], frozen=True, kw_only=True):
+    """Plan a canary upgrade without starting it. Raises Refused if it could not start."""
+
+    spec: dict[str, Any]
+    """The parameters of the `upgrade` job."""
+
+
+class UpgradeAbort(Request[JobId], frozen=True, kw_only=True):
+    """Roll back the canary upgrade in progress. Raises Refused if it has passed all checks."""
+
+
 class UpgradeFinish(Request[UpgradeProgress], frozen=True, kw_only=True):
     """Raise the cluster's feature level, after which older software is refused.
 
@@ -1087,6 +1104,8 @@ COMMANDS: tuple[Command, ...] = (
     _row("explain", Explain, Explained),
     _row("resolve", Resolve, Resolved),
     _row("upgrade_status", UpgradeStatus, UpgradeProgress),
+    _row("upgrade_plan", UpgradePlan, UpgradeWaves),
+    _row("upgrade_abort", UpgradeAbort, JobId),
     _row("upgrade_finish", UpgradeFinish, UpgradeProgress),
     _row("site_status", SiteStatus, SiteStatusReply),
     _row("site_replication", SiteReplication, SiteStatusReply),

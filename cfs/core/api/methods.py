@@ -23,6 +23,7 @@ from cfs.core.api import (
     meta,
     moving,
     quota,
+    rollout,
     root,
     scrub,
     site,
@@ -149,6 +150,7 @@ METHODS: tuple[Method, ...] = (
     _row(7, "root.status", root.GetStatus, root.Status, _ANY, idempotent=True),
     _row(8, "root.admin", root.Admin, root.AdminReply, frozenset({_ADMIN}), idempotent=False),
     _row(10, "root.findings", scrub.ReportFindings, _E, _NODES, idempotent=True),
+    _row(215, "root.rollout", rollout.Report, rollout.Order, _NODES | _USERS, idempotent=True),
     _row(
         9,
         "root.snapshots",

@@ -147,6 +147,15 @@ class GroupLoad(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     last: int
 
 
+class RequestTotals(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """A node's requests of one RPC method since it started."""
+
+    count: int = 0
+    failed: int = 0
+    seconds: float = 0.0
+    """The sum of their latencies."""
+
+
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A node's periodic liveness and health report."""
 
@@ -173,6 +182,8 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The feature level that the node has adopted."""
     older_mounts: tuple[str, ...] = ()
     """A sample of this metadata node's mounts that do not support feature level `newest`."""
+    requests: dict[str, RequestTotals] = {}
+    """Totals of the methods by which a canary upgrade judges the node."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -181,6 +192,8 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     epoch: int
     ahead_ms: int = 0
     """The offset of the caller's clock from most nodes' clocks; negative if it is behind."""
+    avoid_leaders: tuple[int, ...] = ()
+    """The nodes that should not lead a Raft group, because they are being upgraded."""
 
 
 class NodeStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

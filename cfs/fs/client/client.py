@@ -129,6 +129,8 @@ class Client:
             delegations=self.delegations, xattr_names=self.xattr_names, quotas=self.quotas,
             clock=clock, unlinked=self.unlinked,
         )  # fmt: skip
+        self.io_errors = 0
+        """The requests of programs that the mount has failed with EIO or ETIMEDOUT."""
         self.access_times = AccessTimes(self.router, self.inodes, clock)
         self.locks = LockTable(
             session=self.session, fences=self.fences, ownership=self.ownership, limits=self.limits

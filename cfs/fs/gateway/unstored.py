@@ -58,6 +58,8 @@ class Unstored(msgspec.Struct, frozen=True, kw_only=True):
     """Why the cluster is unreachable; empty if it responds."""
     refused: bool = False
     """The cluster no longer admits this client."""
+    io_errors: int = 0
+    """The requests that this daemon has failed with EIO or ETIMEDOUT."""
 
     def __bool__(self) -> bool:
         return bool(self.count or self.changes)
@@ -83,6 +85,7 @@ def unstored(client: Client, root: int, failure: CfsError | None = None) -> Unst
         ),
         cause="" if failure is None else str(failure),
         refused=failure is not None and failure.is_turned_away,
+        io_errors=client.io_errors,
     )
 
 

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 import trio
 
 from cfs.core import levels
-from cfs.core.api.root import GroupLoad, Heartbeat
+from cfs.core.api.root import GroupLoad, Heartbeat, RequestTotals
 from cfs.core.api.store import StoreStat
 from cfs.core.errors import CfsError
 from cfs.fs.membership.leader import RootLeader
@@ -63,6 +63,7 @@ class HeartbeatSender:
         memory: Callable[[], int] | None = None,
         clock: WallClock | None = None,
         older_mounts: Callable[[], Sequence[str]] = tuple,
+        requests: Callable[[], dict[str, RequestTotals]] = dict,
     ) -> None:
         self._node_id = node_id
         self._view = view
@@ -80,6 +81,7 @@ class HeartbeatSender:
         self._memory = memory or rss_anon_bytes
         self._clock = clock or SystemClock()
         self._older_mounts = older_mounts
+        self._requests = requests
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Send a heartbeat every half second. A failed heartbeat is dropped, never queued.
@@ -96,6 +98,7 @@ class HeartbeatSender:
                 )
                 self._view.on_epoch(reply.epoch)
                 self._view.ahead_ms = reply.ahead_ms
+                self._view.avoid_leaders = frozenset(reply.avoid_leaders)
                 self._on_reply()
             except (CfsError, OSError) as error:
                 self._on_failure(error)
@@ -166,6 +169,7 @@ class HeartbeatSender:
             newest=levels.newest(),
             level=min([self._view.kept_level, *(group.level for group in groups.values())]),
             older_mounts=tuple(self._older_mounts()),
+            requests=self._requests(),
         )
 
 

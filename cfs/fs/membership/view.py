@@ -57,6 +57,8 @@ class ClusterView:
         self._reach = reach.ReachabilityProbe(node_id)
         self.ahead_ms = 0
         """How far this node's clock is ahead of the cluster median, as last reported."""
+        self.avoid_leaders: frozenset[int] = frozenset()
+        """The nodes that should not lead a Raft group, as last reported."""
         self.root_leader: int | None = None
         """The last known leader of the root group; only a hint."""
         self._index()

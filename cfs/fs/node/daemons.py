@@ -37,9 +37,13 @@ class Daemon:
 
 
 def daemons(mountpoint: Path) -> list[Daemon]:
-    """Find the daemons of a mount point, including a replaced one that has not yet exited."""
+    """Find the daemons of a mount point, including a replaced one that has not yet exited.
+
+    This user's serving daemon comes first, before any process that only imitates its command line.
+    """
     wanted = resolved(mountpoint)
-    return [daemon for daemon in all_daemons() if daemon.mountpoint == wanted]
+    found = [daemon for daemon in all_daemons() if daemon.mountpoint == wanted]
+    return sorted(found, key=lambda daemon: not is_own(daemon.pid))
 
 
 def daemons_of(directory: Path) -> list[Daemon]:
@@ -55,6 +59,16 @@ def all_daemons() -> list[Daemon]:
         for pid, words in processes.command_lines()
         if b"mount" in words and b"--foreground" in words
     ]
+
+
+def is_own(pid: int) -> bool:
+    """Return whether a daemon belongs to this user and mount namespace, and serves a mount."""
+    try:
+        status = Path(f"/proc/{pid}/status").read_bytes()
+        here = Path(f"/proc/{pid}/ns/mnt").readlink() == Path("/proc/self/ns/mnt").readlink()
+    except OSError:
+        return False
+    return here and b"\nUid:\t%d\t" % os.getuid() in status and is_connected(pid)
 
 
 def is_connected(pid: int) -> bool:

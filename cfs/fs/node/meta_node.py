@@ -214,6 +214,7 @@ class MetaNode:
             meta_bytes=lambda: (self.log.bytes_used(), self.store.bytes_used()),
             counters=self.counters,
             memory=process.ports.memory_bytes,
+            requests=process.usage.totals,
             older_mounts=lambda: _older_mounts(server.peers),
         )
         self._cluster = ClusterMetrics(self.root_server)

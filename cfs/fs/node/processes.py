@@ -36,7 +36,7 @@ def claim(directory: Path) -> None:
     other = running(directory)
     if other is not None and other != os.getpid():
         raise ProcessError(f"{directory} is in use by process {other}; stop that process first")
-    (directory / PID_FILE).write_text(f"{os.getpid()} {_start_time(os.getpid())}\n")
+    (directory / PID_FILE).write_text(f"{os.getpid()} {start_time(os.getpid())}\n")
 
 
 def leave(directory: Path, why: str = "") -> None:
@@ -67,7 +67,7 @@ def running(directory: Path) -> int | None:
         return None
     except (OSError, ValueError, IndexError):
         return _by_command_line(directory)  # the disk failed, or the pid file is truncated
-    return pid if _start_time(pid) == started else None
+    return pid if start_time(pid) == started else None
 
 
 def _by_command_line(directory: Path) -> int | None:
@@ -102,7 +102,7 @@ def environment_of(pid: int) -> dict[str, str]:
 
 def alive(pid: int) -> bool:
     """Return whether a process exists and is not a zombie."""
-    return _start_time(pid) is not None
+    return start_time(pid) is not None
 
 
 def start(
@@ -164,7 +164,7 @@ def stop(directory: Path, *, timeout_s: float) -> bool:
     raise ProcessError(f"process {pid} on {directory} does not exit; see 'ps {pid}'")
 
 
-def _start_time(pid: int) -> str | None:
+def start_time(pid: int) -> str | None:
     """Return a process's start time in ticks since boot, or None if it has exited."""
     try:
         text = Path(f"/proc/{pid}/stat").read_text()

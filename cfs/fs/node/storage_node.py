@@ -83,6 +83,7 @@ class StorageNode:
             store_stat=lambda: self.scrubber.with_counters(self.service.stat()),
             counters=process.counters.snapshot,
             memory=process.ports.memory_bytes,
+            requests=process.usage.totals,
         )
 
     async def run(self, nursery: trio.Nursery) -> None:

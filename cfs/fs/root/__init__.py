@@ -20,5 +20,6 @@ jobs/       the framework for long-running operations
 placement/  placement, repair and movement of fragments
 segments/   garbage collection, compaction and rewriting of segments
 checks/     consistency checks: scrub and fsck
+rollout/    canary upgrades
 sites/      replication to a secondary site, failover and failback
 """

@@ -6,7 +6,8 @@ for the group's leader to contact it. A group that this node leads changes one s
 1. New members become learners.
 2. Learners that have caught up become voters.
 3. Once all wanted voters vote, the others leave. A leaving leader first transfers leadership.
-4. Leadership moves to the preferred voter, if that voter is up and has caught up.
+4. Leadership moves to the preferred voter, if that voter is up and has caught up. Nodes that
+   are being upgraded give up their leaderships and receive none.
 
 A node is removed from a group's membership before its replica is deleted.
 """
@@ -53,7 +54,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
 
 def next_step(
     *, me: int, config: Config, wanted: ShardPlacement, caught_up: frozenset[int],
-    up: frozenset[int],
+    up: frozenset[int], avoid: frozenset[int] = frozenset(),
 ) -> Step | None:  # fmt: skip
     """Return the next step for a group that `me` leads, or None if there is nothing to do now.
 
@@ -76,10 +77,9 @@ def next_step(
             successor = next((v for v in wanted.voters if v in caught_up and v in up), 0)
             return Step(transfer=successor) if successor else None
         return Step(voters=wanted.voters, learners=wanted.learners)
-    preferred = wanted.voters[0]
-    if preferred != me and preferred in up and preferred in caught_up:
-        return Step(transfer=preferred)
-    return None
+    candidates = wanted.voters if me in avoid else wanted.voters[:1]
+    eligible = (up & caught_up) - avoid - {me}
+    return next((Step(transfer=voter) for voter in candidates if voter in eligible), None)
 
 
 class Members:
@@ -182,8 +182,9 @@ class Members:
             # A preferred voter with a full disk would only hand the group back.
             full = self._host.disk_space.full_peers.intersection(wanted.voters[:1])
             step = next_step(
-                me=self._me, config=group.config, wanted=wanted, caught_up=caught_up, up=up - full
-            )
+                me=self._me, config=group.config, wanted=wanted, caught_up=caught_up, up=up - full,
+                avoid=self._view.avoid_leaders,
+            )  # fmt: skip
             if step is None:
                 continue
             if len(self._busy) + len(due) >= CHANGES_AT_ONCE:

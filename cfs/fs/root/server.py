@@ -55,6 +55,7 @@ from cfs.fs.root.placement.shortener import Shortener
 from cfs.fs.root.ports import Host
 from cfs.fs.root.quotas import Quotas
 from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.rollout.service import Rollouts
 from cfs.fs.root.segments import relinker, sweep
 from cfs.fs.root.segments.collector import Collector
 from cfs.fs.root.segments.compactor import Compactor
@@ -145,7 +146,7 @@ class RootServer:
         resolve = Paths(view=view, shards=shards).resolve
         self.status = self._status(node_id, view, shards, outgrown)
         self._replication = self._build_replication(links, shards, all_shards, data, resolve)
-        self._upgrade = Upgrade(self.replica, self.status.nodes)
+        self._build_upgrades()
         self._leadership = RootLeadership(
             replica=self.replica, detector=self.detector, collector=self.collector,
             placer=Placer(self.replica, self.workers["placement"], threads), jobs=self.jobs,
@@ -164,13 +165,14 @@ class RootServer:
             replica=self.replica, view=view, vault=self.vault, detector=self.detector,
             status=self.status, admin=self.admin,
             clock=clock, repairer=self._stripes.repairer, number=number,
-            session_key=home.session_key(),
+            session_key=home.session_key(), avoid_leaders=self._rollouts.avoid_leaders,
         )  # fmt: skip
         self.handlers = self._all_handlers(service)
 
     def _all_handlers(self, service: RootService) -> Mapping[str, Handler]:
         return {
             **service.handlers,
+            **self._rollouts.handlers,
             **self._master.handlers,
             **self._quota_commands.handlers,
             **(self._trees.handlers if self._trees is not None else {}),
@@ -186,6 +188,10 @@ class RootServer:
         )  # fmt: skip
         self.jobs.register(master.kind)
         return master
+
+    def _build_upgrades(self) -> None:
+        self._rollouts: Rollouts = Rollouts(self.replica, self.jobs, self.status.build)
+        self._upgrade: Upgrade = Upgrade(self.replica, self.status.nodes, self._rollouts.in_progress)
 
     def _build_replication(
         self, links: Links | None, shards: Shards, all_shards: AllShards, data: DataPath | None,
@@ -292,6 +298,7 @@ class RootServer:
                 **insight.table,
                 **self._quota_commands.table,
                 **self._upgrade.table,
+                **self._rollouts.table,
                 **SnapshotCommands(self.replica, self.snapshots).table,
                 **S3Commands(
                     replica=self.replica, vault=self.vault, clock=clock, entropy=entropy

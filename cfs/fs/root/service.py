@@ -70,6 +70,7 @@ class RootService:
         repairer: Callable[[bytes], int] = lambda _segment: 0,
         number: Number = plain_session_number,
         session_key: bytes = b"",
+        avoid_leaders: Callable[[], tuple[int, ...]] = tuple,
     ) -> None:
         """Build the handler table.
 
@@ -79,6 +80,7 @@ class RootService:
         self._session_key = session_key
         self._replica = replica
         self._repairer = repairer
+        self._avoid_leaders = avoid_leaders
         self._number = number
         self._view = view
         self._vault = vault
@@ -288,7 +290,7 @@ class RootService:
         now = trio.current_time()
         self._detector.beat(now, request)
         ahead_ms = skew.ahead_ms(self._detector.beats, now, request.node_id)
-        return root.HeartbeatReply(epoch=self._view.epoch, ahead_ms=ahead_ms)
+        return root.HeartbeatReply(epoch=self._view.epoch, ahead_ms=ahead_ms, avoid_leaders=self._avoid_leaders())
 
     async def _status(
         self, _context: Context, _request: root.GetStatus, _payload: Any

@@ -108,7 +108,8 @@ def obstacles(status: UpgradeProgress, *, shut_out: bool) -> tuple[str, ...]:
 class Upgrade:
     """Handles the upgrade commands on the root leader."""
 
-    def __init__(self, replica: RootReplica, nodes: Callable[[], Iterable[NodeStatus]]) -> None:
+    def __init__(self, replica: RootReplica, nodes: Callable[[], Iterable[NodeStatus]], rollout: Callable[[], records.JobRecord | None]) -> None:
+        self._rollout = rollout
         self._replica = replica
         self._nodes = nodes
         self.table: Table = {
@@ -135,6 +136,11 @@ class Upgrade:
     async def _finish(self, request: admin.UpgradeFinish, _by: str) -> UpgradeProgress:
         status = self.upgrade_status()
         if status.level < status.newest:
+            if job := self._rollout():
+                raise Refused(
+                    f"upgrade job {job.number} may still roll back; wait for it with: "
+                    f"cfs admin job attach {job.number}"
+                )
             if reasons := obstacles(status, shut_out=request.shut_out):
                 raise Refused("; ".join(reasons), obstacles=list(reasons))
             await self._replica.require().raise_level(status.newest)

@@ -85,6 +85,10 @@ def _any_spec(_spec: dict[str, Any]) -> None:
     return None
 
 
+def _any_control(_job: Job, _state: str, _rate: int | None) -> None:
+    return None
+
+
 class JobKind(msgspec.Struct, frozen=True, kw_only=True):
     """A kind of job."""
 
@@ -97,3 +101,5 @@ class JobKind(msgspec.Struct, frozen=True, kw_only=True):
     key: Callable[[dict[str, Any]], str] = _no_key
     check: Callable[[dict[str, Any]], None] = _any_spec
     """Validates a job spec, raising Malformed or Refused."""
+    check_control: Callable[[Job, str, int | None], None] = _any_control
+    """Raises Refused if an operator may not give a job this state or rate."""

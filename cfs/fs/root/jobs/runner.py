@@ -118,6 +118,9 @@ class Jobs:
 
     async def control(self, number: int, *, state: str = "", rate: int | None = None) -> JobRecord:
         """Pause, resume or cancel a job, or set its rate; return its record."""
+        record = self.find(number)
+        if kind := self._kinds.get(record.kind):
+            kind.check_control(record, state, rate)
         await self._replica.propose(
             commands.ControlJob(number=number, now_ms=self._now_ms(), state=state, rate=rate)
         )

@@ -1,0 +1,67 @@
+"""Messages between each machine's upgrade agent and the root leader during a canary upgrade.
+
+The agent polls: it reports its state, and the reply names the state that it should reach. Both
+messages describe a state, not a step, so either side may restart or miss a message at any time.
+
+    idle ─> staged ─> activating ─> active ─> committed
+      └────────┴───────────┴───────────┴────> reverting ─> reverted
+
+The agents of one release talk to leaders of the next, so the existing values never change meaning.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Annotated
+
+import msgspec
+
+IDLE_POLL_S = 5.0
+BUSY_POLL_S = 1.0
+ERROR_MAX = 300
+"""Characters of an agent's error that are reported."""
+_Word = Annotated[str, msgspec.Meta(max_length=64)]
+
+
+class State(enum.StrEnum):
+    """A machine's progress in one rollout."""
+
+    IDLE = "idle"
+    STAGED = "staged"
+    """The package is verified and unpacked beside the running version."""
+    ACTIVATING = "activating"
+    ACTIVE = "active"
+    """The new version runs on trial."""
+    COMMITTED = "committed"
+    """The package is installed, and the agent no longer rolls it back."""
+    REVERTING = "reverting"
+    REVERTED = "reverted"
+
+
+SETTLED = (State.IDLE, State.COMMITTED, State.REVERTED)
+"""The states in which a machine has nothing to undo."""
+
+
+class Report(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """An agent's description of its machine."""
+
+    version: _Word
+    """The version that the machine's units start."""
+    nodes: Annotated[tuple[int, ...], msgspec.Meta(max_length=8)] = ()
+    gateway: bool = False
+    mounts: bool = False
+    rollout: _Word = ""
+    """The last rollout in which the machine took part; `state` and `error` refer to it."""
+    state: State = State.IDLE
+    error: Annotated[str, msgspec.Meta(max_length=ERROR_MAX)] = ""
+
+
+class Order(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The state that an agent should reach. The agent trusts none of these values."""
+
+    rollout: _Word = ""
+    goal: State = State.IDLE
+    version: _Word = ""
+    source: str = ""
+    """The directory or HTTP(S) URL that holds the release's files."""
+    timeout_s: Annotated[int, msgspec.Meta(ge=1, le=86_400)] = 600

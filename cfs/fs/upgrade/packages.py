@@ -1,0 +1,143 @@
+"""Verifies, unpacks, selects and installs versions of CFS on this machine.
+
+    /opt/cfs/VERSION    a complete version; a process stays on the one that it started from
+    /opt/cfs/current    link to the version that units and commands start
+    /opt/cfs/fallback   during a trial, link to the old version, from which the agent starts
+
+A trial only changes links, so a rollback needs no download, no dpkg and no code of the new version.
+Nothing in a package is parsed or run before its copy in a root-only directory is verified.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import shutil
+import stat
+from pathlib import Path
+
+from cfs.core.errors import Refused
+from cfs.fs.disk.whole import sync_directory
+from cfs.fs.node import release
+from cfs.fs.upgrade import download
+from cfs.fs.upgrade.programs import module_command, run
+
+VERSIONS = Path("/opt/cfs")
+KEY = Path("/etc/cfs/release.pub")
+BUNDLE = "usr/lib/cfs"
+"""The directory in the Debian package that becomes /opt/cfs/VERSION."""
+PACKAGE_BYTES_MAX = 1 << 30
+DPKG_S = 1800.0
+"""The timeout of dpkg; long, because an interrupted dpkg needs an operator."""
+
+
+def is_older(version: str, other: str) -> bool:
+    """Return whether `version` precedes `other`. Raises Refused unless both are X.Y.Z."""
+    first, second = ([*map(int, release.check_version(v).split("."))] for v in (version, other))
+    return first < second
+
+
+def read_key(path: Path) -> bytes:
+    """Return the release key. Raises Refused if a user other than root could have replaced it."""
+    try:
+        for part in (*reversed(path.parents), path):
+            status = part.lstat()  # a symbolic link has mode 777, and so is refused
+            sticky = stat.S_ISDIR(status.st_mode) and status.st_mode & stat.S_ISVTX
+            if status.st_uid != 0 or (status.st_mode & 0o022 and not sticky):
+                raise Refused(
+                    f"the release key is not trusted: {part} must belong to root, be writable "
+                    "only by root, and not be a symbolic link"
+                )
+        return path.read_bytes()
+    except OSError as error:
+        raise Refused(f"{path}: {error.strerror}; install the release key there") from None
+
+
+class Packages:
+    """The versions on this machine. Methods block, are idempotent, and raise CfsError, OSError."""
+
+    def __init__(self, downloads: Path, versions: Path = VERSIONS, key: Path = KEY) -> None:
+        self._downloads = downloads
+        self._versions = versions
+        self._key = key
+
+    def current(self) -> str:
+        """Return the version that units and commands start."""
+        return (self._versions / "current").readlink().name
+
+    def stage(self, version: str, source: str, timeout_s: float) -> None:
+        """Download, verify and unpack a version, and check that its program starts."""
+        if is_older(version, self.current()):
+            raise Refused(f"{version} is older than {self.current()}; install it by hand")
+        package = self._fetch(version, source, timeout_s)
+        if version != self.current():
+            self._unpack(package, self._versions / version)
+        printed = run(self._versions / version / "bin/cfs", "--version", timeout_s=timeout_s)
+        if printed != f"cfs {version}":
+            raise Refused(f"{package.name} contains {printed[:40]!r}; tell the release's publisher")
+
+    def select(self, version: str, *, fallback: str) -> None:
+        """Durably make units start `version`, and the agent `fallback`."""
+        self._link("fallback", fallback)
+        self._link("current", version)
+
+    def install(self, version: str, *, previous: str) -> None:
+        """Install the staged package with dpkg, which updates units and manual pages."""
+        if previous != version:
+            self._link("previous", previous)
+        run("dpkg", "--install", self._downloads / release.package_name(version), timeout_s=DPKG_S)
+
+    def discard(self, version: str) -> None:
+        """Delete a staged version, unless a link refers to it."""
+        directory = self._versions / release.check_version(version)
+        if directory not in ((self._versions / name).resolve() for name in ("current", "previous")):
+            _remove(directory)
+
+    def clean_up(self) -> None:
+        """Delete the files that only a trial needs."""
+        (self._versions / "fallback").unlink(missing_ok=True)
+        _remove(self._downloads)
+        _remove(self._versions / ".unpacking")
+
+    def _fetch(self, version: str, source: str, timeout_s: float) -> Path:
+        download.check_source(source)
+        key, package = read_key(self._key), release.package_name(version)
+        _remove(self._downloads)
+        self._downloads.mkdir(mode=0o700)
+        for name in (release.CHECKSUMS, release.SIGNATURE, package):
+            bytes_max = PACKAGE_BYTES_MAX if name == package else release.CHECKSUMS_BYTES_MAX
+            self._download(f"{source.rstrip('/')}/{name}", name, bytes_max, timeout_s)
+        return release.verify(self._downloads, package, key)
+
+    def _download(self, location: str, name: str, bytes_max: int, timeout_s: float) -> None:
+        nobody, received = pwd.getpwnam("nobody"), self._downloads / "received"
+        with received.open("xb") as output:
+            run(
+                *module_command(download.__name__), location, str(bytes_max), stdout=output,
+                user=nobody.pw_uid, group=nobody.pw_gid, extra_groups=(), timeout_s=timeout_s,
+                name=f"reading {location} as the user nobody",
+            )  # fmt: skip
+        # A copy, because an unprivileged process could have kept the descriptor and write later.
+        shutil.copyfile(received, self._downloads / name)
+        received.unlink()
+
+    def _unpack(self, package: Path, target: Path) -> None:
+        scratch = self._versions / ".unpacking"
+        _remove(scratch)
+        run("dpkg-deb", "--extract", package, scratch, timeout_s=DPKG_S)
+        _remove(target)
+        (scratch / BUNDLE).rename(target)
+        _remove(scratch)
+        run("sync", "--file-system", target, package, timeout_s=DPKG_S)
+
+    def _link(self, name: str, version: str) -> None:
+        new = self._versions / f".{name}.new"
+        new.unlink(missing_ok=True)
+        new.symlink_to(version)
+        new.replace(self._versions / name)
+        sync_directory(self._versions)
+
+
+def _remove(directory: Path) -> None:
+    if os.path.lexists(directory):
+        shutil.rmtree(directory)

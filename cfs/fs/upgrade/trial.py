@@ -1,0 +1,187 @@
+"""One machine's durable state in a rollout, and its transitions (`cfs.core.api.rollout.State`).
+
+The state is stored before the machine is changed, and every transition can be repeated, so a
+restarted agent continues where it was. The machine rolls back without an order if the new version
+does not start, if one of its processes ends, or if the root leader stays unreachable: a broken
+version may be the reason why no order arrives.
+
+The file is `Record` as a JSON object. The next release reads it, and may only add fields.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from cfs.core.api.rollout import ERROR_MAX, SETTLED, Order, State
+from cfs.core.errors import CfsError, Corrupt
+from cfs.core.formats import UNREADABLE
+from cfs.fs.disk.whole import StateFile
+from cfs.fs.node.release import check_version
+from cfs.fs.upgrade.packages import Packages
+from cfs.fs.upgrade.services import Services
+from cfs.net.log import LOG
+
+SILENCE_S = 40.0
+"""How long a trial survives without a root leader: less than the 60 s that programs wait."""
+REVERT_S = 900.0
+"""The time that a service gets to start with the old version, as in the units."""
+
+
+class Record(msgspec.Struct, frozen=True, kw_only=True):
+    """The stored state of the machine's last rollout."""
+
+    rollout: str = ""
+    state: State = State.IDLE
+    version: str = ""
+    previous: str = ""
+    timeout_s: int = 0
+    units: tuple[str, ...] = ()
+    """The services that ran before the activation."""
+    instances: dict[str, str] = {}
+    """The processes that the activation started; see `Services.instances`."""
+    passed: bool = False
+    """Whether the whole cluster has passed its checks, which rules out a rollback."""
+    error: str = ""
+
+
+class Trial:
+    """Moves this machine towards the state that the root leader orders."""
+
+    def __init__(self, file: StateFile, packages: Packages, services: Services) -> None:
+        self._file = file
+        self._packages = packages
+        self._services = services
+        try:
+            self.record = msgspec.json.decode(file.read() or b"{}", type=Record)
+        except UNREADABLE as error:
+            raise Corrupt(
+                f"the upgrade agent's state cannot be read ({error}); check the link "
+                "/opt/cfs/current, then empty /var/lib/cfs-upgrade"
+            ) from None
+
+    def step(self, order: Order, silent_s: float) -> None:
+        """Make at most one transition; `silent_s` is the time without a reply from the leader.
+
+        Blocks. Raises CfsError or OSError if the step has to be repeated.
+        """
+        record = self.record
+        goal = order.goal if order.rollout == record.rollout else None
+        if record.state in SETTLED:
+            self._packages.clean_up()
+            if goal is None and order.goal == State.STAGED:
+                self._stage(order)
+        elif record.passed or (record.state, goal) == (State.ACTIVE, State.COMMITTED):
+            self._commit()
+        elif record.state == State.REVERTING:
+            self._revert()
+        elif record.state == State.STAGED:
+            self._leave_staged(goal)
+        elif goal == State.REVERTED:
+            self._fail("")
+        elif record.state == State.ACTIVATING:
+            self._activate()
+        else:
+            self._watch(silent_s)
+
+    def _stage(self, order: Order) -> None:
+        record = Record(
+            rollout=order.rollout, state=State.STAGED, version=check_version(order.version),
+            previous=self._packages.current(), timeout_s=order.timeout_s,
+        )  # fmt: skip
+        try:
+            self._services.require_version(record.previous)
+        except CfsError as error:  # nothing is deleted: a process may be running that version
+            self._store(record, state=State.REVERTED, error=_brief(error))
+            return
+        try:
+            self._packages.stage(record.version, order.source, record.timeout_s)
+        except (CfsError, OSError) as error:
+            self._withdraw(record, error)
+        else:
+            self._store(record)
+
+    def _leave_staged(self, goal: State | None) -> None:
+        record = self.record
+        if goal == State.REVERTED:
+            self._withdraw(record, "")
+        elif goal == State.ACTIVE:
+            try:
+                self._services.probe(record.version, record.timeout_s)
+            except (CfsError, OSError) as error:
+                self._withdraw(record, error)
+            else:
+                self._store(record, state=State.ACTIVATING, units=self._services.units())
+
+    def _activate(self) -> None:
+        record = self.record
+        try:
+            self._packages.select(record.version, fallback=record.previous)
+            for unit in record.units:
+                self._services.restart(unit, record.version, record.timeout_s)
+            started = self._services.instances(record.units)
+            self._services.remount(record.version, record.timeout_s)
+            instances = self._services.instances(())
+        except (CfsError, OSError) as error:
+            self._fail(error)
+        else:
+            instances |= {unit: started.get(unit, "ended") for unit in record.units}
+            self._store(record, state=State.ACTIVE, instances=instances)
+
+    def _watch(self, silent_s: float) -> None:
+        record = self.record
+        running = self._services.instances(record.units)
+        if ended := [name for name, was in record.instances.items() if running.get(name) != was]:
+            self._fail(f"{' and '.join(ended)} stopped or restarted")
+        elif silent_s > SILENCE_S:
+            self._fail(f"the root leader was unreachable for {silent_s:.0f} s")
+        elif record.version != record.previous and not record.error:
+            # Only reported: the cause may affect all machines, which must not restart together.
+            self._store(record, error=_brief(self._services.mount_errors()))
+
+    def _fail(self, reason: object) -> None:
+        # In memory first, so that a full disk cannot prevent the rollback.
+        error = self.record.error or _brief(reason)
+        self.record = msgspec.structs.replace(self.record, state=State.REVERTING, error=error)
+        self._write(self.record)
+        self._revert()
+
+    def _revert(self) -> None:
+        record, failures = self.record, []
+        self._packages.select(record.previous, fallback=record.previous)
+        for unit in record.units:
+            try:
+                self._services.restart(unit, record.previous, REVERT_S)
+            except CfsError as error:
+                failures.append(error)
+        self._services.remount(record.previous, REVERT_S)
+        if failures:
+            raise failures[0]
+        self._withdraw(record, record.error)
+
+    def _withdraw(self, record: Record, reason: object) -> None:
+        """End a rollout of which nothing is running."""
+        self._packages.discard(record.version)
+        self._packages.clean_up()
+        self._store(record, state=State.REVERTED, error=_brief(reason))
+
+    def _commit(self) -> None:
+        self._store(self.record, passed=True)
+        self._packages.install(self.record.version, previous=self.record.previous)
+        self._store(self.record, state=State.COMMITTED)
+        self._packages.clean_up()
+
+    def _store(self, base: Record, **changes: Any) -> None:
+        record = msgspec.structs.replace(base, **changes)
+        if record != self.record:
+            self._write(record)
+            self.record = record
+
+    def _write(self, record: Record) -> None:
+        LOG.info("upgrade_state", state=record.state, version=record.version, error=record.error)
+        self._file.write(msgspec.json.encode(record))
+
+
+def _brief(reason: object) -> str:
+    return str(reason).encode(errors="replace").decode()[:ERROR_MAX]
