@@ -5,6 +5,7 @@ ids              identifier types and their bit layouts
 errors           the exception hierarchy
 levels           feature levels, which let two releases run in one cluster
 formats          format versions; distinguishing newer data from corrupt data
+releases         validation of release versions and locations
 session_numbers  generation of unique session ids
 kv               the ordered key-value interface
 machine          the interface between a replicated log and a state machine

@@ -11,6 +11,7 @@ root        the root group's service: placement, repair, jobs and site replicati
 gateway     protocol servers on top of `Files`
 metrics     Prometheus metrics and alert rules
 node        assembly and configuration of processes
+upgrade     the root-owned agent that carries out canary upgrades
 backup      metadata backup and restore
 api         the public Python API
 """

@@ -8,7 +8,7 @@ import time
 import tomllib
 from pathlib import Path
 
-from cfs.fs.node.release import check_version
+from cfs.core.releases import check_version
 from tools.dist import bundle, debian, single_file
 from tools.shell import git
 

@@ -24,7 +24,7 @@ from cfs.core.api.cluster import Role
 from cfs.core.errors import Refused
 from cfs.fs.gateway import supervisor
 from cfs.fs.node import processes
-from cfs.fs.node.daemons import Daemon, daemons
+from cfs.fs.node.daemons import Daemon, daemons, is_own
 
 HANDOVER_TIMEOUT_S = 180.0
 """Timeout of the handover, during which the old daemon commits all dirty data."""
@@ -47,6 +47,9 @@ def remount(
     if not serving:
         raise Refused(f"no daemon serves {mountpoint}; see 'cfs mount --help'")
     old = serving[0]
+    if units.unit_of(os.getpid()).startswith("cfs-") and not is_own(old.pid):
+        # The successor would run as root with arguments that another user has chosen.
+        raise Refused(f"process {old.pid} is not root's daemon of {mountpoint}; see 'ps {old.pid}'")
     new = _replace(old)
     deadline = time.monotonic() + END_S
     while processes.alive(old.pid) and time.monotonic() < deadline:

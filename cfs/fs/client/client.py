@@ -141,6 +141,10 @@ class Client:
         """Callbacks for each shard in which the session, with its leases and locks, expires."""
         self._ended = trio.Event()
 
+    def count_io_error(self) -> None:
+        """Count an I/O error that reached a program; a canary upgrade watches the total."""
+        self.io_errors += 1
+
     async def start(self, nursery: trio.Nursery, session: int | None = None) -> None:
         """Obtain a session id unless one is given, and start the background tasks."""
         self.nursery = nursery

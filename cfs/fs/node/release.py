@@ -20,21 +20,14 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from cfs.core.errors import Refused
+from cfs.core.releases import check_version
 
 CHECKSUMS = "SHA256SUMS"
 SIGNATURE = "SHA256SUMS.sig"
 CHECKSUMS_BYTES_MAX = 1 << 20
 """The limit of both files, which are read into memory before they are trusted."""
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
-_NUMBER = "(0|[1-9][0-9]{0,8})"
 _LINE = re.compile(r"([0-9a-f]{64}) [ *]([A-Za-z0-9][A-Za-z0-9._+~-]*)")
-
-
-def check_version(version: str) -> str:
-    """Return a release version, which is safe to use as a file name. Raises Refused."""
-    if not re.fullmatch(rf"{_NUMBER}\.{_NUMBER}\.{_NUMBER}", version):
-        raise Refused(f"{version!r} is not a release version; use three numbers, such as 1.4.0")
-    return version
 
 
 def architecture() -> str:

@@ -191,7 +191,9 @@ class RootServer:
 
     def _build_upgrades(self) -> None:
         self._rollouts: Rollouts = Rollouts(self.replica, self.jobs, self.status.build)
-        self._upgrade: Upgrade = Upgrade(self.replica, self.status.nodes, self._rollouts.in_progress)
+        self._upgrade: Upgrade = Upgrade(
+            self.replica, self.status.nodes, self._rollouts.in_progress
+        )
 
     def _build_replication(
         self, links: Links | None, shards: Shards, all_shards: AllShards, data: DataPath | None,

@@ -290,7 +290,9 @@ class RootService:
         now = trio.current_time()
         self._detector.beat(now, request)
         ahead_ms = skew.ahead_ms(self._detector.beats, now, request.node_id)
-        return root.HeartbeatReply(epoch=self._view.epoch, ahead_ms=ahead_ms, avoid_leaders=self._avoid_leaders())
+        return root.HeartbeatReply(
+            epoch=self._view.epoch, ahead_ms=ahead_ms, avoid_leaders=self._avoid_leaders()
+        )
 
     async def _status(
         self, _context: Context, _request: root.GetStatus, _payload: Any

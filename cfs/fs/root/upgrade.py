@@ -106,7 +106,12 @@ def obstacles(status: UpgradeProgress, *, shut_out: bool) -> tuple[str, ...]:
 class Upgrade:
     """Handles the upgrade commands on the root leader."""
 
-    def __init__(self, replica: RootReplica, nodes: Callable[[], Iterable[NodeStatus]], rollout: Callable[[], records.JobRecord | None]) -> None:
+    def __init__(
+        self,
+        replica: RootReplica,
+        nodes: Callable[[], Iterable[NodeStatus]],
+        rollout: Callable[[], records.JobRecord | None],
+    ) -> None:
         self._rollout = rollout
         self._replica = replica
         self._nodes = nodes

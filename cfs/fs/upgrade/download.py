@@ -13,19 +13,10 @@ from pathlib import Path
 from typing import BinaryIO
 
 from cfs.core.errors import Refused
+from cfs.core.releases import check_source
 
-SOURCE_MAX = 1024
 SILENCE_S = 60.0
 BLOCK_BYTES = 1 << 20
-
-
-def check_source(source: str) -> None:
-    """Raise Refused unless the source is an absolute path or an HTTP(S) URL."""
-    known = source.startswith(("/", "http://", "https://"))
-    if not known or not source.isprintable() or len(source) > SOURCE_MAX:
-        raise Refused(
-            f"{source[:80]!r} is not a release's location; use an absolute path or an HTTP(S) URL"
-        )
 
 
 def copy(location: str, output: BinaryIO, bytes_max: int) -> None:

@@ -17,6 +17,7 @@ import stat
 from pathlib import Path
 
 from cfs.core.errors import Refused
+from cfs.core.releases import check_source, check_version, is_older
 from cfs.fs.disk.whole import sync_directory
 from cfs.fs.node import release
 from cfs.fs.upgrade import download
@@ -29,12 +30,6 @@ BUNDLE = "usr/lib/cfs"
 PACKAGE_BYTES_MAX = 1 << 30
 DPKG_S = 1800.0
 """The timeout of dpkg; long, because an interrupted dpkg needs an operator."""
-
-
-def is_older(version: str, other: str) -> bool:
-    """Return whether `version` precedes `other`. Raises Refused unless both are X.Y.Z."""
-    first, second = ([*map(int, release.check_version(v).split("."))] for v in (version, other))
-    return first < second
 
 
 def read_key(path: Path) -> bytes:
@@ -81,15 +76,13 @@ class Packages:
         self._link("fallback", fallback)
         self._link("current", version)
 
-    def install(self, version: str, *, previous: str) -> None:
+    def install(self, version: str) -> None:
         """Install the staged package with dpkg, which updates units and manual pages."""
-        if previous != version:
-            self._link("previous", previous)
         run("dpkg", "--install", self._downloads / release.package_name(version), timeout_s=DPKG_S)
 
     def discard(self, version: str) -> None:
         """Delete a staged version, unless a link refers to it."""
-        directory = self._versions / release.check_version(version)
+        directory = self._versions / check_version(version)
         if directory not in ((self._versions / name).resolve() for name in ("current", "previous")):
             _remove(directory)
 
@@ -100,7 +93,7 @@ class Packages:
         _remove(self._versions / ".unpacking")
 
     def _fetch(self, version: str, source: str, timeout_s: float) -> Path:
-        download.check_source(source)
+        check_source(source)
         key, package = read_key(self._key), release.package_name(version)
         _remove(self._downloads)
         self._downloads.mkdir(mode=0o700)

@@ -17,8 +17,8 @@ import msgspec
 from cfs.core.api.rollout import ERROR_MAX, SETTLED, Order, State
 from cfs.core.errors import CfsError, Corrupt
 from cfs.core.formats import UNREADABLE
+from cfs.core.releases import check_version
 from cfs.fs.disk.whole import StateFile
-from cfs.fs.node.release import check_version
 from cfs.fs.upgrade.packages import Packages
 from cfs.fs.upgrade.services import Services
 from cfs.net.log import LOG
@@ -168,7 +168,7 @@ class Trial:
 
     def _commit(self) -> None:
         self._store(self.record, passed=True)
-        self._packages.install(self.record.version, previous=self.record.previous)
+        self._packages.install(self.record.version)
         self._store(self.record, state=State.COMMITTED)
         self._packages.clean_up()
 

@@ -226,7 +226,9 @@ class Rollout:
 
     def _not_in(self, state: State, machines: Iterable[str]) -> str:
         reports = self._own_reports()
-        return self._waiting_for(n for n in machines if n not in reports or reports[n].state != state)
+        return self._waiting_for(
+            n for n in machines if n not in reports or reports[n].state != state
+        )
 
     def _not_reverted(self, machines: Iterable[str]) -> str:
         reports = self._cluster.reports()

@@ -13,10 +13,10 @@ from cfs.core.api.cluster import ClusterMap, NodeState
 from cfs.core.api.rollout import Report
 from cfs.core.errors import Refused
 from cfs.core.place.domains import SEPARATOR
+from cfs.core.releases import is_older
 from cfs.fs.root.health.conditions import join_names
 from cfs.fs.root.health.survival import data_survives
 from cfs.fs.root.rollout.progress import Spec, Wave
-from cfs.fs.upgrade.packages import is_older
 
 
 def plan_waves(
@@ -64,7 +64,9 @@ class _Planner:
 
     def can_restart(self, machines: Collection[str]) -> bool:
         nodes = set(self.nodes_of(machines))
-        quorum = all(2 * len(nodes.intersection(g.voters)) < len(g.voters) for g in self._map.groups)
+        quorum = all(
+            2 * len(nodes.intersection(g.voters)) < len(g.voters) for g in self._map.groups
+        )
         writable = all(
             len(set(members) - nodes) > self._map.profile.parity for members in self._map.placement
         )

@@ -18,9 +18,8 @@ import msgspec
 
 from cfs.core.api.rollout import Order, State
 from cfs.core.errors import Malformed
+from cfs.core.releases import check_source, check_version
 from cfs.core.root.records import JobRecord, JobState
-from cfs.fs.node.release import check_version
-from cfs.fs.upgrade.download import check_source
 
 KIND = "upgrade"
 DURATION_S_MAX = 86_400

@@ -137,8 +137,9 @@ def build(
     if meter is not None:
         table = meter.wrap(table)
     session = Relay(
-        device, table, files.client.receive_buffer, wanted=wanted, agreed=operations.agreed
-    )
+        device, table, files.client.receive_buffer, wanted=wanted, agreed=operations.agreed,
+        on_io_error=files.client.count_io_error,
+    )  # fmt: skip
     return operations, session, notifier
 
 

@@ -116,9 +116,11 @@ class Session:
         *,
         wanted: int,
         agreed: Callable[[int], None] = lambda _: None,
+        on_io_error: Callable[[], None] = lambda: None,
     ) -> None:
         self._device = device
         self._agreed = agreed
+        self._on_io_error = on_io_error
         self._receive_buffer = receive_buffer
         self._wanted = wanted
         self._handlers: dict[int, Handler] = {
@@ -264,6 +266,8 @@ class Session:
             number = errno.EIO
             _LOG.error("fuse_defect", operation=_name(opcode), exc_info=error)
         if opcode not in UNANSWERED:
+            if number in LOGGED_ERRNOS:
+                self._on_io_error()
             self._write(message.error_reply(unique, number))
 
     def _write(self, *parts: bytes) -> None:
