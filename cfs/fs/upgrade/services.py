@@ -21,6 +21,7 @@ from cfs.fs.upgrade.programs import run
 
 NODE_UNITS = ("cfs-meta.service", "cfs-storage.service")
 """The units that restart first, because the others are their clients."""
+MOUNT_UNIT = "cfs-mount.service"
 AGENT_UNIT = "cfs-upgrade.service"
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
@@ -31,7 +32,7 @@ class Services:
     def units(self) -> tuple[str, ...]:
         """Return the running services other than mounts and the agent, in restart order."""
         listed = run("systemctl", "list-units", "--plain", "--no-legend", "cfs-*.service")
-        names = {line.split()[0] for line in listed.splitlines()} - {AGENT_UNIT}
+        names = {line.split()[0] for line in listed.splitlines()} - {AGENT_UNIT, MOUNT_UNIT}
         mounts = {daemon.pid for daemon in _mounts()}
         ours = [
             unit
@@ -68,6 +69,8 @@ class Services:
             if _version_of(daemon.pid) != version:
                 program = VERSIONS / version / "bin/cfs"
                 run(program, "remount", "--", daemon.mountpoint, timeout_s=timeout_s)
+        if _version_of(_main_pids([MOUNT_UNIT])[MOUNT_UNIT]) not in ("", version):
+            raise ProcessError(f"{MOUNT_UNIT} is still starting; see 'systemctl status cfs-mount'")
 
     def instances(self, units: Iterable[str]) -> dict[str, str]:
         """Identify the process of each running service and mount; a restart changes the value."""
