@@ -64,6 +64,9 @@ class NoKernel:
 class Client:
     """The components of one file system client, on which `Files` is built."""
 
+    io_errors = 0
+    """The requests of programs that the mount has failed with EIO or ETIMEDOUT."""
+
     def __init__(
         self,
         *,
@@ -130,8 +133,6 @@ class Client:
             delegations=self.delegations, xattr_names=self.xattr_names, quotas=self.quotas,
             clock=clock, unlinked=self.unlinked,
         )  # fmt: skip
-        self.io_errors = 0
-        """The requests of programs that the mount has failed with EIO or ETIMEDOUT."""
         self.access_times = AccessTimes(self.router, self.inodes, clock)
         self.locks = LockTable(
             session=self.session, fences=self.fences, ownership=self.ownership, limits=self.limits

@@ -166,11 +166,12 @@ class Model:
         count = int(10 * trio.current_time())
         mean_s = 1.0 if self._has("slow", node.name) or self.fault == "busy" else 0.01
         role = "leader" if (self.fault, node.name) == ("leads", "c") else "follower"
+        group = GroupLoad(group=0, role=role, term=1, leader=1, applied=0, committed=0, last=0)
         beat = Heartbeat(
             node_id=node.node_id, epoch=1, started_ms=0, version=self.agents[node.name].version,
             counters={"handler_bug": int(self._has("bug", node.name))},
             requests={"store.put": RequestTotals(count=count, seconds=count * mean_s)},
-            groups=(GroupLoad(group=0, role=role, term=1, leader=1, applied=0, committed=0, last=0),),
+            groups=(group,),
         )  # fmt: skip
         return NodeStatus(
             node_id=node.node_id, name=node.name, role="storage", address="", state="in",
