@@ -233,5 +233,6 @@ def test_a_good_version_rolls_out_although_the_leader_and_an_agent_are_killed(cl
         guest.run("touch /run/stop-load")
         until(lambda g=guest: not g.succeeds("pgrep -f 'bin/[l]oad'"), seconds=60, what="the load")
     written = sum(rounds(guest, user) for guest in cluster for user in USERS)
-    assert c.output("cat /cfs/load/*/log | sha256sum --check --strict").count(": OK") == written
+    verify = "ls /cfs/load/*/log | xargs -n 1 -P 6 sha256sum --check --strict"
+    assert c.run(verify, timeout=UPGRADE_S).stdout.count(": OK") == written
     a.run("cfs admin upgrade finish")
