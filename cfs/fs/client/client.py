@@ -66,6 +66,9 @@ class NoKernel:
 class Client:
     """The components of one file system client, shared by all of its operations."""
 
+    io_errors = 0
+    """The requests of programs that the mount has failed with EIO or ETIMEDOUT."""
+
     def __init__(
         self,
         *,
@@ -140,6 +143,10 @@ class Client:
         self.on_expired: list[Callable[[int], None]] = []
         """Callbacks for each shard in which the session, with its leases and locks, expires."""
         self._ended = trio.Event()
+
+    def count_io_error(self) -> None:
+        """Count an I/O error that reached a program; a canary upgrade watches the total."""
+        self.io_errors += 1
 
     async def start(self, nursery: trio.Nursery, session: int | None = None) -> None:
         """Obtain a session id unless one is given, and start the background tasks."""
