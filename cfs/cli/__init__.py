@@ -29,6 +29,7 @@ Nodes
     node_files      safe access by root to an unprivileged node's files
     units           starts, finds and reloads systemd units
     backup_store    opens the destination of a backup
+    saved_key       reads a saved master key or its shares
     metrics_option  the shared --metrics option
     client_node     the former location of `open_files`
 

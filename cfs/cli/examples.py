@@ -15,6 +15,24 @@ _TEXT = """
 cfs admin backup /mnt/elsewhere/cfs
 # Back up to S3, at up to 50 MiB/s
 cfs admin backup s3://backups/cfs --max-rate 50M
+# Crash the root leader, and require service again within 10 s
+cfs admin drill leader --max-rto 10s
+# Crash one machine for 30 s
+cfs admin drill node
+# Crash a whole rack for two minutes, without a prompt
+cfs admin drill node zone1/rack2 --outage 2m --yes
+# Restore the newest backup, and read all of its file data
+cfs admin drill restore /mnt/elsewhere/cfs --master-key /media/safe/master.key --sample 0
+# Fail over and back, with a client of the secondary site
+cfs admin drill site --peer /root/site-b
+# Check everything, including the backup and the saved key
+cfs admin preflight --backup /mnt/elsewhere/cfs --master-key /media/safe/master.key
+# Check a single site from cron, and fail on warnings too
+cfs admin preflight --backup s3://backups/cfs --skip keys --skip replication --strict
+# Measure a mount
+cfs bench /cfs
+# Measure a local disk with four threads, for comparison
+cfs bench /var/tmp --jobs 4
 # Show the last 200 events
 cfs admin events -n 200
 # Print events as they happen

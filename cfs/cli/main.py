@@ -39,7 +39,7 @@ COMMANDS = {
     "undelete": "trash", "clone": "clone", "mount": "mount", "umount": "umount",
     "remount": "remount", "sync": "sync", "status": "status", "explain": "explain",
     "up": "up", "down": "down", "install-system-files": "system_files", "failover": "site",
-    "failback": "site",
+    "failback": "site", "bench": "bench",
     "mount-helper": "mount_helper",
 }  # fmt: skip
 """The module of each top-level command, whose function has the same name with `_` for `-`."""

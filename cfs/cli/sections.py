@@ -12,7 +12,7 @@ SECTIONS = {
         "Files": ("snapshot", "undelete", "trash", "clone", "quota", "sync", "explain"),
         "Cluster administration": ("cluster", "node", "admin", "key", "s3"),
         "Replication and disaster recovery": ("site", "failover", "failback"),
-        "System": ("serve", "remount", "install-system-files", "mount-helper", "debug"),
+        "System": ("serve", "remount", "install-system-files", "mount-helper", "bench", "debug"),
     },
     "node": {
         "Membership": ("list", "usage", "token", "join", "add", "set", "drain", "remove"),

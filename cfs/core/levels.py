@@ -45,6 +45,8 @@ SITES = 2
 """The feature level that introduced replication to a secondary site."""
 SITE_CONTROLS = 4
 """The feature level for local snapshots, replication controls and secondary eviction."""
+DRILLS = 4
+"""Software that supports this level serves `node.crash`, whatever the cluster's level."""
 JOURNALS = 3
 """The feature level that introduced fsync journals."""
 REMEDY = "install the release that the other nodes run (cfs status)"

@@ -13,4 +13,5 @@ metrics     Prometheus metrics and alert rules
 node        assembly and configuration of processes
 backup      metadata backup and restore
 api         the public Python API
+readiness   the production checklist, disaster drills and the benchmark
 """

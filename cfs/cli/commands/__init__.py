@@ -3,10 +3,12 @@
 admin             admin rebalance, settings, set, profile
 admin_node        node add, drain, remove, set, usage, and their `admin node` aliases
 backup            admin backup
+bench             bench
 clone             clone
 cluster           cluster init, rotate-ca
 debug             debug bundle
 down              down
+drill             admin drill
 events            admin events
 explain           explain
 jobs              admin jobs, admin job; following a job's progress
@@ -16,6 +18,7 @@ mount             mount
 mount_helper      mount-helper
 node              node token, join, list, revoke, readmit, recover-admin
 own               node own
+preflight         admin preflight
 quota             quota set, remove, list, check
 rebuild_meta      node rebuild-meta
 remount           remount

@@ -11,6 +11,7 @@ import typer
 
 from cfs.cli.calls import call_admin
 from cfs.cli.commands import admin_node, backup, events, jobs, restore, scrub, top, upgrade
+from cfs.cli.commands.drill import app as drill_app
 from cfs.cli.commands.jobs import (
     ADMIN,
     Detach,
@@ -21,6 +22,7 @@ from cfs.cli.commands.jobs import (
     start_and_follow,
     unfinished,
 )
+from cfs.cli.commands.preflight import preflight
 from cfs.cli.output.placement import show_plan
 from cfs.cli.output.report import Events, Json, report
 from cfs.cli.output.totals import size
@@ -42,6 +44,8 @@ app.command("events")(events.events)
 app.command("top")(top.top)
 app.command("backup")(backup.backup)
 app.command("restore")(restore.restore)
+app.command("preflight")(preflight)
+app.add_typer(drill_app, name="drill")
 app.add_typer(admin_node.aliases, name="node")
 app.add_typer(upgrade.app, name="upgrade")
 profile_app = typer.Typer(help="Show or change the erasure coding profile.", no_args_is_help=True)

@@ -18,6 +18,7 @@ from cfs.core.errors import Malformed, Refused
 from cfs.fs.disk.advice import one_line
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node import processes
+from cfs.fs.node.crash import allow_crash
 from cfs.fs.node.malloc import METADATA
 from cfs.fs.node.process import run_until_signal
 from cfs.fs.node.quantity import ConfigurationError, parse_address, parse_host
@@ -42,6 +43,7 @@ def meta(directory: Directory, metrics: Metrics = "") -> None:
     async def run(nursery: trio.Nursery) -> None:
         node = kind(directory)
         node.process.metrics = metrics or node.process.metrics
+        allow_crash(node.process, nursery)
         served.append(node)
         await node.run(nursery)
 
@@ -62,6 +64,7 @@ def storage(directory: Directory, metrics: Metrics = "") -> None:
     async def run(nursery: trio.Nursery) -> None:
         node = kind(directory)
         node.process.metrics = metrics or node.process.metrics
+        allow_crash(node.process, nursery)
         await node.run(nursery)
 
     with _without_traceback(directory):

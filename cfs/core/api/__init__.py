@@ -22,6 +22,7 @@
     ranges        range copies and unnamed files
     holding       acquiring and releasing WRITE leases; reserving inode numbers
     insight       diagnostics: lease holders, request statistics, state export
+    drills        crashing a node on purpose (administrator -> node)
     scrub         scrub requests and findings
     moving        moving fragments between storage nodes
     site          replication and failover between sites (root leader -> root leader)

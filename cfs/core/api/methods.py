@@ -17,6 +17,7 @@ import msgspec
 
 from cfs.core.api import (
     access_times,
+    drills,
     insight,
     journal,
     layout,
@@ -271,6 +272,7 @@ METHODS: tuple[Method, ...] = (
     _row(
         79, "node.usage", insight.GetUsage, insight.UsageReply, _metas | {_ADMIN}, idempotent=True
     ),
+    _row(225, "node.crash", drills.Crash, _E, frozenset({_ADMIN}), idempotent=True),
     # between sites
     _row(90, "site.moment", site.CreateRecoveryPoint, site.RecoveryPoint, _SITE, idempotent=True),
     _row(91, "site.state", site.GetSite, site.Site, _SITE, idempotent=True),

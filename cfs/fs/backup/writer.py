@@ -36,7 +36,8 @@ from cfs.core.errors import (
     Retryable,
     Unavailable,
 )
-from cfs.core.ids import Ino, group_of, shard_of
+from cfs.core.ids import ROOT_GROUP, Ino, group_of, shard_of
+from cfs.core.kv import MemoryStore
 from cfs.fs.backup.format import (
     DIGEST_MASK,
     Records,
@@ -85,13 +86,13 @@ class Backup:
         """Write the backup and return its statistics. Raises Corrupt on a digest mismatch."""
         cluster_map = self._process.view.map
         numbers = [*range(1, cluster_map.shard_count + 1), 0]  # root last: its counters only rise
-        streams = {n: await self._begin(n) for n in numbers}
+        streams = {n: await _open_stream(self._process, n) for n in numbers}
         groups: dict[str, Any] = {}
         async with open_tasks() as tasks:
             tasks.start_soon(self._keep_open, streams)
             for number in numbers:
                 if number == 0 and self._later:
-                    streams[0] = await self._begin(0)
+                    streams[0] = await _open_stream(self._process, 0)
                 groups[str(number)] = await self._group(number, streams)
                 del streams[number]
             tasks.cancel_scope.cancel()
@@ -112,17 +113,6 @@ class Backup:
             "later": sorted(self._later),
         }  # fmt: skip
 
-    async def _begin(self, group: int) -> _Stream:
-        """Open an export stream at a Raft group's leader."""
-        node, reply = await self._process.leader.begin(
-            group,
-            "meta.export",
-            ExportState(group=group),
-            timeout_s=LEADER_TIMEOUT_S,
-            attempt_s=CALL_TIMEOUT_S,
-        )
-        return _Stream(self._process.pool, group, node, reply.token, reply.header)
-
     async def _keep_open(self, streams: dict[int, _Stream]) -> None:
         """Send keep-alives on queued or throttled export streams, until cancelled."""
         await run_periodically(
@@ -139,7 +129,7 @@ class Backup:
                 self._progress.advance(
                     done - self._progress.done, f"retrying group {number}: {error}"
                 )
-                streams[number] = await self._begin(number)
+                streams[number] = await _open_stream(self._process, number)
                 self._later.add(number)
         return await self._read(number, streams[number])
 
@@ -208,6 +198,14 @@ class Backup:
         return await self._process.threads.run(function, name, data)
 
 
+async def export_root_state(process: Process) -> MemoryStore:
+    """Return the current records of the root group, as a backup would save them."""
+    stream, state = await _open_stream(process, ROOT_GROUP), MemoryStore()
+    while piece := await stream.next():
+        state.write(records_of(piece), sync=False)
+    return state
+
+
 async def require_external(process: Process, path: Path) -> None:
     """Raise Refused if the backup directory is on the file system being backed up.
 
@@ -257,6 +255,18 @@ async def _has_entry(process: Process, parent: int, name: bytes) -> bool:
     except FsError:
         return False  # the cluster has no such directory
     return reply.entry is not None
+
+
+async def _open_stream(process: Process, group: int) -> _Stream:
+    """Open an export stream at a Raft group's leader."""
+    node, reply = await process.leader.begin(
+        group,
+        "meta.export",
+        ExportState(group=group),
+        timeout_s=LEADER_TIMEOUT_S,
+        attempt_s=CALL_TIMEOUT_S,
+    )
+    return _Stream(process.pool, group, node, reply.token, reply.header)
 
 
 class _Lost(Unavailable):

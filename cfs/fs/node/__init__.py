@@ -24,6 +24,7 @@ Configuration
 
 Process control
     processes      pid files; starting and stopping processes
+    crash          freezes and restarts a node for a drill
     daemons        finds the daemons of a mount point
     stopping       delays a node's shutdown until local mounts have flushed
 """

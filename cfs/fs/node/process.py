@@ -64,6 +64,8 @@ class Process:
         self.counters = Counters()
         self.outgrown = OutdatedPeers()
         self.usage = Usage()
+        self.extra_handlers: dict[str, Handler] = {}
+        """RPC handlers that `listen` serves besides those of the role."""
         self.metrics = self.configuration.metrics.listen
         """The listen address for `/metrics` and `/health`; empty disables them."""
         self.started_ms = self.clock.time_ns() // 1_000_000
@@ -98,7 +100,7 @@ class Process:
             raise processes.ProcessError(message) from None
         server = Server(
             listener=listener,
-            handlers=self.usage.wrap(handlers),
+            handlers=self.usage.wrap(handlers) | self.extra_handlers,
             epoch=lambda: self.view.epoch,
             on_epoch=self.view.on_epoch,
             refused=self.view.refused,

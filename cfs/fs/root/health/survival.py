@@ -10,7 +10,7 @@ redundancy.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import msgspec
 
@@ -83,6 +83,21 @@ def spares(cluster_map: ClusterMap, absent: Iterable[int]) -> list[int]:
 def data_survives(cluster_map: ClusterMap, absent: Iterable[int]) -> int | None:
     """Return how many more arbitrary storage nodes may fail; None without placement groups."""
     return min(spares(cluster_map, absent), default=None)
+
+
+def tolerates(cluster_map: ClusterMap, failed: Collection[int]) -> bool:
+    """Return whether a healthy cluster stays readable and writable if these nodes fail."""
+    has_quorum = all(
+        2 * sum(voter not in failed for voter in group.voters) > len(group.voters)
+        for group in cluster_map.groups
+    )
+    writable = {
+        node.domain
+        for node in cluster_map.nodes
+        if node.role == Role.STORAGE and node.state != NodeState.OUT and node.node_id not in failed
+    }
+    readable = min(spares(cluster_map, failed), default=0) >= 0
+    return has_quorum and readable and len(writable) > cluster_map.profile.parity
 
 
 def endangered(cluster_map: ClusterMap, absent: Mapping[int, Absence]) -> tuple[Problem, ...]:

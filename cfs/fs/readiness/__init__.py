@@ -1,0 +1,10 @@
+"""Checks that a cluster is ready for production. They run in the operator's command.
+
+checklist      the checks of `cfs admin preflight`
+drill          the result and the preconditions that the drills share
+probe          the files that a drill writes, times and verifies
+outage_drill   crashes nodes under load
+restore_drill  restores a backup into a scratch directory and reads its data
+site_drill     fails over to the secondary site and back
+benchmark      the workloads of `cfs bench`
+"""
