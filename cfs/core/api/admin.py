@@ -21,10 +21,11 @@ a missing, unknown or invalid argument, and the errors of any call to a leader.
 
 from __future__ import annotations
 
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, Literal, TypeVar, cast
 
 import msgspec
 
+from cfs.core.api.gateways import Export
 from cfs.core.api.root import Admin, AdminReply
 from cfs.core.errors import Malformed
 from cfs.core.ids import ROOT_INO
@@ -83,6 +84,55 @@ class Tokens(msgspec.Struct, frozen=True, kw_only=True):
 
 class TokenList(Request[Tokens], frozen=True, kw_only=True):
     """List the tokens."""
+
+
+# --- NFS exports and gateways
+
+
+class NfsExports(msgspec.Struct, frozen=True, kw_only=True):
+    """The exports that were listed, added or removed."""
+
+    exports: tuple[Export, ...]
+    changed: bool = False
+
+
+class NfsExportAdd(Request[NfsExports], frozen=True, kw_only=True):
+    """Export a directory to networks, replacing their earlier options. Raises NotFound, Refused."""
+
+    path: str
+    networks: tuple[str, ...]
+    read_only: bool = False
+    squash: Literal["root", "all", "none"] = "root"
+    insecure_ports: bool = False
+
+
+class NfsExportRemove(Request[NfsExports], frozen=True, kw_only=True):
+    """Stop exporting a directory to these networks, or to all. Raises NotFound."""
+
+    path: str
+    networks: tuple[str, ...] = ()
+
+
+class NfsExportList(Request[NfsExports], frozen=True, kw_only=True):
+    """List the NFS exports."""
+
+
+class GatewayAddressAdd(Request[Done], frozen=True, kw_only=True):
+    """Add a service address to this site. Raises Refused."""
+
+    address: str
+
+
+class GatewayAddressRemove(Request[Done], frozen=True, kw_only=True):
+    """Remove a service address. Raises NotFound."""
+
+    address: str
+
+
+class GatewayForget(Request[Done], frozen=True, kw_only=True):
+    """Stop reporting a gateway that is down. Raises NotFound, Refused."""
+
+    name: str
 
 
 # --- nodes
@@ -840,6 +890,85 @@ class Resolve(Request[Resolved], frozen=True, kw_only=True):
     path: str
 
 
+# --- SMB
+
+
+class SmbChange(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether a command changed the table of SMB shares and users."""
+
+    changed: bool
+
+
+class SmbShareAdd(Request[SmbChange], frozen=True, kw_only=True):
+    """Add a share, or replace the one of that name; see `cfs.core.api.smb.Share`."""
+
+    name: str
+    path: str
+    smb_only: bool = False
+    read_only: bool = False
+
+
+class SmbShareRemove(Request[Done], frozen=True, kw_only=True):
+    """Remove a share. Raises NotFound."""
+
+    name: str
+
+
+class SmbShareRow(msgspec.Struct, frozen=True, kw_only=True):
+    """An SMB share."""
+
+    name: str
+    path: str
+    smb_only: bool
+    read_only: bool
+
+
+class SmbShares(msgspec.Struct, frozen=True, kw_only=True):
+    """The SMB shares, sorted by name."""
+
+    shares: tuple[SmbShareRow, ...]
+
+
+class SmbShareList(Request[SmbShares], frozen=True, kw_only=True):
+    """List the SMB shares."""
+
+
+class SmbUserAdd(Request[SmbChange], frozen=True, kw_only=True):
+    """Add an SMB user, or replace the one of that name. Raises Refused if the uid is taken."""
+
+    name: str
+    uid: int
+    gid: int
+    secret: bytes
+    """The NT hash of the password."""
+    groups: tuple[int, ...] = ()
+
+
+class SmbUserRemove(Request[Done], frozen=True, kw_only=True):
+    """Remove an SMB user. Raises NotFound."""
+
+    name: str
+
+
+class SmbUserRow(msgspec.Struct, frozen=True, kw_only=True):
+    """An SMB user, without the password hash."""
+
+    name: str
+    uid: int
+    gid: int
+    groups: tuple[int, ...]
+
+
+class SmbUsers(msgspec.Struct, frozen=True, kw_only=True):
+    """The SMB users, sorted by name."""
+
+    users: tuple[SmbUserRow, ...]
+
+
+class SmbUserList(Request[SmbUsers], frozen=True, kw_only=True):
+    """List the SMB users."""
+
+
 # --- upgrades
 
 
@@ -1042,6 +1171,12 @@ COMMANDS: tuple[Command, ...] = (
     _row("token_create", TokenCreate, Token),
     _row("token_revoke", TokenRevoke, Done),
     _row("token_list", TokenList, Tokens),
+    _row("nfs_export_add", NfsExportAdd, NfsExports),
+    _row("nfs_export_remove", NfsExportRemove, NfsExports),
+    _row("nfs_export_list", NfsExportList, NfsExports),
+    _row("gateway_address_add", GatewayAddressAdd, Done),
+    _row("gateway_address_remove", GatewayAddressRemove, Done),
+    _row("gateway_forget", GatewayForget, Done),
     _row("node_list", NodeList, Nodes),
     _row("node_state", NodeSetState, NodeStateReply),
     _row("node_set", NodeSet, NodeId),
@@ -1073,6 +1208,12 @@ COMMANDS: tuple[Command, ...] = (
     _row("snapshot_schedule", SnapshotSchedule, ScheduleReply),
     _row("schedule_list", ScheduleList, Schedules),
     _row("trash_keep", TrashKeep, TrashRetention),
+    _row("smb_share_add", SmbShareAdd, SmbChange),
+    _row("smb_share_remove", SmbShareRemove, Done),
+    _row("smb_share_list", SmbShareList, SmbShares),
+    _row("smb_user_add", SmbUserAdd, SmbChange),
+    _row("smb_user_remove", SmbUserRemove, Done),
+    _row("smb_user_list", SmbUserList, SmbUsers),
     _row("s3_key_create", S3KeyCreate, S3Secret),
     _row("s3_key_remove", S3KeyRemove, Done),
     _row("s3_key_list", S3KeyList, S3Keys),

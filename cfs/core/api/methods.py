@@ -18,6 +18,7 @@ import msgspec
 from cfs.core.api import (
     access_times,
     drills,
+    gateways,
     insight,
     journal,
     layout,
@@ -27,6 +28,7 @@ from cfs.core.api import (
     root,
     scrub,
     site,
+    smb,
     snapshots,
     store,
     trash,
@@ -145,6 +147,7 @@ METHODS: tuple[Method, ...] = (
         idempotent=True,
     ),
     _row(4, "root.enrol", root.Enrol, root.EnrolReply, frozenset({Role.ENROL}), idempotent=False),
+    _row(210, "root.smb", smb.Poll, smb.PollReply, frozenset({Role.GATEWAY}), idempotent=True),
     _row(5, "root.renew", root.RenewCertificate, root.EnrolReply, _ANY, idempotent=True),
     _row(6, "root.heartbeat", root.Heartbeat, root.HeartbeatReply, _NODES, idempotent=True),
     _row(7, "root.status", root.GetStatus, root.Status, _ANY, idempotent=True),
@@ -273,6 +276,16 @@ METHODS: tuple[Method, ...] = (
         79, "node.usage", insight.GetUsage, insight.UsageReply, _metas | {_ADMIN}, idempotent=True
     ),
     _row(225, "node.crash", drills.Crash, _E, frozenset({_ADMIN}), idempotent=True),
+    # gateways
+    _row(
+        200,
+        "root.gateway",
+        gateways.GatewayHeartbeat,
+        gateways.GatewayOrders,
+        _USERS,
+        idempotent=True,
+    ),
+    _row(201, "meta.receipt", gateways.GetReceipt, gateways.Receipt, _USERS, idempotent=True),
     # between sites
     _row(90, "site.moment", site.CreateRecoveryPoint, site.RecoveryPoint, _SITE, idempotent=True),
     _row(91, "site.state", site.GetSite, site.Site, _SITE, idempotent=True),
