@@ -47,6 +47,8 @@ SITE_CONTROLS = 4
 """The feature level for local snapshots, replication controls and secondary eviction."""
 DRILLS = 4
 """Software that supports this level serves `node.crash`, whatever the cluster's level."""
+ROLLOUTS = 4
+"""Software that supports this level serves canary upgrades, at any level of the cluster."""
 JOURNALS = 3
 """The feature level that introduced fsync journals."""
 REMEDY = "install the release that the other nodes run (cfs status)"

@@ -130,6 +130,8 @@ class Client:
             delegations=self.delegations, xattr_names=self.xattr_names, quotas=self.quotas,
             clock=clock, unlinked=self.unlinked,
         )  # fmt: skip
+        self.io_errors = 0
+        """The requests of programs that the mount has failed with EIO or ETIMEDOUT."""
         self.access_times = AccessTimes(self.router, self.inodes, clock)
         self.locks = LockTable(
             session=self.session, fences=self.fences, ownership=self.ownership, limits=self.limits
@@ -138,6 +140,10 @@ class Client:
         self.on_expired: list[Callable[[int], None]] = []
         """Callbacks for each shard in which the session, with its leases and locks, expires."""
         self._ended = trio.Event()
+
+    def count_io_error(self) -> None:
+        """Count an I/O error that reached a program; a canary upgrade watches the total."""
+        self.io_errors += 1
 
     async def start(self, nursery: trio.Nursery, session: int | None = None) -> None:
         """Obtain a session id unless one is given, and start the background tasks."""
