@@ -103,6 +103,20 @@ soak: setup
 	@sh packaging/packages.sh test
 	$(BIN)/python -m tests.soak --hours $(HOURS) --report build/soak.html
 
+# Build the sites of an inventory from a signed release: see docs/ansible.md.
+.PHONY: deploy deploy-check
+deploy: PACKAGE ?= $(wildcard $(RELEASE)/cfs_*_$(or $(ARCHITECTURE),amd64).deb)
+deploy:
+	@test -e "$(INVENTORY)" && test -f "$(PACKAGE)" && test -f "$(RELEASE_KEY)" || { \
+	  echo "usage: make deploy INVENTORY=FILE RELEASE=DIRECTORY RELEASE_KEY=FILE" >&2; exit 2; }
+	@command -v ansible-playbook >/dev/null || sh packaging/packages.sh deploy
+	cd deploy/ansible && ansible-playbook --inventory $(abspath $(INVENTORY)) site.yml \
+	  -e cfs_package=$(abspath $(PACKAGE)) -e cfs_release_key=$(abspath $(RELEASE_KEY))
+
+# Check the AWS modules without a network: see docs/aws.md.
+deploy-check:
+	sh deploy/aws/check.sh $(VENV)/tools/opentofu
+
 bench: setup
 	$(BIN)/python -m bench.run --state $(STATE) --mount $(MOUNT) $(BENCH_OPTIONS)
 

@@ -5,6 +5,7 @@ make guests          (as root)
 image     the Debian base image, built once and cached
 guest     one guest: boot, commands, shutdown, power cut, journal; `guests` makes several
 software  CFS as a Debian package or a wheel, and its installation in a guest
+playbook  runs deploy/ansible against guests; `repository` gives them Debian packages
 
 The NFS and SMB tests need a guest with its own kernel instead:
 

@@ -45,6 +45,9 @@ class Guest:
     def __init__(self, name: str, directory: Path, image: Path, wires: Wires) -> None:
         self.name = name
         self.root = directory / "root"
+        self.address = wires.address[name]
+        self.in_network = wires.inside(name)
+        """The prefix of a command that runs on the host, but in this guest's network."""
         self._console = directory / "console.log"
         self._network = wires.space(name)
         self._nspawn: subprocess.Popen | None = None

@@ -98,6 +98,8 @@ ELSEWHERE = {
     "cfs site apply", "cfs site discard", "cfs umount", "cfs up",
     # Checked through their aliases in `cfs admin node`:
     "cfs node add", "cfs node drain", "cfs node remove", "cfs node set", "cfs node usage",
+    "cfs admin preflight", "cfs admin drill leader", "cfs admin drill node",
+    "cfs admin drill restore", "cfs admin drill site", "cfs bench",
 }  # fmt: skip
 """Commands whose JSON output is checked by their own tests."""
 

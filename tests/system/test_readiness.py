@@ -34,7 +34,7 @@ def refusal(cluster, *words):
 
 
 def not_passed(cluster, *options):
-    done = admin(cluster, "preflight", "--json", *options, check=False)
+    done = cfs_json("admin", "preflight", "--dir", cluster.state / "admin", *options, check=False)
     assert done.stdout, done.stderr
     answer = json.loads(done.stdout)
     assert done.returncode == (0 if answer["ready"] else 1)
@@ -88,6 +88,11 @@ def test_preflight_and_the_restore_drill_verify_the_backup_and_the_key(cluster, 
     restore = ("restore", backups, "--scratch", tmp_path)
     result = drill(cluster, *restore, *shares)
     assert result["verified"] == result["extents"] > 4
+    until(
+        lambda: "backup" in not_passed(cluster, *options, "--max-backup-age=1s"),
+        seconds=30, what="the backup is too old",
+    )  # fmt: skip
+    assert "exceeds 1 s" in refusal(cluster, "drill", *restore, *shares, "--max-rpo=1s")
     assert "does not decrypt" in refusal(cluster, "drill", *restore, wrong)
     manifest = json.loads(next(backups.glob("manifests/*")).read_text())
     next(backups.rglob(manifest["groups"]["1"]["pieces"][0])).write_bytes(b"damaged")

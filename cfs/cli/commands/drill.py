@@ -62,7 +62,7 @@ def node(
 ) -> None:
     """Crash a node, machine or rack under load, and verify the data.
 
-    The nodes freeze, then restart by themselves without a shutdown. The drill is refused unless the
+    The nodes freeze, then restart automatically, as after a crash. The drill is refused unless the
     cluster is healthy and can survive without them. Clients may stall for some seconds.
     """
     from cfs.fs.readiness.outage_drill import select_nodes  # noqa: PLC0415
@@ -82,7 +82,7 @@ def leader(
     """Crash the root leader under load, and verify the data.
 
     The metadata node freezes without handing over its Raft groups, which have to elect new leaders.
-    It restarts by itself. The drill is refused unless the cluster is healthy and keeps its quorum.
+    It restarts automatically. The drill needs a healthy cluster that keeps its quorum.
     """
     output = _Output("leader", as_json, _limits(rto=max_rto))
     cluster = status.fetch(directory)

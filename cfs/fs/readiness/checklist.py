@@ -43,7 +43,7 @@ class Result(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What a check found, and what the operator should do about it."""
+    """The finding of a check, and the remedy."""
 
     result: Result
     detail: str

@@ -54,7 +54,7 @@ EXAMPLES_MAX = 5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """What to restore, where, and how much of its data to read."""
+    """The backup to restore, the place for it, and the amount of data to read."""
 
     backups: Objects
     name: str

@@ -1,0 +1,44 @@
+---
+- name: Read the settings
+  ansible.builtin.command: cfs admin settings --json {{ cfs_admin_option }}
+  register: cfs_current_settings
+  changed_when: false
+  when: cfs_settings | length > 0
+
+- name: Change the settings
+  ansible.builtin.command:
+    argv: [cfs, admin, set, "{{ cfs_admin_option }}", "--", "{{ item.key }}", "{{ item.value }}"]
+  loop: "{{ cfs_settings | dict2items }}"
+  changed_when: true
+  when: (cfs_current_settings.stdout | from_json).get(item.key) != item.value
+
+- name: Add the service addresses
+  ansible.builtin.command:
+    argv: [cfs, gateway, address, add, --json, "{{ cfs_admin_option }}", "--", "{{ item }}"]
+  loop: "{{ cfs_service_addresses }}"
+  register: cfs_address
+  changed_when: cfs_address.rc == 0 and (cfs_address.stdout | from_json).changed
+
+- name: Wait until the site is healthy
+  ansible.builtin.command: cfs status --json {{ cfs_admin_option }}
+  register: cfs_status
+  until: cfs_status.rc == 0 and (cfs_status.stdout | from_json).health == 'ok'
+  retries: 60
+  delay: 5
+  changed_when: false
+
+- name: Wait until the sites are connected
+  ansible.builtin.command: cfs site status --json {{ cfs_admin_option }}
+  register: cfs_replication
+  until: cfs_replication.rc == 0 and (cfs_sites | length == 1 or (cfs_replication.stdout | from_json).peer in cfs_sites)
+  retries: 60
+  delay: 5
+  changed_when: false
+
+- name: Check the inventory against the cluster
+  ansible.builtin.assert:
+    that: cfs_differences | length == 0
+    fail_msg: "{{ cfs_differences }}"
+    quiet: true
+  vars:
+    cfs_differences: "{{ lookup('ansible.builtin.template', 'differences.j2') | default('', true) | trim }}"

@@ -1,0 +1,123 @@
+"""Each check notices the fault that it is there for."""
+
+import dataclasses
+
+import pytest
+from msgspec.structs import replace
+
+from cfs.core import levels
+from cfs.core.api.admin import SiteStatusReply
+from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role, ShardPlacement
+from cfs.core.api.root import GroupLoad, Heartbeat, NodeStatus, Status
+from cfs.core.api.store import DiskStat, StoreStat
+from cfs.core.errors import NotFound
+from cfs.core.kv import MemoryStore
+from cfs.core.root import records
+from cfs.fs.readiness.checklist import Facts, evaluate
+from cfs.fs.readiness.outage_drill import select_nodes
+from cfs.fs.root.health.survival import tolerates
+
+NOW_MS = 10**12
+SITE = SiteStatusReply(name="a", role="writes", peer="b", behind_ms=9000, summary="")
+
+
+def disks(free):
+    disk = DiskStat(name="d", disk_id=b"", device="", size=100, free=free, reserve=0)
+    return StoreStat(disks=(disk,))
+
+
+def cluster(*, hosts="abc", domains="abc", last_heartbeat=None, site=None, **changes):
+    """Return three machines with the metadata nodes 0 to 2 and the storage nodes 3 to 5."""
+    nodes = tuple(
+        Node(
+            node_id=n, name=f"n{n}", role=Role.META if n < 3 else Role.STORAGE, host=hosts[n % 3],
+            port=1, domain=domains[n % 3], state=NodeState.IN,
+        )
+        for n in range(6)
+    )  # fmt: skip
+    cluster_map = ClusterMap(
+        epoch=1, cluster_id=b"", name="a", site=1, shard_count=1, profile=Profile(2, 1),
+        key_version=1, nodes=nodes, groups=(ShardPlacement(group=0, voters=(0, 1, 2)),),
+        placement=((3, 4, 5),), level=levels.newest(),
+    )  # fmt: skip
+    group = GroupLoad(group=0, role="follower", term=1, leader=0, applied=1, committed=1, last=1)
+    beat = Heartbeat(
+        node_id=0, epoch=1, started_ms=1, now_ms=NOW_MS, groups=(group,), store=disks(90)
+    )
+    beats = [beat] * 5 + [replace(beat, **last_heartbeat or {})]
+    status = Status(
+        map=replace(cluster_map, **changes), leader=0, logical_bytes=0, inodes=1, inline_bytes=0,
+        health="ok",
+        nodes=tuple(
+            NodeStatus(
+                node_id=n.node_id, name=n.name, role=n.role, address="", state=n.state,
+                seen_ms_ago=0, heartbeat=beats[n.node_id],
+            )
+            for n in nodes
+        ),
+    )  # fmt: skip
+    return Facts(
+        status=status, site=replace(SITE, **site or {}), state=MemoryStore(), now_ms=NOW_MS,
+        backups=None, saved_key=None, backup_age_max_s=3600, lag_max_s=60,
+    )  # fmt: skip
+
+
+def findings(facts):
+    verdicts = evaluate(facts, skipped=("keys", "backup"))
+    assert all(bool(v.fix) == (v.result in ("warn", "fail")) for v in verdicts.values())
+    return {name: verdict.result for name, verdict in verdicts.items() if verdict.fix}
+
+
+@pytest.mark.parametrize(
+    ("fault", "expected"),
+    [
+        ({}, {}),
+        ({"domains": ("r1/a", "r2/b", "r3/c")}, {}),
+        ({"domains": ("r1/a", "r1/b", "r2/c")}, {"domains": "warn"}),
+        ({"hosts": "aab"}, {"domains": "fail"}),
+        ({"profile": Profile(1, 0)}, {"domains": "fail"}),
+        ({"profile": Profile(4, 2)}, {"domains": "fail"}),
+        (
+            {"groups": (ShardPlacement(group=0, voters=(0, 1)),)},
+            {"quorum": "fail", "domains": "fail"},
+        ),
+        ({"last_heartbeat": {"now_ms": NOW_MS - 60_000}}, {"clocks": "fail"}),
+        ({"last_heartbeat": {"now_ms": 0}}, {"clocks": "warn"}),
+        ({"last_heartbeat": {"store": disks(14)}}, {"space": "warn"}),
+        ({"last_heartbeat": {"store": disks(1)}}, {"space": "fail"}),
+        ({"last_heartbeat": {"full": "the log"}}, {"space": "fail"}),
+        ({"last_heartbeat": {"version": "0.1.0"}}, {"versions": "warn"}),
+        ({"level": 1}, {"versions": "warn"}),
+        ({"site": {"peer": ""}}, {"replication": "warn"}),
+        ({"site": {"paused": True}}, {"replication": "fail"}),
+        ({"site": {"full": True}}, {"replication": "fail"}),
+        ({"site": {"role": "aside"}}, {"replication": "fail"}),
+        ({"site": {"behind_ms": None}}, {"replication": "fail"}),
+        ({"site": {"behind_ms": 61_000}}, {"replication": "fail"}),
+    ],
+)
+def test_a_fault_is_reported_by_its_check(fault, expected):
+    assert findings(cluster(**fault)) == expected
+
+
+def test_an_expired_certificate_is_reported_until_it_is_revoked():
+    facts = cluster()
+    certificate = records.CertificateRecord(
+        serial=7, role="client", name="laptop", node_id=0, expires_ms=NOW_MS + 1, authority=0
+    )
+    records.put_certificate(facts.state, certificate)
+    assert findings(facts) == {}
+    later = dataclasses.replace(facts, now_ms=NOW_MS + 2)
+    assert findings(later) == {"certificates": "warn"}
+    records.put_certificate(facts.state, replace(certificate, revoked=True))
+    assert findings(later) == {}
+
+
+def test_a_drill_selects_whole_domains_and_knows_which_may_fail():
+    status = cluster(domains=("r1/a", "r1/ab", "r2/c")).status
+    expected = {"": {0, 3}, "r1/a": {0, 3}, "r2": {2, 5}, "n4": {4}, "r1": {0, 1, 3, 4}}
+    for target, ids in expected.items():
+        assert {node.node_id for node in select_nodes(status, target)} == ids
+        assert tolerates(status.map, ids) == (target != "r1")
+    with pytest.raises(NotFound):
+        select_nodes(status, "r")
