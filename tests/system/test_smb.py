@@ -13,7 +13,7 @@ import pytest
 
 from cfs.fs.gateway.smb.configuration import runtime_directory
 from cfs.fs.node import processes
-from tests.system.cluster import cfs, cfs_json, run, until
+from tests.system.cluster import cfs, run, until
 from tests.system.conftest import running
 from tests.system.samba import PASSWORD, USERS, needs, remove_runtime, smbclient, smbclient_words
 
@@ -37,7 +37,7 @@ class Office:
         self.top = cluster.mount / DIRECTORY
         self.top.mkdir()
         self.top.chmod(0o777)
-        cfs_json("smb", "share", "add", SHARE, self.top, *self.admin)
+        cfs("smb", "share", "add", SHARE, self.top, *self.admin)
         for name, uid in USERS.items():
             run(
                 sys.executable, "-m", "cfs.cli.main", "smb", "user", "add", name, "--user", uid,
@@ -83,7 +83,8 @@ def test_weak_logins_and_malformed_input_are_refused(office):
     assert "LOGON_FAILURE" in office.client("ls", password="wrong")
     assert "ACCESS_DENIED" in office.client("ls", user="", password="")
     assert "NOT_SUPPORTED" in office.client("ls", "--max-protocol=SMB2_10")
-    assert "ACCESS_DENIED" in office.client("ls", "--option=client smb encrypt=off")
+    status = f"!smbstatus --configfile={office.runtime}/samba/smb.conf --shares"
+    assert re.search(rf"{SHARE} .* AES-128-GCM", office.client(status, "--client-protection=off"))
     for junk in (b"\0\xff\xff\xff", b"\0\0\0\x40\xfeSMB", bytes(range(256))):
         with socket.create_connection((HOST, office.port)) as connection:
             connection.sendall(junk)
@@ -92,7 +93,8 @@ def test_weak_logins_and_malformed_input_are_refused(office):
 
 def test_snapshots_appear_as_previous_versions(office):
     (office.top / "sub").mkdir()
-    for name, scope in (("first", office.cluster.mount), ("second", office.top / "sub")):
+    scopes = {"first": office.cluster.mount, "second": office.top, "hidden": office.top / "sub"}
+    for name, scope in scopes.items():
         (office.top / "sub/plan").write_text(f"{name} draft")
         cfs("snapshot", "create", name, scope, *office.admin)
     (office.top / "sub/plan").write_text("final")
@@ -115,8 +117,8 @@ def test_links_do_not_lead_out_of_a_share(office):
     inner.symlink_to("../outside")
     assert "NT_STATUS" in office.client("get inner/file -")
     office.wait_for("BAD_NETWORK_NAME", share="inner")
-    cfs_json("smb", "share", "remove", "INNER", *office.admin)
-    shares = json.loads(cfs_json("smb", "share", "list", *office.admin).stdout)
+    cfs("smb", "share", "remove", "INNER", "--json", *office.admin)
+    shares = json.loads(cfs("smb", "share", "list", "--json", *office.admin).stdout)
     assert [(one["name"], one["path"]) for one in shares] == [
         (SHARE, f"/{DIRECTORY}"),
         ("cfs", "/"),
@@ -135,12 +137,12 @@ def test_removing_a_user_ends_only_that_users_sessions(office):
             sessions[name] = stack.enter_context(session)
             session.stdin.write(f"mkdir {name}\n".encode())
             until((office.top / name).exists, seconds=60, what=f"{name} is logged in")
-        cfs_json("smb", "user", "remove", "bob", *office.admin)
+        cfs("smb", "user", "remove", "bob", "--json", *office.admin)
         until(lambda: len(connections().splitlines()) == 1, seconds=60, what=connections)
         sessions["ann"].communicate(b"mkdir later\n", timeout=60)
     assert (office.top / "later").is_dir()
     assert "LOGON_FAILURE" in office.client("ls", user="bob")
-    users = json.loads(cfs_json("smb", "user", "list", *office.admin).stdout)
+    users = json.loads(cfs("smb", "user", "list", "--json", *office.admin).stdout)
     assert users[0] == {"name": "ann", "uid": 4001, "gid": 4001, "groups": []}
 
 

@@ -60,7 +60,10 @@ class Lock(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="lock
     yields: bool = False
     """Set by the leader to refuse the lock because a waiter has priority."""
     held: bool = False
-    """Whether the lock is already held under the client's WRITE lease, so it never queues."""
+    """Whether the client already holds this file lock locally, under its WRITE lease.
+
+    Such a lock never queues.
+    """
     host: Annotated[int, Since(4)] = 0
     """The NFS client that holds the lock in place of the session; see `cfs.core.lock_hosts`."""
     boot: Annotated[int, Since(4)] = 0
@@ -79,7 +82,7 @@ class UnlockHosts(msgspec.Struct, frozen=True, array_like=True, kw_only=True, ta
 
 
 class LockHolder(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A lock that is held."""
+    """An advisory file lock that is currently held, with its owner."""
 
     session: int
     owner: int
@@ -89,7 +92,7 @@ class LockHolder(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     pid: int
     flock: bool = False
     name: str = ""
-    """The client's name; set in replies to `GetLock`."""
+    """The name of the client that holds the file lock; set in replies to `GetLock`."""
 
 
 class GetLock(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -104,7 +107,7 @@ class GetLock(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     end: int = OFFSET_MAX
     flock: bool = False
     others: bool = False
-    """Ask for any lock that another session has, or waits for."""
+    """Whether to report any file lock that another client session holds or waits for."""
 
 
 class GetLockReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -135,7 +138,7 @@ class LockWait(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     waited_ms: int = 0
     """The time waited so far, which preserves the queue order across a leader change."""
     leave: bool = False
-    """Whether to leave the wait queue."""
+    """Whether the caller withdraws from the file lock's wait queue."""
     host: int = 0
     """See `Lock.host`."""
 

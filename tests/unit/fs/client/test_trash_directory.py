@@ -57,7 +57,7 @@ async def trash_entries(files: Files, among: str = "") -> list[dict[str, Any]]:
 
 
 async def listed(files: Files, limit: int) -> list[bytes]:
-    """List the trash like a kernel whose buffer holds only part of each page."""
+    """List the trash like a kernel whose buffer holds only part of each batch of entries."""
     handle, cookie, names = await files.opendir(TRASH), 0, []
     while page := await files.readdir(handle, cookie, limit):
         taken = page[: max(1, len(page) * 2 // 3)]
@@ -176,7 +176,7 @@ def test_every_client_keeps_removed_bytes_once_the_trash_is_turned_on(client: st
         await files.sync()
         if client == "cut off":
             world.cut.add("a")
-        await set_retention(world.services[1].led(0), commands.SetTrash(keep_s=3600))
+        await set_retention(world.services[1].shard_leader(0), commands.SetTrash(keep_s=3600))
         world.cut.clear()
         if client == "new":
             files = await world.client("b")
@@ -192,7 +192,7 @@ def test_every_client_keeps_removed_bytes_once_the_trash_is_turned_on(client: st
 @pytest.mark.parametrize("delegate", [True, False])
 def test_a_removed_hard_link_is_listed_and_restored(*, delegate: bool) -> None:
     async def scenario(world: World) -> None:
-        await set_retention(world.services[1].led(0), commands.SetTrash(keep_s=3600))
+        await set_retention(world.services[1].shard_leader(0), commands.SetTrash(keep_s=3600))
         files = await world.client("a", delegate=delegate)
         top = (await files.make_directories("/d")).ino
         file = await files.write_file("/d/stays", b"text")
