@@ -74,7 +74,8 @@ def invocations(sites):
 
 
 def count_targets_up(guest):
-    answer = guest.output("promtool query instant -o json http://localhost:9090 'up == 1'")
+    query = 'up{job="cfs"} == 1'
+    answer = guest.output(f"promtool query instant -o json http://localhost:9090 '{query}'")
     return len(json.loads(answer))
 
 
