@@ -5,11 +5,12 @@ set -eu
 packages="python3 python3-venv python3-dev gcc pkg-config libfuse3-dev fuse3"
 [ "${1:-}" = test ] && packages="$packages git make tar rsync acl attr ccache dbench e2fsprogs mount iproute2 nftables xfsprogs rclone restic s3cmd awscli s3fs"
 [ "${1:-}" = guests ] && packages="$packages git iproute2 mmdebstrap nftables systemd-container"
+case "${1:-}" in dist | guests | test) packages="$packages git openssl patchelf" ;; esac
+[ "${1:-}" = lintian ] && packages=lintian
 samba="samba samba-vfs-modules libnss-wrapper smbclient"
 [ "${1:-}" = test ] && packages="$packages $samba libnfs13"
 [ "${1:-}" = guests ] && packages="$packages $samba samba-testsuite user-mode-linux kmod rpcbind nfs-common cifs-utils nfs-ganesha nfs-ganesha-vfs acl rsync sqlite3"
-case "${1:-}" in dist | guests | test) packages="$packages git openssl patchelf" ;; esac
-[ "${1:-}" = lintian ] && packages=lintian
+case "${1:-}" in deploy | guests) packages="$packages ansible-core dpkg-dev openssh-client openssl" ;; esac
 as_root=""
 [ "$(id -u)" -eq 0 ] || as_root=sudo
 

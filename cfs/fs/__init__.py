@@ -14,4 +14,5 @@ node        assembly and configuration of processes
 upgrade     the root-owned agent that carries out canary upgrades
 backup      metadata backup and restore
 api         the public Python API
+readiness   the production checklist, disaster drills and the benchmark
 """

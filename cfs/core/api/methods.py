@@ -17,6 +17,7 @@ import msgspec
 
 from cfs.core.api import (
     access_times,
+    drills,
     gateways,
     insight,
     journal,
@@ -282,6 +283,7 @@ METHODS: tuple[Method, ...] = (
     _row(
         79, "node.usage", insight.GetUsage, insight.UsageReply, _metas | {_ADMIN}, idempotent=True
     ),
+    _row(225, "node.crash", drills.Crash, _E, frozenset({_ADMIN}), idempotent=True),
     # gateways
     _row(
         200,
