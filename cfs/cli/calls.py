@@ -1,4 +1,4 @@
-"""Sends a single request to the root leader, using the identity in a node directory."""
+"""Sends one RPC to the root Raft group's leader, with the credentials in a node directory."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _T = TypeVar("_T")
 
 CALL_TIMEOUT_S = 20.0
 _UNKNOWN = ("there is no command", " takes no ")
-"""Error text with which a root leader of any release rejects a newer command or argument."""
+"""Error texts with which an older cluster rejects an admin command or argument unknown to it."""
 
 
 def stored_path(path: str) -> str:
@@ -31,7 +31,7 @@ def stored_path(path: str) -> str:
 def call_root(
     directory: Path, method: str, request: Any, *, timeout_s: float = CALL_TIMEOUT_S
 ) -> Any:
-    """Connect to the root leader, call one method and return the reply. Raises CfsError."""
+    """Send one RPC to the root Raft group's leader and return the reply. Raises CfsError."""
     try:
         msgspec.msgpack.encode(request)
     except UnicodeEncodeError as error:
@@ -78,7 +78,7 @@ def call_root(
 def call_admin(
     directory: Path, command: admin.Request[admin.A], *, timeout_s: float = CALL_TIMEOUT_S
 ) -> admin.A:
-    """Send an administrative command to the root leader and return the typed reply."""
+    """Send an admin command to the root Raft group's leader and return the typed reply."""
     from cfs.core.api import admin  # noqa: PLC0415 - slow, and `cfs status` does not need it
 
     reply = call_root(directory, "root.admin", admin.pack(command), timeout_s=timeout_s)

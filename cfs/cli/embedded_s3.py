@@ -92,7 +92,7 @@ class EmbeddedGateway:
             self._ended.set()
 
     async def stop(self) -> None:
-        """Stop the gateway while the process can still store its dirty data."""
+        """Stop the mount daemon's S3 gateway while the daemon can still flush dirty data."""
         self._stopped.set()
         if self._ended is not None:
             await self._ended.wait()

@@ -307,7 +307,7 @@ cfs up
 cfs up --meta 1 --storage 1 --mount /tmp/cfs
 """.strip().split("\n")
 LINES = _TEXT[1::2]
-"""The example command lines, without their comments."""
+"""The example command lines shown in `cfs --help` pages, without their comments."""
 
 
 def examples_of(command: str) -> list[str]:
@@ -321,7 +321,7 @@ def examples_of(command: str) -> list[str]:
 
 
 def add_examples(app: typer.Typer, name: str = "cfs") -> None:
-    """Append the examples to each command's help, and let its paragraphs fit any terminal."""
+    """Append usage examples to each CLI command's help, and let the text wrap to any width."""
     for group in app.registered_groups:
         assert group.typer_instance is not None
         add_examples(group.typer_instance, f"{name} {group.name}")

@@ -50,7 +50,7 @@ class JoinOptions:
 
 
 def enrol(token: Token, directory: Path, options: JoinOptions) -> Membership:
-    """Enrol one role and write its configuration. Raises CfsError.
+    """Join the cluster in one role and write that role's configuration. Raises CfsError.
 
     An enrolment of the same name that was interrupted is finished.
     """
@@ -132,7 +132,10 @@ def storage_shortage(homes: Iterable[Path]) -> str:
 
 
 def _options_for_role(role: Role, options: JoinOptions) -> JoinOptions:
-    """Derive one role's join options: its own name and port, the machine's failure domain."""
+    """Derive the options with which one of a machine's roles, such as storage, joins a cluster.
+
+    Derive one role's join options: its own name and port, the machine's failure domain.
+    """
     serves = role in PORTS
     port = options.port + PORTS[role] - PORTS[Role.META] if serves and options.port else 0
     log = Path(options.log_file)

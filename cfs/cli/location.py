@@ -30,10 +30,10 @@ from cfs.fs.node.discovery import (
 )
 
 ADMIN = STATE / "admin"
-"""The default administrator's directory when Python code calls a command directly."""
+"""The default directory of admin credentials when Python code calls a CLI command directly."""
 DEFAULT_TEXT = "found automatically, see cfs(1)"
 _PATH_PARAMETERS = ("path", "tree")
-"""Command parameters whose path may identify the cluster through its mount."""
+"""CLI parameters that take a path, whose mount can tell which cluster to connect to."""
 
 _STANDALONE_PARAMETERS = ("on", "nodes")
 """Command parameters that make a directory of cluster credentials unnecessary."""
@@ -97,7 +97,10 @@ def _option(description: str, roles: tuple[str, ...], **more: Any) -> Any:
 
 
 Administrator = Annotated[Path, _option("The administrator's directory.", ADMINISTRATORS)]
-"""The --dir option that names an administrator's credentials; its default is `ADMIN`."""
+"""The --dir option that names a directory of admin credentials.
+
+Its default is `ADMIN`.
+"""
 OneAdministrator = Annotated[
     Path,
     _option("The administrator's directory.", ADMINISTRATORS, default_factory=lambda: ADMIN),
@@ -111,14 +114,20 @@ ExistingState = Annotated[
     Path,
     typer.Option("--state", "--dir", help="The state directory of `cfs up`.", callback=_state_of),
 ]
-"""The --state option for an existing single-machine cluster; use with `= STATE`."""
+"""The --state option that names an existing single-machine cluster's data directory.
+
+Use it with the default `STATE`.
+"""
 UpState = Annotated[
     Path,
     typer.Option(
         "--state", "--dir", help="Directory for all cluster data.", callback=_state_for_up
     ),
 ]
-"""The --state option of `cfs up`; use with `= STATE`."""
+"""The --state option that names the directory where `cfs up` keeps the cluster's data.
+
+Use it with the default `STATE`.
+"""
 ImpliedByPath = Annotated[
     Path | None,
     typer.Option(

@@ -27,7 +27,7 @@ from cfs.core.errors import CfsError, DeadlineExceeded, Retryable, cause_of
 
 EXIT_UNANSWERED = 4
 GC_THRESHOLDS = 200_000, 20, 50
-"""Garbage collector thresholds, raised because collections cost a tenth of startup time.
+"""Thresholds of Python's garbage collector, raised because it cost a tenth of startup time.
 
 Long-running processes set their own.
 """
@@ -42,7 +42,10 @@ COMMANDS = {
     "failback": "site",
     "mount-helper": "mount_helper",
 }  # fmt: skip
-"""The module of each top-level command, whose function has the same name with `_` for `-`."""
+"""The Python module that implements each top-level `cfs` command.
+
+The function has the command's name, with `_` for `-`.
+"""
 
 
 def tree(word: str = "") -> typer.Typer:
@@ -96,7 +99,10 @@ def _top(
 
 
 def main() -> None:
-    """Run the command line; see the module for exit codes."""
+    """Run the `cfs` command given in the process's arguments.
+
+    The module docstring lists the exit codes.
+    """
     gc.set_threshold(*GC_THRESHOLDS)
     guard()
     as_json = json_requested()

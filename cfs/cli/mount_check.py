@@ -12,7 +12,7 @@ TEST_BYTES = 1 << 20
 
 
 def smoke_test(mountpoint: Path) -> str:
-    """Write and read back an unnamed file, and return a line that describes the result."""
+    """Test a mount by writing and reading back a temporary file; return a summary line."""
     content = os.urandom(TEST_BYTES)
     began = time.monotonic()
     try:

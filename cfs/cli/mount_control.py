@@ -1,4 +1,7 @@
-"""Sends control requests (`cfs.fs.gateway.fuse.orders`) to a mount, with either FUSE binding."""
+"""Sends control requests to a running mount daemon, whichever FUSE implementation it uses.
+
+`cfs.fs.gateway.fuse.orders` defines the requests.
+"""
 
 from __future__ import annotations
 

@@ -48,12 +48,15 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Startup(msgspec.Struct, frozen=True, kw_only=True):
-    """The options that the daemon needs only to establish the mount."""
+    """The mount options that the mount daemon needs only at startup."""
 
     wait_s: int = WAIT_S
     """How long to wait for the cluster to come up."""
     seal: bool = False
-    """Make the directory below the mount immutable: see `cfs.fs.gateway.fuse.seal`."""
+    """Whether to make the local directory underneath the mount point immutable.
+
+    See `cfs.fs.gateway.fuse.seal`.
+    """
     noexec: bool = False
     nosymfollow: bool = False
 
@@ -159,7 +162,7 @@ def parse_wait(text: str) -> int:
 
 
 def _apply(option: str, values: dict[str, Any]) -> bool:
-    """Record one mount option in `values`; return False if it is not known."""
+    """Parse one mount option into a dictionary of settings; return False if it is unknown."""
     name, has_value, value = option.partition("=")
     if len(value) > 1 and value[0] == value[-1] == '"':
         value = value[1:-1]

@@ -15,16 +15,16 @@ SNAPSHOTS = ".snapshots"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MountedPath:
-    """A path on a mount."""
+    """A local path inside a CFS mount, with the mount details that map it to a cluster path."""
 
     path: Path
-    """The absolute local path."""
+    """The absolute local path of a file or directory inside a CFS mount."""
     root: Path
-    """The mount point."""
+    """The mount point of the CFS mount that contains the path."""
     bind_root: str = "/"
     """For a bind mount, the directory of the original mount that it exposes."""
     subdirectory: str = ""
-    """The CFS directory that the original mount exposes (`cfs mount --subdir`)."""
+    """The CFS subdirectory mounted with `cfs mount --subdir`, disregarding any bind mount."""
 
     @property
     def inside(self) -> str:
@@ -33,7 +33,7 @@ class MountedPath:
 
     @property
     def served(self) -> str:
-        """The path from the root that the mount daemon serves."""
+        """The file's path relative to the top directory that the mount daemon exports."""
         return _path(self.bind_root, str(self.path.relative_to(self.root)))
 
     def at(self, inside: str) -> Path:
@@ -92,7 +92,9 @@ def directory_of(path: Path) -> tuple[int, str]:
 
 
 def in_snapshot(place: MountedPath, name: str) -> Path:
-    """Return a path's location in a snapshot, through its nearest existing ancestor.
+    """Return where a file appears in a snapshot, even if it has since been deleted.
+
+    The snapshot is reached through the path's nearest existing ancestor.
 
     Raises Refused.
     """

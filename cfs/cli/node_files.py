@@ -29,7 +29,7 @@ class Pinned:
     """A file or directory held by an O_PATH descriptor, whatever happens to its name."""
 
     path: Path
-    """The absolute path, with symbolic links resolved."""
+    """The absolute path of the file held open, with symbolic links resolved."""
     descriptor: int
     status: os.stat_result
     parent: Pinned | None
@@ -63,7 +63,9 @@ class Pinned:
 
 
 def pin(path: Path, descriptors: contextlib.ExitStack) -> Pinned:
-    """Open a path one component at a time; `descriptors` closes what was opened.
+    """Open a path one component at a time, to guard against symlink attacks.
+
+    `descriptors` closes what was opened.
 
     Raises Refused at a symbolic link that another user than root may have made, and OSError.
     """

@@ -1,4 +1,4 @@
-"""Calls the root leader, and fails within seconds if the cluster has no quorum.
+"""Calls the root Raft group's leader, and fails within seconds if the group has no quorum.
 
 An election takes two seconds, and a busy cluster may need longer to respond. Both are worth waiting
 for, but a missing quorum is not. After `QUIET_S` without a reply, each voter of the root group is
@@ -24,7 +24,9 @@ NAMES_MAX = 3
 
 
 async def call_leader(process: Process, method: str, request: Any, *, timeout_s: float) -> Any:
-    """Call the root leader and return the reply; the process's pool must be running.
+    """Send an RPC to the root Raft group's leader and return the reply.
+
+    The process's connection pool must be running.
 
     DeadlineExceeded comes early when a majority of the root group cannot be reached.
     """

@@ -39,7 +39,9 @@ class _StartedStatus:
 async def serve_to_the_end(
     serve: Callable[..., Awaitable[None]], on_ready: Callable[[], None], give_up: Callable[[], None]
 ) -> None:
-    """Run a mount until `serve` returns, despite signals; call `on_ready` once it is serving.
+    """Run a mount daemon's main function to completion, so that signals do not abort it.
+
+    `on_ready` is called once the mount is serving.
 
     While it is serving, `serve` handles the first signal. `give_up` aborts it without storing data.
     """

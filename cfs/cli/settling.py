@@ -18,10 +18,10 @@ ANSWER_S = 1.0
 
 
 def wait_for_clients() -> None:
-    """Return when clients act on the current cluster map."""
+    """Sleep long enough for all clients to have polled the current cluster map."""
     time.sleep(MAP_S)
 
 
 def wait_for_gateways() -> None:
-    """Return when S3 gateways act on the current keys and bucket settings."""
+    """Sleep long enough for S3 gateways to have polled the access keys and bucket settings."""
     time.sleep(REFRESH_S + ANSWER_S)

@@ -25,17 +25,20 @@ class Entry:
     """A deleted file or directory in the trash."""
 
     trash_path: Path
-    """The entry's path inside the trash directory."""
+    """A deleted file's or directory's path inside the trash directory."""
     ino: int
     path: str
-    """The original path, from the root of the file system."""
+    """The path that a trash entry had before its deletion, from the root of the file system."""
     removed_ns: int
     mode: int
     size: int
     parent: int
-    """The inode number of the original parent directory."""
+    """The inode number of the directory from which a trash entry was deleted."""
     file: int
-    """The file's inode number, which differs from `ino` for a removed hard link."""
+    """The inode number of the file that a trash entry refers to.
+
+    It differs from `ino` for a removed hard link.
+    """
     had_quota: bool
 
     @property

@@ -18,7 +18,7 @@ COMPARE_BYTES = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A changed path: `+` added, `-` removed, `M` modified, `m` attributes changed."""
+    """A path in a snapshot diff: `+` added, `-` removed, `M` modified, `m` attributes changed."""
 
     kind: str
     path: str

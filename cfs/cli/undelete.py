@@ -44,9 +44,9 @@ class Outcome:
 
     restored: int = 0
     left: int = 0
-    """Files that stay in the trash because their name is taken."""
+    """Number of files not restored from the trash because their original path is in use."""
     failures: dict[str, str] = field(default_factory=dict)
-    """The reason for each path that could not be restored."""
+    """The error message for each path that could not be restored from the trash."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,9 +92,12 @@ class _Undelete:
         self._to_purge: list[Entry] = []
         """Restored entries that still have to be purged from the trash."""
         self._copies: dict[int, tuple[Path, int]] = {}
-        """Path and inode of the copy of each file that could not be linked."""
+        """Path and inode of each file restored from the trash by copying, as linking failed."""
         self._exposed: dict[int, str] = {}
-        """Cache of each removed directory's ancestor that now has wider permissions, by inode."""
+        """Cached results of checking whether an undelete would expose files to more users.
+
+        Cache of each removed directory's ancestor that now has wider permissions, by inode.
+        """
 
     def run(self) -> Outcome:
         order = sorted(self._plan)
@@ -184,7 +187,10 @@ class _Undelete:
             os.close(directory.descriptor)
 
     def _exposure(self, parent: int) -> str:
-        """Return the path of a removed ancestor whose replacement has wider permissions, or ""."""
+        """Find a recreated parent directory that would expose undeleted files to more users.
+
+        Return the path of a removed ancestor whose replacement has wider permissions, or "".
+        """
         chain: list[Entry] = []
         while parent not in self._exposed and (ancestor := self._by_ino.get(parent)) is not None:
             chain.append(ancestor)

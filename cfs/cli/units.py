@@ -57,7 +57,7 @@ def start(units: list[str], *, as_json: bool = False) -> None:
 
 
 def unit_of(pid: int) -> str:
-    """Return the service or mount unit of the system in which a process runs; empty if none."""
+    """Return the system-level systemd service or mount unit that runs a process, or ""."""
     group = next(iter(_control_groups(pid).values()), "")
     unit = next((name for name in group.split("/") if name and not name.endswith(".slice")), "")
     if not unit.endswith((".service", ".mount")) or unit.startswith("user@"):

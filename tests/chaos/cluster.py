@@ -31,14 +31,14 @@ class Cluster:
         self.base = Path(tempfile.mkdtemp(prefix="cfs-chaos-"))
         self.kind = kind
         self.log_directory = log_directory
-        """The directory to which logs are copied at the end, if any."""
+        """The directory to which the cluster's logs are copied when a chaos test ends, if any."""
         self.wires = Wires(SERVERS + CLIENTS)
         self._guard = Guard(self.wires.space(""), self.base)
         self.servers: list[Server] = []
         self.clients: list[Client] = []
         self.relays: dict[str, Relays] = {}
         self.held: set[str] = set()
-        """Servers whose processes are meant to be down."""
+        """The test servers that fault injection keeps down, which must not be restarted."""
         self.restarts = 0
         self._stopping = threading.Event()
         self._supervisor = threading.Thread(target=self._supervise, daemon=True)

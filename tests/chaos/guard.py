@@ -37,7 +37,7 @@ class Guard:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Trigger the cleanup and check that it succeeds."""
+        """Make the cleanup process remove a chaos test's resources, and assert that it succeeds."""
         self._running.stdin.close()
         assert self._running.wait(timeout=TIMEOUT_S) == 0, "the guard could not remove everything"
 
@@ -51,7 +51,7 @@ def sweep(prefix: str, directory: Path) -> None:
 
 
 def _sweep_once(prefix: str, directory: Path) -> list[str]:
-    """Run one cleanup pass and return the resources that still existed."""
+    """Try once to remove a chaos test's leftover resources; return those that were found."""
     namespaces = [s for s in sh("ip", "netns", "list").split() if s.startswith(prefix)]
     pids = [
         pid

@@ -38,12 +38,12 @@ class Journal(History):
         super().__init__(_Clock(), _Counts())
         self._lock = threading.RLock()
         self.held: list[tuple[int, str, float, float]] = []
-        """(lock, client, start, end) of each interval in which a lock was certainly held."""
+        """Intervals in which a client certainly held a file lock: (lock, client, start, end)."""
         self.errors: Counter[str] = Counter()
         self.unchecked: set[str] = set()
-        """Objects not to check, because a client was notified that it lost their lock."""
+        """Objects exempt from consistency checks because a client lost the lock on them."""
         self.times: list[tuple[float, str, float]] = []
-        """(start, kind, duration in seconds) of each successful operation."""
+        """The timing of each successful workload operation: (start, kind, seconds taken)."""
 
     def took(self, kind: str, began: float) -> None:
         """Record the latency of an operation that has just finished."""
@@ -70,13 +70,13 @@ class Journal(History):
             super().lost(client, object_, ended=ended)
 
     def done(self) -> int:
-        """Count the operations that have a known result."""
+        """Count the recorded workload operations whose outcome is known."""
         with self._lock:
             return sum(op.result is not None for op in self.ops)
 
 
 def sets(ops: list[Op]) -> list[str]:
-    """Check each element added to a shared set against the recorded reads of that set.
+    """Check that recorded directory listings are consistent with concurrent file creations.
 
     A listing is not atomic, so each element is a separate register: it is absent before its
     addition starts, and permanently present once the addition has returned or any client has seen

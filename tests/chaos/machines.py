@@ -102,7 +102,7 @@ class Relays:
 
 
 class Server:
-    """A machine with a metadata node and a storage node."""
+    """A server machine of a chaos test, which runs a metadata node and a storage node."""
 
     def __init__(self, wires: Wires, name: str, base: Path, *, kind: str) -> None:
         self.name = name
@@ -166,7 +166,10 @@ class Server:
 
 
 class Client:
-    """A machine with a mount; `life` identifies the current daemon incarnation."""
+    """A client machine of a chaos test, which runs one mount daemon.
+
+    `life` identifies the current daemon incarnation.
+    """
 
     def __init__(self, wires: Wires, name: str, base: Path) -> None:
         self.name = name

@@ -24,11 +24,11 @@ from tests.chaos.wires import RELAY_MARK, RELAY_PORT
 SO_ORIGINAL_DST, SO_MARK = 80, 36
 PIECE = 1 << 16
 HELD_MAX = 64
-"""Most buffers queued in one direction before the sender is blocked."""
+"""Most buffers that the test TCP proxy queues per direction before it blocks the sender."""
 
 
 class Relay:
-    """The proxy server and its current fault settings."""
+    """A TCP proxy that injects network delay, throttling and connection resets."""
 
     def __init__(self) -> None:
         self.settings = {"delay_ms": 0.0, "jitter_ms": 0.0, "rate": 0.0, "break_every_s": 0.0}
@@ -72,7 +72,7 @@ class Relay:
             server.close()
 
     async def _reset_randomly(self, client, server, scope) -> None:
-        """Reset the connection at a random time, if resets are enabled."""
+        """Reset a proxied TCP connection at a random time, if that fault is enabled."""
         while True:
             mean_s = self.settings["break_every_s"]
             if mean_s and self.rng.random() < 0.1 / mean_s:
@@ -82,7 +82,7 @@ class Relay:
             await trio.sleep(0.1)
 
     async def _forward(self, source, target) -> None:
-        """Forward data in one direction, sending each buffer when it is due."""
+        """Forward one direction of a proxied TCP connection, applying the injected delay."""
         held: deque[tuple[float, bytes]] = deque()
         wake, drained = trio.Event(), trio.Event()
         ended = False

@@ -102,7 +102,7 @@ def run_scenario(
     seed: int,
     directory: str,
 ) -> Report:
-    """Run workloads in directory `directory` under a scenario, then heal, read and check."""
+    """Run workloads in a directory while injecting faults, then heal and check consistency."""
     report = Report(directory)
     restarts = cluster.restarts
     work = Work(cluster.clients, journal, kinds, seed, directory)

@@ -17,13 +17,13 @@ SCENARIOS: dict[str, Callable[[Nemesis], None]] = {}
 
 
 def scenario(function: Callable[[Nemesis], None]) -> Callable[[Nemesis], None]:
-    """Register a scenario under its function's name."""
+    """Register a function as a fault scenario of the chaos tests, under its own name."""
     SCENARIOS[function.__name__.replace("_", "-")] = function
     return function
 
 
 class Nemesis:
-    """A scenario's context: the cluster, a random generator, a deadline and fault counts."""
+    """The state of a fault injection scenario: cluster, randomness, deadline and fault counts."""
 
     def __init__(self, cluster: Cluster, rng: random.Random, seconds: float) -> None:
         self.cluster = cluster
@@ -33,12 +33,12 @@ class Nemesis:
         self.until = time.monotonic() + seconds
         self.counts: Counter[str] = Counter()
         self.killable = list(cluster.servers)
-        """Servers that the short faults may kill or leave without power."""
+        """The test servers that brief injected faults may kill or power off."""
         self.killable_clients = list(cluster.clients)
         self._stop = threading.Event()
 
     def rounds(self, *, rest_s: float = 3.0) -> Iterator[None]:
-        """Yield once per fault round, pausing in between, until the deadline."""
+        """Yield whenever the next fault should be injected, with pauses, until the test ends."""
         while time.monotonic() < self.until:
             yield
             self.sleep(rest_s * (0.5 + self.rng.random()))
@@ -58,7 +58,7 @@ class Nemesis:
 
     @contextmanager
     def down(self, server: Server) -> Iterator[None]:
-        """Prevent restarts of a server's processes during the block."""
+        """Prevent automatic restarts of a test server's processes inside a `with` block."""
         self.cluster.held.add(server.name)
         try:
             yield
@@ -71,7 +71,7 @@ class Nemesis:
 
 @scenario
 def partition(nemesis: Nemesis) -> None:
-    """One server's cable is pulled."""
+    """Inject faults that take one server's network link down."""
     for _ in nemesis.rounds():
         server = nemesis.server()
         nemesis.counts["links down"] += 1
@@ -82,7 +82,7 @@ def partition(nemesis: Nemesis) -> None:
 
 @scenario
 def one_way(nemesis: Nemesis) -> None:
-    """A server drops the packets from some machines, which still receive its own."""
+    """Inject one-way partitions: a server can send to some machines but not receive from them."""
     for _ in nemesis.rounds():
         server = nemesis.server()
         others = [n for n in nemesis.wires.names if n != server.name]
@@ -95,7 +95,7 @@ def one_way(nemesis: Nemesis) -> None:
 
 @scenario
 def bridge(nemesis: Nemesis) -> None:
-    """Two servers are partitioned from each other, but both reach the third."""
+    """Inject partial partitions: two servers cannot reach each other, but both reach the third."""
     for _ in nemesis.rounds():
         first, other = (s.name for s in nemesis.rng.sample(nemesis.cluster.servers, 2))
         nemesis.counts["bridging cuts"] += 1
@@ -108,7 +108,7 @@ def bridge(nemesis: Nemesis) -> None:
 
 @scenario
 def client_cut(nemesis: Nemesis) -> None:
-    """A client's cable is pulled, often longer than its leases last."""
+    """Inject faults that take a client's network link down, often until its leases expire."""
     for _ in nemesis.rounds():
         client = nemesis.rng.choice(nemesis.cluster.clients)
         nemesis.counts["client links down"] += 1
@@ -131,25 +131,25 @@ def _relayed(nemesis: Nemesis, counter: str, **settings: float) -> None:
 
 @scenario
 def delay(nemesis: Nemesis) -> None:
-    """A machine's connections get added latency and jitter."""
+    """Inject latency and jitter into one machine's network connections."""
     _relayed(nemesis, "delays", delay_ms=40, jitter_ms=150)
 
 
 @scenario
 def throttle(nemesis: Nemesis) -> None:
-    """A machine's connections carry 64 KiB a second."""
+    """Inject faults that throttle one machine's network connections to 64 KiB/s."""
     _relayed(nemesis, "throttles", rate=65536)
 
 
 @scenario
 def broken(nemesis: Nemesis) -> None:
-    """A machine's connections are reset in the middle of transfers."""
+    """Inject faults that reset one machine's TCP connections in the middle of transfers."""
     _relayed(nemesis, "reset periods", break_every_s=0.5)
 
 
 @scenario
 def rate(nemesis: Nemesis) -> None:
-    """A server sends no more than 400 kbit a second (tbf)."""
+    """Inject faults that limit a server's outgoing traffic to 400 kbit/s, using tc-tbf(8)."""
     for _ in nemesis.rounds():
         server = nemesis.server()
         nemesis.counts["rate limits"] += 1
@@ -163,7 +163,7 @@ def rate(nemesis: Nemesis) -> None:
 
 @scenario
 def kill(nemesis: Nemesis) -> None:
-    """A server's processes get SIGKILL."""
+    """Inject faults that kill one server's processes with SIGKILL."""
     for _ in nemesis.rounds():
         server = nemesis.server()
         nemesis.counts["servers killed"] += 1
@@ -174,7 +174,7 @@ def kill(nemesis: Nemesis) -> None:
 
 @scenario
 def stop(nemesis: Nemesis) -> None:
-    """A server's processes get SIGSTOP, and SIGCONT later."""
+    """Inject faults that suspend one server's processes with SIGSTOP and later resume them."""
     for _ in nemesis.rounds():
         server = nemesis.server()
         nemesis.counts["servers stopped"] += 1
@@ -185,7 +185,7 @@ def stop(nemesis: Nemesis) -> None:
 
 @scenario
 def power(nemesis: Nemesis) -> None:
-    """One server loses power, or all at once: FS_IOC_SHUTDOWN, no log flush."""
+    """Emulate power loss on one or all servers (FS_IOC_SHUTDOWN without a journal flush)."""
     for _ in nemesis.rounds():
         everyone = nemesis.rng.random() < 0.4
         servers = nemesis.cluster.servers if everyone else [nemesis.server()]
@@ -199,7 +199,7 @@ def power(nemesis: Nemesis) -> None:
 
 @scenario
 def full(nemesis: Nemesis) -> None:
-    """A server's file system fills up."""
+    """Inject faults that fill up one server's local file system."""
     for _ in nemesis.rounds():
         server = nemesis.server()
         nemesis.counts["disks full"] += 1
@@ -210,7 +210,7 @@ def full(nemesis: Nemesis) -> None:
 
 @scenario
 def client_kill(nemesis: Nemesis) -> None:
-    """A mount's daemon gets SIGKILL; it is mounted again."""
+    """Inject faults that kill a mount daemon with SIGKILL and then mount again."""
     for _ in nemesis.rounds():
         client = nemesis.rng.choice(nemesis.cluster.clients)
         nemesis.counts["clients killed"] += 1
@@ -221,7 +221,7 @@ def client_kill(nemesis: Nemesis) -> None:
 
 @scenario
 def client_stop(nemesis: Nemesis) -> None:
-    """A mount's daemon gets SIGSTOP, often longer than its leases last."""
+    """Inject faults that suspend a mount daemon with SIGSTOP, often until its leases expire."""
     for _ in nemesis.rounds():
         client = nemesis.rng.choice(nemesis.cluster.clients)
         nemesis.counts["clients stopped"] += 1
@@ -232,7 +232,7 @@ def client_stop(nemesis: Nemesis) -> None:
 
 @scenario
 def mixed(nemesis: Nemesis) -> None:
-    """Each of the short faults in turn; CI runs this scenario."""
+    """Inject brief partitions, kills, suspensions and power losses in turn; CI runs this."""
     faults = [cut_once, kill_once, stop_once, power_once, client_once]
     nemesis.rng.shuffle(faults)
     for number, _ in enumerate(nemesis.rounds(rest_s=0.8)):

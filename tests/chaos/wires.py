@@ -80,7 +80,7 @@ class Wires:
     # --- faults
 
     def link(self, name: str, *, up: bool) -> None:
-        """Pull a machine's cable, or put it back."""
+        """Take a test machine's network link down, or bring it back up."""
         sh("ip", "-n", self.space("hub"), "link", "set", f"v-{name}", "up" if up else "down")
 
     def drop_from(self, name: str, to: str) -> None:

@@ -37,7 +37,10 @@ from tests.sim.history import Op
 
 KINDS = ("register", "append", "set", "swap", "lock", "bank")
 BULK = ("tree", "large")
-"""The workloads that record no operations for consistency checking; see `bulk`."""
+"""The chaos test workloads whose operations are not recorded for consistency checking.
+
+See `bulk`.
+"""
 ACCOUNTS, START = 4, 100
 PAUSE_S = 0.08
 LISTEN_S = 0.05
@@ -162,7 +165,10 @@ class Work:
 
 
 class Worker:
-    """One workload on one run of a mount daemon; runs until an error or the test's end."""
+    """Runs one chaos test workload on a mount, until an error or the end of the test.
+
+    A worker lasts for at most one run of the mount daemon.
+    """
 
     def __init__(
         self,
@@ -206,7 +212,7 @@ class Worker:
     def perform(
         self, object_: str, kind: str, args: tuple[Any, ...], call: Callable[[], Any]
     ) -> Op:
-        """Run one operation and record its result; errors are recorded and re-raised."""
+        """Run a file operation, recording its outcome for consistency checks; re-raise errors."""
         op = self.journal.begin(self.life, object_, kind, *args)
         self.doing = kind
         try:
@@ -354,7 +360,7 @@ class Worker:
             self._move(account, change)
 
     def _probe_lock(self, object_: str) -> None:
-        """Probe the lock; if it was lost, exclude the object it protects from checking."""
+        """If a file lock was lost, exempt the data that it protects from consistency checks."""
         try:
             os.pwrite(self.fd, b"x", 0)
         except OSError:
@@ -382,7 +388,7 @@ class Worker:
 
 
 def bank_step(state: tuple[int, ...], op: Op) -> tuple[int, ...] | None:
-    """Apply an operation to the bank model: `write` changes a balance, `read` sees all."""
+    """Apply a balance change, or a read of all balances, to a reference model of bank accounts."""
     if op.kind == "read":
         return state if op.result is not None and op.result[1] == state else None
     account, change = op.args

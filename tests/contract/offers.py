@@ -1,4 +1,6 @@
-"""Checks the public interface of `cfs` against `offers.txt`, which has one promise per line.
+"""Checks that the CLI and Python API stay backward compatible with a recorded baseline.
+
+The baseline is `offers.txt`, which has one promise per line.
 
     cfs node join                         the command exists
     cfs node join --port INTEGER          it takes this option; TEXT accepts any value
@@ -40,17 +42,23 @@ ANSWER = " --json: "
 NEEDED = " needed"
 NULL = " null"
 KINDS = ("INTEGER", "NUMBER", "TEXT")
-"""Option value types, narrowest first; each also accepts the earlier ones."""
+"""The value types of CLI options, narrowest first; each also accepts the earlier ones."""
 _WIDEST = {"int": 1, "int range": 1, "float": 2}
 _KEYED_BY_DATA = {"counters", "nodes", "slow"}
-"""JSON fields whose keys are data; numeric keys are detected automatically."""
+"""JSON output objects whose keys vary with the data, and so are not part of the schema.
+
+Numeric keys are detected automatically.
+"""
 
 Offer = tuple[str, ...]
-"""One compatibility guarantee from `offers.txt`, followed by the weaker ones that it implies."""
+"""A CLI or API feature as a line of the compatibility baseline, then the lines it implies.
+
+The baseline is `offers.txt`.
+"""
 
 
 def check(offers: Iterable[Offer], command: str = "") -> None:
-    """Fail if a recorded promise about the CLI, or about `command`'s JSON, is broken.
+    """Fail if the CLI, or a command's JSON output, breaks the backward compatibility baseline.
 
     Under `make offers`, new lines are recorded.
     """
@@ -66,7 +74,10 @@ def check(offers: Iterable[Offer], command: str = "") -> None:
 
 
 def check_answers(command: str, *outputs: str) -> None:
-    """Check a command's `--json` output, one value or one per line, against `offers.txt`."""
+    """Check that a command's `--json` output still has every field published earlier.
+
+    The output is one value or one per line. `offers.txt` lists the published fields.
+    """
     check(
         ((f"{command}{ANSWER}{field}",) for text in outputs for field in _output_fields(text)),
         command,
@@ -80,7 +91,10 @@ def command_of(words: Iterable[Any]) -> str:
 
 
 def answering() -> set[str]:
-    """Return the commands with recorded JSON fields; under `make offers`, all with `--json`."""
+    """Return the CLI commands whose JSON output is checked for backward compatibility.
+
+    These have recorded JSON fields; under `make offers`, they are all with `--json`.
+    """
     if os.environ.get(ADD):
         return _taking_json({offer[0] for offer in of_commands()})
     return {_subject(line) for line in _recorded()} - {""}
@@ -95,7 +109,7 @@ def _recorded() -> set[str]:
 
 
 def of_commands() -> Iterator[Offer]:
-    """Yield the compatibility guarantees of all commands and exit codes."""
+    """Describe every CLI command, option and exit code, for the backward compatibility check."""
     yield from of_command(typer.main.get_command(tree()), "cfs")
     failures = [CfsError]
     for failure in failures:
@@ -110,7 +124,7 @@ def of_commands() -> Iterator[Offer]:
 
 
 def of_functions() -> Iterator[Offer]:
-    """Yield the compatibility guarantees of the client's async Python methods."""
+    """Describe the client's async Python methods, for the backward compatibility check."""
     ports = ("pool", "view", "uploader", "fetcher", "clock")
     files = Files(**{port: MagicMock() for port in ports}, name="a")
     for name, function in inspect.getmembers(files, inspect.iscoroutinefunction):
@@ -124,7 +138,7 @@ def of_functions() -> Iterator[Offer]:
 
 
 def of_command(command: Any, name: str) -> Iterator[Offer]:
-    """Yield the compatibility guarantees of a command and its subcommands."""
+    """Describe a CLI command's parameters and subcommands, for the compatibility check."""
     yield (name,)
     place = 0
     for parameter in command.params:
@@ -156,7 +170,7 @@ def _value_types(option: Any) -> Offer:
 
 
 def _combinations(*parts: Offer) -> Offer:
-    """Return all variants of a compatibility guarantee, strongest first.
+    """Return the variants of a line of the CLI compatibility baseline, most permissive first.
 
     Each variant concatenates one alternative per part.
     """
@@ -196,7 +210,7 @@ def _fields(value: Any, name: str = "") -> Iterator[str]:
 
 
 def broken(offers: Iterable[Offer], promised: Iterable[str]) -> list[str]:
-    """Return the broken compatibility guarantees, including newly required parameters."""
+    """Return the backward-incompatible CLI or API changes, including newly required parameters."""
     offered, old = list(offers), set(promised)
     lines = _without_redundant_nulls({line for offer in offered for line in offer})
     gone = {item for item in old - lines if not _refinements(item, lines)}
@@ -209,12 +223,12 @@ def broken(offers: Iterable[Offer], promised: Iterable[str]) -> list[str]:
 
 
 def _without_redundant_nulls(lines: set[str]) -> set[str]:
-    """Drop the recorded `null` type of each JSON output field that was also seen with a value."""
+    """Filter a list of JSON fields and types, dropping `null` where another type is known."""
     return {line for line in lines if not _refinements(line, lines)}
 
 
 def _refinements(line: str, lines: set[str]) -> set[str]:
-    """Return the other compatibility guarantees about a JSON field that was recorded as `null`."""
+    """Given a schema line that types a JSON field as `null`, return lines with its real type."""
     if not line.endswith(NULL):
         return set()
     name = line.removesuffix(NULL)
@@ -224,7 +238,7 @@ def _refinements(line: str, lines: set[str]) -> set[str]:
 
 
 def _subject(line: str) -> str:
-    """Return the command whose JSON output a compatibility guarantee describes, or ""."""
+    """Return the CLI command named in a line that describes a JSON output field, else ""."""
     command, about, _ = line.partition(ANSWER)
     return command if about else ""
 

@@ -1,4 +1,7 @@
-"""The public interface of `cfs` stays backward compatible; see `offers`."""
+"""Tests that the public interface of the `cfs` command stays backward compatible.
+
+See `offers`.
+"""
 
 from itertools import chain
 

@@ -228,7 +228,7 @@ class FailingDisk:
                 pass
 
     def heal(self) -> None:
-        """Free the space in the backing file system again."""
+        """End an injected disk-full fault by freeing space in a loop device's backing store."""
         self._filling.unlink()
 
     def __exit__(self, *_: object) -> None:

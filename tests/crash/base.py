@@ -48,7 +48,7 @@ class BaseCluster:
         self.acked = 0
         self.files: Files
         self.sent: Counter[str] = Counter()
-        """Bytes sent, by machine name."""
+        """Bytes sent over the simulated network, by machine name."""
         network = self.cluster.network
         original = network.sent
 
@@ -59,7 +59,7 @@ class BaseCluster:
         network.sent = sent  # type: ignore[method-assign]
 
     async def boot(self, nursery: trio.Nursery) -> None:
-        """Create the cluster, the tree and the client, and wait for quiescence."""
+        """Create a crash test's simulated cluster, initial files and client; wait until idle."""
         await self.cluster.make(nursery)
         await self.cluster.client(self.cluster.new_client("operator"), self._prepare)
         machine = self.cluster.new_client(CLIENT)
@@ -78,7 +78,10 @@ class BaseCluster:
 
     @staticmethod
     async def quiet() -> None:
-        """Wait until no simulated write has become durable for a set time (`QUIET_S`)."""
+        """Wait until the simulated cluster has stopped making disk writes durable.
+
+        It must make none durable for `QUIET_S`.
+        """
         with trio.fail_after(120):
             before = -1
             while before != points.count:
@@ -141,7 +144,7 @@ class BaseCluster:
         return (await files.walk(prefix or b"/")).ino, name
 
     async def operate(self, files: Files, number: int, op: Op) -> None:
-        """Run one operation as a program would, with paths and handles."""
+        """Run one file operation of a crash test, using paths and handles as a program would."""
         args: Any = op.args
         match op.kind:
             case "create":
@@ -198,7 +201,10 @@ class BaseCluster:
     async def read_tree(
         self, files: Files
     ) -> tuple[dict[str, tuple[str, str, int]], dict[str, bytes]]:
-        """Return the tree's current entries and file contents; see `tests.crash.model`."""
+        """Read the directory entries and file contents of a crash test's tree.
+
+        See `tests.crash.model`.
+        """
         names: dict[str, tuple[str, int, int]] = {}
         data: dict[str, bytes] = {}
         top = {name: side for side, name in self.layouts[self.layout].items()}

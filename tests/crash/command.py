@@ -102,7 +102,7 @@ class Tally:
                     self.done.add(entry["case"])
 
     def take(self, report: dict[str, Any]) -> None:
-        """Record one report from a worker process."""
+        """Add a worker process's crash test result to the totals, printing any failure."""
         case = report["case"]
         lines = self._open.setdefault(case, [])
         if "why" in report:
@@ -131,7 +131,7 @@ class Tally:
                 print(self.text(), flush=True)
 
     def text(self) -> str:
-        """Return a one-line summary of the totals."""
+        """Summarise in one line how many crash tests ran and how many failed."""
         return (
             f"{self.cases} cases, {self.points} persistence points, {self.crashes} crashes in "
             f"{time.monotonic() - self._began:.0f} s; found: {len(self.failures)}"

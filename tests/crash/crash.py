@@ -55,7 +55,10 @@ class Choice:
         self.point = point
         self.kinds = kinds
         self.keep = keep
-        """`keep(point, kind)` returns whether to test that crash; None tests all."""
+        """A filter that selects which simulated crashes to test.
+
+        `keep(point, kind)` returns whether to test that crash; None tests all.
+        """
         self.show = show
 
     def selects(self, point: int, kind: str) -> bool:
@@ -128,7 +131,7 @@ class CaseRun:
         self.model = self._model()
         self.point = 0
         self.kind = ""
-        """The crash kind that this forked process tests; empty in the parent."""
+        """The kind of crash that this forked test process simulates; empty in the parent."""
         self.settled = False
         self.crashed = trio.Event()
         self.tried = 0
@@ -180,7 +183,7 @@ class CaseRun:
             nursery.cancel_scope.cancel()
 
     def _reached(self, *, inside: bool = True) -> None:
-        """When a write becomes durable, fork one child per crash kind and crash it there."""
+        """Fork the simulation when a write becomes durable, to test each kind of crash there."""
         if self.kind:
             return
         self.point += 1
@@ -200,7 +203,7 @@ class CaseRun:
         self.sent = sent
 
     def ended(self, status: int) -> None:
-        """Report a failure if a child exited with a nonzero status."""
+        """Report a test failure if a forked child process exited with a nonzero status."""
         if status:
             self.report_failure(f"a child process exited with status {status}")
 
@@ -264,7 +267,7 @@ class CaseRun:
         exit_child()
 
     async def _check_consistency(self) -> list[str]:
-        """Wait for quiescence and return the consistency violations."""
+        """Wait until the simulated cluster is idle, and return its consistency violations."""
         cluster = self.base.cluster
         limit = trio.current_time() + QUIET_S
         why = checks.unsettled(cluster)

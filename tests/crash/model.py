@@ -17,7 +17,7 @@ DATA = frozenset({"write", "append", "overwrite", "fallocate", "truncate"})
 
 
 class Refused(Exception):
-    """A modelled operation failed and changed nothing."""
+    """Raised when the reference file system model rejects an operation, changing nothing."""
 
 
 @dataclasses.dataclass
@@ -30,14 +30,14 @@ class Node:
 
 
 Seen = dict[str, tuple[str, str, int]]
-"""Maps each path to its file type, the first path of the same inode, and its link count.
+"""A directory tree as a reader sees it: each path's type, first hard link and link count.
 
 The empty path stands for the fixed root.
 """
 
 
 class Tree:
-    """The modelled directory entries and inodes, with all their past states."""
+    """A reference model of a file system that keeps all its past states, for crash tests."""
 
     def __init__(self) -> None:
         self.nodes: list[Node] = [Node("d")]
@@ -46,7 +46,7 @@ class Tree:
         self.versions: dict[int, list[tuple[int, bytes]]] = {}
         """The successive contents of every modelled file, as (operations done, bytes) pairs."""
         self.touched: list[tuple[int, ...]] = []
-        """The inodes that each operation affects; the last one is its target."""
+        """The inodes that each operation of a crash test affects, with its target inode last."""
         self.kinds: list[str] = []
 
     # --- setup
@@ -83,7 +83,7 @@ class Tree:
         return parent, name
 
     def begin(self) -> None:
-        """Mark the current state as durable and start recording a sequence."""
+        """Treat the file system model's state as durable, and start recording operations."""
         self.shapes = [self._shape()]
         self.versions = {n: [(0, node.data)] for n, node in enumerate(self.nodes)
                          if node.kind == "f"}  # fmt: skip
@@ -242,7 +242,10 @@ class Tree:
         return low
 
     def _synced_data(self, ino: int, count: int, acked: int) -> int:
-        """Return how many operations' writes to a file must survive if `count` operations do."""
+        """Return the operation count up to which a file's writes must survive a crash.
+
+        Return how many operations' writes to a file must survive if `count` operations do.
+        """
         low = 0
         for number in range(max(acked, count)):
             kind, inodes = self.kinds[number], self.touched[number]
@@ -278,7 +281,7 @@ class Tree:
         return None
 
     def paths(self, count: int) -> dict[str, int]:
-        """Return the inode of every path after `count` operations."""
+        """Map each path to its inode in the file system model after `count` operations."""
         return _paths(self.shapes[count])
 
     def seen(self, paths: dict[str, int]) -> Seen:

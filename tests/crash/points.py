@@ -15,7 +15,10 @@ from tests.sim.disks import SimStore
 
 armed: Callable[[], None] | None = None
 count = 0
-"""Number of times that a simulated write has become durable, with or without a callback."""
+"""Number of times that a simulated disk write has become durable.
+
+Writes count whether or not a callback is set.
+"""
 
 
 def arm(call: Callable[[], None] | None) -> None:

@@ -1,4 +1,4 @@
-"""The initial tree, the operations with their arguments, and the sequences to test.
+"""Defines the crash tests' initial directory tree and the operation sequences to run on it.
 
 The tree has two directories `A` and `B`, two files `A/foo` (inline) and `A/bar` (in segments), and
 a hard link `B/hard` to `A/foo`. It exists in two layouts. In *near*, both directories are in one
@@ -26,7 +26,7 @@ SYNCS = frozenset({"fsync", "fdatasync", "fsyncdir", "sync"})
 
 @dataclasses.dataclass(frozen=True)
 class Op:
-    """One operation with its arguments."""
+    """One file system operation of a crash test, with its arguments."""
 
     kind: str
     args: tuple[str | int, ...] = ()
@@ -59,7 +59,10 @@ class Case:
         return Case(layout.strip(), tuple(Op.parse(piece) for piece in rest.split(";")))
 
     def given(self) -> tuple[Op, ...]:
-        """Return the setup operations: `rmdir B` needs the directory emptied first."""
+        """Return the file operations that must run before a crash test case can start.
+
+        `rmdir B` needs the directory emptied first.
+        """
         if self.ops[0].kind == "rmdir" and self.ops[0].args == ("B",):
             return (Op("unlink", ("B/hard",)),)
         return ()
@@ -87,7 +90,10 @@ TABLE: dict[str, tuple[tuple[str | int, ...], ...]] = {
     "fdatasync": (("A/foo",), ("A/new",)),
     "sync": ((),),
 }  # fmt: skip
-"""All argument sets of each operation; `test_mapped` covers writes through mmap."""
+"""The arguments with which the crash tests try each file system operation.
+
+`test_mapped` covers writes through mmap.
+"""
 
 OPS = tuple(Op(kind, args) for kind, many in TABLE.items() for args in many)
 
@@ -104,7 +110,7 @@ def sequences(length: int) -> Iterator[Case]:
 
 
 def _changes(ops: tuple[Op, ...]) -> bool:
-    """Return whether every operation of a sequence succeeds in the model."""
+    """Return whether a sequence of file operations succeeds in the reference file system model."""
     tree = fixed()
     try:
         for op in Case("near", ops).given():
@@ -117,7 +123,7 @@ def _changes(ops: tuple[Op, ...]) -> bool:
 
 
 def fixed() -> Tree:
-    """Return the model of the initial tree."""
+    """Return a model of the directory tree with which every crash test starts."""
     tree = Tree()
     tree.put("A", tree.new_directory())
     tree.put("B", tree.new_directory())
@@ -128,5 +134,5 @@ def fixed() -> Tree:
 
 
 def data_of(number: int, length: int) -> bytes:
-    """Return the data written by the operation at position `number`."""
+    """Return the deterministic bytes that the nth operation of a crash test writes."""
     return bytes((i * 11 + 101 * number + 17) % 256 for i in range(length))

@@ -18,7 +18,7 @@ SEED = int(os.environ.get("CFS_CRASH_SEED", "7"))
 
 
 def seed():
-    """Return `SEED`, or a seed derived from the commit hash if `SEED` is 0."""
+    """Return the configured random seed, or one derived from the git commit hash if it is 0."""
     result = subprocess.run(
         ["git", "rev-parse", "HEAD"],
         capture_output=True, text=True, timeout=60, check=False,
@@ -67,7 +67,7 @@ def test_unlinking_one_hard_link_is_ordered_after_the_files_data():
 
 
 def verdict(text, seen_after, *, acked, begun, settled=False):
-    """Return the crash model's verdict on the state after a given number of operations."""
+    """Run the crash consistency checker on the tree left by a test case's first operations."""
     case = Case.parse(text)
     tree, observed = fixed(), fixed()
     tree.begin()

@@ -19,5 +19,5 @@ def _can_boot_guests():
 
 @pytest.fixture(scope="session")
 def wheel(tmp_path_factory):
-    """The wheel of the working tree."""
+    """A Python wheel of CFS, built from the git working tree."""
     return build_wheel(tmp_path_factory.mktemp("wheel"))

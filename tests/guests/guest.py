@@ -231,7 +231,7 @@ def _remove_group(group: Path) -> bool:
 
 
 def _launch(groups: str, command: list[str]) -> None:
-    """Become `command`, inside the container's control groups; runs in a new mount namespace."""
+    """Join a test container's cgroups and exec a command; runs in a new mount namespace."""
     for group in groups.split(os.pathsep):
         Path(group, "cgroup.procs").write_text(str(os.getpid()))
     for mount in reversed(mounts()):

@@ -1,4 +1,4 @@
-"""The base image of the containers: a minimal Debian with systemd and Python, without CFS.
+"""The base image of test containers: a minimal Debian with systemd and Python, without CFS.
 
 It is of this machine's Debian release and comes from the package sources that apt uses here. It is
 built once for each list of packages and kept in `$XDG_CACHE_HOME/cfs/guests`, which may be deleted

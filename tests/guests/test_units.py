@@ -70,7 +70,10 @@ def application(guest):
 
 @pytest.fixture
 def fstab(guest):
-    """Mount at /elsewhere by fstab instead of the systemd unit, from the next boot on."""
+    """Make a test container mount CFS from fstab instead of a systemd unit at its next boot.
+
+    The mount point is /elsewhere.
+    """
     guest.run("systemctl disable --quiet cfs-mount; mkdir -p /elsewhere")
     guest.write("/etc/fstab", "/var/lib/cfs/client /elsewhere cfs _netdev,noexec 0 0\n")
     yield

@@ -37,12 +37,12 @@ SETTINGS = Settings(
 
 
 class _RecoveryEnds:
-    """Stands for the log write that marks a simulated Raft replica's recovery as finished."""
+    """A simulated disk write which records that a Raft replica has finished recovering."""
 
 
 @dataclass
 class Disk:
-    """The durable state of a replica, which survives a crash."""
+    """The on-disk state of a simulated Raft replica, which survives a crash."""
 
     base: m.SnapshotMeta
     state: m.HardState = field(default_factory=m.HardState)
@@ -52,7 +52,10 @@ class Disk:
     before: deque[tuple[m.HardState, list[m.Entry]]] = field(
         default_factory=lambda: deque(maxlen=4)
     )
-    """A replica's state and vote before each recent disk write, to which a torn log reverts."""
+    """A Raft replica's state before each recent disk write, kept to simulate a torn log.
+
+    It includes the replica's vote.
+    """
 
     def lose(self, count: int) -> bool:
         """Undo up to `count` Raft log writes, acknowledged or not, but none that was applied."""
@@ -98,14 +101,14 @@ class Node:
         self.was_leader = False
         self.doubtful = False
         self.new = not disk.base.config.voters
-        """Whether the replica started empty and has not finished recovering."""
+        """Whether this Raft replica started with an empty disk and is still recovering."""
         self.lost = False
-        """Whether the replica lost possibly acknowledged log entries and is still recovering."""
+        """Whether this Raft replica may have lost acknowledged entries and is still recovering."""
         self.stalled_until = 0
         self.hung = False
         """Whether the replica's disk has stopped completing writes."""
         self.lease_seen = -1.0
-        """Latest simulator time at which this node knew that its lease held."""
+        """The latest simulated time at which this Raft node knew its leader lease was valid."""
         self.clock_offset = cluster.random.randrange(0, 100_000)
         self.clock_rate = 1.0 + cluster.random.uniform(-cluster.drift, cluster.drift)
         self.machine: Machine
@@ -148,7 +151,7 @@ class Node:
         self.saves = []
 
     def replace(self) -> None:
-        """Replace the replica with an empty one that has no memory of its predecessor."""
+        """Restart a simulated Raft replica with an empty disk, as after a disk replacement."""
         self.up = False
         self.saves = []
         self.disk = Disk(m.SnapshotMeta(index=0, term=0, config=m.Config()))

@@ -63,7 +63,10 @@ class World:
         return result
 
     def ops(self, *ops: ClientOp, shard: int = 0, session: int = SESSION) -> list[OpResult]:
-        """Apply client operations with the next sequence numbers; retryable refusals use none."""
+        """Apply client operations to a test shard, with the session's next sequence numbers.
+
+        Retryable refusals use no sequence number.
+        """
         first = self.seqs[shard, session] + 1
         command = ClientOps(session=session, first_seq=first, acked=first, ops=ops)
         results: list[OpResult] = self.apply(shard, command)[0]
@@ -73,7 +76,7 @@ class World:
         return results
 
     def op(self, op: ClientOp, shard: int = 0, session: int = SESSION) -> tuple[Attr, ...]:
-        """Apply one operation; raise its error."""
+        """Apply one client operation to an in-memory metadata shard, raising any error."""
         result = self.ops(op, shard=shard, session=session)[0]
         if result.error is not None:
             raise from_wire(result.error)
@@ -102,7 +105,7 @@ def chunk(
 
 
 def inline(offset: int, length: int, label: int, *, skip: int = 0) -> Extent:
-    """Create a metadata-embedded extent whose fake ciphertext contains an identifying label."""
+    """Create a test extent with inline data, whose fake ciphertext holds an identifying number."""
     return Extent(
         offset=offset,
         length=length,
@@ -116,7 +119,7 @@ def inline(offset: int, length: int, label: int, *, skip: int = 0) -> Extent:
 
 
 def labels(extents: tuple[Extent, ...]) -> list[tuple[int, int] | None]:
-    """Expand extents to one (label, offset) pair per byte, with None for holes."""
+    """Expand file extents to one (chunk number, offset) pair per byte, with None for holes."""
     out: list[tuple[int, int] | None] = []
     for extent in extents:
         if extent.kind is ExtentKind.HOLE:
@@ -317,7 +320,7 @@ def _check_versions(kv: MemoryStore, references: Counter[bytes], marks: Counter[
 
 
 def _check_local_versions(kv: MemoryStore, references: Counter[bytes]) -> None:
-    """Check the index of metadata versions kept for site-local snapshots.
+    """Check the index of old metadata versions kept for snapshots that are not replicated.
 
     Count their references.
     """

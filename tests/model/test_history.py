@@ -17,7 +17,7 @@ from tests.model.test_shard import Machine
 
 
 class Frozen(Machine):
-    """A frozen copy of the model tree, for comparison with a snapshot."""
+    """A point-in-time copy of the reference file system model, to compare with a snapshot."""
 
     def __init__(
         self, live: SnapshotModel, epoch: int
@@ -36,7 +36,7 @@ class Frozen(Machine):
 
 
 class SnapshotModel(Machine):
-    """A model test driver that also takes and deletes snapshots."""
+    """Tests a metadata shard against a POSIX model while taking and deleting snapshots."""
 
     def __init__(self, seed: int, *, dirs: int) -> None:
         super().__init__(seed, dirs=dirs)

@@ -44,7 +44,7 @@ def _small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def scan(world: World, step: Callable[[bytes], Command]) -> int:
-    """Repeat an incremental shard command until done; return the number of changed records."""
+    """Repeat a batched metadata command until it is done; return how many records changed."""
     done = world.one(0, step(b""))
     changed = done.changed
     while done.after:

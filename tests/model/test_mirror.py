@@ -1,4 +1,4 @@
-"""Tests that a replicated shard matches a model at the secondary, and works after failover."""
+"""Tests that metadata replicated to a secondary site is correct, and usable after failover."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ def relocated(key: bytes, value: bytes) -> bytes:
 
 
 class ReplicatedModel(SnapshotModel):
-    """A model test driver whose shard is replicated to a secondary and then fails over."""
+    """Tests a metadata shard against a POSIX model, across site replication and failover."""
 
     def __init__(self, seed: int, *, dirs: int) -> None:
         super().__init__(seed, dirs=dirs)
         self.follower = World()
         self.replicated: dict[bytes, bytes] = {}
-        """The metadata records last sent to the secondary."""
+        """The metadata key-value pairs last replicated to the secondary site."""
 
     def replicate(self) -> None:
         now = {key: relocated(key, value) for key, value in shared(self.kv).items()}
@@ -74,7 +74,7 @@ class ReplicatedModel(SnapshotModel):
             frozen.world = self.follower
 
     def run_both(self, steps: int, weights: dict[str, int]) -> None:
-        """Run random operations, fail over, and continue at the promoted site."""
+        """Run random file operations at the primary site, fail over, and run more at the other."""
         weights = {**weights, "replicate": 2}
         self._go(steps, weights)
         self.take_over()

@@ -39,7 +39,10 @@ def _fault(cluster: Cluster, node: Node, *, torn: bool, acknowledged: bool) -> N
 
 
 def _crash(cluster: Cluster, node: Node, *, torn: bool, acknowledged: bool) -> None:
-    """Crash a node; at most a minority at a time loses acknowledged entries and votes."""
+    """Crash a simulated Raft node, possibly tearing its log.
+
+    At most a minority at a time loses acknowledged entries and votes.
+    """
     chance = cluster.random
     if not node.up:
         return

@@ -67,7 +67,10 @@ class Machine:
         return self.random.choice(NAMES)
 
     def both(self, op: ClientOp, model) -> object:
-        """Apply an operation to shard and model, compare errnos, and return the model's result."""
+        """Run an operation on a metadata shard and a POSIX model, and compare their errnos.
+
+        Return the model's result.
+        """
         result = self.world.ops(op)[0]
         given, expected = None, 0
         try:

@@ -45,7 +45,7 @@ def home(ino: int) -> int:
 
 
 class Cluster:
-    """Three shards, their directories and files, and the transactions in progress."""
+    """Three in-memory metadata shards on which random cross-shard transactions run."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -59,7 +59,7 @@ class Cluster:
         self.counts = {"commit": 0, "abort": 0, "moved": 0}
 
     def send(self, shard: int, command: Command) -> Any:
-        """Deliver a command: now, often again at once, and sometimes once more much later."""
+        """Deliver a command to a test shard, randomly adding immediate and delayed duplicates."""
         result = self.world.apply(shard, command)[0]
         if self.random.random() < 0.2:
             self.world.apply(shard, command)
@@ -116,7 +116,10 @@ class Cluster:
         return plan
 
     def plan_stay(self, plan: dict[int, list[Step]], moved: int, target: int) -> bool:
-        """Plan to lock all ancestors of a rename's target; False if the moved directory is one."""
+        """Add locks on all ancestors of a rename's destination to a transaction plan.
+
+        Return False if the moved directory is one of them.
+        """
         ino = target
         for _ in range(100):
             if ino == moved:
@@ -153,7 +156,7 @@ class Cluster:
     # --- drivers
 
     def transaction(self) -> Iterator[None]:
-        """Drive one transaction; yield wherever others may run or the driver may die."""
+        """Run a random cross-shard transaction, yielding where it may be interleaved or die."""
         kind = self.random.choice(["rename", "rename", "rename", "rmdir", "link", "mkdir"])
         self.txids += 1
         txid = self.txids.to_bytes(8, "big")
@@ -305,7 +308,7 @@ class Cluster:
         self.forget()
 
     def forget(self) -> None:
-        """Forget all transactions, decisions first, and check that no record remains."""
+        """Delete all cross-shard transaction records, decided ones first; check none remains."""
         for txid in {t.txid for kv in self.world.kvs for t in read.open_transactions(kv)}:
             order = sorted(
                 range(SHARDS),

@@ -116,7 +116,7 @@ class StateMachine(RuleBasedStateMachine):
 
     @rule()
     def crash(self) -> None:
-        """Restart from disk, and check that exactly the last flushed commands remain."""
+        """Reopen the metadata store as after a crash; check that just the flushed data remains."""
         self.store.close()
         self.store = LmdbStore(self.path, sync=False)
         self.state = State(self.store)

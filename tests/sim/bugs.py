@@ -75,7 +75,7 @@ class Bug:
     plan: dict[str, Any] = dataclasses.field(default_factory=dict)
     work_s: float = 0.0
     length_s: float = 0.0
-    """Duration of each fault; 0 lets the seed choose."""
+    """Duration of each injected fault in seconds; 0 selects random durations."""
     sites: bool = False
 
 
@@ -90,7 +90,7 @@ def bug(
     sites: bool = False,
     **plan: Any,
 ) -> Callable[[Callable[[], None]], Callable[[], None]]:
-    """Return a decorator that registers a function that enables a bug."""
+    """Return a decorator that registers a deliberate bug which the simulator must detect."""
 
     def register(apply: Callable[[], None]) -> Callable[[], None]:
         BUGS[apply.__name__] = Bug(

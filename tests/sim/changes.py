@@ -1,4 +1,6 @@
-"""Fault kinds that change the cluster while clients work; see `faults`.
+"""Simulated faults and admin actions that change a cluster's nodes and disks under load.
+
+`faults` schedules them.
 
 Nodes of both roles join and leave, a disk or a storage node is lost permanently, a metadata node's
 data is corrupted, data is rebalanced, and snapshots are taken.
@@ -20,12 +22,12 @@ from tests.sim.upgrades import Upgrades
 STORAGES_MAX = 10
 METAS_MAX = 7
 METAS_MIN = 3
-"""A metadata node can be drained only if this many remain."""
+"""The number of metadata nodes that must remain when a simulation drains one."""
 RECOVERY_WAIT_S = 20.0
 """Longest wait for offline or recovering metadata nodes before injecting corruption."""
 PROFILES = ((1, 1), (2, 1), (3, 1), (1, 2), (2, 2), (3, 2), (4, 2))
 REMOVAL_TIMEOUT_S = 150.0
-"""How long the operator waits for a lost node's data to be rebuilt elsewhere."""
+"""How long a simulation waits for a lost storage node's data to be rebuilt elsewhere."""
 
 
 class Changes:
@@ -93,7 +95,10 @@ class Changes:
             await self._drain_and_remove(rng.choice(self.cluster.metas()))
 
     async def _meta_damage(self, rng: random.Random, length: float) -> None:
-        """Corrupt or erase one metadata node's data, once per run; `Cluster` rebuilds it."""
+        """Corrupt or erase one metadata node's data, at most once per simulation.
+
+        `Cluster` rebuilds the node.
+        """
         if self.counts["metadata disks damaged"]:
             return
         with trio.move_on_after(RECOVERY_WAIT_S) as late:

@@ -70,7 +70,7 @@ def shortest(ops: list[Any], solve: Solve) -> str:
 
 
 def _upto(ops: list[Any], count: int) -> list[Any]:
-    """Return the first `count` completed operations and the changes then in flight."""
+    """Cut a recorded history to its first `count` operations, plus the writes then in flight."""
     last = ops[count - 1].ret if count else 0.0
     strict = ops[:count]
     later = [op for op in ops[count:] if op.invoke <= last and op.changes]
@@ -119,7 +119,7 @@ def replicas(cluster: Any) -> list[str]:
 
 
 def notes(cluster: Any, taken: dict[tuple[int, bytes], bytes]) -> list[str]:
-    """Check that every acknowledged record of the simulated next release's new type is stored.
+    """Check that no acknowledged write of a record type added by a simulated upgrade was lost.
 
     See `next_version`.
     """

@@ -12,7 +12,10 @@ from typing import Any
 
 EPOCH_NS = 1_700_000_000 * 10**9
 DRIFT_MAX = 0.02
-"""Largest clock drift: 40 times that of a bad quartz, but within the lease `MARGIN_MS`."""
+"""The largest simulated clock drift, chosen to stay within the safety margin of leases.
+
+It is 40 times that of a bad quartz. The margin is `MARGIN_MS`.
+"""
 UPTIME_S = 1000.0
 
 
@@ -37,13 +40,13 @@ class Monotonic:
         self.rate = 1.0
 
     def boot(self, now: float, rng: random.Random, drift: float) -> None:
-        """Restart the clock at a random value, fast or slow by up to `drift`."""
+        """Reset a simulated monotonic clock to a random value and drift rate, as at a reboot."""
         self._at = now
         self._boot_reading = UPTIME_S * rng.random()
         self.rate = 1.0 + drift * (2 * rng.random() - 1)
 
     def read(self, now: float) -> float:
-        """Return the clock's reading at the simulator time `now`."""
+        """Return what a machine's drifting clock shows at a given true simulation time."""
         return self._boot_reading + (now - self._at) * self.rate
 
     def true_time(self, reading: float) -> float:

@@ -41,7 +41,7 @@ PROFILE = Profile(2, 1)
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Shape:
-    """The dimensions of a simulated cluster."""
+    """The node, client and shard counts, erasure profile and capacity of a simulated cluster."""
 
     metas: int = 3
     storages: int = 3
@@ -71,7 +71,10 @@ class Cluster:
         self, *, seed: str, shape: Shape, clock: Any, trace: Trace, name: str = "",
         primary: Cluster | None = None, network: Network | None = None,
     ) -> None:  # fmt: skip
-        """Set up an empty cluster; `name` prefixes machine names if sites share `network`."""
+        """Set up a simulated cluster that has no machines yet.
+
+        `name` prefixes machine names if sites share `network`.
+        """
         self.name = name
         self.primary = primary
         self.cluster_id = (name.encode() + CLUSTER_ID)[: len(CLUSTER_ID)]
@@ -91,12 +94,12 @@ class Cluster:
         self.clocks_off_ns = 0
         """How far the cluster's wall clocks are ahead of simulator time."""
         self.version = THIS
-        """The software version installed on new machines."""
+        """The CFS release that is installed on machines added to the simulated cluster."""
         self.level_raise_requested = False
-        """Whether the next feature level was requested, so old processes may be refused."""
+        """Whether finalizing an upgrade was requested, so the old release may be refused."""
         self.held_down: set[str] = set()
         self.parities = {shape.profile.parity}
-        """The parity counts of all erasure profiles used so far."""
+        """The numbers of parity fragments in all erasure profiles that the cluster has used."""
         self.waits_for = ""
         self.operator = Operator(self)
         self._serial = 0
@@ -153,7 +156,7 @@ class Cluster:
 
     @property
     def title(self) -> str:
-        """The cluster's name."""
+        """The name of the simulated cluster."""
         return f"site-{self.name[:-1]}" if self.name else "sim"
 
     def enrol(self, machine: Machine, node_id: int = 0, **extra: Any) -> None:
@@ -190,17 +193,17 @@ class Cluster:
         self.nursery.start_soon(self._supervise, machine)
 
     def remove(self, machine: Machine) -> None:
-        """Stop a removed node permanently; it may already be lost."""
+        """Permanently stop a simulated node removed from the cluster; it may already be down."""
         self.machines.pop(machine.name, None)
         machine.kill()
 
     def lose(self, machine: Machine) -> None:
-        """Power off a machine permanently."""
+        """Power off a simulated machine permanently."""
         del self.machines[machine.name]
         machine.cut_power(None)
 
     def new_client(self, name: str) -> Machine:
-        """Create a client machine without starting it."""
+        """Create a simulated client machine without starting it."""
         machine = self.machine("client", name)
         self.enrol(machine)
         return machine
@@ -217,7 +220,7 @@ class Cluster:
     async def operate(
         self, command: Any, find_result: Callable[[], int | None] = lambda: None
     ) -> int:
-        """Propose a command to the root group, retrying until it succeeds.
+        """Propose a command to the root Raft group, retrying until it succeeds.
 
         `find_result` returns the result of a command whose response was lost.
         """
@@ -232,13 +235,13 @@ class Cluster:
                 await trio.sleep(0.1)
 
     def root(self) -> Any:
-        """Return the root leader's replica, or None if there is no leader."""
+        """Return the leader replica of the root Raft group, or None if there is no leader."""
         server = self.root_server()
         return server.replica if server is not None else None
 
     @property
     def profile(self) -> Profile:
-        """The current erasure profile, or the initial one while there is no root leader."""
+        """The cluster's erasure profile; the initial one if the root Raft group is leaderless."""
         root = self.root()
         profile: Profile = self.shape.profile if root is None else root.cluster().profile
         return profile
@@ -250,7 +253,7 @@ class Cluster:
         return self.profile.parity if healthy else min(self.parities)
 
     def root_server(self) -> Any:
-        """Return the root leader's server, or None if there is no leader."""
+        """Return the cluster management server on the root Raft group's leader, or None."""
         for machine in self.metas():
             if machine.node is not None and machine.node.root_server.replica.leads:
                 return machine.node.root_server
@@ -292,7 +295,7 @@ class Cluster:
         await life.ended.wait()
 
     async def _supervise(self, machine: Machine) -> None:
-        """Restart a node whenever it exits."""
+        """Restart a simulated node whenever its process exits."""
         while True:
             assert machine.life is not None
             await machine.life.ended.wait()

@@ -25,9 +25,9 @@ from tests.sim.run import Options, Report, run_seed
 from tests.sim.versions import ALL, load
 
 BUG_SHAPE = Shape(clients=3)
-"""The cluster size for runs with injected bugs: small, so that many seeds fit in the time."""
+"""The cluster size for simulations with deliberate bugs: small, so that many runs are quick."""
 SEED_S = 60
-"""CPU time limit per seed, several times that of a slow one; catches endless loops."""
+"""CPU time limit per simulation, several times that of a slow one; catches endless loops."""
 
 
 def main(arguments: list[str]) -> int:
@@ -113,7 +113,7 @@ def hunt(names: list[str], seeds_max: int, *, at_once: int) -> int:
 
 
 def enable_bug(name: str) -> None:
-    """Enable a deliberately injected bug in every version of the product."""
+    """Enable a deliberate bug in every CFS release that the simulator has loaded."""
     for version in ALL:
         version.module("tests.sim.bugs").BUGS[name].apply()
 
@@ -167,7 +167,10 @@ def run_all(
     jobs: Iterable[Options], *, at_once: int = 1, limit: float | None = None,
     before: Callable[[], None] | None = None, stop: Callable[[Report], bool] | None = None,
 ) -> Iterator[Report]:  # fmt: skip
-    """Run each job in a child process that calls `before` first; yield the reports."""
+    """Run each simulation in a child process, and yield the reports.
+
+    Each child calls `before` first.
+    """
     running: dict[int, tuple[int, Options, bytearray]] = {}
     jobs = iter(jobs)
     ended = False

@@ -19,7 +19,7 @@ from cfs.fs.disk.memory import MemoryDirectory
 
 
 class SimDisk(MemoryDirectory):
-    """A disk of one machine."""
+    """An in-memory disk of a simulated machine, with injectable power loss."""
 
     def __init__(self, name: str, *, capacity: int = 1 << 40) -> None:
         super().__init__(capacity=capacity)

@@ -29,11 +29,11 @@ CURRENT: ContextVar[Any] = ContextVar("process", default=None)
 
 
 class Deadlock(Exception):
-    """No task can run and no timer is pending."""
+    """Raised when a simulation deadlocks: no task can run and no timer is pending."""
 
 
 class Livelock(Exception):
-    """Tasks keep running although virtual time does not advance."""
+    """Raised when a simulation livelocks: tasks keep running but virtual time stands still."""
 
 
 class SimClock(trio.abc.Clock):
@@ -156,7 +156,10 @@ def where(task: Any) -> str:
 
 
 class Order(random.Random):
-    """The random generator for trio's interleavings; skips single-task batches."""
+    """The random generator that orders runnable trio tasks in a simulation.
+
+    It skips single-task batches.
+    """
 
     def shuffle(self, x: Any) -> None:
         if len(x) > 1:
@@ -195,7 +198,7 @@ def inside(process: Any) -> Iterator[None]:
 
 
 def thaw(process: Any) -> None:
-    """Resume a frozen process."""
+    """Resume the tasks of a suspended simulated process."""
     process.frozen = False
     stash, process.stash = process.stash, []
     queue = trio._core._run.GLOBAL_RUN_CONTEXT.runner.runq

@@ -1,4 +1,6 @@
-"""Fault-free workloads that detect buffers in reference cycles and failures of slow jobs.
+"""Simulated workloads that look for memory held by reference cycles, and for failing slow jobs.
+
+They inject no faults.
 
 Run with `python -m tests.sim.everyday`. Python's cycle collector runs so rarely that large buffers
 must not be part of a cycle. It is disabled here, and after each data-path workload it reports the
@@ -34,7 +36,10 @@ Smaller ones trigger the collector early enough by their count.
 """
 CALL_BYTES = 256 << 10
 JOB_S = 25.0
-"""Duration of the slow job: over twice the longest client timer (atime updates)."""
+"""Duration of a deliberately slow background job, so that all client timers fire during it.
+
+It is over twice the longest client timer (atime updates).
+"""
 
 
 class Everyday:
@@ -45,7 +50,7 @@ class Everyday:
         self._data = random.Random(1).randbytes(12 << 20)
 
     async def stream(self) -> None:
-        """Write a large file from the receive buffer, as a gateway does, and read it back."""
+        """Write a large file from the client's request buffer, as a gateway does; read it back."""
         fh, _ = await self._files.create_file(ROOT_INO, b"large", 0o644, os.O_RDWR)
         buffer = self._files.client.receive_buffer
         for at in range(0, len(self._data), CALL_BYTES):
@@ -58,7 +63,7 @@ class Everyday:
         await self._files.release(fh)
 
     async def files(self) -> None:
-        """Write files from 300 bytes to 3 MiB."""
+        """Run a test workload that writes and syncs five files, sized 300 bytes to 3 MiB."""
         for size in (300, 9000, 70_000, 300_000, 3 << 20):
             name = b"of %d" % size
             fh, _ = await self._files.create_file(ROOT_INO, name, 0o644, os.O_RDWR)
@@ -67,7 +72,7 @@ class Everyday:
         await self._files.sync()
 
     async def clone(self) -> None:
-        """Run a tree clone job so slowly that every client timer fires."""
+        """Clone a directory tree so slowly that all periodic client tasks run meanwhile."""
         folder = await self._files.mkdir(ROOT_INO, b"tree", 0o755)
         for number in range(20):
             name = b"%d" % number
@@ -90,7 +95,7 @@ class Everyday:
 
 
 async def cyclic_garbage(work: Callable[[], Awaitable[None]]) -> Counter[str]:
-    """Run `work` and return the bytes left in reference cycles, by the holder's type."""
+    """Run a workload; return the buffer bytes held by Python reference cycles, by object type."""
     gc.collect()
     await work()
     await trio.sleep(2.0)

@@ -34,18 +34,18 @@ class Explanations:
         trace.listener = self._logged
 
     def has_expired(self) -> bool:
-        """Return whether the calling client has lost a session."""
+        """Return whether a session of the currently running simulated client has expired."""
         return CURRENT.get() in self._expired
 
     def check_error(self, error: CfsError, what: str) -> None:
-        """Check that a fault explains an error returned to the calling client."""
+        """Check that an injected fault explains an error that a simulated client received."""
         if not isinstance(error, FsError):
             self._require(f"{what}: {error!r}", explained=self._injected())
         elif error.errno in {errno.EIO, errno.ESTALE}:
             self.needs_expiry(f"{what}: {error!r}")
 
     def needs_expiry(self, what: str) -> None:
-        """Record a violation unless the calling client has lost its session."""
+        """Report an error as a test failure unless the client's session expiry explains it."""
         self._require(what, explained=self.has_expired())
 
     def _logged(self, event: str, fields: str) -> None:

@@ -39,7 +39,7 @@ AFTER_JOURNALS = (
 )  # fmt: skip
 HUNG_S = 5.0
 NEED_SHORT_GRACE = frozenset({"disk_lost", "storage_out"})
-"""Fault kinds that finish in time only with a short grace period for missing nodes."""
+"""Injected faults whose repair ends in time only if missing nodes are declared lost quickly."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -47,7 +47,7 @@ class Fault:
     """One fault in a simulation's fault injection schedule."""
 
     at: float
-    """Start time of the fault, in seconds after the clients began."""
+    """When an injected fault starts, in seconds after the simulated clients began working."""
     kind: str
     length: float
     seed: int
@@ -59,7 +59,10 @@ class Fault:
 def draw(
     rng: random.Random, work_s: float, focus: tuple[str, ...] = (), length_s: float = 0.0
 ) -> list[Fault]:
-    """Draw a fault schedule; `focus` restricts the kinds and `length_s` fixes durations."""
+    """Generate a random schedule of faults to inject into a simulation.
+
+    `focus` restricts the kinds, and `length_s` fixes the durations.
+    """
     if rng.random() < 0.06 and not focus:
         return []
     kinds = focus or rng.sample(KINDS, rng.randrange(1, 8))
@@ -87,7 +90,7 @@ def draw(
 
 
 def draw_journal_faults(rng: random.Random, work_s: float) -> list[Fault]:
-    """Draw the additional faults for a run in which clients use fsync journals."""
+    """Generate extra random faults for a simulation in which fsyncs are journaled."""
     return [
         Fault(work_s * 0.85 * rng.random(), "journal", rng.choice((0.2, 2.0, 5.0)), seed)
         for seed in [rng.getrandbits(32) for _ in range(rng.randrange(3))]
@@ -105,7 +108,7 @@ class Nemesis(Changes):
         self.counts = cluster.trace.counts
         self.damaged: str | None = None
         self.tearing = 0
-        """Number of metadata nodes whose logs are about to be torn."""
+        """Number of simulated metadata nodes about to suffer a torn write in their Raft log."""
         self.operator = cluster.operator
         self.limits = Limits(cluster.operator, self.counts)
         self.upgrades = Upgrades(cluster, cluster.operator, world)
@@ -214,7 +217,7 @@ class Nemesis(Changes):
     # --- processes and machines
 
     async def _down(self, machines: list[Any], length: float) -> None:
-        """Keep stopped machines down for `length` seconds."""
+        """Prevent stopped simulated machines from restarting for `length` seconds."""
         names = {m.name for m in machines} - self.cluster.held_down
         self.cluster.held_down |= names
         await trio.sleep(length)
@@ -226,7 +229,10 @@ class Nemesis(Changes):
         await self._down([machine], length)
 
     async def _just_synced(self, rng: random.Random) -> Any:
-        """Usually wait for a client's next successful sync, and return its machine."""
+        """Pick a fault's target by waiting for the next client machine to complete a sync.
+
+        In 30% of the calls, return None without waiting.
+        """
         if rng.random() < 0.3:
             return None
         before = self.counts["changes made durable"]
@@ -237,7 +243,7 @@ class Nemesis(Changes):
         return None
 
     def _cut(self, machine: Any, rng: random.Random | None) -> None:
-        """Cut a machine's power, tearing writes only if no metadata node is corrupted."""
+        """Cut a simulated machine's power, with torn writes unless a metadata node is corrupt."""
         intact = not any(meta.corrupted for meta in self.cluster.metas())
         machine.cut_power(rng if intact else None)
 
@@ -269,7 +275,10 @@ class Nemesis(Changes):
         await self._down(machines, min(length, 2.0))
 
     async def _votes(self, rng: random.Random, length: float) -> None:
-        """Let metadata nodes reach only one Raft voter, which often crashes after voting."""
+        """Inject a partition and crashes that test whether a Raft node remembers its vote.
+
+        Let metadata nodes reach only one Raft voter, which often crashes after voting.
+        """
         metas = self.cluster.metas()
         rng.shuffle(metas)
         voter, others = metas[0], metas[1:]
@@ -392,7 +401,7 @@ class Nemesis(Changes):
         await self._tearing(self._fail_sync, self._any(rng), rng, length)
 
     async def _tearing(self, fail: Any, machine: Any, rng: random.Random, length: float) -> None:
-        """Inject a disk fault that may tear a log."""
+        """Inject a disk fault that may leave a torn write in a node's log."""
         if machine.role == "meta" and any(meta.corrupted for meta in self.cluster.metas()):
             return  # never tear one log while another is corrupted
         tears = machine.role == "meta"

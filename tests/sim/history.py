@@ -33,14 +33,14 @@ class Op:
     invoke: float
     ret: float = math.inf
     result: tuple[str, Any] | None = None
-    """The outcome: ("ok", value), ("error", errno), or None if unknown."""
+    """A recorded file operation's outcome: ("ok", value), ("error", errno), or None if unknown."""
     durable: bool = False
     optional: bool = False
     dropped: bool = False
     doubtful: bool = False
-    """Whether the client lost changes that this in-flight operation may depend on."""
+    """Whether this operation may depend on unsynced writes that its client lost while it ran."""
     before: Op | None = None
-    """An earlier, possibly lost operation that must have taken effect if this one did."""
+    """An earlier unsynced file operation that must have survived if this operation did."""
 
     @property
     def changes(self) -> bool:
@@ -60,16 +60,16 @@ class Op:
 
 
 class History:
-    """All operations of a simulation."""
+    """The record of all client operations in a simulation, for consistency checking."""
 
     def __init__(self, clock: Any, trace: Any) -> None:
         self.clock = clock
         self.trace = trace
         self.ops: list[Op] = []
         self.snapshots: list[tuple[str, float, float]] = []
-        """(name, start, end) of each snapshot; it was taken at one instant in that interval."""
+        """Each snapshot's name and the time window in which it was taken: (name, start, end)."""
         self._open: dict[tuple[str, str], list[Op]] = defaultdict(list)
-        """Changes that are not known durable, by client and object."""
+        """Recorded write operations not yet known to be durable, by client and target object."""
 
     def begin(self, client: str, object_: str, kind: str, *args: Any) -> Op:
         op = Op(len(self.ops), client, object_, kind, args, self.clock.now)
@@ -97,7 +97,7 @@ class History:
         self.trace.line(f"op {op}")
 
     def refused(self, op: Op) -> None:
-        """Record that a quota refused a change, so that it had no effect."""
+        """Mark a recorded operation as having had no effect, because it exceeded a quota."""
         self.trace.counts["refused by quota"] += 1
         op.ret, op.dropped = self.clock.now, True
         self.trace.line(f"op {op}")
@@ -111,11 +111,11 @@ class History:
         self.trace.line(f"op {op}")
 
     def unsynced(self, client: str, object_: str) -> list[Op]:
-        """Return a client's completed changes to an object that may not be durable yet."""
+        """Return a client's completed but possibly not yet durable changes to one object."""
         return list(self._open[client, object_])
 
     def synced(self, client: str, ops: Iterable[Op]) -> None:
-        """Mark a client's changes as durable."""
+        """Mark a simulated client's recorded writes as durable after a successful sync."""
         self.trace.synced_by = client
         self.trace.counts["changes made durable"] += 1
         for op in ops:
@@ -161,7 +161,7 @@ class History:
                         op.dropped = True
 
     def by_object(self) -> dict[str, list[Op]]:
-        """Return the operations to check, grouped by object."""
+        """Group the recorded operations by the object they access, for linearizability checks."""
         grouped: dict[str, list[Op]] = defaultdict(list)
         for op in self.ops:
             if not op.dropped:

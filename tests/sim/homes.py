@@ -15,7 +15,10 @@ from cfs.fs.membership.directory import Membership, NodeDirectory
 
 
 class MemoryPath:
-    """The `Path` methods that `NodeDirectory` uses, backed by a dict of files."""
+    """An in-memory substitute for `pathlib.Path`, for a simulated node's state files.
+
+    It has the methods that `NodeDirectory` uses, backed by a dict of files.
+    """
 
     def __init__(self, files: dict[str, bytes], name: str) -> None:
         self._files = files
@@ -45,7 +48,7 @@ class MemoryPath:
 
 
 class SimIdentity:
-    """A certificate that never needs renewal."""
+    """A stub TLS identity for simulated nodes, whose certificate never needs renewal."""
 
     @staticmethod
     def needs_renewal(_now_s: float) -> bool:
@@ -53,13 +56,16 @@ class SimIdentity:
 
 
 class SimHome(NodeDirectory):
-    """One machine's node directory, stored in `files`, for this software version."""
+    """An in-memory substitute for the directory that holds a node's identity and state.
+
+    It is stored in `files`. Each simulated software version has its own copy of this class.
+    """
 
     def __init__(self, files: dict[str, bytes], name: str) -> None:
         super().__init__(MemoryPath(files, name))  # type: ignore[arg-type]
 
     def enrol(self, member: Membership, first_map: Any, *, master_key: bytes, **extra: Any) -> None:
-        """Write the files that enrolment creates."""
+        """Write the identity, cluster map and key files that a node gets when it joins."""
         self.identity_path.__truediv__("member").put(  # type: ignore[attr-defined]
             bytes([levels.OLDEST]) + msgspec.msgpack.encode(member)
         )
@@ -73,7 +79,10 @@ class SimHome(NodeDirectory):
 
 
 def install() -> None:
-    """Patch the file helpers of `NodeDirectory` to accept a `MemoryPath`."""
+    """Patch the code that writes a node's state files to accept in-memory paths.
+
+    The file helpers of `NodeDirectory` then take a `MemoryPath`.
+    """
     write_whole, make, sync = (
         directory.write_whole, directory._make_directory, directory.sync_directory
     )  # fmt: skip

@@ -50,7 +50,10 @@ class Scene:
         await trio.sleep(3.0)
 
     async def write(self, then: Then | None = None) -> None:
-        """Write and fsync data, then run `then` or kill the writer with its fsync journal open."""
+        """Write and fsync a test file, then by default kill the client before it closes it.
+
+        Write and fsync data, then run `then` or kill the writer with its fsync journal open.
+        """
 
         async def work(files: Any, _life: Any) -> None:
             fh, attr = await files.create_file(ROOT_INO, b"log", 0o644, os.O_RDWR | os.O_APPEND)
@@ -139,7 +142,10 @@ async def the_lead_goes_to_a_replica_without_the_records(scene: Scene) -> None:
 
 
 async def a_replica_that_lost_its_records_does_not_count(scene: Scene) -> None:
-    """A new leader that reaches only an emptied replica waits for one with the fsync journal."""
+    """Test that journaled fsync data is recovered although one replica has lost its copy.
+
+    A new leader that reaches only an emptied replica waits for one with the fsync journal.
+    """
     await scene.raise_level()
     await scene.write()
     leader, second, third = scene.metas_by_records()
@@ -213,7 +219,10 @@ async def the_quota_is_full(scene: Scene) -> None:
 
 
 async def _while_stopped(scene: Scene, other: Callable[[], Awaitable[Any]], then: Then) -> None:
-    """Freeze the writer with unsynced data until another client has expired its session."""
+    """Suspend a client that has unsynced writes until its session has been expired.
+
+    Another client causes the expiry.
+    """
     stopped = trio.Event()
 
     async def stop(files: Any, fh: int) -> None:

@@ -16,20 +16,20 @@ FILE = Path(__file__).with_name("kept.txt")
 
 
 class _StoppedClock:
-    """A stopped clock, for computing a seed's schedule without running it."""
+    """A stopped clock, used to compute a simulation's fault schedule without running it."""
 
     now = 0.0
 
 
 def schedule_of(seed: int) -> list[Fault]:
-    """Return the fault schedule that a seed draws."""
+    """Return the schedule of injected faults that a simulation's random seed produces."""
     report = Report(seed=seed)
     Run(Options(seed=seed), _StoppedClock(), report)
     return report.schedule
 
 
 def with_faults(seed: int, indexes: str) -> Options:
-    """Return the options that run a seed with a subset of its faults."""
+    """Return the options that rerun a simulation with a subset of its injected faults."""
     if indexes == "all":
         return Options(seed=seed)
     numbers = [] if indexes == "none" else [int(n) for n in indexes.split(",")]
@@ -38,7 +38,7 @@ def with_faults(seed: int, indexes: str) -> Options:
 
 
 def regression_runs() -> Iterator[Options]:
-    """Yield the options of every regression run."""
+    """Yield the options of each simulation that once failed and is kept as a regression test."""
     for line in FILE.read_text().splitlines():
         if line and not line.startswith("#"):
             seed, indexes, _why = line.split(maxsplit=2)
@@ -46,7 +46,7 @@ def regression_runs() -> Iterator[Options]:
 
 
 def minimise(seed: int, fails: Callable[[Options], bool]) -> str:
-    """Return a minimal subset of a failing seed's faults that still fails."""
+    """Return a minimal subset of a failed simulation's faults that still makes it fail."""
     indexes = list(range(len(schedule_of(seed))))
     for index in list(indexes):
         fewer = [p for p in indexes if p != index]

@@ -11,7 +11,7 @@ from cfs.core.errors import CfsError
 from tests.sim.operator import Operator
 
 OWNER = 0
-"""The uid that owns every file."""
+"""The uid that owns every file in the simulated quota workload."""
 
 
 class Limits:
@@ -19,7 +19,7 @@ class Limits:
 
     def __init__(self, operator: Operator, counts: Counter[str]) -> None:
         self.tree = 0
-        """Inode of the directory with a quota; no rename crosses its boundary."""
+        """Inode of the test directory that has a quota; no rename moves files in or out."""
         self._operator = operator
         self._counts = counts
         self._max_usage: dict[tuple[str, int], tuple[int, int]] = {}

@@ -36,23 +36,26 @@ DISK_FAULT_EXITS = (
 )  # fmt: skip
 """Errors with which a process may exit during disk faults, rather than return wrong results."""
 RESTART_S = 0.5
-"""Delay between a process's exit and its restart."""
+"""Delay between a simulated process's exit and its restart."""
 
 
 class Incarnation:
-    """One incarnation of a process, from start to exit."""
+    """One lifetime of a simulated process, from start to exit."""
 
     def __init__(self, number: int, version: Version) -> None:
         self.number = number
         self.version = version
-        """The software version that the process runs."""
+        """The CFS release that this simulated process runs."""
         self.alive = True
         self.scope = trio.CancelScope()
         self.ended = trio.Event()
         self.node: Any = None
 
     def process(self, machine: Machine, name: str) -> Any:
-        """Instantiate `module.Class` from `cfs.fs.node` in this process's software version."""
+        """Instantiate a node class from the CFS release that this simulated process runs.
+
+        `name` is `module.Class`, relative to `cfs.fs.node`.
+        """
         module, _, role = name.partition(".")
         node_class = getattr(self.version.module(f"cfs.fs.node.{module}"), role)
         return node_class(Path(machine.name), ports=SimPorts(machine, self))
@@ -111,7 +114,7 @@ class SimPorts:
 
     inline_log = True
     meta_reserve_bytes = 32 << 10
-    """The metadata disk reserve, small enough that full-disk faults exhaust it."""
+    """Disk space reserved on simulated metadata nodes; small, so disk-full faults exhaust it."""
     core_count = 4
 
     def __init__(self, machine: Machine, life: Incarnation) -> None:
@@ -171,14 +174,14 @@ class Machine:
         self.drift: float | None = None
         """Largest drift of the monotonic clock; None means that it shows simulator time."""
         self.version = THIS
-        """The installed software version, which the next process will run."""
+        """The CFS release installed on this simulated machine, used at the next process start."""
         self.off = True
         self.capacity = capacity
         self.disk = SimDisk(name, capacity=capacity)
         self.pairs = Pairs()
         self.notes: dict[str, bytes] = {}
         self.files: dict[str, bytes] = {}
-        """The files of the node directory."""
+        """The in-memory contents of a simulated node's identity and state files, by path."""
         self.configuration = configuration or Configuration(
             meta=MetaSection(pack_after_s=4.0),
             storage=StorageSection(reserve_bytes=1 << 20),
@@ -192,9 +195,9 @@ class Machine:
         self.slow = 1.0
         self.restart_s = RESTART_S
         self.failures: list[str] = []
-        """The errors with which this machine's processes exited."""
+        """The errors with which this simulated machine's processes exited."""
         self.corrupted = False
-        """Whether the stored metadata was corrupted, so the node may refuse to run."""
+        """Whether fault injection corrupted this node's metadata, so it may refuse to run."""
         self.swapped = False
         """Whether the storage disk was swapped for an empty one without `replace-disk`."""
 
@@ -212,14 +215,14 @@ class Machine:
 
     @property
     def home(self) -> Any:
-        """The node directory, opened with the installed software version."""
+        """A simulated node's state directory, opened by the CFS release on its machine."""
         return self.version.module("tests.sim.homes").SimHome(self.files, self.name)
 
     # --- process lifecycle
 
     @property
     def exit_explained(self) -> bool:
-        """Whether an injected fault, such as a failed or full disk, explains the last exit."""
+        """Whether an injected fault, such as a full disk, explains the node's last process exit."""
         disk_faulty = bool(self.disk.faults) or self.disk.capacity < self.capacity
         return (
             self.needs_rebuild
@@ -240,12 +243,12 @@ class Machine:
 
     @property
     def misses_disk(self) -> bool:
-        """Whether the node exited because its disk was swapped."""
+        """Whether a simulated storage node exited because its disk was replaced by an empty one."""
         return self.swapped and "cfs node replace-disk" in self.failures[-1]
 
     @property
     def node(self) -> Any:
-        """The running node; None when it is down."""
+        """The cluster node that runs on this simulated machine; None while it is down."""
         return self.life.node if self.life is not None and self.life.alive else None
 
     @property
@@ -255,7 +258,10 @@ class Machine:
     async def start(
         self, nursery: trio.Nursery, make: Callable[[Machine, Incarnation], Any]
     ) -> Incarnation:
-        """Start a process; `make(machine, life)` is an async function run until cancelled."""
+        """Start an async function as the process of a simulated machine.
+
+        `make(machine, life)` runs until it is cancelled.
+        """
         assert not self.up, self.name
         self.lives += 1
         if self.off and self.drift is not None:
@@ -335,7 +341,7 @@ class Machine:
         self.trace.line(f"{self.name} has an empty disk in place of its own")
 
     def replace_disk(self) -> None:
-        """Emulate `cfs node replace-disk`."""
+        """Declare a simulated node's old disk lost, as `cfs node replace-disk` does."""
         ledger = Ledger(MemoryNote(self.notes, DISKS), self.name)
         ledger.write(structs.replace(disk, given_up=True) for disk in ledger.read() or ())
         self.swapped = False

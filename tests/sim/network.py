@@ -37,7 +37,7 @@ class SimPipe(memory.Pipe):
         self.flight: deque[tuple[float, bytes | None]] = deque()
         self.flight_bytes = 0
         self.dropping = False
-        """Whether the pipe silently drops all data."""
+        """Whether this direction of a simulated network connection silently drops all data."""
         self.last_due = 0.0
 
     @property
@@ -62,7 +62,7 @@ class SimPipe(memory.Pipe):
         self.network.clock.at(due, self.arrive)
 
     def arrive(self) -> None:
-        """Deliver all data that is due, unless the direction is blocked."""
+        """Deliver simulated network data whose latency has elapsed, unless it is partitioned."""
         if self.network.is_blocked(self.source, self.target):
             self.network.held.setdefault((self.source, self.target), []).append(self)
             return
@@ -114,7 +114,7 @@ class SimListener(memory.MemoryListener):
 
 
 class SimTransport:
-    """The transport of one process, identified by its role, name and serial."""
+    """A simulated process's network endpoint, identified by role, name and certificate serial."""
 
     def __init__(self, network: Network, process: Any) -> None:
         self.network = network
@@ -159,7 +159,10 @@ class SimTransport:
 
 
 class Network:
-    """All links between hosts, and their faults; a host has the name of its process."""
+    """The simulated network: all links between hosts, and their injected faults.
+
+    A host has the name of its process.
+    """
 
     def __init__(self, clock: Any, rng: random.Random, trace: Trace) -> None:
         self.clock = clock
@@ -172,7 +175,7 @@ class Network:
         self.without_power: set[str] = set()
         self.opened = trio.lowlevel.ParkingLot()
         self.slow: dict[tuple[str, str], float] = {}
-        """Additional latency in seconds, by direction."""
+        """Injected network latency in seconds, by (source host, target host)."""
         self.base_s = 0.0003
         self.jitter_s = 0.0005
         self.bytes = 0
@@ -189,7 +192,7 @@ class Network:
         self.trace.bytes(pipe.source, pipe.target, piece)
 
     async def transit(self, source: str, target: str) -> None:
-        """Wait for one small packet to travel from `source` to `target`."""
+        """Wait as long as a small packet takes between two hosts of the simulated network."""
         await trio.sleep(self.delay(source, target))
         while self.is_blocked(source, target):
             await self.opened.park()
@@ -200,7 +203,10 @@ class Network:
         return (source, target) in self.blocked
 
     def block(self, source: str, target: str) -> None:
-        """Hold back traffic in one direction; each call needs a matching `unblock`."""
+        """Hold back simulated network traffic from one host to another.
+
+        Each call needs a matching `unblock`.
+        """
         link = (source, target)
         self.blocked[link] = self.blocked.get(link, 0) + 1
 
@@ -214,14 +220,17 @@ class Network:
             self.opened.unpark_all()
 
     def break_connections(self, host: str, *, reset: bool, part: bool) -> int:
-        """Break a host's connections; with `part`, some data in flight still arrives."""
+        """Break all network connections of a simulated host.
+
+        With `part`, some data in flight still arrives.
+        """
         pairs = {id(p): p for p in self.connections.values() if host in (p[0].source, p[0].target)}
         for out, back in pairs.values():
             self.break_pair(out, back, reset=reset, part=part)
         return len(pairs)
 
     def break_pair(self, out: SimPipe, back: SimPipe, *, reset: bool, part: bool) -> None:
-        """Break one connection, possibly in the middle of a frame."""
+        """Break one simulated network connection, possibly in the middle of a message."""
         for pipe in (out, back):
             pieces = [piece for _, piece in pipe.flight if piece]
             pipe.flight.clear()
@@ -244,7 +253,7 @@ class Network:
         self.forget(host)
 
     def forget(self, host: str) -> None:
-        """Remove a host's listeners."""
+        """Remove a host's listening sockets from the simulated network."""
         for address in [a for a in self.listeners if a[0] == host]:
             del self.listeners[address]
 

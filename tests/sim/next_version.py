@@ -1,4 +1,6 @@
-"""The features that the simulated next version adds to the product; see `versions`.
+"""Dummy features of an imaginary next CFS release, used to simulate upgrades.
+
+See `versions`.
 
 That version has one more feature level, whose additions follow `docs/design/formats.md`:
 
@@ -20,7 +22,7 @@ import msgspec
 from cfs.core.errors import Refused
 
 CHANGES: dict[str, Callable[[Any, Any], None]] = {}
-"""The functions that patch modules into the simulated next release, by module name.
+"""The patches that turn CFS modules into an imaginary next release for upgrade tests, by module.
 
 Each takes the module and its `Version`.
 """
@@ -30,7 +32,7 @@ NOTE_NUMBER = 250
 
 
 def changes(name):
-    """Return a decorator that registers a patch for module `name`."""
+    """Return a decorator that registers a module patch used to simulate a future release."""
 
     def register(change):
         CHANGES[name] = change
@@ -45,7 +47,7 @@ def level_of(version):
 
 
 def since(version):
-    """Return the annotation that marks a field as part of the new feature level."""
+    """Return the annotation that marks a message field as added by a simulated future release."""
     return version.module("cfs.core.levels").Since(level_of(version))
 
 
@@ -108,7 +110,7 @@ def _change(change, _version):
 
 
 def is_supported(files, version):
-    """Return whether the cluster has reached the new feature level."""
+    """Return whether the cluster has enabled the simulated future release's features."""
     return files.client.router.level() >= level_of(version)
 
 
@@ -160,7 +162,7 @@ def _shard(shard, version):
 
 
 class TakeNote(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Request to store a text under a name in one shard."""
+    """A test-only RPC request, new in a simulated release, to store a named text."""
 
     shard: int
     name: bytes
@@ -194,13 +196,13 @@ def _service(service, _version):
 @changes("cfs.fs.client.files")
 def _files(files, version):
     async def note(self, shard, name, text):
-        """Store a text in a shard; it is durable on return."""
+        """Durably store a named text in a shard: a dummy feature for upgrade tests."""
         require("notes", supported=is_supported(self, version))
         request = TakeNote(shard=shard, name=name, text=text)
         await self.client.session.read(shard, "meta.note", request, deadline=self.client.deadline())
 
     async def set_label(self, ino, label):
-        """Set an inode's label, a feature of the simulated next release.
+        """Set a numeric label on an inode: a dummy feature for upgrade tests.
 
         Raises Refused until every node supports labels.
         """

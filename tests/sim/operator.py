@@ -23,21 +23,21 @@ GRACE_S = 8.0
 
 
 class Operator:
-    """The operator of one cluster."""
+    """A simulated administrator who sends management commands to one cluster."""
 
     def __init__(self, cluster: Any) -> None:
         self._cluster = cluster
         self._count = 0
 
     async def command(self, name: str, /, **arguments: Any) -> dict[str, Any]:
-        """Run a command on the root leader. Raises the leader's error or DeadlineExceeded."""
+        """Run an admin command on the cluster. Raises the cluster's error or DeadlineExceeded."""
         request = root.Admin(command=name, arguments=arguments)
         result: dict[str, Any] = (await self.call("root.admin", request)).value
         self._cluster.trace.counts[f"operator {name}"] += 1
         return result
 
     async def call(self, method: str, request: Any) -> Any:
-        """Send an RPC to the root leader. Raises the leader's error or DeadlineExceeded."""
+        """Send an RPC to the root Raft group's leader. Raises its error or DeadlineExceeded."""
         cluster = self._cluster
         self._count += 1
         machine = cluster.machine("admin", f"{cluster.name}admin{self._count}")

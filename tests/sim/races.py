@@ -1,4 +1,4 @@
-"""Simulated processes that race with unlink, and write unrelated files that must survive.
+"""A simulated workload that uses files as they are unlinked, and checks other files survive.
 
 A kernel looks a name up and uses the inode later, so a client is asked to open, truncate and change
 inodes that have just lost their last name or are being reclaimed. Such a call may find the inode
@@ -24,14 +24,17 @@ from tests.sim.explanations import Explanations
 
 NAMES = (b"x", b"y")
 RATE = 12.0
-"""Steps per second in each simulated process that races with unlink."""
+"""Operations per second of each simulated process that uses files while others unlink them."""
 PAUSES_S = (0.0, 0.0, 0.002, 0.01, 0.02, 0.03)
-"""Pauses in a race test: about the time a queued unlink takes to reach its shard."""
+"""Delays that provoke races: about the time a client's queued unlink takes to reach the server."""
 EXPECTED_ERRNOS = frozenset({errno.ENOENT, errno.EEXIST, errno.ENODATA, errno.ENOSPC, errno.EDQUOT})
 
 
 class Races:
-    """The directories used for unlink races, and the unrelated files that must survive."""
+    """Shared state of a workload that uses files while other processes unlink them.
+
+    It holds the directories used, and the unrelated files that must survive.
+    """
 
     def __init__(self, explanations: Explanations) -> None:
         self.explanations = explanations
@@ -43,7 +46,7 @@ class Races:
             self.directories.append((await files.mkdir(1, b"race%d" % number, 0o755)).ino)
 
     async def missing(self, files: Files) -> list[str]:
-        """Read the unrelated files written during races; describe any missing or changed ones."""
+        """Describe any control files lost or changed while other files were being unlinked."""
         violations = []
         for (directory, name), data in self.bystanders.items():
             try:
@@ -67,7 +70,10 @@ class Racer:
         self.name = name
         self.directory = directory
         self.written: dict[tuple[int, bytes], bytes] = {}
-        """Unrelated files written during a race, checked if the client's session stays intact."""
+        """Control files that must survive concurrent unlinks of other files in the directory.
+
+        They are checked if the client's session stays intact.
+        """
         self._explanations = races.explanations
         self._rng = random.Random(f"{seed}/{name}")
         self._count = 0
@@ -121,7 +127,7 @@ class Racer:
         await self.files.rename(self.directory, old, self.directory, new)
 
     async def _use(self) -> None:
-        """Look up an inode, usually unlink it, and then use it by its number."""
+        """Access a file by inode number, in most cases after unlinking it, to provoke races."""
         files, name = self.files, self._rng.choice(NAMES)
         if self._rng.random() < 0.5:
             ino = await self._write(name, b"short-lived")

@@ -33,11 +33,17 @@ from tests.sim.workload import Plan, Worker, World
 HEAL_S = 180.0
 SETTLE_S = 120.0
 OPERATIONS = (230, 280, 350)
-"""Total client operations per run; with other readers, over 300 are checked on average."""
+"""The choices for the total number of client operations in one simulation.
+
+With other readers, over 300 are checked on average.
+"""
 RECLAIM_TIMEOUT_S = 120.0
-"""Timeout for space reclamation: a tenth of the time allowed on a real cluster."""
+"""How long a simulation waits for deleted data to be freed: a tenth of a real cluster's limit."""
 LONG = 0.1
-"""Share of simulations in which clients work for over twice the session timeout (`LONG_S`)."""
+"""Fraction of simulations in which clients work for over twice the session timeout.
+
+`LONG_S` is their duration.
+"""
 LONG_S = 9.0
 NO_MAP_ERROR = "Unavailable: no metadata node returned the cluster map"
 """The error with which a client may exit if it starts while no metadata node responds."""
@@ -71,19 +77,25 @@ class Options:
     shape: Shape | None = None
     show: bool = False
     focus: tuple[str, ...] = ()
-    """Fault kinds to draw from; if empty, the seed chooses."""
+    """The kinds of fault that a simulation may inject; if empty, they are chosen at random."""
     length_s: float = 0.0
-    """How long each fault lasts; 0: the seed's choice."""
+    """Duration of each injected fault in seconds; 0 selects random durations."""
     plan: dict[str, Any] = dataclasses.field(default_factory=dict)
-    """Overrides for the randomly drawn parameters of the simulated workload (`Plan`)."""
+    """Overrides for the randomly drawn parameters of the simulated workload.
+
+    See `Plan`.
+    """
     brief: bool = False
-    """Whether to report a failure without diagnosing it."""
+    """Whether to report a failed simulation without diagnosing the cause."""
     sites: bool = False
     """Whether to simulate two sites; see `tests.sim.sites`."""
 
 
 def run_seed(options: Options) -> Report:
-    """Run a seed. Exceptions from the product are reported as violations, never raised."""
+    """Run one seeded cluster simulation and return its report.
+
+    Exceptions from the product are reported as violations, never raised.
+    """
     report = Report(seed=options.seed)
     began = time.process_time()
 
@@ -124,7 +136,7 @@ def tracing(clock: Any, *, show: bool) -> Trace:
 
 
 class Run:
-    """The phases of one simulation run."""
+    """Runs one cluster simulation: setup, workload under faults, recovery and checks."""
 
     def __init__(self, options: Options, clock: Any, report: Report) -> None:
         seed = f"{options.seed}"
@@ -232,7 +244,7 @@ class Run:
             raise AssertionError(machine.failures[0])
 
     async def _client(self, number: int) -> None:
-        """Run one client, restarting it after each crash until the workload ends."""
+        """Run one simulated client, restarting it after each crash until the workload ends."""
         name = f"client{number + 1}"
         machine = self.cluster.new_client(name)
         self.world.left[name] = self.quota
@@ -273,7 +285,7 @@ class Run:
             await trio.sleep(0.5 * rng.random())
 
     def _racers(self, files: Any, key: str, number: int) -> list[Racer]:
-        """Create a client's processes that race with unlink.
+        """Create a simulated client's processes that use files while others unlink them.
 
         Two clients each have a directory, and a third shares one.
         """
@@ -293,7 +305,7 @@ class Run:
         self.trace.line("healed")
 
     async def _read_all(self) -> None:
-        """Read everything from a new client, as the last operations of the history.
+        """End a simulation by reading all files from a new client, for the consistency check.
 
         In half of the runs, as many storage nodes as the profile tolerates are powered off
         meanwhile.
@@ -335,7 +347,10 @@ class Run:
             self.report.violations.append("not everything could be read after healing")
 
     def _choose_offline(self) -> list[Machine]:
-        """Choose storage nodes to power off for the final read, the corrupted one first."""
+        """Choose the storage nodes to power off while a simulation's data is finally verified.
+
+        A node with corrupted data is chosen first.
+        """
         rng = random.Random(f"{self.seed}/away")
         if rng.random() < 0.5:
             return []

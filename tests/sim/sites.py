@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 
 A, B = "a.", "b."
 DIRECTORY_COUNT = 3
-"""Number of source directories, and of target directories, for the writers' renames."""
+"""How many source directories, and as many targets, the two-site test workload renames between."""
 WRITERS = 2
 SHARED = b"shared"
 PERIOD_S = 1.0
@@ -69,7 +69,7 @@ CLOCKS_APART_S = 1000.0
 
 
 class SiteLinkPorts(SimPorts):
-    """The simulated machine resources that a metadata node uses to connect to the other site."""
+    """The simulated I/O interfaces through which a metadata node reaches its peer site."""
 
     def __init__(self, machine: Machine, life: Incarnation, title: str, remote: Cluster) -> None:
         super().__init__(machine, life)
@@ -93,10 +93,10 @@ class SimLinks:
         self._name = str(directory)
 
     async def enrol(self, replica: Any, token: str) -> None:
-        """Do nothing: the simulated sites are paired from the start."""
+        """Skip enrolling with the peer site, because simulated sites are paired from the start."""
 
     async def forget(self, replica: Any) -> None:
-        """Do nothing: the simulated sites stay paired."""
+        """Ignore a request to unpair from the peer site, because simulated sites stay paired."""
 
     def known(self, _state: object) -> bool:
         return True
@@ -115,32 +115,35 @@ class SimLinks:
 
 
 class Writer:
-    """One writer at one site, whose progress survives client restarts."""
+    """A workload that writes numbered files at one of two replicated sites in a simulation.
+
+    Its progress survives client restarts.
+    """
 
     def __init__(self, run: SitesRun, site: str, number: int) -> None:
         self._run = run
         self.site = site
         self.name = f"{site[0]}{number}"
         self.done: list[float] = []
-        """When each of the test writer's steps was acknowledged."""
+        """The time at which each numbered file of the test workload was acknowledged."""
         self.stopped = False
-        """Whether the writer's site has become read-only."""
+        """Whether this test workload stopped because a failover made its site read-only."""
         self.shares = number in (0, WRITERS)
-        """Whether this writer replaces the file that is also replaced at the other site."""
+        """Whether this workload rewrites a file that both sites change, to cause a conflict."""
         self.shared = 0
-        """The last acknowledged version of the file that both sites write."""
+        """The number of this workload's last acknowledged write to a file both sites change."""
         self.replaced: set[bytes] = set()
-        """Versions of the file written at both sites that this writer saw and then replaced."""
+        """The contents that this workload read and then overwrote in a file both sites change."""
         self.set_aside = False
-        """Whether failback may omit this writer's last steps from the live tree."""
+        """Whether this workload's last writes may be absent from the live tree after failback."""
 
     def data(self, number: int) -> bytes:
-        """Return the contents of this writer's file `number`."""
+        """Return the deterministic contents of the nth file that this test workload writes."""
         size = LARGE if number % 5 == 0 else SMALL
         return random.Random(f"{self.name}/{number}").randbytes(size)
 
     async def work(self, files: Any) -> None:
-        """Write files until the run ends or the site becomes read-only."""
+        """Write numbered files until the simulation ends or a failover makes the site read-only."""
         while not self._run.over and not self.stopped:
             try:
                 await self._step(files, len(self.done) + 1)
@@ -195,7 +198,10 @@ async def _exists(files: Any, path: str) -> bool:
 
 
 class SitesRun:
-    """The phases of a two-site simulation run; see `tests.sim.run.Run`."""
+    """Runs one simulation of replication and failover between two sites.
+
+    For its phases, see `tests.sim.run.Run`.
+    """
 
     def __init__(self, options: Options, clock: Any, report: Report, trace: Trace) -> None:
         self.seed = seed = f"{options.seed}/sites"
@@ -226,7 +232,7 @@ class SitesRun:
         self.cut = 0
 
     def _check_recovery_points(self) -> None:
-        """Check that each applied recovery point equals the primary's state when it was taken."""
+        """Check that each point-in-time state replicated between sites matches its source."""
         marked: dict[tuple[int, int], dict[bytes, bytes]] = {}
         mark, finish = GroupState.mark, Follower.finish
 
@@ -302,7 +308,7 @@ class SitesRun:
         await cluster.client(cluster.new_client(f"{cluster.name}first"), work)
 
     async def _write(self, writer: Writer) -> None:
-        """Run a writer, restarting its client whenever it exits."""
+        """Run a file-writing workload at one site, restarting its client whenever it exits."""
         cluster = self.sites[writer.site]
         machine = cluster.new_client(f"{writer.site}{writer.name}")
 
@@ -354,7 +360,7 @@ class SitesRun:
             await trio.sleep(0.3)
 
     async def _list_files(self, files: Any, top: str = "") -> dict[str, set[int]]:
-        """Return the file numbers present for each writer, verifying a sample's contents."""
+        """List which numbered files of each test workload exist, verifying a sample's contents."""
         seen: dict[str, set[int]] = defaultdict(set)
         names: set[str] = set()
         for way in range(DIRECTORY_COUNT):
@@ -386,7 +392,10 @@ class SitesRun:
             self.violate(f"{path} has wrong contents: {len(data)} bytes, expected {len(wanted)}")
 
     def _check_prefix(self, where: str, seen: dict[str, set[int]], until: float) -> None:
-        """Check that a writer's files have no gaps and include all acknowledged before `until`."""
+        """Check that each workload's numbered files exist without gaps up to a given time.
+
+        They must include all files acknowledged before `until`.
+        """
         for writer in self.writers:
             numbers = seen[writer.name]
             if numbers != set(range(1, len(numbers) + 1)):
@@ -517,7 +526,7 @@ class SitesRun:
         await self._check_shared_file(files, listed)
 
     async def _check_shared_file(self, files: Any, listed: list[Entry]) -> None:
-        """Check that both sites' last versions of the file that both sites write exist."""
+        """Check that failback kept both sites' versions of a file with conflicting writes."""
         names = [e.name.decode() for e in await files.list_directory("/")]
         paths = [f"/{n}" for n in names if n.startswith(SHARED.decode()) or ".new" in n]
         paths += [

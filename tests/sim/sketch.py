@@ -17,7 +17,7 @@ from tests.sim.models import file_step
 
 ROUNDS_MAX = 200
 OFFSETS_PER_ROUND = 8
-"""File offsets added per round to the sample used for linearizability checking.
+"""How many more file offsets the sampling linearizability checker tracks on each retry.
 
 A single one reveals little in repetitive data.
 """
@@ -89,7 +89,7 @@ def explain_file(ops: Sequence[Op]) -> list[Op] | None:
 
 
 def _differing(order: Sequence[Op]) -> set[int]:
-    """Return some offsets at which the first mismatching read differs from the full file."""
+    """Replay a file's operations; return some offsets at which the first wrong read differs."""
     state = b""
     for op in order:
         after = file_step(state, op)

@@ -6,7 +6,10 @@ from tests.sim.workload import ROOT, Worker
 
 
 async def read_snapshot(worker: Worker, snapshot: str, began: float, ended: float) -> None:
-    """Add a snapshot's contents to the history as reads between `began` and `ended`."""
+    """Record a snapshot's contents as reads made while it was taken, to check consistency.
+
+    The reads last from `began` to `ended`.
+    """
     files, world = worker.files, worker.world
     top = (await files.lookup(ROOT, b".snapshots")).ino
     top = (await files.lookup(top, snapshot.encode())).ino

@@ -15,11 +15,11 @@ from cfs.core.segment.container import ROW_BYTES
 
 FACTOR = 1.5
 SPARE_BYTES = 512 << 10
-"""Disk space allowed for a few small segments that are not worth compacting."""
+"""Slack in the space reclamation check, for small data segments not worth compacting."""
 
 
 def excess(cluster: Any, leaders: dict[int, Any]) -> str | None:
-    """Describe the space used beyond the limit; None if usage is within it."""
+    """Describe any disk usage beyond what the cluster's live data justifies; None if none."""
     stored: dict[bytes, int] = defaultdict(int)
     overheads: dict[bytes, float] = {}
     for machine in cluster.storages():

@@ -1,4 +1,4 @@
-"""Checks after a run that every referenced segment has its full redundancy.
+"""Checks after a simulation that all live data has its full redundancy on the storage nodes.
 
 Reading proves less, because missing fragments go unnoticed while enough remain.
 """

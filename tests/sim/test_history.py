@@ -9,7 +9,7 @@ from tests.sim.history import History, Op
 
 
 class Scenario:
-    """A test history of client operations in which a second passes at each step."""
+    """Builds a history of client operations for tests, advancing the clock a second per step."""
 
     def __init__(self) -> None:
         self.clock = SimpleNamespace(now=0.0)

@@ -23,7 +23,7 @@ SAMPLE_BUGS = (
     "pinned_while_reclaimed",
 )
 FAILED_MAX = 5
-"""Number of failing seeds tolerated; a real regression fails many more."""
+"""Number of failing random simulations tolerated; a real regression fails many more."""
 FAILURE_LOG = Path(__file__).parents[2] / "build" / "sim-failed.txt"
 
 

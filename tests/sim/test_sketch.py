@@ -19,7 +19,7 @@ CHANGES = st.one_of(
 
 @st.composite
 def histories(draw):
-    """Generate overlapping changes and reads of one file; some reads are wrong."""
+    """Generate histories of concurrent writes and reads of a file, some not linearizable."""
     ops, state = [], b""
     for now in range(draw(st.integers(1, 8))):
         kind, args = draw(CHANGES)

@@ -12,7 +12,10 @@ def inode(version, **fields):
 
 
 def stored(version, **fields):
-    """Encode an inode, a response with its attributes, and two root group records."""
+    """Encode sample metadata with a given release's code, to compare bytes between releases.
+
+    The samples are an inode, a response with its attributes, and two root Raft group records.
+    """
     records, root = (version.module(f"cfs.core.{n}.records") for n in ("meta", "root"))
     record = inode(version, **fields)
     response = version.module("cfs.core.api.meta").OpResult(attrs=(record.attr(7),))

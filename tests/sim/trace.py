@@ -15,7 +15,10 @@ ALARMS = frozenset({"segments_deleted_in_use", "handler_failed", "compaction_bro
 
 
 class Trace:
-    """The events and counters of one simulation; `show` also prints the events."""
+    """The event log and counters of one simulation.
+
+    With `show`, the events are also printed.
+    """
 
     def __init__(self, clock: Any, *, show: bool = False) -> None:
         self.clock = clock
@@ -24,9 +27,9 @@ class Trace:
         self.last: list[str] = []
         self.alarms: list[str] = []
         self.listener: Callable[[str, str], None] = lambda _event, _fields: None
-        """Called with each line of the product's log."""
+        """A callback that receives each line that CFS logs during a simulation."""
         self.synced_by = ""
-        """The client whose changes became durable last."""
+        """The name of the simulated client that most recently completed a sync."""
         self._hash = hashlib.blake2b(digest_size=16)
         self._pending: list[str] = []
         self._final = ""
@@ -61,12 +64,18 @@ class Trace:
         return ""
 
     def digest(self) -> str:
-        """Return the hash of the simulation trace so far, or up to the call of `end`."""
+        """Return the hash of the simulation's event log, used to check determinism.
+
+        It covers the events so far, or those up to the call of `end`.
+        """
         self._fold()
         return self._final or self._hash.hexdigest()
 
     def end(self) -> None:
-        """Freeze the trace hash before shutdown, since trio cancels tasks in address order."""
+        """Finalize the hash of the simulation's event log before the nondeterministic shutdown.
+
+        trio cancels tasks in address order.
+        """
         self._final = self.digest()
 
     def _fold(self) -> None:

@@ -1,4 +1,6 @@
-"""Rolling upgrades of a running cluster as in `docs/upgrade.md`, scheduled by `faults`.
+"""Simulates rolling software upgrades of a running cluster.
+
+They follow `docs/upgrade.md`, and `faults` schedules them.
 
 The operator upgrades the nodes one at a time, then the mounts, and then either rolls back or
 finishes the upgrade. Leaders may crash meanwhile. Old software may be started again afterwards: it
@@ -17,16 +19,16 @@ from tests.sim.operator import Operator
 from tests.sim.versions import NEXT, THIS, Version
 
 UPGRADE_WORK_S = 12.0
-"""How long clients work, at least, in a run with an upgrade."""
+"""The minimum duration of the client workload in a simulation that includes an upgrade."""
 RESTART_TIMEOUT_S = 20.0
-"""How long an operator waits for a process that was upgraded, before the next one."""
+"""How long a simulated rolling upgrade waits for a restarted process before moving on."""
 FINISH_S = 60.0
 RESTART_S = 0.1
-"""Delay between stopping the old process and starting the new one."""
+"""Delay between stopping a process and starting its new release in a simulated upgrade."""
 
 
 class Upgrades:
-    """Performs the software upgrades of one cluster."""
+    """Performs rolling software upgrades of one simulated cluster."""
 
     def __init__(self, cluster: Any, operator: Operator, world: Any) -> None:
         self._cluster = cluster
@@ -36,7 +38,10 @@ class Upgrades:
         self._begun = False
 
     async def upgrade(self, rng: random.Random) -> None:
-        """Install the next version, then raise the feature level or roll back; once per run."""
+        """Simulate a rolling upgrade, then finalize it or roll it back; once per simulation.
+
+        Finalizing raises the feature level.
+        """
         if self._begun:
             return
         self._begun = True
@@ -75,7 +80,7 @@ class Upgrades:
         return done
 
     async def _install(self, version: Version, rng: random.Random) -> None:
-        """Restart the nodes one at a time with `version`, and usually the mounts too."""
+        """Do a rolling restart of the nodes, and usually the mounts, into a given release."""
         cluster = self._cluster
         cluster.version = version
         nodes = [*cluster.metas(), *cluster.storages()]
@@ -121,7 +126,10 @@ class Upgrades:
                 rng.choice(leading).kill()
 
     async def _start_old_version(self, rng: random.Random) -> None:
-        """Start old software on a node, which must exit and is then upgraded automatically."""
+        """Downgrade a node after a finalized upgrade, to test that it refuses to run.
+
+        The node is then upgraded again automatically.
+        """
         cluster = self._cluster
         machine = rng.choice([*cluster.metas(), *cluster.storages()])
         machine.version = THIS

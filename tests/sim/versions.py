@@ -20,7 +20,7 @@ from tests.sim import next_version
 
 SHARED = frozenset({"cfs.core.errors"})
 COPIED = frozenset({"tests.sim.bugs", "tests.sim.homes"})
-"""Simulator modules that patch the product, and so are loaded once per version."""
+"""Simulator modules that patch CFS code, and so are loaded once per simulated release."""
 Change = Callable[[Any, Any], None]
 
 
@@ -30,12 +30,15 @@ class Version:
     name = "this"
 
     def module(self, name: str) -> Any:
-        """Return this version's module with the given source name."""
+        """Import a Python module by name from the CFS release that this object represents."""
         return importlib.import_module(name)
 
 
 class Copy(Version):
-    """A second copy of the product's modules, loaded on demand and patched by `changes`."""
+    """A patched second copy of the CFS Python modules, which simulates another release.
+
+    Modules are loaded on demand and patched by `changes`.
+    """
 
     def __init__(self, name: str, changes: Mapping[str, Change]) -> None:
         self.name = name
@@ -84,12 +87,12 @@ ALL = (THIS, NEXT)
 
 
 def load() -> None:
-    """Load the next software version before runs are forked, so that it is loaded only once."""
+    """Import the simulated next CFS release once, before simulation processes are forked."""
     for role in ("meta_node", "storage_node", "client_node"):
         NEXT.module(f"cfs.fs.node.{role}")
 
 
 def set_in_all_versions(module: str, **values: Any) -> None:
-    """Set global variables of a module in every software version."""
+    """Set a module's global variables in every CFS release that the simulator has loaded."""
     for version in ALL:
         vars(version.module(module)).update(values)

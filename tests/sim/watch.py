@@ -17,11 +17,11 @@ POLL_S = 0.05
 
 
 class Violation(Exception):
-    """An invariant was violated."""
+    """Raised when a simulated cluster violates a Raft safety invariant."""
 
 
 class Watch:
-    """Checks invariants across all replicas and their restarts."""
+    """Checks Raft safety invariants across all simulated replicas and their restarts."""
 
     def __init__(self, cluster: Any) -> None:
         self.cluster = cluster
@@ -55,7 +55,7 @@ class Watch:
         self.violations.append(text)
 
     async def run(self) -> None:
-        """Poll the leaders until cancelled, checking that each term has at most one."""
+        """Keep checking that each Raft group has at most one leader per term, until cancelled."""
         while True:
             for machine in self.cluster.metas():
                 if machine.node is None or machine.frozen:
@@ -70,7 +70,7 @@ class Watch:
 
 
 class Observed:
-    """A state machine wrapper that reports each applied command to the invariant checker."""
+    """A Raft state machine wrapper that reports each applied command for safety checks."""
 
     def __init__(self, watch: Watch, node: int, group: int, inner: Any) -> None:
         self._watch = watch

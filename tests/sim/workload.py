@@ -33,13 +33,13 @@ ROOT = 1
 AFTER_S = 1.0
 """Minimum time that clients keep working after an upgrade."""
 LATE_S = 8.0
-"""Extra time that a client may take to finish its share of operations."""
+"""Extra seconds that a simulated client may take to finish its assigned operations."""
 NEW_FEATURE_SHARE = 0.4
-"""Share of operations that use the next version's features, once available."""
+"""Fraction of workload operations that use newly added features after a simulated upgrade."""
 READS_PER_SECOND = 6.0
-"""Reads per second of a read-only process."""
+"""Reads per second of each read-only process in the simulated workload."""
 HELD_S = 6.0
-"""How long a lock is held at most: longer than a session lives without its client."""
+"""The longest that the simulated workload holds a file lock: over the session timeout."""
 END = (1 << 63) - 1
 EXPECTED = frozenset({
     errno.ENOENT, errno.EEXIST, errno.ENOTDIR, errno.EISDIR, errno.ENOTEMPTY, errno.EINVAL,
@@ -55,11 +55,11 @@ BUSY_BYTES = 200_000
 
 
 class Unobserved(Unavailable):
-    """The workload could not read an object atomically and gave up."""
+    """Raised when the test workload gives up trying to read a file or directory atomically."""
 
 
 class Plan:
-    """The workload mix, drawn from the seed."""
+    """The mix of operations in a simulated workload, chosen at random from the run's seed."""
 
     def __init__(self, rng: random.Random) -> None:
         self.tree = rng.choice((0, 2, 4))
@@ -71,34 +71,43 @@ class Plan:
         self.files = rng.choice((2, 3, 5))
         self.bases = rng.choice((1, 2, 3))
         self.spread = rng.choice((0, 0, 1, 2))
-        """Number of base directories whose subdirectories are spread over all shards."""
+        """How many top-level test directories spread their subdirectories over all shards."""
         self.names = rng.choice((2, 3, 4))
         self.workers = rng.choice((1, 1, 2, 3))
-        """Number of concurrent processes on each client."""
+        """Number of concurrent workload processes on each simulated client."""
         self.rate = 30.0
-        """Operations per second and client, issued in bursts."""
+        """Operations per second that each simulated client issues, in bursts."""
         self.large = rng.choice((0.0, 0.1, 0.3))
-        """Share of writes of tens to hundreds of KiB."""
+        """Fraction of the simulated workload's writes that are large: tens to hundreds of KiB."""
         self.same = rng.choice((0.0, 0.2, 0.6))
-        """Share of large writes that duplicate other clients' data."""
+        """Fraction of large test writes that repeat other clients' data, for deduplication."""
         self.pool = [rng.randbytes(size) for size in (70_000, 90_000, 150_000)]
         self.readers = 0
         """Number of read-only processes on each client; they exercise its caches."""
         self.grace_s = 0.0
-        """The garbage collector's delay before a round; safety must not depend on it."""
+        """The simulated delay before data garbage collection; safety must not depend on it."""
         self.holds = 0.0
-        """Share of locks that are held for seconds."""
+        """Fraction of the simulated workload's file locks that are held for several seconds."""
         self.busy = 1
-        """Weight of database-style commits, relative to the other file operations (`FILE_OPS`)."""
+        """Relative frequency of database-style commits among the simulated file operations.
+
+        `FILE_OPS` has the weights of the others.
+        """
         self.logs = 0
-        """Weight of repeated small fsyncs; if nonzero, the newest feature level is used."""
+        """Relative frequency of repeated small fsyncs in the simulated workload.
+
+        If it is nonzero, the newest feature level is used.
+        """
         self.racers = 0
-        """Number of processes on each client that race with unlink; see `races`."""
+        """Number of processes per simulated client that use files while others unlink them.
+
+        See `races`.
+        """
         self.clones = 0.2
-        """Share of replacement files that are created as clones."""
+        """Fraction of the workload's atomic file replacements whose new file is a clone."""
 
     def widen(self, rng: random.Random) -> None:
-        """Draw the optional parts of the workload: readers and long-held locks."""
+        """Randomly add read-only processes and long-held locks to the simulated workload."""
         self.readers = rng.choice((0, 0, 0, 2))
         self.holds = rng.choice((0.0, 0.0, 0.1, 0.3))
 
@@ -118,24 +127,24 @@ class World:
         self.swap_dir = 0
         self.lock_files: list[int] = []
         self.present: dict[tuple[int, bytes], None] = {}
-        """Recently existing directory entries: good targets for conflicting operations."""
+        """Directory entries recently seen to exist, which the workload targets to cause races."""
         self.stop_at = 0.0
         self.left: Counter[str] = Counter()
-        """Number of operations that each client still has to run."""
+        """Number of workload operations that each simulated client still has to run."""
         self.leaving: set[str] = set()
-        """Clients that must sync and exit, to be restarted."""
+        """The simulated clients that were asked to sync and exit, so that they can be restarted."""
         self.stays = False
-        """Whether clients must keep running and save some operations for after an upgrade."""
+        """Whether simulated clients must keep running, deferring some work past an upgrade."""
         self.kept = 0
         self.journaled: tuple[str, int] | None = None
-        """The client and shard of the latest fsync served by a journal."""
+        """The client and metadata shard of the latest fsync that was made durable by journaling."""
         self.notes: dict[tuple[int, bytes], bytes] = {}
-        """The acknowledged records of the simulated next release's new type, by shard and name."""
+        """Acknowledged writes of a record type added by a simulated upgrade, by shard and name."""
         self.held: list[tuple[int, str, float, float]] = []
-        """(lock file, client, start, end) of each interval in which a lock was certainly held."""
+        """Intervals in which a client certainly held a file lock: (file, client, start, end)."""
 
     def should_continue(self, client: str) -> bool:
-        """Return whether a client has time or operations left and should keep working."""
+        """Return whether a simulated client has time or operations left in its workload."""
         if client in self.leaving:
             return False
         now = self.history.clock.now
@@ -147,7 +156,7 @@ class World:
 
     @contextlib.contextmanager
     def staying(self) -> Iterator[None]:
-        """Keep clients running during the block, and defer a third of their operations."""
+        """Keep simulated clients running in a `with` block, deferring a third of their work."""
         self.stays, self.kept = True, max(self.left.values(), default=0) // 3
         try:
             yield
@@ -156,7 +165,7 @@ class World:
             self.stop_at = max(self.stop_at, self.history.clock.now + AFTER_S)
 
     def track_entries(self, op: Op) -> None:
-        """Update the set of existing directory entries from an operation's result."""
+        """Update the test workload's list of known directory entries after an operation."""
         if op.object != "tree" or op.result is None or op.kind in {"lookup", "list"}:
             return
         args = op.args[1:] if op.kind == "link" else op.args
@@ -168,7 +177,7 @@ class World:
             self.present.pop(args[:2], None)
 
     async def prepare(self, files: Files) -> None:
-        """Create the fixed directories and files; they are durable on return."""
+        """Create and sync the directories and files with which the simulated workload starts."""
         for n, name in enumerate(self.base_names):
             attr = await files.mkdir(ROOT, name, 0o755)
             self.bases.append(attr.ino)
@@ -209,9 +218,9 @@ class Worker:
         self.client = name.partition(".")[0]
         self.rng = rng
         self.directories: list[int] = []
-        """Inodes of the directories that this worker created or looked up."""
+        """Inodes of the directories that this simulated process created or looked up."""
         self.file_inos: list[int] = []
-        """Inodes of the files that this worker created or looked up."""
+        """Inodes of the files that this simulated process created or looked up."""
         self.count = number << 32
         self.number = number
         files.client.on_expired.append(lambda _shard: self.history.lost(self.name))
@@ -223,7 +232,7 @@ class Worker:
         return now
 
     async def run(self) -> None:
-        """Run random operations until the workload ends."""
+        """Run random file system operations until the simulated workload ends."""
         world, plan = self.world, self.world.plan
         kinds = ["tree", "file", "swap", "lock"]
         weights = [plan.tree, plan.file, plan.swap, plan.lock]
@@ -240,7 +249,7 @@ class Worker:
             await trio.sleep(self.rng.expovariate(0.3 * plan.rate) if pause else 0)
 
     async def watch(self, number: int) -> None:
-        """Read one file and look up one name repeatedly until the run stops.
+        """Keep reading one file and looking up one name, to expose stale client caches.
 
         The reader touches nothing else, so its client can serve it from the cache for as long as
         the leases allow.
@@ -257,7 +266,7 @@ class Worker:
             await trio.sleep(rng.expovariate(READS_PER_SECOND))
 
     async def finish(self) -> None:
-        """Sync all changes, and record them as durable or possibly lost."""
+        """Sync a simulated client's writes, and record them as durable or as possibly lost."""
         history = self.history
         keys = [key for key in history._open if key[0] == self.name]
         marked = [op for key in keys for op in history.unsynced(*key)]
@@ -269,14 +278,17 @@ class Worker:
             history.synced(self.name, marked)
 
     def _may_have_lost(self, error: CfsError, object_: str | None = None) -> None:
-        """Record a failed sync: EIO reports a loss; otherwise the data is still pending."""
+        """Handle a failed sync: on EIO, mark the client's unsynced writes as possibly lost.
+
+        After any other error the data is still pending.
+        """
         assert error.errno != errno.EDQUOT, "an accepted write must not fail its quota later"
         self.world.explanations.check_error(error, "sync")
         if error.errno == errno.EIO:
             self.history.lost(self.name, object_)
 
     async def perform(self, object_: str, kind: str, args: tuple[Any, ...], call: Any) -> Op:
-        """Run one operation and record its result in the history."""
+        """Run one file system operation and record its result for the linearizability check."""
         op = self.history.begin(self.name, object_, kind, *args)
         try:
             value = await call()
@@ -302,11 +314,11 @@ class Worker:
 
     @property
     def supports_new_features(self) -> bool:
-        """Whether this client and the cluster support the next version's features."""
+        """Whether both client and cluster support the features that a simulated upgrade adds."""
         return hasattr(self.files, "set_label") and self.files.supports_new_features()
 
     async def new_feature(self) -> None:
-        """Use a feature of the simulated next release: inode labels or stored text notes."""
+        """Exercise a random dummy feature that a simulated upgrade adds: labels or notes."""
         number = self.rng.randrange(len(self.world.files))
         ino = self.world.files[number]
         kind = self.rng.choice(("label", "label", "look", "note"))
@@ -521,7 +533,10 @@ class Worker:
                 await files.release(fh)
 
     async def _commit_as_databases(self, ino: int, object_: str) -> None:
-        """Overwrite a file's hot range and append a record, which keeps the segment alive."""
+        """Emulate a database commit: overwrite a fixed range of a file and append a record.
+
+        The record keeps the segment alive.
+        """
         files, data, record = self.files, self.rng.randbytes(BUSY_BYTES), self._bytes()[:900]
         try:
             fh = await files.open(ino, os.O_WRONLY)
@@ -595,7 +610,10 @@ class Worker:
             self.history.synced(self.name, [op, *(o for o in before if o.ret <= op.invoke)])
 
     async def _cloned(self, source: int, name: bytes, length: int) -> tuple[int, bytes]:
-        """Clone an open file, overwrite and unlink it; return the clone's handle and name."""
+        """Clone an open file, then overwrite and unlink the original.
+
+        Return the clone's handle and name.
+        """
         files, parent = self.files, self.world.swap_dir
         target, _ = await files.create_file(parent, name + b"c", 0o644, os.O_RDWR)
         done = 0

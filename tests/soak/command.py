@@ -102,7 +102,7 @@ def _round(soak: Soak, cluster: Cluster, began: float, seed: int) -> None:
 
 
 def _faults(soak: Soak, began: float, nemesis: Nemesis) -> None:
-    """Inject short faults in turn, with pauses; the first server and client stay alive."""
+    """Inject occasional brief faults in a soak test, never killing the first server or client."""
     nemesis.killable = nemesis.cluster.servers[1:]
     nemesis.killable_clients = nemesis.cluster.clients[1:]
     nemesis.sleep(REST_S)

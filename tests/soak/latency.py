@@ -33,7 +33,7 @@ class Latencies:
         return sum(counts.total() for counts in self._counts[kind].values())
 
     def over_time(self, kind: str, share: float) -> list[tuple[float, float]]:
-        """Return (midpoint, latency at quantile `share`) for each time slice."""
+        """Return a latency quantile over time, as (middle of time slice, latency) pairs."""
         return [
             ((at + 0.5) * self.slice_s, _quantile(counts, share))
             for at, counts in sorted(self._counts[kind].items())

@@ -49,7 +49,7 @@ class Soak(msgspec.Struct):
 
 
 def page(soak: Soak) -> str:
-    """Return the report as HTML."""
+    """Return the soak test's report as an HTML page."""
     parts = [
         '<!doctype html><html lang="en"><meta charset="utf-8"><title>CFS soak</title>',
         f"<style>{STYLE}</style><h1>CFS soak, {soak.seconds / 60:.0f} minutes</h1>",

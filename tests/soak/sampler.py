@@ -19,7 +19,7 @@ class Sample:
     at: float
     pid: int
     memory: int
-    """Anonymous bytes in memory (RssAnon)."""
+    """A process's resident anonymous memory in bytes (RssAnon)."""
     descriptors: int
     threads: int
 

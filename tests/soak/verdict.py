@@ -14,7 +14,7 @@ from tests.soak.latency import Latencies
 from tests.soak.sampler import Sample
 
 GROWTH_MAX = {"memory": 32 << 20, "descriptors": 32, "threads": 16}
-"""The growth allowed per process for each resource."""
+"""How much a process's memory, descriptors and threads may grow before it counts as a leak."""
 FULL_S = 180.0
 """Warm-up time after which a mount's bounded caches are full."""
 SAMPLES_MIN = 15
@@ -24,7 +24,10 @@ SLOWER_S_MIN = 0.005
 
 @dataclasses.dataclass(frozen=True)
 class Growth:
-    """One process's usage of one resource, early and late in its longest lifetime."""
+    """The growth of a process's use of one resource during a soak test, for leak detection.
+
+    One process's usage of one resource, early and late in its longest lifetime.
+    """
 
     process: str
     metric: str

@@ -1,4 +1,6 @@
-"""Uses pandas and DuckDB over S3: `analyst.py ADDRESS`, in the `clients.in` environment.
+"""A test program that accesses the S3 gateway with pandas and DuckDB.
+
+Run it as `analyst.py ADDRESS`, in the `clients.in` environment.
 
 The bucket `tables` has `sales.csv`. DuckDB goes through s3fs: its own client is an extension that
 it would download.

@@ -149,7 +149,10 @@ class Cluster:
         until(lambda: not self._processes(), seconds=30, what=f"the processes of {self.state} exit")
 
     def _processes(self):
-        """Find our processes by their command lines: a node's own files may be unreadable."""
+        """Return the pids of the test cluster's processes, found by their command lines.
+
+        A node's own files may be unreadable.
+        """
         pids = []
         for entry in Path("/proc").iterdir():
             with contextlib.suppress(OSError, ValueError):

@@ -18,7 +18,7 @@ TOGETHER = (
     "bindings", "locks", "permissions", "programs", "races", "remount", "two_mounts",
     "workloads", "s3", "signals", "umount", "chattr", "credentials",
 )  # fmt: skip
-"""Test modules that change only files, and so run last and share one cluster.
+"""Test modules that leave the cluster's setup unchanged, and so run last on a shared cluster.
 
 None of them revokes members or rotates the volume key.
 """
@@ -32,7 +32,7 @@ def pytest_collection_modifyitems(items):
 
 
 def _position(module):
-    """Return a test module's position among those that share a cluster, or -1."""
+    """Return a test module's place in the run order on the shared test cluster, or -1."""
     name = module.removeprefix("tests.system.test_")
     return TOGETHER.index(name) if name in TOGETHER else -1
 

@@ -65,7 +65,10 @@ class Exerciser:
             os.close(fd)
 
     def _move(self, index=None):
-        """Switch to the file on another mount: the one at `index`, or a random one."""
+        """Continue the random I/O test on the same file through another mount.
+
+        The mount is the one at `index`, or a random one.
+        """
         if not self._elsewhere:
             return
         if index is None:
@@ -103,7 +106,7 @@ class Exerciser:
         self._size = max(self._size, at + len(content))
 
     def _second_write(self):
-        """Write through another open of the same file."""
+        """Write a random range of the test file through a second, newly opened descriptor."""
         at, length = self._span(self._size + 1)
         content = self._bytes(length)
         for path in self._paths:

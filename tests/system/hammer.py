@@ -21,20 +21,20 @@ from errno import EEXIST, EINVAL, EISDIR, ENODATA, ENOENT, ENOTDIR, ENOTEMPTY, E
 from cfs.fs.meta.shard.leader import LINGER_S
 
 FILES = ("a", "b", "c")
-"""Names that are always regular files, directly in the shared directory."""
+"""The names in the stress test's shared directory that are only ever regular files."""
 MIXED = ("d", "e", "d/a", "d/e", "a")
 """Test paths that may be files or directories, and whose parents are created and removed.
 
 `a` is only ever made a file.
 """
 STEADY = "steady"
-"""A name that is replaced by rename but never removed, so every call must find it."""
+"""A stress test file that is replaced by rename but never removed, so lookups must find it."""
 CALLS_MAX = 200_000
 PATH = {ENOENT, ENOTDIR}
 
 
 def bystander(seed, number):
-    """Return the name and the contents of an unrelated file that must survive a race test."""
+    """Return the name and contents of a control file that a stress test must leave intact."""
     size = (1, 300, 5000, 20_000)[number % 4]
     return f"bystander-{seed}-{number}", random.Random(f"{seed}/{number}").randbytes(size)
 
@@ -48,7 +48,7 @@ class Hammer:
         self.bystanders = 0
 
     def call(self, label, allowed, function, *arguments):
-        """Make a call and check its errno; return its result, or None after an error."""
+        """Make a system call, noting any unexpected errno; return its result, or None on error."""
         try:
             result = function(*arguments)
         except OSError as error:
@@ -61,12 +61,12 @@ class Hammer:
         return result
 
     def name(self):
-        """Choose a name, and the errors that resolving it can give."""
+        """Return a random stress test path, and the errnos that its lookup may validly give."""
         name = self.rng.choice((*FILES, *FILES, *MIXED, STEADY))
         return name, set() if name == STEADY else {ENOENT} if name in FILES else PATH
 
     def use(self, fd, *, writable):
-        """Use an open file: nothing that others do to its name may make a call fail."""
+        """Make system calls on an open file, which must succeed despite renames and unlinks."""
         calls = [
             ("fstat", os.fstat, fd),
             ("fchmod", os.fchmod, fd, self.rng.choice((0o600, 0o644))),
@@ -98,7 +98,7 @@ class Hammer:
             self.use(fd, writable=flags != os.O_RDONLY)
 
     def do_path(self):
-        """Hold an inode by O_PATH, perhaps unlink it, and keep using it."""
+        """Open a file with O_PATH, randomly unlink it, and check that the descriptor works."""
         name = self.rng.choice(FILES)
         began = time.monotonic()
         fd = self.call("O_PATH", {ENOENT}, os.open, name, os.O_PATH)

@@ -40,7 +40,7 @@ ROOTS = ("a", "b")
 
 
 class Model:
-    """The modelled namespace after some operations."""
+    """A reference model of a directory tree, used to check what survives a client crash."""
 
     def __init__(self):
         self.tree = {"": "d0"}
@@ -91,14 +91,14 @@ class History:
         self._model = Model()
         self._number = 10
         self.calls = []
-        """(call, model inode, arguments) of each operation, in order."""
+        """The generated file operations in order, as (call, inode in the model, arguments)."""
         self.touched = []
-        """The model inodes that each ordered operation affects; empty for other operations."""
+        """The inodes affected by each test operation that must persist in order, else empty."""
         self.contents = {}
-        """Each file's versions, as (operation index, contents after it)."""
+        """Each test file's successive contents, as (operation index, contents after it)."""
         self.views = [self._model.seen()]
         self.nodes = [dict(self._model.tree)]
-        """The mapping from path to model inode after each number of operations."""
+        """The expected mapping from path to inode after each step of an operation sequence."""
         while len(self.calls) < steps:
             self._step()
 
@@ -131,12 +131,12 @@ class History:
     # --- choosing
 
     def _pick(self, kinds, *, roots=False):
-        """Choose an existing path whose type is one of `kinds`."""
+        """Choose a random existing path of one of the given file types in the test tree."""
         paths = [p for p, n in self._model.tree.items() if n[0] in kinds and ("/" in p or roots)]
         return self._rng.choice([p for p in paths if p] or [None])
 
     def _free(self, limit=12):
-        """Choose a random path; return None if it already exists."""
+        """Choose a random path for a new test file; return None if it already exists."""
         path = f"{self._pick('d', roots=True)}/n{self._rng.randrange(limit)}"
         return None if path in self._model.tree else path
 
@@ -264,7 +264,7 @@ class History:
         return None, f"of {least} to {begun}, nearest {count}: {why} {differ[:6]}"
 
     def _least(self, done):
-        """Count the operations that must have survived: up to the last fsync that returned."""
+        """Count the leading operations that completed fsyncs require to survive a crash."""
         least = 0
         for index, (call, node, _) in enumerate(self.calls[:done]):
             if call.startswith("fsync"):
@@ -284,7 +284,7 @@ class History:
         return ""
 
     def _allowed(self, node, count, begun, done):
-        """List the contents that a file may have after `count` ordered operations."""
+        """List a file's valid contents after a crash that kept the first `count` operations."""
         bound = -1
         for index in range(begun):
             call, other, _ = self.calls[index]
@@ -331,7 +331,7 @@ def _fail(error):
 
 
 def logged_counts(log):
-    """Return how many operations a log records as started and as finished."""
+    """Return how many file operations a test writer logged as started and as finished."""
     args = log.read_text().split()
     return args.count("begin"), args.count("done")
 

@@ -22,7 +22,7 @@ class Member:
     def __init__(self, directory):
         self.recalls = []
         self.answers = True
-        """Whether this member responds to lease recalls."""
+        """Whether this test client responds when a metadata server recalls its leases."""
         self.process = Process(directory, handlers={"client.recall": self.on_recall})
         self.router = Router(self.process.pool, self.process.view, Limits())
         self.session = 0
@@ -50,13 +50,13 @@ class Member:
         return await self.router.call(group_of(shard), method, request, deadline=deadline)
 
     async def mutate(self, shard, *ops, first_seq=1):
-        """Send operations in this member's session and return the reply."""
+        """Send metadata changes to a shard in this test client's session; return the reply."""
         session = await self.begin(shard)
         request = meta.Mutate(shard=shard, session=session, first_seq=first_seq, acked=1, ops=ops)
         return await self.shard(shard, "meta.mutate", request)
 
     async def begin(self, shard=0):
-        """Create this member's session if necessary and open it in a shard."""
+        """Open this test client's session on a metadata shard, creating the session if needed."""
         if not self.session:
             request = root.NewSession(client=self.process.member.name)
             self.session = (await self.root("root.session", request)).session

@@ -105,7 +105,7 @@ def storage_status(status, name):
 
 
 def settle(cluster, logical=0):
-    """Wait until the cluster counts `logical` bytes and small files are moved to segments.
+    """Wait until the status shows at least the given data size, with none inline in metadata.
 
     The mount is synced first. Returns the byte totals of the status.
     """
@@ -120,7 +120,7 @@ def settle(cluster, logical=0):
 
 
 def write_tree(root, *, seed, small, medium, large_bytes):
-    """Write small and medium files and a large one; return the contents by relative path."""
+    """Create a test tree with files of mixed sizes; return the contents by relative path."""
     rng = random.Random(seed)
     tree = {}
     for number in range(small):

@@ -26,7 +26,7 @@ def append(mount, number, size):
 
 
 def create(mount, number, size):
-    """Race to create files exclusively, and print the names that this process won."""
+    """Create files with O_EXCL in a race with another process; print those that succeeded."""
     folder = mount / "exclusive"
     folder.mkdir(exist_ok=True)
     for index in range(size):

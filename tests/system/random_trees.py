@@ -83,7 +83,7 @@ def _acl(rng):
 
 
 def damage(top, rng, count):
-    """Make `count` random changes below a directory."""
+    """Make random changes to a directory tree, for a restore to undo."""
     for number in range(count):
         paths = sorted(top.rglob("*"))
         if not paths:

@@ -95,14 +95,14 @@ class Load(threading.Thread):
         self.digests[name] = hashlib.sha256(content).hexdigest()
 
     def end(self):
-        """Stop the load, and fail if one of its operations failed."""
+        """Stop the background I/O thread, and fail the test if any of its operations failed."""
         self._ended.set()
         self.join(120)
         assert not self.is_alive(), "an operation of the load hangs"
         assert self.error is None, f"the load failed: {self.error!r}"
 
     def verify(self):
-        """Check every file against its recorded digest."""
+        """Check every file that the background workload wrote against its recorded digest."""
         assert sorted(p.name for p in self.root.iterdir()) == sorted(self.digests)
         wrong = [n for n, d in self.digests.items() if digest_of(self.root / n) != d]
         assert not wrong

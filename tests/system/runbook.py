@@ -25,7 +25,7 @@ def shape(line):
 
 
 def compare(command, documented, printed):
-    """Assert that the command printed every documented line."""
+    """Assert that an example command printed every output line that the manual shows for it."""
     lines = [line for line in documented.splitlines() if line.strip() != "…"]
     shapes = "\n".join(map(shape, printed.splitlines()))
     assert lines, f"the page shows no output of {command}, which printed:\n{printed}"
@@ -53,7 +53,10 @@ def paths_of(cluster):
 
 @contextlib.contextmanager
 def runbook(page, cluster):
-    """Yield a function that runs the page's next example; the block must run them all."""
+    """Yield a function that runs a documentation page's example commands, one per call.
+
+    The `with` block must run them all.
+    """
     examples = deque(EXAMPLE.findall((DOCS / page).read_text()))
 
     def step(expected, *, at=cluster, exit_code=0):

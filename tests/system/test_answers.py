@@ -86,7 +86,9 @@ admin job cancel JOB
 admin jobs --all
 admin upgrade finish
 """
-"""Command lines to run; those in one paragraph run concurrently.
+"""The `cfs` commands that are run to check the compatibility of their JSON output.
+
+Those in one paragraph run concurrently.
 
 ACCESS, JOB and TOKEN stand for the most recently returned values.
 """
@@ -99,11 +101,11 @@ ELSEWHERE = {
     # Checked through their aliases in `cfs admin node`:
     "cfs node add", "cfs node drain", "cfs node remove", "cfs node set", "cfs node usage",
 }  # fmt: skip
-"""Commands whose JSON output is checked by their own tests."""
+"""The `cfs` commands whose JSON output is checked in other test modules."""
 
 
 class CommandRunner:
-    """Runs command lines and records each command's output."""
+    """Runs `cfs` commands on a test cluster and collects their output for compatibility checks."""
 
     def __init__(self, cluster, beside):
         self.outputs = {name: [] for name in offers.answering() | ELSEWHERE}

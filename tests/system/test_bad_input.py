@@ -36,7 +36,7 @@ CLOSE_TIMEOUT_S = 15
 
 @pytest.fixture(scope="module", autouse=True)
 def written(cluster):
-    """Files that must be intact after all tests of this module."""
+    """Write files before the bad-input tests, and verify afterwards that they are intact."""
     for name, content in CONTENT.items():
         (cluster.mount / name).write_bytes(content)
     yield
@@ -69,7 +69,7 @@ def frame(method, kind=Kind.REQUEST, message=(), **fields):
 
 
 def patched_frame(at, changed):
-    """Return a frame whose header is patched at offset `at`, with a valid checksum."""
+    """Return an RPC frame with some header bytes overwritten and its checksum recomputed."""
     data = bytearray(frame("store.get"))
     data[at : at + len(changed)] = changed
     data[36:40] = crc32c(bytes(data[:36])).to_bytes(4, "big")
@@ -348,7 +348,7 @@ def test_the_ca_is_rotated_while_files_are_in_use(cluster, tmp_path):
     before = (old / "ca.pem").read_bytes()
 
     async def scenario(stale_admin):
-        """An administrator that stays connected without renewing loses access."""
+        """Check that CA rotation cuts off a connected admin who keeps the old certificate."""
         listing = root.Admin(command="node_list")
         await stale_admin.root("root.admin", listing)
         args = ("cluster", "rotate-ca", "--dir", cluster.state / "admin")

@@ -36,7 +36,7 @@ def mount(request, cluster, tmp_path_factory):
 
 @pytest.fixture
 def workdir(mount, request):
-    """A directory of its own for each test."""
+    """A new directory on the mount for each test."""
     path = mount / f"{mount.parent.name}-{request.node.name.split('[')[0]}"
     path.mkdir()
     return path
@@ -385,7 +385,9 @@ def test_the_daemon_exits_with_a_loop_file_system_on_one_of_its_files(cluster, t
 
 
 def test_the_user_who_starts_a_clone_can_control_its_job(mount, workdir):
-    """Jobs are controlled through either FUSE binding without admin credentials, by their owner.
+    """Test that the user who starts a clone job can control it through the mount.
+
+    Jobs are controlled through either FUSE binding without admin credentials, by their owner.
 
     Other users are refused.
     """

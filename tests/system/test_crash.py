@@ -29,7 +29,9 @@ class Recorders:
 
     @contextlib.contextmanager
     def running(self, *, until_done):
-        """Run the writer processes until `until_done` files are logged.
+        """Start writer processes, and enter a `with` block once they have synced enough files.
+
+        `until_done` is the number of logged files to wait for.
 
         The block causes the crash.
         """

@@ -61,7 +61,9 @@ CALLERS = {
 
 
 def outcome(top, prefix, *, shift=0, view=None):
-    """Build a test tree in `top`, and run commands on it through a wrapper command (`prefix`).
+    """Build a test tree, and report which shell commands succeed on it with given credentials.
+
+    The tree is built in `top`, and the commands run through the wrapper command `prefix`.
 
     The commands see the tree at `view`.
     """

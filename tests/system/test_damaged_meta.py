@@ -49,7 +49,7 @@ def assert_node_refuses(cluster):
 
 
 def remount_without(cluster):
-    """Remount without restarting the stopped metadata node."""
+    """Unmount and mount the test cluster again, leaving any stopped node down."""
     cfs("umount", cluster.mount)
     cfs("mount", "--dir", cluster.state / "client", cluster.mount)
 
@@ -115,7 +115,10 @@ def test_a_node_with_a_damaged_log_refuses_to_start_and_is_rebuilt(cluster, tree
 
 
 def damage_log(cluster, seed):
-    """Flip bytes in the first half of the log, where later records prove that they were durable."""
+    """Corrupt bytes in the first half of a metadata node's write-ahead log.
+
+    There, later records prove that the bytes were durable.
+    """
     rng = random.Random(seed)
     path = min((cluster.state / VICTIM / "wal").glob("wal-*"))
     with path.open("r+b", buffering=0) as file:

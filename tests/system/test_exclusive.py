@@ -14,7 +14,7 @@ OPERATIONS = full(100_000, 1_500)
 
 @pytest.fixture
 def alone(cluster, tmp_path):
-    """A client directory and a mount point on a cluster that has no other mount."""
+    """A client's state directory and a mount point, on a test cluster with no other mount."""
     directory, point = cluster.join("alone"), tmp_path / "mnt"
     point.mkdir()
     done = cfs("mount", "--exclusive", "--dir", directory, point, check=False)
@@ -68,7 +68,10 @@ def test_exclusive(cluster, alone, tmp_path):
 
 
 def _protect_cached_writes(path):
-    """Check that writes still in the page cache survive chattr, and whole pages still append."""
+    """Check that `chattr +i` and `+a` lose no writes that are still in the page cache.
+
+    Appending whole pages must still work.
+    """
     with path.open("ab", buffering=0) as log:
         log.write(b"one ")
         run("chattr", "+i", path)
@@ -85,7 +88,7 @@ def _protect_cached_writes(path):
 
 
 def _clone_and_restore_beside(cluster, top):
-    """Server-side clones and restores work while a sole-client mount runs, and it sees them."""
+    """Check that server-side clones and restores work and show up on an `--exclusive` mount."""
     top.mkdir()
     tree = {f"f{number}": bytes([number]) * number * 3_000 for number in range(20)}
     for name, content in tree.items():

@@ -1,4 +1,4 @@
-"""A copy continues while a storage node and a metadata leader crash, and both recover."""
+"""Tests that a file copy continues while a storage node and a metadata leader crash and recover."""
 
 import itertools
 import os
@@ -49,7 +49,7 @@ def test_a_copy_continues_without_a_storage_node_and_a_metadata_leader(
 
 
 def wait_for_progress(copier, log):
-    """Wait until many more files were copied and the cluster had the time to notice."""
+    """Wait until a background copy has advanced and the cluster had time to detect a failure."""
     start, count = time.monotonic(), 0
     if log.exists():
         count = len(log.read_text().splitlines())

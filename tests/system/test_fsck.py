@@ -52,12 +52,12 @@ def change(directory, group, changes):
 
 
 def with_links(count):
-    """Return an edit that sets an inode record's link count."""
+    """Return a function that overwrites the link count in an encoded inode, to test fsck."""
     return lambda old: INODE.encode(msgspec.structs.replace(INODE.decode(old), nlink=count), 0)
 
 
 def without_name(name):
-    """Return an edit that removes one directory entry."""
+    """Return a function that removes one entry from an encoded directory, to test fsck."""
 
     def edit(old):
         left = tuple(s for s in ENTRIES.decode(old).slots if s.name != name)
@@ -67,7 +67,7 @@ def without_name(name):
 
 
 def counting(more_bytes, more_inodes):
-    """Return an edit that inflates the quota usage of a tree, user or group."""
+    """Return a function that inflates the stored quota usage of a tree, user or group."""
 
     def edit(old):
         usage = USAGE.decode(old)

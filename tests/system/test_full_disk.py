@@ -63,7 +63,7 @@ def write_until_full(file, size, count_max):
 
 
 def move(directory, other):
-    """Move a directory to another file system and leave a link."""
+    """Move a directory to another file system, leaving a symbolic link in its place."""
     shutil.copytree(directory, other)
     shutil.rmtree(directory)
     directory.symlink_to(other)
@@ -71,13 +71,13 @@ def move(directory, other):
 
 @pytest.fixture(scope="module")
 def images():
-    """The disk images, by node name."""
+    """The small disk images that the disk-full tests fill, by node name."""
     return {}
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory, images):
-    """A cluster whose storage nodes have small disks, and one metadata node a small one."""
+    """A test cluster with small, easily filled disks on all storage nodes and one metadata node."""
     base = tmp_path_factory.mktemp("full")
     instance = Cluster(base / "state", base / "mnt")
     sizes = {"storage1": SMALL_BYTES, "storage2": OTHER_BYTES, "storage3": OTHER_BYTES}
@@ -103,7 +103,7 @@ def cluster(tmp_path_factory, images):
 
 @pytest.fixture(scope="module")
 def written():
-    """The numbers of the files whose writes were accepted, as dict keys."""
+    """The numbered test files that were written without ENOSPC, as the keys of a dict."""
     return {}
 
 
@@ -195,7 +195,10 @@ def test_a_metadata_node_with_a_full_disk_steps_down_and_recovers_when_space_is_
     paths = []
 
     def work():
-        """Refill the disk and write more: node files and ext4 may still have spare space."""
+        """Fill a metadata node's disk again, then create more files to use up any spare space.
+
+        The node's files and ext4 may still have some.
+        """
         images["meta3"].fill()
         for number in range(len(paths), len(paths) + full(3000, 200)):
             path = cluster.mount / f"name-{number}"
@@ -233,7 +236,7 @@ def test_with_all_metadata_disks_full_writes_are_refused_and_deletions_work(tmp_
     accepted = []
 
     def add_files():
-        """Add small files; return how long a refusal took, or None if there was none."""
+        """Create small files; return how long a write took to fail with ENOSPC, or None."""
         for _ in range(50):
             path, began = instance.mount / f"name-{len(accepted)}", time.monotonic()
             try:

@@ -99,7 +99,7 @@ class Machine:
         return "".join(f"\n{log.name}: {log.read_text()[-2000:]}" for log in logs)
 
     def end(self):
-        """Kill the machine's processes and keep its files."""
+        """Kill an emulated test machine's processes, keeping its files."""
         self._first.kill()
         self._first.wait()
 
@@ -122,13 +122,16 @@ def build(base):
 
 
 def lines_of(page):
-    """Return (machine names, command) for each command line of a documentation page."""
+    """Extract a guide's shell commands, each with the names of the machines that run it."""
     return re.findall(r"^    ([abc]+)# (.*)$", page.read_text(), re.MULTILINE)
 
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory):
-    """Run the common installation steps; yield the package and the resulting overlay layer."""
+    """Run the installation guide's steps for all machines once, on an overlay file system.
+
+    Yield the package and the resulting overlay layer.
+    """
     base = tmp_path_factory.mktemp("installed") / "image"
     base.mkdir()
     with Guard(Wires(()).space(""), base):
@@ -145,7 +148,7 @@ def installed(tmp_path_factory):
 
 @contextlib.contextmanager
 def running(names, installed, base):
-    """Start emulated machines and yield them by name."""
+    """Start networked test machines that have CFS installed, and yield them by name."""
     package, upper = installed
     base.mkdir()
     wires = Wires(names)

@@ -11,7 +11,7 @@ from tests.system.cluster import LENIENT, cfs, until
 
 
 def admin(cluster):
-    """The administrator's directory."""
+    """The directory that holds the test cluster's admin credentials."""
     return cluster.state / "admin"
 
 
@@ -77,7 +77,10 @@ def test_status_and_explain_agree_on_fault_tolerance(cluster):
     store_on_all(cluster, path)
 
     def expect_status(health, storage, metadata, *sentences):
-        """Wait for the expected status, and check that the file tolerates as many losses."""
+        """Wait until the cluster reports the expected health and number of survivable failures.
+
+        Check that the test file tolerates as many losses.
+        """
 
         def reported():
             seen["status"] = status = cluster.status()
@@ -138,7 +141,7 @@ def test_no_secret_is_in_a_debug_bundle(cluster, tmp_path):
 
 
 def secrets_of(cluster):
-    """Return every key below the state directory, in raw and text encodings."""
+    """Return every secret key in a test cluster's files, in raw and text encodings."""
     secrets = set()
     for path in cluster.state.rglob("*"):
         if path.suffix not in (".pem", ".key") or not path.is_file():

@@ -186,7 +186,7 @@ def test_very_many_open_files(cluster):
 
 
 def one_worker(base, number):
-    """Run one of each common operation in a private directory."""
+    """Run each common file operation once, in a directory private to this test worker."""
     mine = base / f"w{number}"
     mine.mkdir()
     path = mine / "file"

@@ -34,14 +34,14 @@ def pair(cluster, tmp_path_factory):
 
 @pytest.fixture
 def files(pair, request):
-    """One file, by its path on each mount."""
+    """Create an empty test file, and return its path on each of two mounts."""
     name = request.node.name
     (pair[0] / name).write_bytes(b"")
     return [point / name for point in pair]
 
 
 def script(*args):
-    """Run Python that prints a line for every step."""
+    """Start a Python script in a subprocess whose output can be read line by line."""
     return subprocess.Popen(
         [sys.executable, "-u", "-c", *map(str, args)], stdout=subprocess.PIPE, text=True
     )

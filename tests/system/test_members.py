@@ -1,4 +1,4 @@
-"""A faulty or malicious cluster member harms only itself.
+"""Tests that a faulty or malicious cluster member cannot harm the other members.
 
 Each test uses identities issued by the test cluster to send requests that no command would send,
 and then checks that other members are unaffected.
@@ -42,7 +42,7 @@ HELD_S = RECALL_S_MAX + PROMPT_S
 
 
 def works(cluster, name):
-    """Check that another client can create a file promptly."""
+    """Check that the cluster is still responsive, by creating a file on its mount."""
     run("touch", cluster.mount / name, timeout=PROMPT_S)
 
 
@@ -121,7 +121,7 @@ def test_only_metadata_nodes_are_trusted_to_answer_root_requests(cluster):
 
 
 def test_only_its_owner_can_use_a_session(cluster):
-    """Another member cannot end or use a session, or claim an id not yet issued."""
+    """Test that a client cannot end or use another's session, or claim an unissued session id."""
 
     async def scenario(owner, reader):
         session = await owner.begin()
@@ -147,7 +147,10 @@ def test_only_its_owner_can_use_a_session(cluster):
 
 
 def test_a_client_that_ignores_recalls_blocks_others_only_briefly(cluster):
-    """A reader holds a lease on the root directory, keeps renewing, and ignores the recall."""
+    """Test that a client which ignores a lease recall blocks other clients only briefly.
+
+    A reader holds a lease on the root directory, keeps renewing, and ignores the recall.
+    """
 
     async def scenario(reader):
         reader.answers = False
@@ -173,7 +176,7 @@ def test_a_client_that_ignores_recalls_blocks_others_only_briefly(cluster):
 
 @pytest.mark.parametrize(("name", "reports"), [("client", True), ("meta1", False)])
 def test_a_member_that_may_not_report_atimes_does_not_track_them(cluster, name, reports):
-    """A cluster member that may not report access times does not accumulate them.
+    """Test that a client without the right to update atimes does not queue such updates.
 
     The failback job is a client on a metadata node, and reads for a long time.
     """
@@ -194,7 +197,10 @@ def test_a_member_that_may_not_report_atimes_does_not_track_them(cluster, name, 
 
 
 def test_certificates_renewed_during_a_revocation_are_revoked_too(cluster):
-    """A cluster member requests eight certificates at a time until it is refused."""
+    """Test that revoking a cluster member also revokes certificates that it renews meanwhile.
+
+    A cluster member requests eight certificates at a time until it is refused.
+    """
 
     async def scenario(thief):
         issued = []
@@ -229,7 +235,10 @@ def test_certificates_renewed_during_a_revocation_are_revoked_too(cluster):
 
 
 def test_an_unrecorded_certificate_can_be_revoked(cluster):
-    """A certificate issued with a stolen CA key is not in the cluster's records."""
+    """Test that a certificate unknown to the cluster can be revoked by its serial number.
+
+    A certificate issued with a stolen CA key is not in the cluster's records.
+    """
 
     async def scenario(admin):
         request = root.Admin(command="revoke", arguments={"serial": "1234abcd"})
@@ -353,7 +362,10 @@ def test_a_mount_reads_data_encrypted_with_a_newer_key(cluster, tmp_path):
 
 
 def test_a_false_entry_of_the_dedupe_index_loses_nothing(cluster):
-    """A member adds unstored chunks to the dedupe index; then another client writes that data."""
+    """Test that a false entry in the deduplication index causes no data loss.
+
+    A member adds unstored chunks to the dedupe index; then another client writes that data.
+    """
     content = random.Random(109).randbytes(300_000)
 
     async def scenario(client):
@@ -379,7 +391,10 @@ def test_a_false_entry_of_the_dedupe_index_loses_nothing(cluster):
 
 
 def test_a_forged_segment_from_a_storage_node_is_not_used_for_deduplication(cluster):
-    """A storage node fabricates a segment whose table lists the chunks of a future write."""
+    """Test that new writes are not deduplicated against data forged by a storage node.
+
+    A storage node fabricates a segment whose table lists the chunks of a future write.
+    """
     content = random.Random(110).randbytes(300_000)
 
     async def scenario(storage, client):
@@ -414,7 +429,7 @@ def test_a_forged_segment_from_a_storage_node_is_not_used_for_deduplication(clus
 
 
 async def cipher_of(client):
-    """Return the chunk encryptor that clients use, with the cluster's volume keys."""
+    """Return a cipher that encrypts data chunks with the cluster's keys, as clients do."""
     reply = await client.root("root.keys", root.GetVolumeKeys())
     return ChunkCipher(reply.keys, max(reply.keys), cuts=reply.cuts)
 

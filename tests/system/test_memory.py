@@ -24,7 +24,7 @@ BLOCK_BYTES = 4 << 20
 
 
 def work(root, *, seed):
-    """Write a large file and many small ones, and read them."""
+    """Run one round of the memory test: write and read one large file and many small ones."""
     rng = random.Random(seed)
     root.mkdir()
     with (root / "large").open("wb") as file:
@@ -43,7 +43,7 @@ def work(root, *, seed):
 
 
 def growth(name):
-    """Return how much a process's memory may grow in one more round."""
+    """Return how many bytes a process's memory may grow when the test workload is repeated."""
     return CLIENT_GROWTH_BYTES if name == "client" else GROWTH_BYTES
 
 
@@ -69,7 +69,7 @@ def measure(cluster, before):
 
 @pytest.fixture(scope="module")
 def rounds(cluster):
-    """The memory use of the cluster's processes after each workload round."""
+    """The memory use of the cluster's processes after each repetition of a test workload."""
     pack_soon(cluster)
     usage = []
     for number in range(full(3, 2)):

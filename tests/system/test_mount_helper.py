@@ -63,7 +63,10 @@ def test_suid_and_dev_are_off_unless_requested(cluster, tmp_path, options, flags
 
 
 def test_umount_returns_when_everything_is_stored(cluster, tmp_path):
-    """The mount helper is invoked through a symlink, as umount(8) does."""
+    """Test that the umount(8) helper returns only once all written data is stored.
+
+    The mount helper is invoked through a symlink, as umount(8) does.
+    """
     point = tmp_path / "a point"
     point.mkdir()
     client = cluster.join("stored")

@@ -41,7 +41,7 @@ def by(uid, workdir, code, *, gid=None, groups=()):
 
 @pytest.fixture(scope="module")
 def more(cluster, tmp_path_factory):
-    """A function that adds another mount with the given options."""
+    """A function that mounts the test cluster once more, with the given mount options."""
     with contextlib.ExitStack() as mounts:
 
         def mount(name, *options, **identity):
@@ -64,7 +64,7 @@ def workdir(cluster, request):
 
 
 def elsewhere(workdir, other):
-    """The same directory on the other mount."""
+    """The test's working directory, as seen through a second mount."""
     return other / workdir.name
 
 

@@ -35,7 +35,10 @@ class Writer:
         cfs("mount", "--dir", directory, self.mount)
 
     def begin(self, seed, *, kill_at, delay_ms, pids, made_by=None):
-        """Start an operation sequence in a new directory, created via mount `made_by` if given."""
+        """Start a process that runs seeded random file operations in a new directory.
+
+        The directory is created through the mount `made_by`, if given.
+        """
         self.seed = seed
         self.base = f"{self.name}-{seed}"
         self.log = self._tmp_path / f"{self.base}.log"
@@ -80,7 +83,7 @@ def kill_point(rng):
 
 
 def begin_together(writers, seed, rng, pids):
-    """Start an operation sequence on each mount.
+    """Start a process that runs random file operations on each test mount.
 
     Only the last kills `pids`, so the others can start.
     """
@@ -90,7 +93,9 @@ def begin_together(writers, seed, rng, pids):
 
 
 def on_local_disk(base, history_, *, stop, without=-1):
-    """Run an operation sequence locally up to `stop`, skipping operation `without`.
+    """Replay part of a test's file operations on a local file system, as a reference.
+
+    Run them up to `stop`, skipping operation `without`.
 
     Return the tree.
     """

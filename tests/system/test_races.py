@@ -28,7 +28,10 @@ def other(cluster):
 
 
 def race(directories, seconds):
-    """Run racing processes on one directory across mounts; return their unrelated files."""
+    """Run concurrent stress test processes on one directory through several mounts.
+
+    Return the unrelated files that they wrote, which must survive.
+    """
     (directories[0] / hammer.STEADY).touch()
     running = {}
     for number in range(PROCESSES):

@@ -10,7 +10,10 @@ GROUPS = FEW_GROUPS
 
 
 def test_three_nodes_replace_three_under_load(cluster):
-    """Three nodes join and three are drained, while a new node and a leader crash."""
+    """Test that all storage nodes can be replaced under load without losing data.
+
+    Three nodes join and three are drained, while a new node and a leader crash.
+    """
     tree = write_tree(
         cluster.mount, seed=5, small=60, medium=20, large_bytes=full(400 << 20, 12 << 20)
     )

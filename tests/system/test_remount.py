@@ -54,7 +54,7 @@ print("done", flush=True)
 
 @pytest.fixture
 def client(cluster, tmp_path, request):
-    """A separate mount for one test, as (mount point, client directory)."""
+    """A separate mount for one test, as (mount point, the client's state directory)."""
     name = request.node.name.replace("_", "-")[:30]
     with cluster.mounted(tmp_path / "mnt", name=name) as point:
         yield point, cluster.join(name)
@@ -122,7 +122,10 @@ def test_sync_makes_everything_durable(client, cluster):
 
 
 def test_systemd_is_notified_of_the_new_main_pid(cluster, tmp_path):
-    """Without MAINPID, systemd would stop the unit and unmount when the old daemon exits."""
+    """Test that `cfs remount` tells systemd the pid of the new mount daemon.
+
+    Without MAINPID, systemd would stop the unit and unmount when the old daemon exits.
+    """
     directory, point = cluster.join("supervised"), tmp_path / "mnt"
     point.mkdir()
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:

@@ -15,7 +15,7 @@ GRACE_S = 3
 
 @pytest.fixture
 def cluster(tmp_path):
-    """A cluster that the test starts with its own options."""
+    """A test cluster that is not started yet, so that each test can choose its options."""
     instance = Cluster(tmp_path / "state", tmp_path / "mnt")
     try:
         yield instance
@@ -31,7 +31,10 @@ def group_count(cluster, name):
 
 
 def test_losses_with_seven_nodes_and_two_parities(cluster):
-    """Two nodes fail and one returns; a third and a leader fail during the repair."""
+    """Test that a 4+2 erasure-coded cluster of seven nodes survives overlapping node failures.
+
+    Two nodes fail and one returns; a third and a leader fail during the repair.
+    """
     cluster.up("--storage", "7", "--profile", "4+2", "--groups", FEW_GROUPS)
     admin(cluster, "set", "grace_s", GRACE_S)
     admin(cluster, "set", "repair_rate", "200K")

@@ -69,7 +69,7 @@ def test_random_trees_come_back(cluster, mount, seed):
 
 
 class KilledError(BaseException):
-    """Ends an undelete as a signal would."""
+    """Raised by a test to simulate `cfs undelete` being killed partway."""
 
 
 def test_an_undelete_that_is_killed_at_any_step_is_finished_by_the_next(mount, monkeypatch):

@@ -53,7 +53,7 @@ def wait_for_problem(cluster, text):
 
 @pytest.fixture(scope="module")
 def office(cluster):
-    """The module's cluster, with the files that the pages mention."""
+    """A test cluster that holds the example files used in the manual's runbooks."""
     write_thesis(cluster)
     cluster.settle(seconds=WAIT_S)
     return cluster

@@ -86,7 +86,10 @@ def sites(tmp_path: Path) -> Iterator[tuple[Site, Site]]:
 
 
 def destroy_files(a: Site, b: Site) -> None:
-    """Take the snapshot `mine` at the secondary site, then emulate ransomware at the primary."""
+    """Take a snapshot at the secondary site, then emulate ransomware at the primary.
+
+    The snapshot is named `mine`.
+    """
     assert b.query("snapshot", "create", "mine")["local"]
     (a.mount / "dir/small").write_text("encrypted")
     (a.mount / "dir/large").unlink()

@@ -31,12 +31,12 @@ from tests.system.cluster import LENIENT, Cluster, cfs, cfs_json, full, make_acc
 
 SMALL = ("--meta", 1, "--groups", 32)
 OTHER = ("--storage", *full((6, "--profile", "4+2"), (2, "--profile", "1+1")))
-"""The secondary's options: its erasure profile differs from the primary's."""
+"""The `cfs up` options of the secondary test site, whose erasure profile is not the primary's."""
 FILES = full(2000, 60)
 LATE = full(20_000, 200)
 MANY = full(100_000, 100)
 LARGE = ("late", "many")
-"""Large directories, compared by their listings instead of their contents."""
+"""Large test directories that are compared between sites by listing, not by file contents."""
 
 
 def site_status(cluster: Cluster) -> dict:
@@ -105,7 +105,7 @@ class Load(threading.Thread):
         super().__init__(daemon=True)
         self.directory = directory
         self.done: list[float] = []
-        """The completion time of each file."""
+        """The time at which the background writer finished each of its numbered files."""
         directory.mkdir()
 
     def run(self) -> None:
@@ -118,7 +118,10 @@ class Load(threading.Thread):
                 self.done.append(time.time())
 
     def check_prefix(self, root: Path, until: float) -> None:
-        """Check that numbered files have no gaps and include all finished before `until`."""
+        """Check that a writer's numbered files exist without gaps up to a given time.
+
+        They must include all files finished before `until`.
+        """
         numbers = sorted(int(entry.name) for entry in (root / self.directory.name).iterdir())
         assert numbers == list(range(len(numbers)))
         assert len(numbers) >= sum(at < until for at in self.done)
@@ -151,7 +154,7 @@ def sites(tmp_path_factory):
 
 
 def refused(*args: object) -> str:
-    """Run a command that must fail without a traceback, and return its stderr."""
+    """Run a `cfs` command, assert that it fails without a traceback, and return its stderr."""
     done = cfs(*args, check=False)
     assert done.returncode, done.stdout
     assert "Traceback" not in done.stderr

@@ -58,7 +58,7 @@ def describe_tree(top):
 
 
 class Mutator:
-    """Changes a tree at random, the same way for the same seed."""
+    """Makes seeded, reproducible random changes to a directory tree."""
 
     def __init__(self, top, seed):
         self.top = top
@@ -109,7 +109,10 @@ def pair(cluster):
 
 @contextlib.contextmanager
 def counting(tops):
-    """Keep incrementing a counter file in each directory in turn; yield the finished laps."""
+    """Run a thread that keeps incrementing a counter file in each given directory in turn.
+
+    Yield the list of finished passes over the directories.
+    """
     stop = threading.Event()
     laps = []
 
@@ -134,7 +137,9 @@ def counting(tops):
 
 @pytest.mark.acceptance
 def test_a_snapshot_is_consistent_across_shards(cluster, pair):
-    """Counters on several shards, written in turn through two mounts, stay in step.
+    """Test that a snapshot captures a single point in time across all metadata shards.
+
+    Counters on several shards, written in turn through two mounts, stay in step.
 
     In a snapshot, a later counter never exceeds an earlier one or lags by more than one.
     """

@@ -24,7 +24,10 @@ def pair(cluster):
 
 
 def test_changes_on_one_mount_are_immediately_visible_on_the_other(pair):
-    """Each step is done on one mount and checked on the other, with alternating roles."""
+    """Test that changes made on one mount are immediately visible on another.
+
+    Each step is done on one mount and checked on the other, with alternating roles.
+    """
     rng = random.Random(4)
     for mount in pair:
         (mount / f"round-{mount.name}").mkdir()
@@ -100,7 +103,10 @@ def _resident(path):
 
 
 def test_pages_prefetched_around_random_reads_are_never_stale(pair):
-    """One mount reads random blocks while each mount in turn overwrites some."""
+    """Test that pages prefetched around random reads never return stale data.
+
+    One mount reads random blocks while each mount in turn overwrites some.
+    """
     blocks, size = full(16384, 4096), 4096
     one, other = (mount / "looked-up" for mount in pair)
     written = [0] * blocks
@@ -151,7 +157,10 @@ def _stamped(number, version):
 
 @pytest.mark.acceptance
 def test_cached_pages_are_not_reused_after_a_lease_was_released_voluntarily(pair):
-    """Beyond 4,096 closed files a client releases leases, and so gets no recalls for them."""
+    """Test that a mount does not reuse a file's cached pages after giving up its lease.
+
+    Beyond 4,096 closed files a client releases leases, and so gets no recalls for them.
+    """
     one, other = (mount / "many" for mount in pair)
     one.mkdir()
     for number in range(5000):
@@ -266,7 +275,7 @@ def _names(directory):
 
 
 def test_a_cross_shard_rename_does_not_wait_for_the_dentry_timeout(pair):
-    """The kernel caches dentries for a second, and a rename must not wait that long."""
+    """Test that a cross-shard rename does not wait out the kernel's one-second dentry cache."""
     took = []
     for here, there in _far_apart(pair[0], "quick", 8):
         for name in ("file", "beside"):
@@ -281,7 +290,10 @@ def test_a_cross_shard_rename_does_not_wait_for_the_dentry_timeout(pair):
 
 
 def test_the_old_name_is_not_visible_after_a_cross_shard_rename(cluster, pair):
-    """The renaming mount is suspended after the rename commits but before the response."""
+    """Test that another mount no longer sees a file's old name after a cross-shard rename.
+
+    The renaming mount is suspended after the rename commits but before the response.
+    """
     one, other = pair
     moves = [(here / "file", there / "file") for here, there in _far_apart(one, "moved", 24)]
     for source, target in moves:

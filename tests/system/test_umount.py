@@ -28,7 +28,7 @@ for number in itertools.count():
 
 @pytest.fixture
 def client(cluster, tmp_path, request):
-    """A separate mount for one test, as (mount point, client directory)."""
+    """A separate mount for one test, as (mount point, the client's state directory)."""
     name = "".join(c if c.isalnum() else "-" for c in request.node.name[-30:])
     directory = tmp_path / "state" / "client"
     return cluster.second_mount(tmp_path / name, directory=directory), directory
@@ -36,7 +36,7 @@ def client(cluster, tmp_path, request):
 
 @contextlib.contextmanager
 def unmounting(client, stop, *args):
-    """Write with the cluster suspended, start an unmount command, and yield its future."""
+    """Start an unmount while writes are stuck on a suspended cluster; yield its future."""
     point, _ = client
     workdir = point / f"of {point.parent.name}"
     workdir.mkdir()

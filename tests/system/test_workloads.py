@@ -133,7 +133,10 @@ def test_make_builds_a_c_program(cluster, tmp_path):
 
 
 def test_parallel_builds_share_a_ccache_on_the_mount(cluster):
-    """The compilers race on the cache's lock and statistics files while objects are written."""
+    """Test that parallel builds can share one ccache directory on a mount.
+
+    The compilers race on the cache's lock and statistics files while objects are written.
+    """
     if not shutil.which("ccache"):
         pytest.skip("ccache is not installed")
     modules, builds = full((100, 5), (12, 2))

@@ -90,7 +90,7 @@ def serve(path):
 
 
 def _run_command(connection):
-    """Run the requested command in this child; never returns."""
+    """Run a `cfs` command received over a socket in this forked process; never returns."""
     status = 1
     try:
         message, files, *_ = socket.recv_fds(connection, 1 << 20, 2)

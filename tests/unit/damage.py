@@ -29,7 +29,7 @@ json_values = st.recursive(
 
 
 def spliced(good: bytes, odd: Sequence[bytes] = ODD) -> st.SearchStrategy[bytes]:
-    """Return a strategy that replaces up to three ranges of valid input."""
+    """Return a Hypothesis strategy that replaces up to three byte ranges of a valid input."""
     put = st.sampled_from(odd) | st.binary(max_size=3)
     change = st.tuples(st.sampled_from(range(len(good) + 1)), st.sampled_from([0, 1, 4, 999]), put)
 

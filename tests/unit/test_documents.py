@@ -44,7 +44,7 @@ SEARCH_TERMS = {
     "tuning.md": ("tuning",),
     "upgrade.md": ("rolling upgrade", "rollback", "feature level"),
 }
-"""The terms by which an administrator looks for each page."""
+"""The search terms by which an administrator must be able to find each page of the manual."""
 
 
 def ids(path):
@@ -110,7 +110,7 @@ def test_code_refers_to_pages_that_exist():
 
 
 def expand_braces(path):
-    """Expand the braces in a path such as `fs/{meta,client}/leases.py`."""
+    """Expand shell-style braces in a path such as `fs/{meta,client}/leases.py`."""
     braces = re.search(r"\{([^{}]*)\}", path)
     if not braces:
         return [path]

@@ -52,7 +52,7 @@ OTHERS = {
     "cfs/core/meta/versions.py": "of what snapshots keep",
     "cfs/fs/gateway/s3/objects/versions.py": "of objects",
 }
-"""Modules whose version constants do not belong to a CFS format."""
+"""Modules exempt from the format version tests, as their version constants are not CFS formats."""
 LITERAL = re.compile(
     r"^(_?(?!\w*_MIN)\w*(?:VERSION|FORMAT|PROTOCOL|MAGIC)\w*)(?:: .*)? = (?:\d|b?[\"'])",
     re.MULTILINE,
@@ -61,11 +61,11 @@ LITERAL = re.compile(
 ELSEWHERE = {
     "cfs.fs.gateway.fuse.kernel.handover": "test_relay",
 }
-"""Stored formats with no sample in this module, and the test that covers each."""
+"""The stored formats whose version handling is tested elsewhere, and the test for each."""
 
 
 def later(module, name, make):
-    """Call a function with a module's format version patched to 2."""
+    """Run an encoder with its format version patched to 2, to imitate a future release's data."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, name, 2)
         return make()
@@ -264,7 +264,7 @@ SPECIMENS = {
         lambda data: wrapping.unwrap(KEY, data, purpose="key"),
     ),
 }
-"""For each format's module, a generator of newer-version bytes and their decoder."""
+"""For each stored format, a function giving sample bytes of a future version and the decoder."""
 COVERED = {
     "cfs.fs.meta.log.wal_format": slice(
         24, None
@@ -274,13 +274,16 @@ COVERED = {
     "cfs.fs.kv.pages": slice(24, 32),
     "cfs.net.hello": slice(40),  # what follows is under TLS alone
 }
-"""The byte range in which to flip bits, for formats where that is not the entire input."""
+"""The byte range that the corruption test alters, for stored formats where it is not all bytes."""
 BY_NAME = {"version", "protocol"}
 """The disconnect reasons for a peer that uses a newer protocol version."""
 
 
 def outcome(read, data):
-    """Decode bytes and classify the result as `newer`, `damaged` or `read`."""
+    """Decode stored bytes; report whether they are readable, corrupt or from a newer release.
+
+    The result is `read`, `damaged` or `newer`.
+    """
     try:
         read(data)
     except CfsError as error:

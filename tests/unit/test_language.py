@@ -32,7 +32,10 @@ FROZEN_NAMES = re.compile(
     r"""\bMend\b|\bmended_ms\b|\bpatience_s\b|\bshut_out\b|\bsaid\(|scrub_begins_anew"""
     r"""|["'`](?:mend|mended|said|in force)["'`]"""
 )
-"""Names in stored formats, JSON output, log events and the Python API, which cannot change."""
+"""Names exempt from the terminology check, as stored formats or public interfaces fix them.
+
+They occur in stored formats, JSON output, log events and the Python API.
+"""
 FROZEN_MESSAGES = {"cfs/core/meta/access.py", "cfs/core/meta/acl.py", "cfs/core/root/events.py"}
 """Modules whose messages are replicated state: every release must produce the same bytes."""
 

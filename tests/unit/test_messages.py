@@ -21,12 +21,12 @@ PARTS = (
     conditions._empty_nodes, conditions._refused, relinker._unfinished, stats,
     engine.Disk._fence, engine.Disk._rebuild, engine.Disk.read,
 )  # fmt: skip
-"""Additional code that produces the text of status problems."""
+"""Further source code to scan for the problem messages that `cfs status` can print."""
 HAS_ACTION = re.compile(r"^(?:choose|name) |[;:?] ?\S|…\)?$")
 
 
 def text_of(node):
-    """Return a string expression's text with values as `…`, or None for other AST nodes."""
+    """Return the text of a string expression's AST, with `…` for interpolated values, or None."""
     match node:
         case ast.Constant(value=str(text)):
             return text
@@ -78,7 +78,10 @@ def test_the_troubleshooting_page_lists_exactly_the_status_messages():
 
 @pytest.mark.parametrize("path", sorted((TOP / "cfs/cli").rglob("*.py")), ids=lambda p: p.stem)
 def test_command_errors_name_a_next_action(path):
-    """An error names object, fact and next action, as in "X is not mounted; see 'mount'"."""
+    """Test that every error message of the CLI tells the user what to do next.
+
+    An error names object, fact and next action, as in "X is not mounted; see 'mount'".
+    """
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Raise) and isinstance(node.exc, ast.Call) and node.exc.args:
             ours = getattr(node.exc.func, "id", "") != "TypeError"

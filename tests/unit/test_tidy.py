@@ -32,7 +32,10 @@ LASTING = {
     "store/scrubber.py",
     "store/service.py",
 }
-"""Modules whose nurseries run until they are cancelled; all others use `cfs.net.tasks`."""
+"""Modules allowed to open trio nurseries directly, because theirs run until cancelled.
+
+All others use `cfs.net.tasks`.
+"""
 MODULES = sorted((ROOT / "cfs").rglob("*.py"))
 
 
@@ -89,7 +92,10 @@ PARTS = {
     "cfs.fs.meta.replicas.host": ("group", "transfer"),
     "cfs.net.peer": ("handlers", "serving"),
 }
-"""The permitted type-only import cycles: each module, and those that name its class in hints."""
+"""The import cycles that are permitted because they exist only for type hints.
+
+The permitted type-only import cycles: each module, and those that name its class in hints.
+"""
 
 
 @pytest.mark.parametrize("types", [False, True])

@@ -13,13 +13,13 @@ from tests.upgrade.software import OLDEST, Missing, Software, earlier
 
 @pytest.fixture(scope="session")
 def new():
-    """The software in the working tree."""
+    """The CFS release to which the tests upgrade: the code in the git working tree."""
     return Software()
 
 
 @pytest.fixture(scope="session")
 def old(tmp_path_factory):
-    """The oldest supported release."""
+    """The CFS release from which the tests upgrade: the oldest one that is supported."""
     if REASON:
         pytest.skip(REASON)
     try:
@@ -52,13 +52,13 @@ def fleet(old, tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def was(fleet):
-    """The cluster's contents as the old software reported them."""
+    """A description of the test cluster's contents before the upgrade, for later comparison."""
     return pictures(fleet.cluster, fleet.cluster.mount)
 
 
 @pytest.fixture(scope="module")
 def backups(fleet, was, old, tmp_path_factory):
-    """Two backups taken by the old software, without and with the master key."""
+    """Two metadata backups taken before the upgrade, without and with the master key."""
     directory = tmp_path_factory.mktemp("backups")
     admin = ("--dir", fleet.cluster.state / "admin")
     old.cfs("admin", "backup", directory / "without", *admin)

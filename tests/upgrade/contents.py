@@ -1,4 +1,4 @@
-"""Fills a cluster with every kind of stored object, and describes it for later comparison."""
+"""Fills a cluster with every kind of data, and describes it for comparison after an upgrade."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ CHECKSUM_BYTES = 4
 TREES = ("tree", "beside", "names", "limited", "twin")
 """The top-level directories of the upgrade test's data."""
 GROWING = ("jobs", "settings", "snapshots")
-"""The command listings that may gain entries after an upgrade."""
+"""The `cfs` listings that may have more entries after an upgrade without failing its test."""
 USER, GROUP = 4321, 8765
 """A uid and gid that own only the initial test files, so their quota usage stays constant."""
 ODD_NAMES = (
@@ -36,16 +36,22 @@ ODD_NAMES = (
 )
 NAMELESS = b"in no directory" * 9000
 SHARD_PREFIXES = "HKNWabdehikmnoqrswxy"
-"""Key prefixes expected in shards while a program holds locks and open files.
+"""Database key prefixes expected in metadata shards while a program holds locks and open files.
 
 See `cfs.core.meta.keys`. The others exist only during an operation or until space is reclaimed.
 """
 ROOT_PREFIXES = "EHSceghjknpqstxy"
-"""Key prefixes expected in the root group; see `cfs.core.root.records`."""
+"""Database key prefixes that the upgrade test expects in the root Raft group's state.
+
+See `cfs.core.root.records`.
+"""
 
 
 def nameless(path):
-    """Return an open, unlinked file. The trash must not be enabled yet."""
+    """Create a test file, unlink it and return it still open.
+
+    The trash must not be enabled yet.
+    """
     file = path.open("w+b", buffering=0)
     file.write(NAMELESS)
     path.unlink()
@@ -100,7 +106,10 @@ def _make_files(top):
 
 
 def _make_inodes(top, beside):
-    """Create links, special files, xattrs and ACLs; `beside` is in another shard."""
+    """Create links, special files, xattrs and ACLs as test data for an upgrade.
+
+    `beside` is a directory in another shard.
+    """
     beside.mkdir()
     deep = top / "deep" / "er"
     deep.mkdir(parents=True)

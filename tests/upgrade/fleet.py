@@ -39,7 +39,7 @@ class Fleet:
 
 
 def _missing(status, nodes, version):
-    """Describe why the next node cannot be restarted yet; empty if it can."""
+    """Describe why a rolling upgrade cannot restart the next node yet; empty if it can."""
     runs = {n["name"]: (n["heartbeat"] or {}).get("version") for n in status["nodes"]}
     reasons = [f"{name} runs {runs[name]}" for name in nodes if runs[name] != version]
     if status["health"] != "ok":

@@ -23,17 +23,23 @@ ROOT = Path(__file__).parents[2]
 
 
 class Missing(Exception):
-    """The commit is not available in this checkout; the message explains why."""
+    """Raised when an older release's git commit is unavailable; the message explains why."""
 
 
 class Software:
-    """One version of the program: the current one, or the one in directory `modules`."""
+    """A runnable CFS release for upgrade tests: the current code or an extracted older one.
+
+    An older release is in the directory `modules`.
+    """
 
     def __init__(self, modules=None):
         self._modules = modules
 
     def cfs(self, *arguments, check=True, timeout=120):
-        """Run this version's `cfs` command, like `tests.system.cluster.cfs`."""
+        """Run the `cfs` command of the release that this object represents.
+
+        It behaves like `tests.system.cluster.cfs`.
+        """
         if self._modules is None:
             return cfs(*arguments, check=check, timeout=timeout)
         done = self._warm.run([str(word) for word in arguments], timeout=timeout)

@@ -1,4 +1,4 @@
-"""Upgrade from the oldest release, roll back, and finally finish the upgrade.
+"""Tests upgrading a cluster from the oldest supported release, rolling back, and finalizing.
 
 One cluster, filled by the old software, goes through all tests in this order. They check that
 stored data is identical after each transition, as old and new commands report it; that programs
@@ -36,7 +36,10 @@ ORDERS = {
 
 @pytest.fixture
 def holder(fleet, request):
-    """A program with locks, open files and an unfinished listing, verified at the end."""
+    """A process that holds locks, open files and a partly read directory across an upgrade.
+
+    They are verified at the end of the test.
+    """
     directory = fleet.cluster.mount / f"held by {request.node.name}"
     directory.mkdir()
     held = subprocess.Popen(

@@ -129,7 +129,7 @@ def rotate_ca(
 
 
 def join_primary(directory: Path, name: str, invitation: Path) -> PrimarySite:
-    """Enrol with the primary site, and return the parameters that the secondary inherits."""
+    """Register with a primary site for replication; return the settings its secondary inherits."""
     # These imports take half a second, and only --follow needs them.
     from cfs.cli.joining import read_token  # noqa: PLC0415
     from cfs.fs.node import site_link  # noqa: PLC0415

@@ -33,7 +33,7 @@ from cfs.fs.node.configuration import FILE_NAME
 from cfs.fs.node.version import VERSION
 
 LOG_BYTES_MAX = 4 << 20
-"""How many bytes from the end of each log file go into the bundle."""
+"""How many bytes from the end of each log file go into a `cfs debug bundle` archive."""
 
 _SECRET = re.compile(
     rb"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*PRIVATE KEY-----|\Z)"

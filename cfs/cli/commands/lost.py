@@ -104,7 +104,7 @@ def lost(
 
 
 def _others(directory: Path, name: str) -> list[tuple[str, str]]:
-    """Return the role and name of the other members enrolled from the same machine."""
+    """Return the role and name of other cluster members that joined from the same machine."""
     machine = _SUFFIX.sub("", name)
     certificates = call_admin(directory, admin.CertificateList()).certificates
     return sorted({

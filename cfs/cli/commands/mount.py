@@ -283,7 +283,7 @@ def _serve(
 
 
 async def _probe(node: ClientNode) -> None:
-    """Check that the cluster serves this client, and raise the error if it does not."""
+    """Send a test RPC to check that the cluster accepts this client; raise any error."""
     try:
         call = node.process.leader.call
         await call("root.keys", GetVolumeKeys(), timeout_s=PROBE_S, attempt_s=PROBE_S / 3)

@@ -84,7 +84,7 @@ def token(
 
 
 def make_token(directory: Path, role: str, valid_hours: float = 1.0) -> str:
-    """Request a join token from the root leader, as the administrator in `directory`."""
+    """Request a token for joining the cluster, using the admin credentials in `directory`."""
     request = api.TokenCreate(role=role, valid_s=int(valid_hours * 3600))
     return call_admin(directory, request).token
 
@@ -238,7 +238,10 @@ def _parse_serial(text: str) -> str:
 
 
 def role_of(directory: Path, name: str, role: str) -> str:
-    """Find the role of a member; `role` chooses among several. Raises NotFound, Refused."""
+    """Return the role, such as storage or client, of the cluster member with a given name.
+
+    Find the role of a member; `role` chooses among several. Raises NotFound, Refused.
+    """
     roles = {m["role"] for m in _members(directory) if m["name"] == name}
     if role:
         roles &= {role}
@@ -340,7 +343,7 @@ def enrol_here(
     disks: tuple[Path, ...],
     log_file: str,
 ) -> str:
-    """Enrol a directory, write its configuration and return its role."""
+    """Join the cluster, write the new member's configuration file and return its role."""
     wanted = joining.JoinOptions(
         name=name, host=host, port=port, domain=domain, disks=disks, log_file=log_file
     )

@@ -96,7 +96,7 @@ def require_safe(place: Pinned, uid: int) -> None:
 
 
 def _admit(place: Pinned, account: pwd.struct_passwd) -> None:
-    """Validate a directory named by root, and give the user search access to its parents."""
+    """Check that a directory is safe to chown to a user, and let the user traverse its parents."""
     require_safe(place, account.pw_uid)
     ancestor = place.parent
     while ancestor is not None:
@@ -175,7 +175,7 @@ def _chown_disks(disks: list[Pinned], account: pwd.struct_passwd) -> int:
 
 
 def _chown_tree(directory: Pinned, account: pwd.struct_passwd) -> int:
-    """Chown root's files in a tree, the top directory last, and return their number."""
+    """Chown the root-owned files in a tree, the top directory last, and return their number."""
     changed = 0
     for name in os.listdir(directory.handle):  # noqa: PTH208 names, to open by the descriptor
         with contextlib.ExitStack() as descriptors, contextlib.suppress(FileNotFoundError):

@@ -68,7 +68,7 @@ def replace_disk(
 def _find_lost(
     ports: SystemPorts, ledger: Ledger, directory: Path, disk: Path
 ) -> tuple[tuple[OwnedDisk, ...], OwnedDisk]:
-    """Return all of the node's disks, and the lost one. Raises NotFound, Refused."""
+    """Return a storage node's disks, and the failed one to replace. Raises NotFound, Refused."""
     member = ports.home.membership()
     configured = [place.path for place in ports.disks()]
 

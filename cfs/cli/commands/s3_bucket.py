@@ -73,13 +73,16 @@ async def _create_directory(directory: Path, name: str, owner: Identity, *, priv
 
 
 def _is_private(directory: Path) -> bool:
-    """Return whether new buckets are private, using a call that every release supports."""
+    """Return whether new S3 buckets are private, using an RPC that every release supports."""
     access = call_root(directory, "root.keys", GetVolumeKeys(access=True)).access
     return access is not None and bool(access.private)
 
 
 async def _publish(directory: Path, bucket: admin.S3BucketRow, others: list[str]) -> None:
-    """Bind a public bucket to its current directory, or to the first one created later."""
+    """Tie an S3 bucket's public access to the directory that holds its objects.
+
+    Bind a public bucket to its current directory, or to the first one created later.
+    """
     from cfs.fs.gateway.s3.auth import publication  # noqa: PLC0415 - slow import
     from cfs.fs.node.client_node import open_files  # noqa: PLC0415 - slow import
 

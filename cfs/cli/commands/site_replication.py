@@ -17,7 +17,7 @@ from cfs.core.api import admin
 from cfs.fs.node.quantity import parse_rate
 
 PAUSE_S = 60.0
-"""Timeout of pausing replication, which waits for any recovery point being applied."""
+"""Timeout for pausing site replication, which first finishes applying the current update."""
 
 
 @app.command()

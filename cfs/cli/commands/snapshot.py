@@ -219,7 +219,7 @@ def _show(changes: Iterable[Change], *, as_json: bool) -> None:
 
 
 def _scope(path: Path | None) -> tuple[int, str]:
-    """Return the inode and CFS path of a snapshot's top directory; None selects the root."""
+    """Return the inode and CFS path of the directory to snapshot; None selects `/`."""
     if path is None:
         return ROOT_INO, "/"
     ino, inside = directory_of(path)
@@ -227,7 +227,7 @@ def _scope(path: Path | None) -> tuple[int, str]:
 
 
 def call_admin(directory: Path, request: admin.Request[admin.A]) -> admin.A:
-    """Send an administrative command to the root leader, with the longer snapshot timeout."""
+    """Send an admin command to the cluster, with the longer timeout that snapshots need."""
     return calls.call_admin(directory, request, timeout_s=SNAPSHOT_TIMEOUT_S)
 
 

@@ -65,7 +65,7 @@ def render(cluster: Status) -> RenderableType:
 
 
 def fetch(directory: Path, *, timeout_s: float = 20.0) -> Status:
-    """Fetch the cluster status from the root leader, failing early if there is no quorum."""
+    """Fetch the cluster status, failing early if the root Raft group has no quorum."""
     return with_version_warning(
         call_root(directory, "root.status", root.GetStatus(), timeout_s=timeout_s)
     )

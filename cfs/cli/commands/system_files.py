@@ -76,7 +76,10 @@ def install_system_files(
 
 
 def _install(root: Path, before: list[Path]) -> list[Path]:
-    """Install all files, listing them first so that an interrupted run can be cleaned up."""
+    """Install the systemd units, mount helpers and documentation.
+
+    The files are listed first, so that an interrupted run can be cleaned up.
+    """
     program = _program()
     new = list(files(program))
     links = {HELPERS / name: Path("mount.cfs") for name in HELPER_LINKS}

@@ -29,7 +29,7 @@ from cfs.fs.node.daemons import Daemon, daemons, is_connected
 STALL_TIMEOUT_S = 90.0
 """How long to wait for a mount daemon that makes no progress storing dirty data."""
 FORCED_S = 5.0
-"""With --force, how long to wait without progress, and then for the daemon to exit."""
+"""How long `cfs umount --force` waits for stalled write-back, then for the daemon to exit."""
 PROBE_TIMEOUT_S = 5.0
 """Timeout after which an unresponsive mount without a daemon counts as dead."""
 PROGRESS_POLL_S = 3.0
@@ -208,7 +208,7 @@ def describe_unstored(unstored: Unstored, mountpoint: Path) -> str:
 
 
 def _state(unstored: Unstored, mountpoint: Path) -> str:
-    """Explain why a mount cannot store its data, which files are affected, and what to do."""
+    """Explain why a mount cannot flush its writes, which files are affected, and what to do."""
     if unstored.refused:
         why = f"The cluster no longer admits this client ({unstored.cause})."
     elif unstored.cause:
@@ -352,7 +352,7 @@ def _wait_until_stored(
 
 
 def _timeout_message(mountpoint: Path, daemon: Daemon) -> str:
-    """Return the error message for a daemon that is still storing data after the timeout."""
+    """Return the `cfs umount` error for a mount daemon still flushing writes at the timeout."""
     unstored = query_unstored(daemon.directory)
     if unstored is None:
         return (

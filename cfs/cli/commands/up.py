@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 HOST = "127.0.0.1"
 PLANNED_FILE = "planned"
-"""File that lists the requested nodes, so that a later run creates only the missing ones."""
+"""File that lists the nodes requested of `cfs up`, so that a rerun creates only missing ones."""
 READY_S = 60.0
 SETTLE_S = 5.0
 """How long to wait for existing nodes to send a heartbeat to a new leader."""
@@ -200,7 +200,7 @@ def _report(
 def unapplied_options(
     cluster_map: ClusterMap, profile: Profile | None, shards: int | None, groups: int | None
 ) -> list[str]:
-    """Return a warning for each option that cannot be applied to an existing cluster."""
+    """Return a warning for each `cfs up` option that cannot apply to an existing cluster."""
     warnings = []
     if profile not in (None, cluster_map.profile):
         warnings.append(
@@ -270,7 +270,10 @@ def _explicit_count(context: typer.Context, parameter: str, count: int) -> int:
 
 
 def _plan(state: Path, metas: int, storages: int) -> list[tuple[str, str]]:
-    """Record and return the role and name of each planned node; a count of 0 keeps the plan."""
+    """Save and return the role and name of each node that `cfs up` should run.
+
+    A count of 0 keeps the nodes saved earlier for that role.
+    """
     file = state / PLANNED_FILE
     before = file.read_text().split() if file.exists() else []
     wanted: list[tuple[str, str]] = []
@@ -283,7 +286,7 @@ def _plan(state: Path, metas: int, storages: int) -> list[tuple[str, str]]:
 
 
 def _present(state: Path, wanted: list[tuple[str, str]]) -> list[tuple[str, str]]:
-    """List the nodes that already exist, whether or not this run requested them."""
+    """List the nodes that exist in a `cfs up` state directory, requested this time or not."""
     existing = {p.parent.name for p in state.glob(f"*/{FILE_NAME}")}
     names = [n for n in wanted if n[1] in existing]
     for name in sorted(existing):
@@ -330,7 +333,10 @@ class NoMetrics:
 
 
 def _addresses(state: Path) -> Addresses:
-    """Return the allocator of metrics addresses, importing its module on demand."""
+    """Return the object that assigns each process its Prometheus listen address.
+
+    Its module is imported on demand.
+    """
     module = importlib.import_module("cfs.cli.up_metrics")
     addresses: Addresses = module.Addresses(state, free_port)
     return addresses
@@ -371,7 +377,7 @@ def _missing(state: Path, nodes: list[tuple[str, str]]) -> dict[str, processes.P
 
 
 def _until_ready(state: Path, new: list[tuple[str, str]]) -> None:
-    """Wait until the cluster is available, or fully healthy if there are `new` nodes.
+    """Wait until the cluster is available, or fully healthy if nodes were just created.
 
     Raises ProcessError if a new node exits.
     """

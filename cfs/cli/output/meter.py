@@ -14,7 +14,7 @@ _EVENT_FIELDS = (
     "id", "kind", "state", "done", "total", "unit", "findings", "message", "last_error", "speed",
     "eta_s",
 )  # fmt: skip
-"""The job fields included in the JSON progress events of local work."""
+"""The fields of the JSON progress events for work that the CLI process does itself."""
 
 
 class Meter:
@@ -24,7 +24,7 @@ class Meter:
         """Create a progress meter; a `total` of 0 means that the total is unknown."""
         self._kind, self._unit, self._total = kind, unit, total
         self.done = 0
-        """The units of work completed so far."""
+        """The units of work that the progress meter has counted as completed."""
         self._message = ""
         self._bar = None if as_json else Bar(stderr=True)
         self._began = self._shown = time.monotonic()

@@ -27,7 +27,7 @@ from cfs.core.api.root import NodeStatus, Status, WorkerStatus
 UNBOUNDED = 100_000
 """The output width when standard output is not a terminal."""
 ROWS_MAX = 40
-"""Maximum number of nodes shown on a terminal."""
+"""Maximum number of nodes that `cfs status` lists on a terminal."""
 SILENT_MS = 3000
 BEHIND = 100
 _COLOURS = {"ok": "green", "degraded": "yellow", "in": "green", "joining": "cyan"}
@@ -59,7 +59,10 @@ class Overview:
     def __rich_console__(
         self, _console: object, options: ConsoleOptions
     ) -> Iterator[RenderableType]:
-        """Render the cluster status; see `rich.protocol`."""
+        """Yield the lines and tables of the cluster status for the rich library to print.
+
+        See `rich.protocol`.
+        """
         status = self._status
         yield _head(status, options.max_width)
         if (survives := _survives(status)) is not None:
@@ -87,7 +90,7 @@ class Overview:
 
 
 def _head(status: Status, width: int) -> Text:
-    """Return the headline: cluster name, health, and as many details as fit."""
+    """Return the first line of `cfs status`: cluster name, health, and the details that fit."""
     head = Text.assemble(
         "cluster ", (one_line(status.map.name), "bold"),
         "  health ", (status.health, f"bold {_COLOURS.get(status.health, 'red')}"),
@@ -107,7 +110,7 @@ def _activity(worker: WorkerStatus) -> str:
 
 
 def _survives(status: Status) -> Text | None:
-    """Describe how many more node failures are survivable; None if the leader omits that."""
+    """Describe how many more node failures the cluster can survive; None if not reported."""
     if status.survives is None or status.meta_survives is None:
         return None
     if status.survives < 0:
@@ -194,7 +197,7 @@ def _fitting(
     rows: Sequence[Mapping[str, str]], width: int, least_needed: Iterable[str],
     columns: Iterable[str] = (),
 ) -> list[str]:  # fmt: skip
-    """Return the columns that fit the width, dropping the least important first."""
+    """Return the table columns that fit the terminal, dropping the least important first."""
     left = list(columns or rows[0])
     for column in least_needed:
         if _width(rows, left) <= width:

@@ -1,4 +1,4 @@
-"""Prints a command's result as a sentence, or with `--json` as an event.
+"""Prints a CLI command's result as a sentence, or with `--json` as a one-line JSON event.
 
 An event is a JSON object on one line. `event` names the action, and the other fields use the same
 names as the listings of `cfs`. Job progress has the same form (`cfs.cli.commands.jobs`). A failure

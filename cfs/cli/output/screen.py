@@ -85,7 +85,7 @@ class Screen(FileProxy):
 
     @property
     def encoding(self) -> str:  # type: ignore[override]
-        """The encoding of the wrapped stream, which typer inspects."""
+        """The text encoding of the underlying output stream, which the Typer library reads."""
         return self._file.encoding
 
     @property
@@ -99,7 +99,7 @@ class Screen(FileProxy):
         return len(text)
 
     def flush(self) -> None:
-        """Flush the wrapped stream."""
+        """Flush the underlying standard output or error stream."""
         self._file.flush()
 
     def writable(self) -> bool:

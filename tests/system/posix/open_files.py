@@ -125,7 +125,7 @@ class OpenFiles(Words):
         fcntl.fcntl(self._fd(fd), fcntl.F_SETLK, wanted)
 
     def do_lock_other(self, path, kind, start="0", length="0"):
-        """Try to lock from another process."""
+        """Try to take a POSIX byte-range lock on a file from a forked child process."""
         child = os.fork()
         if not child:
             code = 0
@@ -147,12 +147,12 @@ class OpenFiles(Words):
         fcntl.fcntl(self._fd(fd), fcntl.F_OFD_SETLK, wanted)
 
     def do_refused(self, *call):
-        """Run a call that must fail, and continue with the test case."""
+        """Assert that a system call fails, without ending the POSIX conformance test case."""
         result = outcome(self, " ".join(call))
         assert result.startswith("E"), result
 
     def do_by_handle(self, path, *call):
-        """Take a file's handle, carry out a call, and read the file by its handle."""
+        """Get a handle with name_to_handle_at(2), run another call, then read via the handle."""
         handle = ctypes.create_string_buffer(struct.pack("Ii", 128, 0) + bytes(128))
         mount = ctypes.c_int()
         checked(LIBC.name_to_handle_at(-100, path.encode(), handle, ctypes.byref(mount), 0))
@@ -186,7 +186,7 @@ class OpenFiles(Words):
 
 
 def outcome(words, calls):
-    """Run calls and return `ok`, an errno name, or the last call's result."""
+    """Run a test case's system calls; return `ok`, an errno name, or the last call's result."""
     try:
         result = words.do(calls)
     except OSError as error:

@@ -7,7 +7,10 @@ SETUP = (
     "dir shut 0777; file shut/x 0666; dir shut/d 0777; mode shut 0000; "
     "dir fixed 0777; file fixed/x 0666; dir fixed/d 0777; mode fixed 0555"
 )
-"""The fixture tree; non-root users cannot search `shut` or write to `fixed`."""
+"""The commands that create the directory tree for the path resolution tests.
+
+Non-root users cannot search `shut` or write to `fixed`.
+"""
 
 OPERATIONS = {
     "stat": "stat {}", "lstat": "lstat {}", "open": "open x {} r", "open to write": "open x {} w",
@@ -37,7 +40,7 @@ ALWAYS = {
     "dangling/x": "ENOENT",
     '""': "ENOENT",
 }
-"""Paths for which every operation fails with the same errno."""
+"""Invalid test paths, each of which makes every system call fail with the same errno."""
 CREATING = (
     "open or create", "create", "mkdir", "rename onto", "rename if free", "link as", "symlink",
     "mkfifo", "mknod", "mksocket",

@@ -40,7 +40,7 @@ class Words:
         self._files = {}
 
     def do(self, calls):
-        """Run semicolon-separated calls and return the last one's result."""
+        """Run a test case's semicolon-separated system calls and return the last one's result."""
         result = None
         for call in calls.split(";"):
             word, *arguments = (expand(w) for w in call.split())
@@ -188,7 +188,10 @@ class Words:
             return file.read().decode()
 
     def do_exec(self, path):
-        """Run a program as execve would find it; a script's own errno comes through a pipe."""
+        """Execute a file in a child process, to test whether execve(2) accepts it.
+
+        The child's errno comes through a pipe.
+        """
         reader, writer = os.pipe()
         child = os.fork()
         if not child:
@@ -283,7 +286,10 @@ class Words:
         return str(abs(getattr(os.lstat(path), f"st_{field}") - time.time()) < 600)
 
     def do_touched(self, *words):
-        """Report which timestamps a call changes: `touched d f -- unlink d/x`."""
+        """Run a system call and report which timestamps of the given paths it changed.
+
+        Example: `touched d f -- unlink d/x`.
+        """
         split = words.index("--")
         paths, call = words[:split], words[split + 1 :]
         before = [os.lstat(p) for p in paths]

@@ -1,4 +1,4 @@
-"""Administrative commands attach to a job that the cluster has already started."""
+"""Tests that admin commands follow a background job that the cluster has already started."""
 
 from types import SimpleNamespace
 

@@ -1,4 +1,4 @@
-"""A machine joins with every role of its token, also when it is interrupted in between."""
+"""Tests that a machine joins a cluster in every role its join token grants, even if interrupted."""
 
 import io
 import os
@@ -27,7 +27,10 @@ class Interrupted(Exception):
 
 
 def test_an_interrupted_join_resumes(tmp_path, monkeypatch):
-    """Interrupt the join once before each enrolment and each configuration write."""
+    """Test that joining a cluster can be resumed after an interruption at any step.
+
+    Interrupt the join once before each enrolment and each configuration write.
+    """
     done = set()
 
     def interrupt(name):

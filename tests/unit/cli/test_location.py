@@ -17,7 +17,7 @@ from cfs.fs.node.quantity import ConfigurationError
 
 
 class Identities:
-    """Creates minimal identity directories that contain only a membership record."""
+    """Creates stub credential directories that state only a member's role and cluster."""
 
     def make(self, directory, role, cluster=b"c"):
         home = NodeDirectory(Path(directory))
@@ -27,7 +27,10 @@ class Identities:
         return home.path
 
     def save(self, path):
-        """Stand in for saving a member's credentials (`Identity.save`), for `write_identity`."""
+        """Skip saving a cluster member's key and certificate, which these tests do not need.
+
+        This stands in for `Identity.save`, for `write_identity`.
+        """
 
 
 @pytest.fixture

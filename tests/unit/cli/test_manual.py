@@ -63,7 +63,10 @@ def test_messages_name_commands_that_exist():
 
 
 def accept(line, *, whole=True):
-    """Parse a command line and return the command's name; `whole` requires all arguments."""
+    """Check that a documented `cfs` command line parses, and return the command's name.
+
+    `whole` requires all arguments.
+    """
     command, words, name = top_command(), shlex.split(line)[1:], ["cfs"]
     while hasattr(command, "commands"):
         if not (words or whole):

@@ -1,4 +1,4 @@
-"""The progress of local work is displayed like that of a cluster job."""
+"""Tests that work done in the CLI process shows its progress as cluster background jobs do."""
 
 from __future__ import annotations
 

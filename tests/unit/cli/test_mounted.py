@@ -50,7 +50,10 @@ def test_the_default_mount_is_the_current_or_the_only_one(monkeypatch, points, h
 def test_bind_and_subdirectory_mounts_resolve_to_the_same_cfs_path(
     monkeypatch, tmp_path, root, source, seen, inside
 ):
-    """A bind mount can expose part of a mount that itself exposes only a subdirectory."""
+    """Test that bind mounts and subdirectory mounts resolve to the same path in the cluster.
+
+    A bind mount can expose part of a mount that itself exposes only a subdirectory.
+    """
     table = [SimpleNamespace(point=str(tmp_path), kind=KIND, root=root, source=source)]
     monkeypatch.setattr(mounted, "mounts", lambda: table)
     place = locate(tmp_path / "b/c")

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 @pytest.fixture
 def node(tmp_path):
-    """A storage node's directory with a disk of its own, made by root."""
+    """A storage node's state directory and separate disk directory, both created by root."""
     directory = tmp_path / "closed" / "storage"
     disk = tmp_path / "disks" / "one"
     for path in (directory / "identity", disk / "index"):
@@ -65,7 +65,7 @@ def test_an_unknown_user_is_refused(node):
 
 @pytest.fixture
 def private(tmp_path):
-    """Create a private root-owned directory with a secret, outside the node."""
+    """Create a directory with a secret that only root may read, outside any node's directory."""
     directory = tmp_path / "private" / "etc"
     directory.mkdir(parents=True, mode=0o700)
     directory.parent.chmod(0o700)
@@ -75,7 +75,7 @@ def private(tmp_path):
 
 
 def configure(directory, *disks):
-    """Edit the configuration in place, as the node's user can."""
+    """Rewrite the disk list in a storage node's configuration file, as its service user can."""
     (directory / FILE_NAME).write_text(f"[storage]\ndisks = {[str(disk) for disk in disks]}\n")
 
 

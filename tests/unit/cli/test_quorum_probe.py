@@ -1,4 +1,4 @@
-"""A call fails within seconds without a quorum, but waits while a reply is possible."""
+"""Tests that CLI requests fail fast without a Raft quorum, but wait while a reply is possible."""
 
 from __future__ import annotations
 

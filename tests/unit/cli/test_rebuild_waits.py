@@ -23,7 +23,10 @@ def status(role: str, *voters: int) -> SimpleNamespace:
 
 
 def terms_after(*answers: SimpleNamespace) -> dict[int, int]:
-    """Return the Raft terms at which rebuilt node 2 starts, given scripted status replies."""
+    """Return the Raft terms chosen for a rebuilt metadata node, given fake status replies.
+
+    The rebuilt node has id 2.
+    """
     fetch = mock.Mock(side_effect=answers)
     with mock.patch.object(rebuild_meta, "fetch", fetch), mock.patch.object(waiting, "PAUSE_S", 0):
         return rebuild_meta.terms_after_elections(Path("meta2"), 2)

@@ -1,4 +1,4 @@
-"""A failed call to the root leader raises one plain error that callers can catch."""
+"""Tests that a failed cluster management RPC raises one plain error that callers can catch."""
 
 import signal
 from types import SimpleNamespace
@@ -12,7 +12,7 @@ from cfs.core.errors import DeadlineExceeded, Malformed, Refused
 
 
 def call_fake_leader(monkeypatch, tmp_path, method, refuse):
-    """Call a fake root leader whose handler is `refuse`."""
+    """Send a cluster management RPC to a fake leader that answers with the given function."""
 
     async def run(*, task_status):
         task_status.started()

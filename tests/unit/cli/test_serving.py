@@ -1,4 +1,4 @@
-"""A signal ends a mount, but does not interrupt the write-back of its dirty data."""
+"""Tests that a signal stops a mount daemon without interrupting its write-back of dirty data."""
 
 import os
 import signal

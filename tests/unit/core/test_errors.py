@@ -21,7 +21,7 @@ def test_errors_round_trip_over_the_wire(kind: type[CfsError]) -> None:
 
 
 def test_locked_and_plan_again_are_distinguished() -> None:
-    """A lock conflict and a request to replan a transaction decode as different errors.
+    """Test that "locked" and "replan the transaction" RPC errors decode as different types.
 
     The previous release sent both `Locked` and `PlanAgain` as `Locked`.
     """

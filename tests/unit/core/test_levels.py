@@ -86,7 +86,9 @@ def test_a_stored_record_ends_with_its_last_non_default_field(
 
 
 def test_only_the_levels_module_converts_stored_records_to_builtins() -> None:
-    """msgspec's `to_builtins` keeps new default fields, so two releases' replicas would diverge.
+    """Test that no stored record is serialized in a way that differs between releases.
+
+    msgspec's `to_builtins` keeps new default fields, so two releases' replicas would diverge.
 
     Administrative commands are exempt because they are never stored.
     """

@@ -83,7 +83,7 @@ class World:
         return meta.XattrReply(at=request.ino)
 
     async def listxattr(self, context, request, _payload):
-        """Call the client back on its own connection."""
+        """Handle a test RPC by first sending a lease recall back over the caller's connection."""
         recall = meta.Recall(shard=1, session=request.session, at=1, leases=())
         await context.peer.call("client.recall", recall, timeout_s=5)
         return meta.XattrReply(at=77)

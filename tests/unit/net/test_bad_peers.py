@@ -37,7 +37,7 @@ def request(**fields):
 
 
 def with_field(frame, at, value):
-    """Change a header field and make the checksum right again."""
+    """Overwrite a field in an RPC frame's header and recompute the header checksum."""
     from crc32c import crc32c  # noqa: PLC0415
 
     frame = bytearray(frame)
@@ -47,7 +47,7 @@ def with_field(frame, at, value):
 
 
 def invalid_utf8(frame):
-    """Replace the placeholder `????` with invalid UTF-8."""
+    """Corrupt an RPC frame by replacing the placeholder `????` in it with invalid UTF-8."""
     return bytes(frame).replace(b"????", b"\xff\xfe\xfd\xfc")
 
 
@@ -240,7 +240,7 @@ def test_bad_certificates_are_refused(make_identity):
 
 
 async def _try(transport, port):
-    """Connect and read, and return the resulting error."""
+    """Open a connection that the server should reject, and return the resulting error."""
     try:
         connection = await transport.connect(HOST, port)
         assert await connection.receive_into(memoryview(bytearray(100))) == 0

@@ -35,7 +35,7 @@ from cfs.net.token import PREFIX, SEVERAL_PREFIX, decode_token, decode_tokens
 pack = msgspec.msgpack.encode
 seeded = settings(max_examples=60, deadline=None, derandomize=True, database=None)
 DEEP = b"\x91" * 50_000 + b"\xc0"
-"""Deeply nested msgpack arrays."""
+"""A malicious msgpack input of 50,000 nested arrays, to test decoders' recursion limits."""
 
 plain = st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.binary() | st.text()
 values = st.recursive(plain, lambda v: st.lists(v) | st.dictionaries(st.text(), v), max_leaves=8)
@@ -43,7 +43,7 @@ packed = st.binary(max_size=200) | values.map(pack)
 
 
 def damaged(good: bytes) -> st.SearchStrategy[bytes]:
-    """Return a strategy that changes, truncates or extends a valid message."""
+    """Return a Hypothesis strategy that changes, truncates or extends a valid message."""
     places = st.lists(st.tuples(st.integers(0, len(good) - 1), st.integers(0, 255)), max_size=4)
 
     def damage(drawn: tuple[list[tuple[int, int]], int, bytes]) -> bytes:
@@ -168,7 +168,7 @@ def test_acls(data: bytes) -> None:
 
 
 def _read(decode, data, expected):
-    """Decode `data`; return None if it raises the expected error."""
+    """Run a decoder on fuzzed bytes; return None if it raises its documented error."""
     try:
         return decode(data)
     except expected:

@@ -54,7 +54,7 @@ class Nodes:
         return result
 
     def call_leader(self, method: str = AGAIN, within_s: float = 10) -> tuple[Any, float]:
-        """Call the leader; return the reply or error, and the elapsed time."""
+        """Call a fake Raft group's leader; return the reply or error, and the elapsed time."""
 
         async def main() -> tuple[Any, float]:
             began = trio.current_time()

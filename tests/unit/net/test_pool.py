@@ -204,7 +204,7 @@ def test_a_known_dead_node_does_not_hold_callers_while_it_is_tried_again():
 
 
 def test_a_slow_node_is_eventually_reached():
-    """The connect timeout grows until a node that needs over 2 s can connect."""
+    """Test that the connect timeout grows until a node that takes over 2 s to answer is reached."""
 
     async def story(world, _server, pool, transport):
         transport.delay_s = 3.5

@@ -13,7 +13,10 @@ PEER = SimpleNamespace(peer=SimpleNamespace(name="mount"))
 
 
 def test_each_operation_counts_for_its_own_user_and_directory():
-    """One request can carry the operations of several users."""
+    """Test that load statistics count each batched operation for its own user and directory.
+
+    One request can carry the operations of several users.
+    """
     usage = Usage()
     handlers = usage.wrap({"meta.mutate": lambda *_: None, "meta.lookup": lambda *_: None})
     ops = (

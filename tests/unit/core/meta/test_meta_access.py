@@ -55,7 +55,7 @@ class Tree(World):
         return read.attr(self.kvs[0], ino)
 
     def errno_of(self, op: Any) -> int:
-        """Apply an operation and return its errno, or 0 on success."""
+        """Apply a metadata operation to a test shard; return its errno, or 0 on success."""
         result = self.ops(op)[0]
         check(self)
         if result.error is None:

@@ -1,4 +1,4 @@
-"""The live-chunk query for compaction: sparse segments and partly used chunks."""
+"""Tests the metadata query that finds mostly unused segments and chunks for data compaction."""
 
 from __future__ import annotations
 

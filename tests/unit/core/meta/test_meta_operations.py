@@ -1,4 +1,4 @@
-"""The table of client operations is complete and consistent."""
+"""Tests that the dispatch table of client metadata operations is complete and consistent."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The garbage collector's shard queries for candidate and unreferenced segments."""
+"""Tests the metadata queries by which garbage collection finds unreferenced data segments."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Relocation points extents at other segments and changes nothing else."""
+"""Tests that repointing file extents at relocated data changes no other metadata."""
 
 from __future__ import annotations
 

@@ -94,7 +94,10 @@ def test_a_transaction_also_moves_inodes_to_the_trash() -> None:
 
 
 class MachineWithTrash(Machine):
-    """A namespace model that never links trashed inodes, since it cannot model undelete."""
+    """A model-based test driver for a metadata shard with the trash enabled.
+
+    It never links trashed inodes, since it cannot model undelete.
+    """
 
     def pick(self, *kinds: str) -> tree.Node:
         for _ in range(20):

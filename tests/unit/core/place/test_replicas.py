@@ -1,4 +1,4 @@
-"""Replica planning: sizes, spread, minimal movement."""
+"""Tests Raft replica placement: group sizes, spread over nodes and minimal movement."""
 
 from __future__ import annotations
 

@@ -78,7 +78,7 @@ _TERMS = st.lists(st.integers(1, 4), min_size=1, max_size=8).map(sorted)
 @settings(max_examples=200, deadline=None, derandomize=True)
 @given(_TERMS, _TERMS)
 def test_hints_find_the_common_prefix_in_few_rounds(left, right):
-    """Exchanging rejection hints leads a leader and a follower to their common prefix.
+    """Test that Raft append rejections quickly lead to the common prefix of two replicas' logs.
 
     The logs share a prefix; behind it the terms differ, as log matching guarantees.
     """

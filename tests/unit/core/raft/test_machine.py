@@ -1,4 +1,4 @@
-"""Guarantees of a single Raft machine that randomised cluster tests rarely exercise."""
+"""Tests corner cases of a single Raft replica that randomised cluster tests rarely reach."""
 
 from __future__ import annotations
 

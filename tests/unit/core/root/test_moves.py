@@ -1,4 +1,7 @@
-"""Moves of placement group members (start, switch, reverse, end) and node removal."""
+"""Tests moving placement groups between storage nodes, and removing nodes.
+
+The steps of a move are start, switch, reverse and end.
+"""
 
 from __future__ import annotations
 

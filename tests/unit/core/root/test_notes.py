@@ -13,7 +13,7 @@ NODE = Node(
 
 
 def new_cluster():
-    """Return the cluster management state machine with a newly created cluster."""
+    """Return the cluster management state of a newly created test cluster."""
     store = MemoryStore()
     apply(
         store,
@@ -27,12 +27,12 @@ def new_cluster():
 
 
 def apply(store, command):
-    """Apply a command and return its value."""
+    """Apply a command to the cluster management state machine and return its result."""
     return RootMachine().apply(store, 1, commands.encode(command)).unwrap()
 
 
 def note(store, *keys, at, repaired=False, kind="fragment", where="s1 disk"):
-    """Record scrub findings with these keys."""
+    """Record one fake scrub finding per given key in the test cluster's state."""
     batch = tuple(
         Finding(kind=kind, key=key, where=where, detail="bad", repaired=repaired) for key in keys
     )

@@ -115,7 +115,7 @@ OLDER = [
     (GOLDEN[2][0], "01929901a16da46d657461a16802a164a2696ecb3ff000000000000009a2696e"),
     (GOLDEN[2][0], "01949901a16da46d657461a16802a164a2696ecb3ff000000000000009a2696ec290"),
 ]
-"""Records as earlier releases stored them."""
+"""Cluster management records as earlier releases encoded them, which must stay readable."""
 
 
 @pytest.mark.parametrize(("record", "stored"), OLDER, ids=lambda v: type(v).__name__)

@@ -1,4 +1,4 @@
-"""Snapshots in the root group: unique epochs and names, schedules and retention."""
+"""Tests the cluster's snapshot catalogue: unique epochs and names, schedules and retention."""
 
 from __future__ import annotations
 

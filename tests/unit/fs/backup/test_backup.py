@@ -44,7 +44,7 @@ class Inline:
 
 
 class Cluster:
-    """A metadata node that leads all Raft groups, as a backup sees it."""
+    """A fake metadata node that leads all Raft groups, used as the source in backup tests."""
 
     def __init__(self, path: Path) -> None:
         self.store = LmdbStore(path, sync=False)

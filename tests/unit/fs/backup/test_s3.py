@@ -18,7 +18,7 @@ CHANGES = {"authorization", "x-amz-date", "host"}
 
 
 class Service:
-    """An HTTP server that records and accepts every PUT."""
+    """A fake S3 server that records and accepts every HTTP PUT."""
 
     def __init__(self) -> None:
         self.requests: list[tuple[str, str, dict[str, str]]] = []

@@ -49,7 +49,10 @@ class Inode:
     nlink: int = 1
     versions: list[bytes] = field(default_factory=lambda: [b""])
     marks: list[tuple[int, int, bool]] = field(default_factory=list)
-    """Ordering points between data and metadata: (operation index, version, is a truncate)."""
+    """The operations that limit which versions of a file's data may survive a crash.
+
+    Ordering points between data and metadata: (operation index, version, is a truncate).
+    """
 
 
 def histories(seed: int, count: int, weights: dict[str, int] = WEIGHTS) -> list[Op]:
@@ -93,7 +96,7 @@ class Model:
         return parent, path[-1]
 
     def apply(self, op: Op) -> Any:
-        """Apply an operation to the model. Raises FsError."""
+        """Apply a file operation to the reference file system model. Raises FsError."""
         self.count += 1
         return getattr(self, "_" + op.kind)(op)
 

@@ -15,7 +15,7 @@ FILES = 400
 
 
 async def create_files(files: Files) -> int:
-    """Create ten-byte files and return their directory."""
+    """Create a test directory full of ten-byte files, and return its inode."""
     top = (await files.mkdir(ROOT_INO, b"top", 0o755)).ino
     for number in range(FILES):
         ino = (await files.mknod(top, b"n%03d" % number, 0o600)).ino
@@ -28,7 +28,7 @@ async def create_files(files: Files) -> int:
 
 
 async def names_in(files: Files, directory: int) -> list[bytes]:
-    """List names only, as a kernel does with the rest of a large directory."""
+    """List a directory without attributes, as the kernel does for most of a large directory."""
     handle, cookie, names = await files.opendir(directory), 0, []
     while page := await files.readdir(handle, cookie, plain=True):
         names += [entry.name for entry in page]

@@ -94,7 +94,10 @@ def test_background_data_loss_is_reported_on_close() -> None:
 
 
 def test_caller_can_clean_up_after_the_client_was_cancelled() -> None:
-    """A client and its callers are cancelled in either order when the process exits."""
+    """Test that a caller can still clean up after the file system client was cancelled.
+
+    A client and its callers are cancelled in either order when the process exits.
+    """
 
     async def scenario(world: World) -> None:
         async with trio.open_nursery() as world.nursery:

@@ -25,7 +25,10 @@ ZERO = 0
 
 @dataclass
 class Change:
-    """A write of `value` to blocks `[first, stop)`."""
+    """A recorded test write of one value to a range of file blocks, with start and end times.
+
+    The range is `[first, stop)`.
+    """
 
     value: int
     first: int
@@ -43,7 +46,10 @@ class Registers:
         return self.changes[-1]
 
     def allowed(self, block: int, begun: float) -> set[int]:
-        """Return the valid values for a read that started at `begun` and ends now."""
+        """Return the values that a read of a file block may see, given concurrent writes.
+
+        The read started at `begun` and ends now.
+        """
         changes = [c for c in self.changes if c.first <= block < c.stop]
         latest = max((c.begun for c in changes if c.ended < begun), default=-1)
         return {c.value for c in changes if c.ended >= latest}

@@ -53,7 +53,7 @@ async def outcome(files: Files, op: Op) -> Any:
 
 
 async def in_step(world: World, seed: int, count: int, clients: list[Files], fault: Any) -> None:
-    """Run an operation sequence on alternating clients.
+    """Run random file operations on alternating clients, comparing results with a model.
 
     Each must see the others' changes immediately.
     """
@@ -218,7 +218,7 @@ def test_operations_apply_exactly_once_despite_faults(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", seeds(8))
 def test_local_attributes_match_those_computed_by_the_shard(seed: int) -> None:
-    """The attributes of a locally applied operation equal the shard's later result."""
+    """Test that inode attributes computed by a client match the metadata server's later result."""
 
     async def scenario(world: World) -> None:
         a = await world.client("a")
@@ -247,7 +247,7 @@ def test_local_attributes_match_those_computed_by_the_shard(seed: int) -> None:
 
 
 class Crash:
-    """Simulates a client crash by blocking all calls after its first `after` mutations."""
+    """Simulates a client crash by blocking its RPCs after a given number of metadata changes."""
 
     def __init__(self, world: World, after: float, *, reply: bool) -> None:
         self.seen = 0
@@ -274,7 +274,10 @@ class Crash:
 
 
 async def live(world: World, ops: list[Op], crash: Crash) -> tuple[int, list[int]]:
-    """Run an operation sequence until the crash; return its progress and the completed fsyncs."""
+    """Run file operations on a test client until its simulated crash.
+
+    Run an operation sequence until the crash; return its progress and the completed fsyncs.
+    """
     begun = 0
     synced: list[int] = []
 
@@ -302,7 +305,7 @@ async def live(world: World, ops: list[Op], crash: Crash) -> tuple[int, list[int
 
 
 def versions_allowed(node: Inode, prefix: int) -> range:
-    """Return the data versions of a file that are consistent with a prefix of the operations."""
+    """Return the valid versions of a file's data if a crash kept only the first operations."""
     low, high = 0, len(node.versions)
     for index, version, sets in node.marks:
         if index <= prefix:
@@ -313,7 +316,7 @@ def versions_allowed(node: Inode, prefix: int) -> range:
 
 
 def check_prefix(ops: list[Op], begun: int, synced: list[int], state: Any) -> None:
-    """Assert that a shard's state is a prefix of the operations that includes all fsyncs."""
+    """Assert that a crash kept a prefix of the client's operations, including all fsynced ones."""
     shape, data = stored(state)
     needed = names_needed(ops[:begun], synced)
     model = Model()
@@ -369,7 +372,7 @@ def _same(model: Model, path: tuple[bytes, ...], other: tuple[bytes, ...]) -> bo
 
 
 def bytes_fit(ops: list[Op], prefix: int, synced: list[int], data: dict[Any, bytes]) -> bool:
-    """Return whether all file data is consistent with the first `prefix` operations."""
+    """Return whether all file data is valid for a crash that kept the first `prefix` operations."""
     model = Model()
     files: dict[Any, Inode] = {}
     for index, op in enumerate(ops, 1):
@@ -538,7 +541,10 @@ def test_data_is_readable_between_commit_and_rename_replies() -> None:
 
 
 def test_reply_deferred_by_queued_operations_is_still_applied(monkeypatch) -> None:
-    """A queued chmod overtakes an unlink that waits for a recall, but gets its reply last."""
+    """Test that a client still applies a metadata reply deferred behind its queued operations.
+
+    A queued chmod overtakes an unlink that waits for a recall, but gets its reply last.
+    """
     # Only the last attempt of an unlink names no inode, and so can be overtaken.
     monkeypatch.setattr("cfs.fs.client.names.EXACT_REMOVAL_ATTEMPTS", 0)
 
@@ -627,7 +633,10 @@ def test_times_of_a_large_file_outlive_its_upload() -> None:
 
 @pytest.mark.parametrize("size", [100, 900_000])
 def test_file_moved_to_the_trash_keeps_its_dirty_data(size: int) -> None:
-    """The file is unlinked right after the write, while its data is still uncommitted."""
+    """Test that a file moved to the trash keeps the writes that were not yet flushed.
+
+    The file is unlinked right after the write, while its data is still uncommitted.
+    """
 
     async def scenario(world: World) -> None:
         await world.groups[1].propose(encode_batch(Batch(1, (SetTrash(keep_s=60),))))
@@ -665,7 +674,10 @@ def test_setting_times_on_an_unlinked_file_loses_no_later_operations() -> None:
 
 
 def test_truncated_and_recalled_file_is_flushed_after_a_new_write() -> None:
-    """Regression for simulator seed 4017692246: a file's stale state object was flushed."""
+    """Test that a new write is flushed after the file was truncated and its lease recalled.
+
+    Regression for simulator seed 4017692246: a file's stale state object was flushed.
+    """
 
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
@@ -713,7 +725,7 @@ def test_reading_own_writes_needs_no_layout_request():
 
 
 def test_fsync_after_rename_skips_the_batching_delay() -> None:
-    """A queued rename may wait to be batched, but not once an fsync depends on it."""
+    """Test that an fsync sends a preceding queued rename at once, without the batching delay."""
 
     async def scenario(world: World) -> None:
         a = await world.client("a")

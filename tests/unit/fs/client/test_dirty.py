@@ -16,7 +16,7 @@ END = 4 << 20
 
 
 class Plain:
-    """Reference model: one array of data and one of dirty flags."""
+    """A reference model of a file's write-back buffer: a byte array and a dirty flag per byte."""
 
     def __init__(self) -> None:
         self.data = bytearray(END)
@@ -37,7 +37,7 @@ class Plain:
 
 
 def content(dirty: Dirty) -> Plain:
-    """Return the dirty map's content, checking its ordering and counters."""
+    """Flatten a file's dirty byte ranges into arrays, checking their order and size counters."""
     actual = Plain()
     end = -1
     for start, run in dirty.runs():

@@ -1,4 +1,7 @@
-"""Tests for replies without attributes, from transactions whose coordinator was lost."""
+"""Tests how a client handles metadata replies that carry no inode attributes.
+
+They come from transactions whose coordinator was lost.
+"""
 
 import stat
 

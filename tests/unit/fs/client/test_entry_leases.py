@@ -74,7 +74,7 @@ def test_tree_traversal_batches_directory_leases(pattern: str) -> None:
 
 
 def test_directory_with_a_parent_in_another_shard_is_delegated(monkeypatch: Any) -> None:
-    """A client gets an exclusive lease on a directory whose parent is in another shard.
+    """Test that a client gets an exclusive lease on a directory whose parent is in another shard.
 
     Top-level directories are in other shards, so their leases cannot be batched.
     """
@@ -118,7 +118,10 @@ def test_leases_are_batched_in_removal_order(by: str) -> None:
 
 @pytest.mark.parametrize("pattern", ["mode", "replace"])
 def test_sequential_file_changes_batch_their_leases(pattern: str) -> None:
-    """Emulates `chmod -R`, and tools that rename over files (`sed -i`, compilers, rsync)."""
+    """Test that changing a directory's files one by one acquires their leases in batches.
+
+    Emulates `chmod -R`, and tools that rename over files (`sed -i`, compilers, rsync).
+    """
 
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")

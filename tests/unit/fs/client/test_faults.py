@@ -128,7 +128,10 @@ def test_caches_are_not_trusted_past_the_term() -> None:
 
 
 async def cut_off_while_dirty(world: World, a: Files, at: int) -> tuple[int, Attr]:
-    """Sync 20 bytes to /f, write one dirty byte at `at`, then partition the writing client."""
+    """Cut a test client off from the network while one of its files has an unflushed write.
+
+    Sync 20 bytes to /f first, then write one dirty byte at `at`.
+    """
     fh, attr = await a.create_file(1, b"f", 0o644, os.O_RDWR)
     await a.write(fh, 0, b"x" * 20)
     await a.fsync(fh)
@@ -445,7 +448,10 @@ def test_evicted_leases_are_released() -> None:
 
 
 def test_cache_reflects_own_mutation_across_a_leader_change() -> None:
-    """A client gets no recall for its own mutation, so it must never just drop the reply."""
+    """Test that a client's cache reflects its own changes across a metadata leader change.
+
+    A client gets no recall for its own mutation, so it must never just drop the reply.
+    """
 
     async def scenario(world: World) -> None:
         a = await world.client("a")

@@ -23,7 +23,10 @@ def attributes(size, version):
 
 
 def written(size, cached_end, tiles):
-    """Return a file of `size` committed bytes whose layout is cached up to `cached_end`."""
+    """Build a client's state for a test file whose extent map is cached up to a given offset.
+
+    The file has `size` committed bytes.
+    """
     file = File(Inode(5))
     file.inode.modes = Lease.READ | Lease.WRITE
     file.take_write(attributes(size, 1))

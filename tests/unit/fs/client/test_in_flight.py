@@ -54,7 +54,7 @@ async def _stat(files: Any, ino: int) -> tuple[int, int, int]:
 
 
 async def prepared(world: World) -> tuple[Any, Any, dict[str, int]]:
-    """Return two clients that share a tree, and the tree's inodes."""
+    """Create two test clients and a small directory tree; return the clients and its inodes."""
     a = await world.client("a", delegate=False)
     b = await world.client("b", delegate=False)
     inos = {}
@@ -129,7 +129,10 @@ def test_cancelled_mutation_is_still_visible(change: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 def test_reply_racing_with_own_mutation_is_not_cached(change: str) -> None:
-    """A lookup served before a mutation but delivered after it is stale."""
+    """Test that a client does not cache a lookup reply which its own change has made stale.
+
+    A lookup served before a mutation but delivered after it is stale.
+    """
 
     async def scenario(world: World) -> None:
         _, b, inos = await prepared(world)

@@ -46,7 +46,7 @@ class Walk:
             self.directories.append(directory.ino)
 
     async def step(self) -> Any:
-        """Run one random operation and return its outcome."""
+        """Run a random file operation as a random user, and return its outcome."""
         rng, files = self.rng, self.files
         caller = rng.choice(CALLERS)
         uid, gid = (caller.uid, caller.gid) if caller else (0, 0)

@@ -18,7 +18,7 @@ ALICE = Domain(USER, 0)
 
 
 class ExhaustedRoot:
-    """A fake root leader that grants no additional quota."""
+    """A fake cluster leader that refuses every request for additional quota."""
 
     calls = 0
 

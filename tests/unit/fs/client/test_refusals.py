@@ -18,7 +18,7 @@ from tests.unit.fs.client.world import World, run
 
 @pytest.fixture
 def refuse(monkeypatch):
-    """Make the shard refuse the operations of one type that match a condition."""
+    """Return a function that makes a test shard fail selected metadata operations with EPERM."""
 
     def refuse(kind, matches=lambda _op: True):
         row = OPERATIONS[kind]
@@ -34,7 +34,10 @@ def refuse(monkeypatch):
 
 
 async def delegated(world: World, **limits) -> tuple[Files, int]:
-    """Return a client and its write-leased directory /d, which holds the stored file `old`."""
+    """Return a test client and a directory on which it holds a write lease.
+
+    The directory is /d, and holds the stored file `old`.
+    """
     files = await world.client("a", **limits)
     directory = (await files.mkdir(1, b"d", 0o755)).ino
     await files.list_directory("/d")
@@ -52,7 +55,7 @@ async def write(files: Files, directory: int, name: bytes) -> int:
 
 
 async def stored(world: World) -> dict[str, bytes]:
-    """Return the files of /d as another client sees them."""
+    """Read the test directory's files from a new client, to see what reached the cluster."""
     await trio.sleep(5)
     other = await world.client("b")
     names = [entry.name.decode() for entry in await other.list_directory("/d")]

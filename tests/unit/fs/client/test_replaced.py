@@ -70,7 +70,10 @@ def test_replaced_file_stays_usable_after_a_recent_lookup() -> None:
 
 
 def test_any_user_can_look_up_a_file_by_handle() -> None:
-    """The kernel looks up `.` to open a file handle, which must not need search permission."""
+    """Test that any user can look up a file by its file handle.
+
+    The kernel looks up `.` to open a file handle, which must not need search permission.
+    """
 
     async def scenario(world: World) -> None:
         files = await world.client("a")

@@ -19,7 +19,10 @@ WRONG = {
 
 
 def corrupt_results(world, wrong, *, more=False):
-    """Corrupt the shard's successful results; with `more`, also duplicate them."""
+    """Make a test metadata shard return malformed results for successful operations.
+
+    With `more`, also duplicate the results.
+    """
     original = world.serve
 
     async def serve(node, method, request, peer):

@@ -17,7 +17,10 @@ TEXT = b"as it was " * 30_000
 
 
 async def with_snapshot(world: World) -> tuple[Files, int, int]:
-    """Snapshot and overwrite a file; return the client, snapshot inode and live inode."""
+    """Snapshot a test file and then overwrite it.
+
+    Return the client, the file's inode in the snapshot and its live inode.
+    """
     a = await world.client("a")
     await a.make_directories("/d")
     live = await a.write_file("/d/f", TEXT)

@@ -12,7 +12,7 @@ SIZE = 5000
 
 
 class Shards:
-    """A fake router that returns a snapshot file's layout in pieces, with varying delays."""
+    """Fake metadata servers that return a snapshot file's extents in unevenly delayed pieces."""
 
     def __init__(self):
         self.calls = 0

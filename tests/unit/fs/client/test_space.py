@@ -16,7 +16,10 @@ LIMITS = Limits(space_margin=0, timeout_s=2)
 
 
 class Root:
-    """A fake root leader that reports each node's free bytes; None means no heartbeat."""
+    """A fake cluster leader that reports each storage node's free bytes.
+
+    None stands for a node without a heartbeat.
+    """
 
     def __init__(self, free, states=None, devices=()):
         self.free = free

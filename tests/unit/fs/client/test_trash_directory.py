@@ -23,7 +23,10 @@ from tests.unit.fs.client.world import World, run
 
 
 async def fill_trash(world: World, files: Files, count: int, name: bytes = b"top") -> None:
-    """Create and remove `count` files in 10 directories, and every third directory."""
+    """Fill the trash with deleted test files and directories.
+
+    Create and remove `count` files in 10 directories, and every third directory.
+    """
     keep = commands.Batch(world.clock.time_ns(), (commands.SetTrash(keep_s=3600),))
     await world.groups[1].propose(commands.encode_batch(keep))
     top = await files.mkdir(ROOT_INO, name, 0o755)
@@ -124,7 +127,7 @@ def test_listing_cost_is_linear() -> None:
 
 
 def test_invalid_positions_and_inode_numbers_are_refused() -> None:
-    """Trash xattr requests with flipped bits must yield a result or a POSIX error."""
+    """Test that corrupted trash requests, sent as xattrs, yield a result or a POSIX error."""
     rng = random.Random(9)
 
     def changed(value: bytes) -> bytes:

@@ -66,7 +66,7 @@ async def describe_tree(files: Files, path: str) -> dict[str, Any]:
 async def run_copy(
     files: Files, source: int, steps: int, cursor: bytes = b"", *, never_in_place: bool = False
 ) -> TreeCopy | None:
-    """Run a copy for some steps; return it, or None if it finished."""
+    """Run some steps of a directory tree copy; return the unfinished copy, or None if done."""
     mark = b"%d" % files.client.session.id
     copy = TreeCopy(files, restore=False, remove=False, caller=None, mark=mark, pace=no_pace,
                  never_in_place=never_in_place)  # fmt: skip
@@ -108,7 +108,10 @@ def test_interrupted_copy_resumes_and_completes(
 def test_exclusive_mount_never_sees_a_partial_file(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A copied file is linked only when complete, as a sole-client mount caches sizes forever."""
+    """Test that an `--exclusive` mount never sees a partly copied file during a tree copy.
+
+    A copied file is linked only when complete, as a sole-client mount caches sizes forever.
+    """
 
     async def scenario(world: World) -> None:
         files = await world.client("a")

@@ -22,7 +22,7 @@ from cfs.fs.meta.shard import leader, quota_share, reaper
 from tests.unit.fs.client.world import World, run
 
 LATE_S = 3.5
-"""A request delay longer than the renewal interval but shorter than the call timeout."""
+"""An injected RPC delay, longer than the session renewal interval but below the RPC timeout."""
 
 CHANGES = {
     "mode": lambda files, ino: files.setattr(ino, mode=0o600),

@@ -34,7 +34,10 @@ def test_listxattr_on_many_files_needs_few_requests() -> None:
 
 
 def test_xattr_set_during_a_request_is_not_missed() -> None:
-    """Another client sets an xattr on a nearby inode while the reply is in flight."""
+    """Test that a client's batched fetch of xattr names does not miss a concurrent setxattr.
+
+    Another client sets an xattr on a nearby inode while the reply is in flight.
+    """
 
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")

@@ -60,7 +60,7 @@ class SharedGroup:
 
 
 class Group:
-    """One node's fake replica of the shard."""
+    """A fake Raft replica of a metadata shard, on one test node."""
 
     journals = SimpleNamespace(by_serial=dict)
 
@@ -269,7 +269,7 @@ class Data:
 
 
 class SlowKernel:
-    """A fake kernel that is slow to invalidate, as with locked pages."""
+    """A fake kernel whose cache invalidations are slow, as they are when pages are locked."""
 
     async def invalidate(self, ino: int) -> None:
         await trio.sleep(0.003 * (ino % 3))
@@ -409,7 +409,7 @@ async def open_world() -> AsyncIterator[World]:
 
 
 def run(scenario: Callable[[World], Any], seeds: int = 3) -> None:
-    """Run a scenario on virtual time, once per scheduler seed."""
+    """Run an async test on virtual time, repeating it with differently seeded task orders."""
     before = trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING
     trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING = True
     try:

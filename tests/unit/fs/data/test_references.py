@@ -21,7 +21,10 @@ CIPHER = ChunkCipher({1: KEY}, 1)
 
 
 async def _stored(cluster: Cluster, session: int) -> tuple[list[Extent], int]:
-    """Write the data as a new client; return its extents and the number of chunks it read."""
+    """Upload test data as a new client, which may deduplicate it against stored chunks.
+
+    Return its extents and the number of chunks that the client read.
+    """
     uploader = cluster.uploader(session)
     [extents] = await uploader.write([Run(0, DATA)])
     assert await cluster.fetcher().read(extents, 0, len(DATA)) == DATA
@@ -60,7 +63,10 @@ def test_reference_without_a_proof_is_verified_once_and_republished(proof: bytes
 
 
 def test_index_entry_with_a_wrong_location_is_rejected() -> None:
-    """A faulty dedupe index answers each query with the next chunk's location and tag."""
+    """Test that a client rejects a deduplication index entry that points at the wrong chunk.
+
+    A faulty dedupe index answers each query with the next chunk's location and tag.
+    """
     cluster = Cluster(3, Profile(2, 1))
 
     async def main() -> None:

@@ -91,7 +91,7 @@ def test_chunk_boundaries_do_not_depend_on_batches() -> None:
 
 
 class ListFeed:
-    """A source for a streaming upload that supplies a fixed list of buffers."""
+    """A fake data source that feeds a fixed list of buffers to a streaming upload."""
 
     def __init__(self, parts: list[Part], *, whole: bool, offset: int = 5) -> None:
         self.offset = offset
@@ -369,7 +369,10 @@ def test_nearly_full_nodes_are_a_last_resort() -> None:
 
 
 def test_brief_outage_is_not_reported_as_no_space() -> None:
-    """One of three storage nodes is full, and another is down for five seconds."""
+    """Test that a brief storage node outage is not reported to a writer as a lack of space.
+
+    One of three storage nodes is full, and another is down for five seconds.
+    """
     cluster = Cluster(3, Profile(2, 1))
     cluster.nodes[1].full = cluster.nodes[2].down = True
 

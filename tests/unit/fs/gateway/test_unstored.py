@@ -15,7 +15,10 @@ from tests.unit.fs.client.world import World, run
 
 
 async def query_in_thread(directory: Path, order: bytes = REPORT) -> Unstored | None:
-    """Query the daemon from a thread, as a command does, with the mock clock stopped."""
+    """Ask a mount daemon about its unflushed data from a thread, as the CLI does.
+
+    The mock clock is stopped meanwhile.
+    """
     clock = trio.lowlevel.current_clock()
     assert isinstance(clock, trio.testing.MockClock)
     clock.autojump_threshold = math.inf

@@ -38,7 +38,10 @@ SHORT_SEEDS = (3, 72)
 
 
 def change_at_random(path: Path, chance: random.Random) -> int:
-    """Make random LMDB commits, checking the file after each; count how often it ended early."""
+    """Make random LMDB commits; count those that leave the file shorter than its header says.
+
+    The file is checked after each commit.
+    """
     file, short = path / "data.mdb", 0
     span, size = chance.choice((300, 3000)), chance.choice((20, 500, 6000))
     with lmdb.open(str(path), map_size=1 << 28, sync=False, readahead=False) as env:

@@ -137,7 +137,7 @@ class Node:
 
 
 class Cluster:
-    """A test cluster of the nodes 1 to `count`."""
+    """An in-process test cluster of Raft nodes, numbered from 1 to `count`."""
 
     def __init__(
         self, path: Path, *, count: int = 3, seed: int = 1, disk: Any = None,
@@ -167,7 +167,7 @@ class Cluster:
         return [h.groups[group] for h in hosts if group in h.groups]
 
     async def leader(self, group: int = 1) -> Group:
-        """Wait for a ready leader and return it."""
+        """Wait until a Raft group has a leader that can serve reads, and return that replica."""
         with trio.fail_after(8):
             while True:
                 for replica in self.live(group):
@@ -176,7 +176,7 @@ class Cluster:
                 await trio.sleep(0.01)
 
     async def propose(self, command: bytes, group: int = 1) -> tuple[int, Any]:
-        """Propose a command on the current leader, retrying until it is applied."""
+        """Propose a command on the current Raft leader, retrying until it is applied."""
         with trio.fail_after(8):
             while True:
                 with contextlib.suppress(CfsError):

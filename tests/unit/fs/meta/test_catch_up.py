@@ -1,4 +1,7 @@
-"""A replica catches up under sustained writes, however long its snapshot takes. Virtual time."""
+"""Tests that a Raft replica catches up under sustained writes, however slow its snapshot is.
+
+The tests run on virtual time.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +26,17 @@ pytestmark = pytest.mark.slow
 VALUE_BYTES = 8 << 10
 WRITE_S = 0.05
 SNAPSHOT_S = 5.0
-"""Duration of a Raft snapshot transfer, during which the in-memory log turns over twelve times."""
+"""Duration of a deliberately slow Raft snapshot transfer in the replica catch-up tests.
+
+The in-memory log turns over twelve times meanwhile.
+"""
 
 
 class Scene:
-    """Three nodes under writes, of which one (`away`) is partitioned and needs a Raft snapshot."""
+    """A three-node Raft test group under writes, whose partitioned follower needs a snapshot.
+
+    `away` is that follower.
+    """
 
     def __init__(self, cluster, nursery, leader):
         self.cluster = cluster

@@ -521,7 +521,7 @@ async def test_a_node_that_is_stopped_while_it_removes_a_replica_ends(tmp_path: 
 
 
 def _hold_back(node: Node) -> tuple[threading.Event, threading.Event]:
-    """Block a node's next log batch; return the events (started, resume)."""
+    """Block a node's next Raft log write; return events that signal the block and release it."""
     assert node.host is not None
     log = node.host.log
     commit = log.commit

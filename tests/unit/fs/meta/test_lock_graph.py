@@ -17,7 +17,10 @@ from tests.unit.fs.meta.test_service import Peer, World, create, run
 
 
 def edge(owner: int, *holders: int) -> LockEdge:
-    """Return an edge of the lock wait-for graph, in session 1 and with its owner as ticket."""
+    """Return an edge of the file lock wait-for graph, from a waiting owner to the holders.
+
+    The edge is in session 1, and has its owner as ticket.
+    """
     return LockEdge(session=1, owner=owner, ticket=owner, holders=tuple((1, h) for h in holders))
 
 

@@ -14,7 +14,7 @@ CLUSTER = b"c" * 16
 
 
 class Memory:
-    """An in-memory state file and entropy source."""
+    """A test double for both a node's small state file and its source of random bytes."""
 
     def __init__(self) -> None:
         self.data: bytes | None = None

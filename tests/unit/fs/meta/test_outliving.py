@@ -14,7 +14,10 @@ from tests.unit.fs.meta.test_service import Peer, World, create, run
 
 
 def hold_finishes(world):
-    """Block the final step of transactions in every shard; return the events (blocked, resume)."""
+    """Block the final step of cross-shard transactions in every test shard.
+
+    Return the events (blocked, resume).
+    """
     blocked, answer = trio.Event(), trio.Event()
 
     def held(group):

@@ -38,7 +38,10 @@ def seen(group: GroupState) -> dict[bytes, bytes]:
 
 
 def arrived(state: State, group: GroupState, before: dict[bytes, bytes], since: int, mark: int):
-    """Apply a recovery point's export to `before`; return the result and whether it was a delta."""
+    """Apply a shard's metadata export for site replication to a copy of the secondary's state.
+
+    `before` is that state. Return the result and whether the export was a delta.
+    """
     assert group.tracker is not None
     changed = group.tracker.between(since, mark)
     out = Outgoing(state.store, group.group, dict(group.tracker.before or {}), changed)

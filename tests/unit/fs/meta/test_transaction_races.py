@@ -1,4 +1,7 @@
-"""Tests that a cross-shard operation fails only for a state that really existed."""
+"""Tests that races never make a cross-shard operation fail with a spurious error.
+
+It may fail only for a state that really existed.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ def rename(parent, name, new_parent, new_name):
 
 
 def once_while_planned(world, name, meanwhile):
-    """Run a callback once, right after a cross-shard transaction's planner looks up `name`."""
+    """Force a race: run a callback once, just after a cross-shard transaction looks up a name."""
     original = world.service.handlers["meta.lookup"]
     done = []
 
@@ -51,7 +54,10 @@ def once_while_planned(world, name, meanwhile):
 
 
 def delegated(world, peer, session, directory, *ops):
-    """Return a function to run operations under an exclusive directory lease, without latches."""
+    """Return a function that takes an exclusive directory lease and runs operations under it.
+
+    The operations take no latches.
+    """
 
     async def work():
         shard = shard_of(Ino(directory))
@@ -69,7 +75,10 @@ def delegated(world, peer, session, directory, *ops):
 
 def test_the_stale_parent_of_a_removed_directory_is_not_followed():
     class Space:
-        """A namespace in which directory 7 was removed from the existing directory 6."""
+        """A fake inode table that holds one removed directory and its still existing parent.
+
+        They are inodes 7 and 6.
+        """
 
         async def attr(self, ino):
             await trio.lowlevel.checkpoint()

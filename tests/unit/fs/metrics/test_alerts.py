@@ -26,7 +26,10 @@ SERIES = {
     "CfsNodeDown": 'cfs_cluster_node{job="cfs", name="s1", role="storage", state="down"} 1+0',
     "CfsReadsRefused": 'cfs_storage_refused_reads_total{job="cfs", instance="a"} 7+1',
 }
-"""Input series that trigger the alerts which are not based on `cfs_cluster_problems`."""
+"""Sample Prometheus series that trigger the alerts not based on the cluster problems metric.
+
+That metric is `cfs_cluster_problems`.
+"""
 
 
 def test_the_generated_files_are_up_to_date():
@@ -49,7 +52,7 @@ def test_rules_name_metrics_that_exist():
 
 @pytest.fixture
 def story(tmp_path) -> Path:
-    """Write a promtool test in which every problem lasts for more than a day."""
+    """Write a Prometheus rule test in which every alert's condition holds for over a day."""
     series, expected = [], []
     for rule in rules():
         kind = re.search(r'kind="(\w+)"', rule.expression)
@@ -76,7 +79,10 @@ def test_every_alert_fires_at_its_problem(story):
 
 
 def test_alerts_keep_their_state_while_no_node_leads(tmp_path):
-    """Node a leads for 20 minutes; after a 3-minute gap b leads, healthy from minute 30."""
+    """Test that Prometheus alerts keep their state while the cluster has no leader.
+
+    Node a leads for 20 minutes; after a 3-minute gap b leads, healthy from minute 30.
+    """
     down = 'cfs_cluster_node{{job="cfs", instance="{}", name="s1", role="storage", state="{}"}}'
     bare = 'cfs_cluster_problems{{job="cfs", instance="{}", kind="data_bare"}}'
     lag = 'cfs_site_lag_seconds{{job="cfs", instance="{}"}}'

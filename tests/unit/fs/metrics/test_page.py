@@ -19,7 +19,10 @@ from tests.unit.fs.metrics.promtool import promtool
 NODES = 200
 COST_S = 0.005
 TRIES = 1000
-"""Maximum scrapes to time; on a shared CPU, 70 in a row have taken twice as long."""
+"""Maximum attempts to get one fast Prometheus scrape in the timing test.
+
+On a shared CPU, 70 in a row have taken twice as long.
+"""
 
 
 def status():

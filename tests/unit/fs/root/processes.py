@@ -1,4 +1,4 @@
-"""Root group services of cluster processes over real TLS, each with its own clock."""
+"""Test nodes that run only the cluster management services, over TLS and with separate clocks."""
 
 from __future__ import annotations
 
@@ -46,13 +46,19 @@ class NoShards:
 
 
 class Process:
-    """The root group components that `cfs serve meta` or `cfs serve storage` assembles."""
+    """A test node with only the cluster management parts of a metadata or storage node.
+
+    They are assembled as in `cfs serve meta` or `cfs serve storage`.
+    """
 
     def __init__(
         self, path: Path, *, meta: bool, clock: WallClock | None = None,
         disk: MemoryDirectory | None = None, **more: Any,
     ) -> None:  # fmt: skip
-        """Assemble the process; `more` holds extra arguments for the root server."""
+        """Assemble a test node's cluster management services from its state directory.
+
+        `more` holds extra arguments for the root server.
+        """
         self.clock = clock or SystemClock()
         self.home = NodeDirectory(path)
         self.member = self.home.membership()

@@ -24,7 +24,10 @@ WORDS = {
 
 
 def example(of: inspect.Type) -> Any:
-    """Build a value of a type, with no default fields and the last type of each union."""
+    """Build a sample value of a msgspec type, for serialization tests.
+
+    No field keeps its default, and each union takes its last type.
+    """
     match of:
         case inspect.StructType(cls=cls, fields=fields):
             return cls(**{field.name: example(field.type) for field in fields})
@@ -80,7 +83,10 @@ def test_every_command_has_a_handler_with_the_declared_types(tmp_path):
 
 
 def test_the_wire_format_is_unchanged():
-    """Older releases read this format, so new fields must come last and have a default."""
+    """Test that the wire format of administrative commands matches the recorded one.
+
+    Older releases read this format, so new fields must come last and have a default.
+    """
     lines = (
         f"{command.name}({described(inspect.type_info(command.request))})"
         f" -> {described(inspect.type_info(command.answer))}".rstrip()

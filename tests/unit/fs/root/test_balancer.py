@@ -22,7 +22,7 @@ RATE = 5 << 20
 
 
 class Cluster:
-    """Three storage nodes with data, and a fourth that has just joined."""
+    """A fake cluster for rebalancing tests: three storage nodes with data, and a new fourth."""
 
     def __init__(self, **settings: Any) -> None:
         self.state = MemoryStore()

@@ -31,7 +31,7 @@ def segment(number: int) -> bytes:
 
 
 class FakeShard:
-    """A minimal model of a shard's part in garbage collection rounds."""
+    """A fake metadata shard that implements only what data garbage collection needs."""
 
     def __init__(self) -> None:
         self.live: set[bytes] = set()
@@ -96,7 +96,7 @@ class FakeShards:
 
 
 class Disks:
-    """Storage nodes that hold fragments."""
+    """Fake storage nodes that track which fragments they hold, for garbage collection tests."""
 
     def __init__(self, cluster: Cluster, nodes: list[int]) -> None:
         self.held: dict[int, set[bytes]] = {n: set() for n in nodes}
@@ -149,7 +149,7 @@ class Bench:
         self.collector = self.make()
 
     def make(self) -> Collector:
-        """Create a garbage collector as a new leader would."""
+        """Create a fresh data garbage collector, as a newly elected cluster leader would."""
         c = self.cluster
         sweep = Sweep(view=c.view, shards=self.shards, calls=c.calls)
         return Collector(
@@ -388,7 +388,10 @@ def test_a_silent_node_that_is_in_is_waited_for(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("what", ["shard", "root"])
 def test_every_interruption_is_resumed(tmp_path: Path, what: str) -> None:
-    """Fail the nth step for every n; a new leader's garbage collector must finish the round."""
+    """Test that a new leader finishes a garbage collection that was interrupted at any step.
+
+    Fail the nth step for every n; a new leader's garbage collector must finish the round.
+    """
 
     async def scenario(b: Bench) -> None:
         for nth in range(1, 30):

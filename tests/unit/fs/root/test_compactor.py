@@ -34,7 +34,7 @@ CHUNK = 50_000
 
 
 class Cluster:
-    """A fake cluster of two shards, stored segments, and a garbage collector without delay."""
+    """A fake two-shard cluster for data compaction tests, with immediate garbage collection."""
 
     def __init__(self) -> None:
         self.world = World(count=2)
@@ -44,7 +44,7 @@ class Cluster:
         self.withheld: set[bytes] = set()
         self.old_software = False
         self.fail_at = -1
-        """The number of steps until an injected failure; -1 for none."""
+        """The number of compaction steps until an injected failure; -1 for none."""
         self.sequence = 1000
         self.form = Profile(2, 1)
         """The erasure profile of newly written segments."""
@@ -267,7 +267,10 @@ def test_snapshots_and_clones_keep_their_data() -> None:
 
 
 def test_interrupted_compaction_loses_nothing_and_resumes() -> None:
-    """Fail the nth step for every n; the next pass or leader must finish the compaction."""
+    """Test that data compaction interrupted at any step loses nothing and is resumed.
+
+    Fail the nth step for every n; the next pass or leader must finish the compaction.
+    """
     for nth in range(1, 200):
         cluster = Cluster()
         ino = file(cluster.world)

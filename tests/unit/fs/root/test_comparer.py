@@ -19,7 +19,10 @@ GROUPS = tuple(ShardPlacement(group=n, voters=(1, 2, 3)) for n in range(9))
 
 
 class World:
-    """A fake clock, and fake replicas that agree unless the test queues a verdict."""
+    """A fake clock and cluster for testing the periodic comparison of metadata replicas.
+
+    The replicas agree unless the test queues a verdict.
+    """
 
     def __init__(self) -> None:
         self.compared: list[tuple[int, bool]] = []

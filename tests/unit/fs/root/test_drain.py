@@ -1,4 +1,4 @@
-"""A drain waits a limited time for nodes that recently went down, and names them."""
+"""Tests that draining a node waits a limited time for nodes that just went down, naming them."""
 
 from __future__ import annotations
 
@@ -178,7 +178,7 @@ def test_groups_endangered_by_a_second_failure_are_repaired_first() -> None:
 
 
 def test_groups_moved_by_another_job_are_replanned() -> None:
-    """A drain replans the placement groups that another job has moved.
+    """Test that draining a node replans placement groups that another job has moved meanwhile.
 
     Concurrent drains each hold a plan that predates the others' last batch.
     """

@@ -1,4 +1,4 @@
-"""The root leader reports a segment as lost only if its fragments stay missing."""
+"""Tests that data is reported as lost only if its erasure-coded fragments stay missing."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ SEGMENT = b"s" * 16
 def test_a_segment_is_lost_when_too_few_fragments_are_there_once_it_is_referred_to(
     holders: tuple[int, ...], lost: int
 ) -> None:
-    """Fragments still being written during a listing are complete once metadata refers to them."""
+    """Test that data counts as lost only if fragments are missing after a file refers to it.
+
+    Fragments still being written during a listing are complete once metadata refers to them.
+    """
     nodes = [SimpleNamespace(node_id=n, role=Role.STORAGE, state=NodeState.IN) for n in (1, 2, 3)]
     view = SimpleNamespace(
         map=SimpleNamespace(nodes=nodes), node=lambda n: nodes[n - 1] if n else None

@@ -29,13 +29,13 @@ from tests.unit.fs.root.fakes import FixedClock
 
 
 class Shards:
-    """Routes calls to the test world's only shard and counts them."""
+    """A fake RPC router that sends fsck's calls to one in-memory shard and counts them."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.call_counts: Counter[str] = Counter()
         self.silent = 0
-        """The number of upcoming calls that find no leader."""
+        """How many of the next RPCs to the test shard fail as if it had no Raft leader."""
 
     async def call(self, _group: int, method: str, request: Any, *, timeout_s: float) -> Any:
         assert timeout_s

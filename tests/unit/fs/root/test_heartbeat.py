@@ -1,4 +1,4 @@
-"""A node logs once that the root leader rejects it or is unreachable."""
+"""Tests that a node logs only once that its heartbeats are rejected or cannot be delivered."""
 
 from typing import ClassVar
 

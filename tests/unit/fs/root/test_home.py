@@ -1,4 +1,4 @@
-"""The state that a node's directory persists."""
+"""Tests the persistent state that a node keeps in its local directory."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ STEPS = 5
 
 
 class World:
-    """A fake cluster leader that records the saved position at which each job run started."""
+    """A fake cluster leader that runs background jobs, recording each run's starting checkpoint."""
 
     def __init__(self) -> None:
         self.host = FakeHost(1)

@@ -93,7 +93,10 @@ def test_three_meta_nodes_and_storage_come_together(
 
 
 async def _lose_the_root_leader(admin: Process, metas: list[Process]) -> None:
-    """Stop the root leader; its successor must mark it down and issue fresh sessions."""
+    """Stop the root Raft group's leader, and check that a successor takes over.
+
+    The successor must mark it down and issue fresh sessions.
+    """
     before = (await admin.leader.call("root.session", root.NewSession(client="a"))).session
     (lost,) = [p for p in metas if p.root_server is not None and p.root_server.replica.leads]
     others = [p for p in metas if p is not lost]

@@ -36,7 +36,7 @@ class Crash(BaseException):
 
 
 class Cluster:
-    """Three metadata nodes with shared state; a crash can be injected at any step."""
+    """Three fake metadata nodes for master key rotation tests, with crashes at any chosen step."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -112,7 +112,7 @@ class Cluster:
     async def replace(
         self, leader: int, cursor: bytes = b""
     ) -> tuple[dict[str, Any] | None, bytes]:
-        """Run a master key rotation on `leader`.
+        """Run a master key rotation with the given test node as the cluster's leader.
 
         Return its result (None if it crashed) and cursor.
         """
@@ -132,7 +132,7 @@ class Cluster:
         return result, context.cursor
 
     def check(self) -> bytes:
-        """Assert that all nodes have the same new key, which unwraps every secret; return it."""
+        """Assert that all nodes hold one new master key that decrypts every secret; return it."""
         keys = {self.homes[number].master_key() for number in NAMES}
         assert len(keys) == 1
         assert FIRST not in keys

@@ -1,4 +1,4 @@
-"""A placement group with surplus members can drop a member that is lost."""
+"""Tests that a placement group with more storage nodes than it needs can drop a lost one."""
 
 from __future__ import annotations
 

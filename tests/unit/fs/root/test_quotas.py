@@ -30,7 +30,7 @@ ALICE = Domain(USER, 1000)
 
 
 class Replica:
-    """A fake root replica that applies quota commands."""
+    """A fake replica of the root Raft group that applies only quota commands."""
 
     def __init__(self) -> None:
         self.state = MemoryStore()
@@ -54,7 +54,7 @@ class Shards:
     def __init__(self, world: World) -> None:
         self.world = world
         self.fails_after = -1
-        """The number of commands that succeed before one fails."""
+        """How many quota commands the test shards accept before an injected failure."""
 
     async def command(self, group: int, command: Any, *, timeout_s: float) -> Any:
         await trio.lowlevel.checkpoint()

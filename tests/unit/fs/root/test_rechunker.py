@@ -1,4 +1,4 @@
-"""Rechunking rewrites partly used chunks and changes nothing but the space used."""
+"""Tests that rewriting partly referenced data chunks changes nothing but the space used."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ PACE = cast("Any", SimpleNamespace(spend=_spend))
 
 
 def rechunker(world: World, files: Files) -> Rechunker:
-    """Create a rechunker that rewrites every partly used chunk."""
+    """Create the worker that frees space by rewriting chunks, set to take every partly used one."""
 
     @asynccontextmanager
     async def client() -> AsyncIterator[Files]:

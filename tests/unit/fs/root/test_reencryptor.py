@@ -39,11 +39,14 @@ LARGE, SMALL, LATER = noise(700_000, 3), noise(900, 4), noise(80_000, 5)
 
 
 class Crash(Exception):
-    """Simulates the death of the leader."""
+    """Raised to simulate a crash of the cluster leader during data re-encryption."""
 
 
 class Cluster:
-    """Two shards, storage and a one-node root group; any change can crash the leader."""
+    """An in-memory cluster for data re-encryption tests, with injectable leader crashes.
+
+    Two shards, storage and a one-node root group; any change can crash the leader.
+    """
 
     def __init__(self) -> None:
         self.world = World(2)
@@ -121,7 +124,7 @@ class Cluster:
     # --- files
 
     async def fill(self) -> dict[int, bytes]:
-        """Create files, including data that only a snapshot holds; return the live contents."""
+        """Create test files, some of whose data is only in a snapshot; return current contents."""
         ino = file(self.world)
         [extents] = await self.client.write([Run(0, LARGE)])
         commit(self.world, ino, *extents)

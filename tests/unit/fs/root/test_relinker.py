@@ -40,7 +40,7 @@ class Cluster(test_compactor.Cluster):
         super().__init__()
         self.indexed = indexed
         self.offered: dict[int, set[bytes]] = {n: set() for n in (1, 2, 3)}
-        """The segments that each node's dedupe entries refer to."""
+        """The data segments that each fake storage node's deduplication index refers to."""
         self.root = MemoryStore()
         self.nodes = [
             SimpleNamespace(node_id=n, name=f"s{n}", role=Role.STORAGE, state=NodeState.IN)
@@ -101,7 +101,7 @@ class Cluster(test_compactor.Cluster):
         }  # fmt: skip
 
     def back_up(self) -> Callable[[], None]:
-        """Back up the metadata and return a function that restores it."""
+        """Copy the test shards' metadata, and return a function that restores that copy."""
         kept = [dict(kv.scan(b"\0", b"\xff")) for kv in self.world.kvs]
 
         def restore() -> None:
@@ -257,7 +257,7 @@ def test_nothing_is_declared_lost_while_a_node_is_down() -> None:
 
 @pytest.mark.parametrize("indexed", [True, False])
 def test_an_interrupted_relink_resumes(*, indexed: bool) -> None:
-    """After a failure at any step, the next leader resumes the search for moved chunks.
+    """Test that the search for moved chunks after a metadata restore resumes after any failure.
 
     Step n fails, for n = 1, 2, ...; the search continues from the saved cursor.
     """

@@ -33,7 +33,7 @@ class Clock:
 
 
 class Leader:
-    """A fake root leader that issues certificates and records when."""
+    """A fake cluster leader that issues certificates and records the time of each issuance."""
 
     def __init__(self, *, reports_time: bool) -> None:
         self.clock = Clock(0)
@@ -54,7 +54,7 @@ class Leader:
 def renewals(
     path: Path, *, own_day: float, reports_time: bool = True, days: float = 32
 ) -> list[float]:
-    """Simulate a machine with a wrong clock; return the days on which it renewed."""
+    """Simulate a machine with a wrong clock; return the days when it renewed its certificate."""
     home, key = NodeDirectory(path), new_key()
     certificate = AUTHORITY.issue(make_request(key), role="client", name="c", now_s=START_S)
     home.write_identity(

@@ -1,4 +1,4 @@
-"""A repair that could not place some placement groups is retried once placement changes."""
+"""Tests that a repair without a target for some data is retried when placement changes."""
 
 from __future__ import annotations
 

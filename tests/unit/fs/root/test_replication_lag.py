@@ -20,7 +20,10 @@ FRESH = {"moment": 7, "moment_ms": 89 * MINUTE_MS}
 
 
 def assess(observed=None, controls=None, **fields):
-    """Return the replication state of site b, a secondary of a unless `role` is given."""
+    """Return the replication status computed for a test site, by default a secondary.
+
+    The site is b and its peer is a; `role` overrides its role.
+    """
     kv = MemoryStore()
     kv.put(SITE_KEY, records.encode(SiteRecord(peer="a", **{"role": SiteRole.FOLLOWS, **fields})))
     set_replication(kv, controls or SetReplication())

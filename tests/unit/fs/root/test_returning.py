@@ -61,7 +61,7 @@ class Machines:
         await join(token, self.path / name, name=name, host=HOST, port=port, clock=self.clock)
 
     def run(self, names: tuple[str, ...], scenario: Callable[..., Awaitable[None]]) -> None:
-        """Start these metadata nodes, run the scenario, and stop them."""
+        """Start the named metadata nodes, run an async test function, and stop them."""
 
         async def main() -> None:
             running = [self.process(name) for name in names]
@@ -77,7 +77,7 @@ class Machines:
         trio.run(main)
 
     async def call(self, name: str, clock: Clock | None = None) -> Any:
-        """Fetch the status as a short command would, with the identity in directory `name`."""
+        """Fetch the cluster status over a new connection, with the named member's credentials."""
         process = self.process(name, clock)
         async with trio.open_nursery() as nursery:
             try:

@@ -1,4 +1,4 @@
-"""After a re-encode job no segment has an old erasure profile, even one referenced meanwhile."""
+"""Tests that re-encoding leaves no data in an old erasure profile, even newly referenced data."""
 
 from __future__ import annotations
 
@@ -31,7 +31,9 @@ COLLECTED_AFTER = 4
 
 
 class Cluster:
-    """A fake 2+2 cluster with one segment still coded 2+1, referenced only during chosen scans.
+    """A fake cluster for testing how data is re-encoded after an erasure profile change.
+
+    A fake 2+2 cluster with one segment still coded 2+1, referenced only during chosen scans.
 
     `referred_at` lists those scans.
     """

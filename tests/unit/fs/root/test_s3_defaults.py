@@ -1,4 +1,4 @@
-"""Tests whether new buckets are private in new clusters, older ones, and with an older leader."""
+"""Tests whether new S3 buckets default to private, in new, older and partly upgraded clusters."""
 
 from __future__ import annotations
 

@@ -106,7 +106,10 @@ class Cluster:
         return ListFragmentsReply(fragments=fragments, end=len(rows) <= request.limit), b""
 
     async def step(self, after: bytes, *, repair: bool) -> Step:
-        """Verify five segments, standing in for one step of the scrub (`Stripes`)."""
+        """Emulate one scrub step by checking the next five data segments for missing fragments.
+
+        This stands in for `Stripes`.
+        """
         self.steps.append(after)
         page = [s for s in SEGMENTS if s > after][:5]
         findings = []
@@ -139,7 +142,7 @@ def scrub(cluster: Any, **spec: Any) -> dict[str, Any]:
 
 @pytest.fixture(params=[3, 1000])
 def cluster(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    """A cluster whose fragment listings take either many small replies or a single one."""
+    """A fake cluster for scrub tests, whose nodes list fragments in many pages or in one."""
     monkeypatch.setattr(gaps, "PAGE", request.param)
     return Cluster()
 

@@ -1,4 +1,4 @@
-"""One node's root service: cluster creation, tokens, enrolment, sessions, keys, status."""
+"""Tests the cluster management service: creation, tokens, enrolment, sessions, keys, status."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class FakeShards:
 
 
 class Cluster:
-    """The root group components of a cluster's first metadata node."""
+    """A one-node test cluster that runs only the cluster management components."""
 
     def __init__(self, path: Path) -> None:
         self.clock, self.entropy = FixedClock(), SeededEntropy()
@@ -133,7 +133,7 @@ class Cluster:
         await self.call("root.heartbeat", request, peer(role, name))
 
     async def settle(self) -> None:
-        """Run failure detection and placement, as the root leader does twice a second."""
+        """Run node failure detection and data placement, as the leader does twice a second."""
         now = trio.current_time()
         for change in self.detector.poll(now, self.replica.nodes(), 3):
             await self.replica.propose(commands.SetStates(changes=(change,)))
@@ -237,7 +237,7 @@ DAY_NS = 86_400 * 10**9
 
 
 def holder(reply: root.EnrolReply) -> Any:
-    """Return the peer that presents this certificate."""
+    """Return a fake RPC peer that is authenticated by a newly issued certificate."""
     subject = subject_of(reply.certificate)
     return SimpleNamespace(
         role=subject.role, name=subject.name, serial=subject.serial, subject=subject
@@ -279,7 +279,7 @@ def test_an_unrecorded_certificate_is_admitted_unless_it_may_have_been_revoked(
     tmp_path: Path,
 ) -> None:
     async def forget(c: Cluster) -> None:
-        """Renew a certificate as older versions do, which deletes expired records."""
+        """Make the cluster forget expired certificates, by issuing one as older releases do."""
         command = commands.IssueCertificate(
             serial=c.clock.now_ns // DAY_NS, role="meta", name="m1", node_id=1,
             expires_ms=c.clock.now_ns // 10**6 + 10**9, now_ms=c.clock.now_ns // 10**6,

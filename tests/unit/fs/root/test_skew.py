@@ -1,4 +1,4 @@
-"""The status names any node with a wrong clock, and such a clock expires nothing early."""
+"""Tests that the cluster status reports node clock skew, and that skew expires nothing early."""
 
 from cfs.core.api.root import Heartbeat, NodeStatus
 from cfs.fs.root.health.detector import Beat

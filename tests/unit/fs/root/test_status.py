@@ -1,4 +1,4 @@
-"""The status of a cluster in every state that lowers redundancy, reachability or safety.
+"""Tests the cluster status in every state that lowers redundancy, reachability or safety.
 
 Each test also runs `cfs explain` on a file with a segment in every placement group. The redundancy
 that the status derives from the map and heartbeats must equal that of the actual fragments.
@@ -150,7 +150,7 @@ class World:
     async def call(
         self, node: int, method: str, request: Any, payload: Any = b"", *, timeout_s: float
     ) -> tuple[Any, Any]:
-        """Answer a fragment listing request as a complete, an empty or an unreachable node."""
+        """Fake a storage node's fragment listing: all fragments, none, or a connection error."""
         del payload, timeout_s
         assert method == "store.list"
         if node in self.cut:
@@ -194,7 +194,10 @@ class World:
         return SimpleNamespace(mode=stat.S_IFREG, target=b"", size=GROUPS, allocated=0, nlink=1)
 
     async def observe(self) -> tuple[root.Status, Explained]:
-        """Return the cluster status, and `cfs explain` for a file on all placement groups."""
+        """Return the cluster status, and the redundancy report of a file on all placement groups.
+
+        The report is that of `cfs explain`.
+        """
         cluster_map = read_map(self.kv)
         assert cluster_map is not None
         self.view = ClusterView(cluster_map, node_id=1)

@@ -22,15 +22,18 @@ HOLDERS = ((1, 0), (2, 1), (3, 2))
 
 
 class Cluster:
-    """A fake cluster of three storage nodes and a shard, with a segment written during a scrub."""
+    """A fake cluster in which a data segment is still being written while a scrub runs.
+
+    It has three storage nodes and a shard.
+    """
 
     def __init__(self, held_after: dict[int, int]) -> None:
         self.held_after = held_after
-        """For each node, the number of listings after which its fragment appears."""
+        """How often each fake storage node is listed before a newly written fragment shows up."""
         self.listings = dict.fromkeys(held_after, 0)
         self.proved: list[Stripe] = []
         self.repairers: list[tuple[int, int]] = []
-        """The node called for each scrub verification, and the node then authorized to repair."""
+        """For each scrub RPC, the storage node called and the node then allowed to repair."""
         nodes = [
             SimpleNamespace(node_id=n, role=Role.STORAGE, state=NodeState.IN) for n in held_after
         ]

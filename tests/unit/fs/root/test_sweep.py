@@ -1,4 +1,4 @@
-"""The orphan sweep checks every stored fragment, for any number of nodes and batches."""
+"""Tests that the scan for orphaned fragments misses none, for any number of nodes and batches."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ ORPHANS_SHARE = 100
 
 
 class Cluster:
-    """Storage nodes with segments of three fragments; shards that refer to most of them."""
+    """A fake cluster with some unreferenced data, for testing the removal of orphaned fragments.
+
+    Each segment has three fragments, and the shards refer to most segments.
+    """
 
     def __init__(self, nodes: int, segments: int) -> None:
         rng = random.Random(f"{nodes}")

@@ -1,4 +1,4 @@
-"""The cached cluster map never regresses, refreshes on a newer epoch and is stored on disk."""
+"""Tests that the cached cluster map never regresses, refreshes when stale and is saved to disk."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ def volume(rig: Rig) -> bytes:
 
 
 def filled(patch: pytest.MonkeyPatch) -> Rig:
-    """Return a disk with five fragments, of which the third has record version 2."""
+    """Return a test disk with five fragments, the third in a newer on-disk format (version 2)."""
     rig = Rig()
     disk = rig.open()
     for number in range(1, 6):

@@ -62,7 +62,7 @@ def test_a_disk_with_io_errors_is_not_abandoned():
 
 
 class Node1(World):
-    """A storage node with disks in `path`, as the cluster knows it."""
+    """A test storage node with disks in a real directory, and its entry in the cluster map."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(real=True)
@@ -87,7 +87,10 @@ class Node1(World):
         )  # fmt: skip
 
     def serve(self, *names: str, missing: str = "") -> list[str]:
-        """Store a fragment and return the node's warnings, remounting a missing disk meanwhile."""
+        """Run a test storage node, store one fragment, and return the node's warnings.
+
+        A missing disk is remounted meanwhile.
+        """
         service = self.node(*names)
         warnings: list[str] = []
 

@@ -30,7 +30,7 @@ class Map:
 
 
 class Leader:
-    """A fake cluster leader that names the node authorized to repair, or raises a given error."""
+    """A fake cluster leader that names the storage node allowed to repair, or raises an error."""
 
     def __init__(self, repairer):
         self.repairer = repairer
@@ -45,7 +45,10 @@ class Leader:
 
 
 def judge(disk, repairer):
-    """Check whether node storage1 may overwrite a stored fragment; return the segments queried."""
+    """Run the check of whether a peer storage node may overwrite a local fragment.
+
+    The peer is storage1. Return the segments about which the leader was queried.
+    """
     leader = Leader(repairer)
     check = Replacements(leader=leader, cluster_map=Map, threads=Threads()).check
     trio.run(check, disk, segment_of(1), 0, "storage1")

@@ -61,7 +61,7 @@ class Node:
 
 
 class World:
-    """Four storage nodes, of which three hold every placement group."""
+    """A test cluster for data migration: three storage nodes with all data, and an empty fourth."""
 
     def __init__(self) -> None:
         self.map = ClusterMap(

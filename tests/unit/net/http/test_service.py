@@ -19,7 +19,7 @@ from cfs.net.tls import RECORD_BYTES
 
 HOST = "127.0.0.1"
 SLOW_STARTED = threading.Event()
-"""Set once a request for `/slow` is being handled."""
+"""Event set once the test HTTP server starts handling a deliberately slow request (`/slow`)."""
 
 
 async def echo(request):

@@ -141,7 +141,10 @@ def test_a_renamed_entry_keeps_its_timeout() -> None:
 
 
 def test_a_cached_entry_is_looked_up_again_before_it_changes() -> None:
-    """A namespace change fails once with ESTALE; the kernel retries with the dentry uncached."""
+    """Test that the kernel is made to look up a cached dentry again before it is changed.
+
+    A namespace change fails once with ESTALE; the kernel retries with the dentry uncached.
+    """
 
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         del kernel
@@ -168,7 +171,7 @@ def test_a_cached_entry_is_looked_up_again_before_it_changes() -> None:
 
 @pytest.mark.parametrize("refused", [b"", FsError(errno.EEXIST)])
 def test_a_change_that_completes_immediately_counts_as_the_retry(refused: bytes | FsError) -> None:
-    """A namespace change that completes immediately counts as the kernel's ESTALE retry.
+    """Test that a FUSE request completed without waiting still counts as the retry after ESTALE.
 
     The thread's next change gets its own ESTALE instead of waiting for the timeout.
     """
@@ -242,7 +245,10 @@ def test_a_retry_without_a_lookup_waits_for_the_entry_timeout() -> None:
 
 @pytest.mark.parametrize("inside", [True, False])
 def test_callers_inside_the_kernel_are_not_refused(inside: bool) -> None:  # noqa: FBT001
-    """In-kernel callers never retry after ESTALE or, under overlayfs, retry with another name."""
+    """Test that file operations issued from inside the kernel are not failed with ESTALE.
+
+    In-kernel callers never retry after ESTALE or, under overlayfs, retry with another name.
+    """
 
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         del kernel

@@ -51,7 +51,10 @@ class Ports:
 
 
 async def filled(ports: Ports, fh: int = FH, *, while_reading: Any = None) -> list[int]:
-    """Simulate random reads in regions 0 and 2; return the regions that were prefetched."""
+    """Simulate random reads in two regions of a file; return the regions that were prefetched.
+
+    The reads are in regions 0 and 2.
+    """
     prefetcher = RegionPrefetcher(ports, ports)  # type: ignore[arg-type]
     async with trio.open_nursery() as nursery:
         nursery.start_soon(prefetcher.run)

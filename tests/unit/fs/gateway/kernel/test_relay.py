@@ -130,7 +130,10 @@ def test_a_lock_waiter_gets_the_lock_from_the_successor_daemon(minor: int) -> No
 
 @pytest.mark.parametrize("minor", PROTOCOLS)
 def test_a_lock_waiter_gets_the_lock_after_a_failed_handover(minor: int) -> None:
-    """An older daemon cannot take over a mount if the kernel cannot resend blocked locks."""
+    """Test that a blocked lock request is still granted after a mount daemon handover fails.
+
+    An older daemon cannot take over a mount if the kernel cannot resend blocked locks.
+    """
 
     async def scenario() -> None:
         async with blocked_lock(minor) as (world, kernel, daemon, ino, free, waits):

@@ -1,4 +1,4 @@
-"""Tests of the FUSE read loop on a real client, with a socket in place of /dev/fuse."""
+"""Tests the FUSE request loop on a real CFS client, with a socket in place of /dev/fuse."""
 
 from __future__ import annotations
 

@@ -121,7 +121,10 @@ def test_buffered_writes_need_no_invalidation() -> None:
 
 
 def test_a_thread_that_alternates_reads_and_appends_needs_no_invalidation() -> None:
-    """The kernel drops the page before sending the write, and no other thread has read it."""
+    """Test that one thread alternating reads and appends causes no page cache invalidation.
+
+    The kernel drops the page before sending the write, and no other thread has read it.
+    """
 
     async def main() -> None:
         pages = Pages()

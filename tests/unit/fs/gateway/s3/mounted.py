@@ -23,7 +23,7 @@ class Mount:
         self._caller = Caller(user.uid, user.gid, user.groups) if user.uid else None
 
     def call(self, operation: str, *arguments: Any, **more: Any) -> Any:
-        """Call a method of `Files` as the user."""
+        """Call a method of the file system client with this test user's credentials."""
         method = getattr(self._served.files, operation)
         return self._served.do(partial(method, *arguments, caller=self._caller, **more))
 

@@ -37,11 +37,17 @@ GUEST = Key(
 )  # fmt: skip
 BUCKETS = (Bucket(name="open", public=True), Bucket(name="deep", path="/home/deep"))
 NUMBERS = itertools.count(1)
-"""Counter for unique bucket names; not in `conftest`, which is imported under two names."""
+"""A counter that gives each test S3 bucket a unique name.
+
+It is not in `conftest`, which is imported under two names.
+"""
 BOTH_LAYOUTS = pytest.mark.parametrize(
     "served", [1, 4], indirect=True, scope="session", ids=["dot-s3", "annexes"]
 )
-"""Runs a test with both layouts of hidden S3 state: feature level 1 (`.s3`) and level 4."""
+"""Runs a test with both the old and the new storage layout of the S3 gateway's internal files.
+
+These are the layouts of feature level 1 (`.s3`) and level 4.
+"""
 
 
 class Served:
@@ -71,7 +77,7 @@ class Served:
         )  # fmt: skip
 
     def do(self, function, *arguments):
-        """Call an async function in the gateway's event loop."""
+        """Call an async function in the test S3 gateway's event loop, from another thread."""
         return trio.from_thread.run(function, *arguments, trio_token=self._token)
 
     def raise_level(self, level: int) -> None:

@@ -1,4 +1,7 @@
-"""At feature level 4 hidden S3 state belongs to its directory; no mount can see or change it."""
+"""Tests that the S3 gateway's internal per-directory files are inaccessible from mounts.
+
+At feature level 4 hidden S3 state belongs to its directory; no mount can see or change it.
+"""
 
 from __future__ import annotations
 

@@ -121,7 +121,10 @@ def copy(s3: Any, target: dict[str, str]) -> Scenario:
 
 @contextmanager
 def crashing(served: Served, steps: int) -> Iterator[list[str]]:
-    """Fail all of the gateway's changes after `steps` steps; yield the attempted steps."""
+    """Simulate an S3 gateway crash by failing its file system changes after the first `steps`.
+
+    Yield the attempted steps.
+    """
     files, tried = served.gateway.expiry._files, []
 
     def failing_step(name: str) -> Any:
@@ -146,7 +149,7 @@ def objects_of(s3: Any, bucket: str) -> dict[str, bytes]:
 
 
 def empty_later(s3: Any, served: Served, bucket: str) -> None:
-    """Delete all listed versions, with the gateway's clock an hour ahead."""
+    """Delete all object versions in a bucket, with the S3 gateway's clock set an hour ahead."""
     later = mock.Mock(time_ns=lambda: time.time_ns() + HOUR_NS)
     with mock.patch.object(served.gateway.expiry._tree, "_clock", later):
         for key, version, *_ in versions_of(s3, bucket):
@@ -212,7 +215,10 @@ def test_a_lost_change_is_not_reported_as_success(s3, served, bucket, step, send
     s3.create_multipart_upload(**target)
 
     async def behind_a_failure(*arguments: Any, **more: Any) -> Any:
-        """Fail like a queued operation whose session expires."""
+        """Queue a metadata operation that will fail, then run the intercepted call.
+
+        Fail like a queued operation whose session expires.
+        """
         failing = meta.RemoveXattr(ino=1 << 40, name=b"user.none")
         client.queue.put(client.session.trusted_lane(0), failing, ())
         return await plain(*arguments, **more)

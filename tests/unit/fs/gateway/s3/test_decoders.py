@@ -62,14 +62,17 @@ class Reply(NamedTuple):
 
 
 class Ended:
-    """A stream at end of file, for a body that arrived together with its headers."""
+    """A fake connection at end of file, for HTTP bodies already received with their headers."""
 
     async def receive_into(self, _buffer: memoryview) -> int:
         return 0
 
 
 class Client:
-    """A raw S3 client with its own bucket, which holds the object `k` and an upload to it."""
+    """A client that sends raw S3 requests to its own test bucket, for fuzzing.
+
+    The bucket holds the object `k` and a multipart upload to it.
+    """
 
     def __init__(self, served: Served) -> None:
         self.served = served
@@ -145,7 +148,7 @@ def _now() -> tuple[str, str]:
 
 @pytest.fixture(scope="module")
 def gateway() -> Iterator[Served]:
-    """A separate gateway, because these tests leave unusable buckets behind."""
+    """A dedicated S3 gateway for the fuzz tests, which leave unusable buckets behind."""
     with serve() as served:
         yield served
 
@@ -156,7 +159,7 @@ def client(gateway: Served) -> Client:
 
 
 def changed(good: Mapping[str, str]) -> st.SearchStrategy[dict[str, bytes]]:
-    """Return a strategy that corrupts one or two values of a mapping."""
+    """Return a Hypothesis strategy that corrupts one or two values of a dictionary."""
     whole = {name: value.encode() for name, value in good.items()}
     item = st.one_of(
         st.tuples(st.just(name), spliced(value) | st.sampled_from(ODD))
@@ -382,7 +385,7 @@ TEXTS = (
     "9999-12-31T23:00:00-01:00",
     "<a/>",
 )
-"""Unusual values, each substituted for every text node of every XML document."""
+"""Unusual values that the fuzz test puts into every text node of each S3 XML request."""
 
 
 @pytest.mark.parametrize("line", DOCUMENTS)

@@ -52,7 +52,10 @@ def test_utf_8_in_a_header_round_trips(served: Served, bucket: str, name: str) -
 
 
 def put_presigned(served: Served, path: str, headers: dict[str, str], body: bytes = b"") -> int:
-    """PUT with headers in the query, as the JavaScript SDK does; return the status."""
+    """PUT an S3 object by a presigned URL with headers in its query string; return the status.
+
+    The JavaScript SDK sends headers this way.
+    """
     request = AWSRequest("PUT", f"{served.url}/{path}", params=headers)
     S3SigV4QueryAuth(Credentials(ROOT.access, ROOT.secret), "s3", "us-east-1").add_auth(request)
     return http_request(request.prepare().url, "PUT", body)[0]

@@ -34,7 +34,7 @@ def locked(users: Users) -> str:
 
 
 def put(s3: Any, bucket: str, lock: str, key: str = "d/k") -> str:
-    """Store a locked object and return its version."""
+    """Store an object protected by S3 Object Lock, and return its version id."""
     return str(s3.put_object(Bucket=bucket, Key=key, Body=b"kept", **LOCKS[lock])["VersionId"])
 
 

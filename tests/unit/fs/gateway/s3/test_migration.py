@@ -45,7 +45,10 @@ VERSIONS = sorted([
 
 @pytest.fixture
 def served() -> Iterator[Served]:
-    """An S3 gateway at feature level 3, with a bucket as release 21860db wrote it."""
+    """A test S3 gateway with a bucket in the storage layout of an older release.
+
+    It runs at feature level 3, and the bucket is as release 21860db wrote it.
+    """
     with serve(level=3) as running:
         running.do(write_old_bucket, running)
         yield running

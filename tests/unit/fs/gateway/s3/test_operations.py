@@ -23,7 +23,10 @@ ANSWERED_AS = {
     "PutBucketLifecycle": "PutBucketLifecycleConfiguration",
     "PutBucketNotification": "PutBucketNotificationConfiguration",
 }
-"""SDK operations that the gateway names differently, or that share another's request."""
+"""The S3 gateway's name for each AWS SDK operation that it handles under a different name.
+
+Some of them share another operation's request.
+"""
 OF_ANOTHER_SERVICE = {"WriteGetObjectResponse"}
 
 

@@ -1,4 +1,4 @@
-"""Every request has its caller's permissions, wherever the gateway stores the object."""
+"""Tests that S3 requests run with the caller's file permissions, wherever the object is stored."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def bob(served):
 
 @pytest.fixture
 def mount(served, bucket) -> Mount:
-    """Root's view of a bucket that belongs to test user Ann."""
+    """File system access as root to the directory of an S3 bucket that a test user (Ann) owns."""
     view = Mount(served, bucket)
     view.chown("", ANN)
     view.chmod("", 0o755)

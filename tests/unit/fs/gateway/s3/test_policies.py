@@ -127,7 +127,7 @@ def put_policy(served: Served, bucket: str, *rules: Rule, version: str = "2012-1
 
 
 def all_but(bucket: str, action: str, rest: str) -> Rule:
-    """Return a statement that denies an action to all users, except on some keys."""
+    """Return a bucket policy statement that denies everyone an action, except on some keys."""
     rule = statement(bucket, "Deny", "*", action, rest)
     rule["NotResource"] = rule.pop("Resource")
     return rule

@@ -23,12 +23,12 @@ from tests.unit.fs.gateway.s3.test_versions import set_versioning, versions_of
 
 pytestmark = BOTH_LAYOUTS
 STEPS_BACK = pytest.mark.parametrize("step", ["link", "rename"])
-"""The file operations by which a previous S3 object version replaces the current one."""
+"""Runs a test for each step (link, rename) that makes an older S3 object version current."""
 
 
 @contextmanager
 def before(served: Served, operation: str, other: Callable[[], object]) -> Iterator[None]:
-    """Run another request to completion just before the gateway's next `operation` call."""
+    """Force a race: run another S3 request just before the gateway's next given file operation."""
     files, others = served.gateway.expiry._files, [other]
     plain = getattr(files, operation)
 
@@ -53,7 +53,7 @@ def here(bucket: str) -> dict[str, str]:
 
 @pytest.fixture
 def three(s3: Any, here: dict[str, str]) -> list[str]:
-    """The ids of three versions of one object, whose contents are 0, 1 and 2."""
+    """Store three versions of an S3 object, containing 0, 1 and 2; return their version ids."""
     set_versioning(s3, here["Bucket"])
     return [s3.put_object(**here, Body=b"%d" % n)["VersionId"] for n in range(3)]
 

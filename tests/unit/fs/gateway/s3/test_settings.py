@@ -124,7 +124,10 @@ def test_lifecycle_rules_round_trip(s3, bucket):
 
 @BOTH_LAYOUTS
 def test_lifecycle_rules_expire_noncurrent_versions(s3, served, bucket):
-    """A lifecycle rule spares the newest versions, other tags and the current object."""
+    """Test that S3 lifecycle rules expire only the matching noncurrent object versions.
+
+    A lifecycle rule spares the newest versions, other tags and the current object.
+    """
     target = {"Bucket": bucket}
     s3.put_bucket_versioning(**target, VersioningConfiguration={"Status": "Enabled"})
     for key, tag in (("kept", "a=b"), ("other", "a=c"), ("gone", "a=b")):

@@ -58,7 +58,7 @@ class History:
     # --- the oracle
 
     def directory_of(self, key: str) -> str:
-        """Return the innermost directory on the path of an object key."""
+        """Return the deepest existing directory on the path of an S3 object key."""
         path = ""
         for part in key.split("/")[:-1]:
             if part not in self.root.names(path):
@@ -85,7 +85,10 @@ class History:
         return allows(lambda: mount.read_inode(file.ino))
 
     def may_change(self, mount: Mount, key: str, owner: int | None) -> bool:
-        """Return whether a user may add a file for a key, or remove one owned by `owner`."""
+        """Return whether a user could create or remove an S3 key's file through a mount.
+
+        With `owner`, try to remove a file of that owner; otherwise try to add one.
+        """
         path = f"{self.directory_of(key)}/{STAND_IN}"
         if owner is None:
             allowed = allows(lambda: mount.write(path))

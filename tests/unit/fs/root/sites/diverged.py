@@ -37,11 +37,14 @@ CHANGES = ("create", "mkdir", "write", "release", "rename", "link", "unlink", "r
            "setxattr", "removexattr")  # fmt: skip
 
 Edits = dict[str, str | None]
-"""New file contents by path; None removes the file."""
+"""Changes to a test directory tree: new contents by path, or None to remove the file."""
 
 
 class Sites:
-    """The old primary `a` and the promoted site `b`."""
+    """Two in-memory sites for failback tests: a former primary and a promoted secondary.
+
+    `a` is the former primary and `b` the promoted site.
+    """
 
     a: Files
     b: Files
@@ -65,13 +68,16 @@ class Sites:
         )  # fmt: skip
 
     async def merge(self, options: Options | None = None, here: Any = None) -> dict[bytes, Entry]:
-        """Merge the old primary's changes, and return those that were saved as conflicts."""
+        """Run a failback merge of the former primary site's changes; return the conflicts."""
         snapshot_access = SnapshotAccess(SNAPSHOTS, self.find, self.take)
         await self.merging(here or self.b).run(options or Options(), snapshot_access)
         return {entry.path: entry for entry in await SetAside(self.b, MARK).entries()}
 
     async def apply(self, path: bytes, *, whole: bool = False) -> set[bytes]:
-        """Apply a failback's unmerged changes at and below a path; return the resolved paths."""
+        """Resolve failback conflicts under a path by applying the former primary's changes.
+
+        The path itself is included. Return the resolved paths.
+        """
         aside = SetAside(self.b, MARK)
         kept = next(item for item in self.right.snapshots if item.name == SNAPSHOTS.old_primary)
         common = Tree.of_snapshot(self.b, SLOT)
@@ -164,10 +170,10 @@ class RandomWorkload:
         self.files, self.name, self.chance = files, name, rng
         self.count = 0
         self.held: set[bytes] = set()
-        """The file contents that this workload deliberately replaced or removed."""
+        """File contents that the test workload overwrote or deleted, so their loss is expected."""
 
     async def entries(self, parent: int) -> list[Listed]:
-        """List a directory, without the names that only failback uses."""
+        """List a directory, omitting the internal `.cfs-*` entries that site failback creates."""
         entries = [entry async for page in self.files.pages(parent) for entry in page]
         return [entry for entry in entries if not entry.name.startswith(b".cfs-")]
 
@@ -176,7 +182,7 @@ class RandomWorkload:
         return f"{self.name} {self.count}".encode()
 
     async def act(self) -> None:
-        """Perform one random operation, ignoring file system errors."""
+        """Perform one random file operation at a test site, ignoring file system errors."""
         acts = (self.write, self.write, self.replace, self.move, self.link, self.remove, self.mark,
                 self.fill)  # fmt: skip
         with suppress(FsError):
@@ -263,7 +269,7 @@ def bytes_of(tree: dict[bytes, Any]) -> set[bytes]:
 
 
 class Interrupted:
-    """A client of the merging site that injects concurrent changes and failed calls."""
+    """A file system client wrapper that injects concurrent changes and errors into a failback."""
 
     def __init__(
         self, people: RandomWorkload, rng: random.Random, busy: float, fails: float

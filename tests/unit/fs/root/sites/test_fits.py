@@ -16,7 +16,10 @@ GIB = 1 << 30
 
 
 def fits(*, shards: int = 8, level: int = 2, sealed: int = GIB, moment: int = 0) -> None:
-    """Check a primary against a secondary with 8 shards, feature level 2 and 10 GiB."""
+    """Run the check of whether a primary site can replicate to a fake secondary site.
+
+    The secondary has 8 shards, feature level 2 and 10 GiB.
+    """
     here = SimpleNamespace(name="site-b", shard_count=8)
     replica = SimpleNamespace(cluster=lambda: here, require=lambda: SimpleNamespace(level=2))
     stores = [

@@ -84,7 +84,7 @@ MIXING: dict[str, tuple[Edits, Edits, Edits]] = {
     "a program that both sites began": ({}, {"/new/one": "a"}, {"/new/two": "b"}),
     "a file that one site removed": (files("/f"), {"/f": "a"}, {"/f": None}),
 }  # fmt: skip
-"""The common tree, the old primary's changes and the promoted site's changes."""
+"""Failback merge test cases: (initial files, former primary's changes, new primary's changes)."""
 
 
 @pytest.mark.parametrize("case", MIXING)
@@ -249,7 +249,7 @@ def test_unchanged_parts_of_a_large_tree_are_not_copied(monkeypatch: pytest.Monk
 
 
 class Meddling:
-    """A client that runs a callback just before a chosen one of its modifying calls."""
+    """A file system client wrapper that runs a callback before its nth change, to force races."""
 
     def __init__(self, real: Files, at: int, act: Any) -> None:
         self._real, self.left, self._act = real, at, act

@@ -33,7 +33,7 @@ from cfs.fs.root.sites.state import SiteState
 
 
 class Faults:
-    """Injects a failure into one chosen step."""
+    """Injects a failure into one chosen step of a site failover."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -70,7 +70,7 @@ class StartedJobs:
 
 
 class Site:
-    """A fake site, which also stands in for its root replica, shards and snapshots."""
+    """A fake cluster for site failover tests, including its Raft state, shards and snapshots."""
 
     def __init__(self, name: str, faults: Faults) -> None:
         self.name, self.faults = name, faults
@@ -102,7 +102,7 @@ class Site:
         self.site_state = site_state
 
     def write(self, text: str) -> None:
-        """Record a write if this site's shard is writable."""
+        """Simulate a client write at a fake site, dropping it if the site is read-only."""
         if self.writes:
             self.data.append(text)
 
@@ -216,7 +216,7 @@ class Copier(Follower):
 
 
 async def pair(faults: Faults) -> tuple[Site, Site]:
-    """Create primary a and secondary b, with one write at a not yet replicated."""
+    """Create fake primary and secondary sites, with one write not yet replicated."""
     a, b = Site("a", faults), Site("b", faults)
     a.other, b.other = b, a
     records.put_secret(b.state, SECRET_FOLLOWS, b"a")
@@ -328,7 +328,10 @@ def test_a_site_whose_handover_was_never_replicated_becomes_diverged() -> None:
 
 
 async def run_command(target: Site, command: str, /, **arguments: Any) -> str:
-    """Run a site command; return its error message, its status line or the primary's name."""
+    """Run a failover or failback command on a fake site, and return the outcome as text.
+
+    That is its error message, its status line or the primary's name.
+    """
     table = {**target.failover.table, **target.failback.table}
     request = admin.BY_NAME[f"site_{command}"].request
     try:

@@ -1,4 +1,4 @@
-"""Revocations survive a failback, and every other setting is carried over or listed."""
+"""Tests that site failback keeps certificate revocations, and keeps or reports other settings."""
 
 from __future__ import annotations
 

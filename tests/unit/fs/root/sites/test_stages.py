@@ -27,7 +27,7 @@ Answers = dict[tuple[int, int], Any]
 
 
 class Pages:
-    """A fake chunk replicator for which some extents' data no longer exists at the primary."""
+    """A fake copier of file data between sites, which can find data missing at the primary."""
 
     gone: frozenset[bytes] = frozenset()
 
@@ -49,7 +49,7 @@ class Site:
         self.staged: dict[int, dict[bytes, bytes]] = {}
         self.requests: list[tuple[int, int]] = []
         self.breaks = 0
-        """The number of upcoming replies that are lost."""
+        """How many of the fake primary site's next replies are lost."""
         self.state = MemoryStore()
         self.paused_at: tuple[str, ...] = ()
         self.follower = Follower(
@@ -75,7 +75,7 @@ class Site:
         return Shown(left=False)
 
     async def bring(self, number: int, pieces: Sequence[Any], *, moment: int = 1) -> None:
-        """Transfer a recovery point from a fake primary with one batch or error per shard."""
+        """Replicate metadata from a fake primary site that gives one batch or error per shard."""
 
         async def export(group: int, _mark: int, since: int) -> Any:
             await trio.lowlevel.checkpoint()
