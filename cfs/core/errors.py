@@ -80,7 +80,7 @@ class FsError(CfsError):
 
 
 class Retryable(CfsError):
-    """The same request, sent again, may succeed."""
+    """A transient error: the same request may succeed if it is sent again."""
 
     code = 3
     errno = _errno.EAGAIN
@@ -93,12 +93,15 @@ class NotLeader(Retryable):
 
     @property
     def leader(self) -> int | None:
-        """Node id of the leader as this replica knows it."""
+        """Node id of the leader as this Raft replica knows it."""
         return self.detail.get("leader")
 
 
 class StaleEpoch(Retryable):
-    """The sender's cluster map is older than `detail["epoch"]`."""
+    """The error for a request that was based on an outdated cluster map.
+
+    The sender's map is older than `detail["epoch"]`.
+    """
 
     code = 5
 
@@ -111,31 +114,31 @@ class Unavailable(Retryable):
 
 
 class SessionUnknown(Unavailable):
-    """The session must first be opened, and its leases reasserted, with this leader."""
+    """The client session must first be opened, and its leases reasserted, with this leader."""
 
     marks: ClassVar[Mapping[str, Any]] = {"session_unknown": True}
 
 
 class TooSlow(Unavailable):
-    """Connecting timed out; a longer timeout might help."""
+    """The error for a connection attempt that timed out, where a longer timeout might help."""
 
     marks: ClassVar[Mapping[str, Any]] = {"slow": True}
 
 
 class Revoked(Unavailable):
-    """The node permanently rejects this certificate."""
+    """The error raised when a node permanently rejects the caller's TLS certificate."""
 
     marks: ClassVar[Mapping[str, Any]] = {"revoked": True}
 
 
 class Answered(Unavailable):
-    """An operation with this sequence number already has a result."""
+    """The error for a client operation whose sequence number already has a stored reply."""
 
     marks: ClassVar[Mapping[str, Any]] = {"answered": True}
 
 
 class Locked(Retryable):
-    """A cross-shard transaction locks the directory entry or inode.
+    """The error raised when a cross-shard transaction has locked a directory entry or inode.
 
     `detail` has `txid` (bytes) and `coordinator` (a shard).
     """
@@ -160,7 +163,7 @@ class DeadlineExceeded(CfsError):
 
 
 class SessionExpired(CfsError):
-    """The session expired, and the server revoked its leases."""
+    """The client session expired, and the server revoked its leases."""
 
     code = 9
 
@@ -175,7 +178,7 @@ class Condemned(CfsError):
 
 
 class Corrupt(CfsError):
-    """A checksum or tag did not match."""
+    """The error for damaged data: a checksum or authentication tag did not match."""
 
     code = 11
 

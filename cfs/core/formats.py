@@ -32,9 +32,12 @@ class Format(NamedTuple):
     name: str
     """The format's name in messages, such as `an encrypted chunk`."""
     unknown: str
-    """The manual's description of how a reader handles a newer version of this format."""
+    """Text for the manual on what software does with a too-new version of this data format."""
     levels: tuple[int, ...] = (levels.OLDEST,)
-    """The feature level that introduced each version; empty for an unversioned format."""
+    """The cluster feature level that introduced each version of this data format.
+
+    It is empty for an unversioned format.
+    """
 
     @property
     def version(self) -> int:
@@ -78,7 +81,9 @@ def check_of(members: dict[str, Any]) -> int:
 
 
 def read_json(data: bytes, kind: type[_T], form: Format, where: str = "") -> _T:
-    """Decode a small JSON file of format version 1, in which `format` is optional.
+    """Decode a small JSON state file, checking its format version and checksum if present.
+
+    The file must be of format version 1, in which `format` is optional.
 
     Raises Newer for a newer version, which has both `format` and `check`, and one of `UNREADABLE`
     for a damaged file.

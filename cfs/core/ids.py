@@ -48,7 +48,7 @@ def make_ino(site: SiteId, shard: ShardId, serial: int) -> Ino:
 
 
 def shard_of(ino: Ino) -> ShardId:
-    """Return the shard that owns an inode; routing needs no lookup."""
+    """Return the metadata shard that owns an inode; routing needs no lookup."""
     return ShardId(ino >> SERIAL_BITS & _SHARD_MASK)
 
 
@@ -58,26 +58,29 @@ def serial_of(ino: Ino) -> int:
 
 
 def group_of(shard: ShardId) -> GroupId:
-    """Return the Raft group that replicates a shard."""
+    """Return the Raft group that replicates a metadata shard."""
     return GroupId(shard + 1)
 
 
 def shard_of_group(group: GroupId) -> ShardId:
-    """Return the shard that a Raft group replicates; the root group has none."""
+    """Return the metadata shard that a Raft group replicates.
+
+    The root group has none.
+    """
     assert group > 0
     return ShardId(group - 1)
 
 
 def make_segment_id(session: SessionId, sequence: int) -> SegmentId:
-    """Pack a segment id from its writer's session and that session's sequence number."""
+    """Pack a data segment id from its writer's session and that session's sequence number."""
     return SegmentId(session.to_bytes(8, "big") + sequence.to_bytes(8, "big"))
 
 
 def session_of_segment(segment: SegmentId) -> SessionId:
-    """Return the session that wrote a segment."""
+    """Return the client session that wrote a data segment."""
     return SessionId(int.from_bytes(segment[:8], "big"))
 
 
 def sequence_of_segment(segment: SegmentId) -> int:
-    """Return a segment's sequence number within its writer's session."""
+    """Return a data segment's sequence number within its writer's session."""
     return int.from_bytes(segment[8:], "big")

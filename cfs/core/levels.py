@@ -42,17 +42,20 @@ TABLE = {
     4: "file attributes (chattr), and the other features that docs/upgrade.md lists for this level",
 }
 SITES = 2
-"""The feature level that introduced replication to a secondary site."""
+"""The cluster feature level that introduced replication to a secondary site."""
 SITE_CONTROLS = 4
-"""The feature level for local snapshots, replication controls and secondary eviction."""
+"""The cluster feature level that adds site-local snapshots and replication controls.
+
+It also adds the eviction of data at a secondary site.
+"""
 JOURNALS = 3
-"""The feature level that introduced fsync journals."""
+"""The cluster feature level that introduced fsync journals."""
 REMEDY = "install the release that the other nodes run (cfs status)"
-"""The advice in errors about an unsupported feature level."""
+"""The remedy shown to the operator when this software is too old for the cluster's formats."""
 
 
 class Since(msgspec.Struct, frozen=True):
-    """Annotates a field with the feature level that introduced it.
+    """Annotates a field with the cluster feature level that introduced it.
 
     It never equals a marker of another type, because `typing` caches equal annotations as one.
     """
@@ -61,7 +64,7 @@ class Since(msgspec.Struct, frozen=True):
 
 
 class Newer(Refused):
-    """The data was written at a feature level that this release does not support.
+    """The data was written at a cluster feature level that this release does not support.
 
     The data is intact and must not be repaired, truncated or counted as lost.
     """
@@ -70,7 +73,7 @@ class Newer(Refused):
 
 
 def newest() -> int:
-    """Return the highest feature level that this software supports."""
+    """Return the highest cluster feature level that this software supports."""
     return max(TABLE)
 
 
@@ -80,7 +83,10 @@ def of_records(level: int) -> int:
 
 
 def require_supported(level: int, what: str) -> int:
-    """Return `level` if this software supports it; otherwise raise Newer, naming `what`."""
+    """Return the given cluster feature level, or raise if this software is too old for it.
+
+    The error is Newer, and it names `what`.
+    """
     if level > newest():
         raise Newer(
             (
@@ -93,7 +99,7 @@ def require_supported(level: int, what: str) -> int:
 
 
 def needed(message: Any) -> int:
-    """Return the lowest feature level that supports everything in a command."""
+    """Return the lowest cluster feature level that supports everything in a command."""
     if isinstance(message, msgspec.Struct):
         additions = _additions(type(message))
         if additions is None:
@@ -111,7 +117,7 @@ def needed(message: Any) -> int:
 
 
 def check(message: Any, level: int) -> None:
-    """Raise Refused if a command needs a higher feature level than the Raft group's."""
+    """Raise Refused if a command needs a higher cluster feature level than the Raft group's."""
     if level < newest():
         require(needed(message), level, type(message).__name__)
 
@@ -149,7 +155,10 @@ def pack(record: Any) -> bytes:
 
 
 def plain(record: Any) -> Any:
-    """Convert a record to the built-in values it is stored as, for use in an untyped field."""
+    """Convert a struct to the plain lists and scalars of its stored form.
+
+    The result is for use in an untyped field.
+    """
     return _decode(pack(record))
 
 
@@ -159,7 +168,10 @@ _decode = msgspec.msgpack.Decoder().decode
 
 @functools.cache
 def later_fields(kind: type[msgspec.Struct]) -> dict[str, int]:
-    """Return the fields of a struct added after feature level 1, each with its level."""
+    """Map each field added to a struct since its oldest format to the feature level it needs.
+
+    The oldest format is feature level 1.
+    """
     fields: dict[str, int] = {}
     for name, hint in typing.get_type_hints(kind, include_extras=True).items():
         for mark in getattr(hint, "__metadata__", ()):
@@ -186,18 +198,23 @@ def contained_structs(kind: Any) -> set[type[msgspec.Struct]]:
 
 
 class _Additions:
-    """The additions to a struct type since feature level 1, cached because analysis is slow."""
+    """The fields and nested types that a serialised struct gained after the first release.
+
+    That is, after feature level 1. The result is cached because the analysis is slow.
+    """
 
     def __init__(self, kind: type[msgspec.Struct]) -> None:
         later = later_fields(kind)
         self.level: int = getattr(kind, "LEVEL", OLDEST)
-        """The feature level that introduced the struct type."""
+        """The cluster feature level that introduced the struct type."""
         self.later = tuple(
             (field.encode_name, _default(field), later[field.name])
             for field in reversed(msgspec.structs.fields(kind))
             if field.name in later
         )
-        """The struct's fields added after feature level 1, as (name, default, level).
+        """The fields added to a serialised struct since its oldest format (feature level 1).
+
+        Each is (name, default, level).
 
         The last field comes first.
         """
@@ -205,23 +222,32 @@ class _Additions:
             getattr(nested, "LEVEL", OLDEST) > OLDEST or later_fields(nested)
             for nested in contained_structs(kind) - {kind}
         )
-        """Whether a nested struct type, or one of its fields, was added after level 1."""
+        """Whether any nested struct, or a field of one, is newer than the oldest format.
+
+        The oldest format is feature level 1.
+        """
         self.cuts_inside = any(later_fields(nested) for nested in contained_structs(kind) - {kind})
-        """Whether a nested struct has fields that were added after feature level 1.
+        """Whether a nested struct has fields newer than the oldest format (feature level 1).
 
         Encoding must then inspect each field.
         """
         self.tag = () if kind.__struct_config__.tag is None else (kind.__struct_config__.tag,)
         count = len(self.tag) + len(kind.__struct_fields__)
         self._heads = [_head(count - less) for less in range(len(later) + 1)]
-        """The msgpack array header, indexed by the number of omitted trailing fields."""
+        """A struct's precomputed msgpack array headers, by number of omitted trailing fields."""
         self._tails = [0]
-        """The encoded length of a struct's trailing default values, by how many are omitted."""
+        """The bytes to cut from an encoded struct to omit its last N default-valued fields.
+
+        The list is indexed by N.
+        """
         for _, default, _ in self.later:
             self._tails.append(self._tails[-1] + len(_encode(default)))
 
     def trailing_defaults(self, record: Any) -> int:
-        """Count a record's trailing fields that are newer than feature level 1 and at default."""
+        """Count the trailing default-valued fields that a struct's encoding can omit.
+
+        Only fields newer than feature level 1 count.
+        """
         count = 0
         for name, default, _ in self.later:
             if getattr(record, name) != default:
@@ -230,7 +256,10 @@ class _Additions:
         return count
 
     def encode(self, record: Any) -> bytes:
-        """Encode a record, omitting trailing post-level-1 fields that have their default value."""
+        """Encode a struct, omitting unused trailing fields that older releases do not know.
+
+        These are the fields added after feature level 1 that have their default value.
+        """
         data = _encode(record)
         if count := self.trailing_defaults(record):
             return self._heads[count] + data[len(self._heads[0]) : -self._tails[count]]
@@ -239,7 +268,10 @@ class _Additions:
 
 @functools.cache
 def _additions(kind: type) -> _Additions | None:
-    """Return a type's additions since feature level 1, including nested ones, or None."""
+    """Return what a struct type gained since its oldest format (feature level 1), or None.
+
+    Additions to nested types are included.
+    """
     if not issubclass(kind, msgspec.Struct) or not kind.__struct_config__.array_like:
         return None
     additions = _Additions(kind)
@@ -257,7 +289,10 @@ def _default(field: Any) -> Any:
 
 
 def _strip_defaults(value: Any) -> Any:
-    """Recursively strip trailing default-valued fields of later feature levels from a value."""
+    """Recursively strip from a value the unused trailing fields that older releases lack.
+
+    These are the default-valued fields of later feature levels.
+    """
     if isinstance(value, msgspec.Struct):
         additions = _additions(type(value))
         if additions is None:

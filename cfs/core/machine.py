@@ -18,7 +18,7 @@ _T = TypeVar("_T")
 
 
 class StateMachine(Protocol):
-    """A replicated state machine: the root group or a metadata shard."""
+    """A replicated state machine: the cluster-control Raft group or a metadata shard."""
 
     def apply(self, kv: Writer, index: int, command: bytes) -> Any:
         """Apply one committed command and return its result, which only the proposer uses.

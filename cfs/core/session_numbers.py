@@ -1,4 +1,4 @@
-"""Unguessable session ids, each issued by the root group to one cluster member.
+"""Unguessable session ids, each issued by the cluster-control Raft group to one cluster member.
 
     bits 62..30  count  never reused
     bits 29..0   proof  keyed hash of the count and of the role and name in the member's certificate
@@ -29,15 +29,18 @@ class SessionNumbers:
     """Generates and verifies session ids."""
 
     def __init__(self, master_key: bytes = b"", *, key: bytes = b"") -> None:
-        """Take the cluster's original master key, or the key derived by `session_key`."""
+        """Set up the key that makes client session ids unguessable.
+
+        Pass the cluster's original master key, or the key derived by `session_key`.
+        """
         self._key = key or session_key(master_key)
 
     def make(self, count: int, role: str, name: str) -> int:
-        """Return the id of the `count`th session, bound to this role and name."""
+        """Build a client session id from a counter and a MAC over its owner's role and name."""
         return count << PROOF_BITS | self._proof(count, role, name)
 
     def belongs(self, session: int, role: str, name: str) -> bool:
-        """Return whether a session id can belong to this role and name."""
+        """Return whether a client session id can belong to this role and name."""
         if not 0 < session <= NUMBER_MAX:
             return False
         count = session >> PROOF_BITS

@@ -38,7 +38,7 @@ class Bounds(NamedTuple):
     A client's blocking locks and recalls account for most.
     """
     waiting_bytes: int = 2 * CALLS_BYTES_MAX
-    """Message and payload bytes of the requests in flight.
+    """The maximum bytes of RPC requests, with payloads, that one member may have in flight.
 
     A correct process stops at half of this on each of its two connections.
     """
@@ -91,7 +91,7 @@ class Account:
         self._spent: dict[str, tuple[float, float]] = {}
 
     def begin(self, size: int) -> bool:
-        """Count a new request of `size` bytes; return False if it would exceed a limit."""
+        """Charge an RPC request to its caller's limits; return False if it would exceed them."""
         fits = (
             self.requests < BOUNDS.requests
             and self.waiting_bytes + size <= BOUNDS.waiting_bytes
@@ -102,7 +102,7 @@ class Account:
         return fits
 
     def end(self, size: int) -> None:
-        """Release the resources of a finished request."""
+        """Stop counting a finished RPC request against its caller's limits."""
         self.requests -= 1
         self.waiting_bytes -= size
 

@@ -18,7 +18,7 @@ from cfs.core.errors import CfsError
 from cfs.net.ports import ReplyCallback
 
 CALLS_BYTES_MAX = 64 << 20
-"""Limit on the payload bytes of pending calls per connection; see `cfs.net.serving`."""
+"""Limit on the payload bytes of pending RPCs per connection; see `cfs.net.serving`."""
 
 
 class Call(msgspec.Struct, gc=False):
@@ -80,12 +80,12 @@ class Calls:
 
     @staticmethod
     def succeed(call: Call, reply: Any) -> None:
-        """Deliver the reply to an RPC call that is no longer registered."""
+        """Pass a reply to the callback of an RPC already removed from the pending calls."""
         call.on_reply(outcome.Value(reply))
 
     @staticmethod
     def fail(call: Call, error: CfsError) -> None:
-        """Deliver an error to an RPC call that is no longer registered."""
+        """Pass an error to the callback of an RPC already removed from the pending calls."""
         call.on_reply(outcome.Error(error))
 
     def expire(self, now: float) -> list[tuple[int, Call]]:
@@ -94,7 +94,10 @@ class Calls:
         return [(i, call) for i in late if (call := self.forget(i)) is not None]
 
     def fail_all(self, error: Callable[[], CfsError]) -> None:
-        """Fail every call with its own error object and wake all tasks waiting for credit."""
+        """Fail all pending RPC calls, and wake the tasks that flow control has blocked.
+
+        Each call gets its own error object.
+        """
         calls, self._calls = self._calls, {}
         self._bytes = 0
         for call in calls.values():

@@ -68,7 +68,10 @@ class Subject(NamedTuple):
 
 
 def subject_of(certificate: bytes) -> Subject:
-    """Read the subject of a certificate, DER or PEM. Raises Refused when it is not a cluster's."""
+    """Read a cluster member's identity from its certificate, in DER or PEM format.
+
+    Raises Refused when it is not a cluster's.
+    """
     try:
         if certificate.startswith(b"-----"):
             parsed = x509.load_pem_x509_certificate(certificate)
@@ -144,12 +147,15 @@ class Authority:
         return cls(key=_pem_of(key), certificate=_pem(certificate))
 
     def rotated(self, *, now_s: int, valid_s: int = AUTHORITY_VALID_S) -> Authority:
-        """Return a new CA that also trusts this one, until `retired` is called."""
+        """Return a new CA for a rotation, with this CA still in its trust bundle.
+
+        It stays trusted until `retired` is called.
+        """
         fresh = Authority.create(self.cluster_id, now_s=now_s, valid_s=valid_s)
         return Authority(key=fresh.key, certificate=fresh.certificate, others=self.certificate)
 
     def retired(self) -> Authority:
-        """Return this CA without its predecessors in the bundle."""
+        """Return a copy of this CA whose trust bundle no longer includes earlier CAs."""
         return Authority(key=self.key, certificate=self.certificate)
 
     def issue(

@@ -8,7 +8,10 @@ from __future__ import annotations
 import datetime as dt
 
 SKEW_MS_MAX = 60_000
-"""Skew above which one clock is considered wrong: ten times the connection setup time."""
+"""The clock skew between two machines above which one of the clocks is considered wrong.
+
+It is ten times the connection setup time.
+"""
 _PARTS = (("d", 86_400), ("h", 3600), ("min", 60), ("s", 1))
 
 
@@ -32,7 +35,7 @@ def format_duration(seconds: float) -> str:
 
 
 def describe_clocks(ours_ms: int, theirs_ms: int, peer_name: str) -> str:
-    """Describe both machines' clocks, with advice if they differ too much."""
+    """Describe this machine's and a peer's clock readings, with advice if they are skewed."""
     clocks = [("this machine's clock", ours_ms), (f"{peer_name}'s", theirs_ms)]
     text = ", ".join(f"{name} says {format_time(time_ms)}" for name, time_ms in clocks if time_ms)
     if not ours_ms or not theirs_ms or abs(ours_ms - theirs_ms) < SKEW_MS_MAX:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 
 class Counters:
-    """Monotonic counts by name."""
+    """A set of named event counters that only increase."""
 
     def __init__(self) -> None:
         self._counts: dict[str, int] = {}
@@ -17,7 +17,7 @@ class Counters:
         self._counts[name] = self._counts.get(name, 0) + count
 
     def get(self, name: str) -> int:
-        """Return a counter's value, or 0 if it was never increased."""
+        """Return a named event counter's value, or 0 if it was never increased."""
         return self._counts.get(name, 0)
 
     def snapshot(self) -> dict[str, int]:

@@ -38,9 +38,12 @@ from cfs.core.errors import Malformed
 from cfs.core.formats import Format
 
 Buffer = bytes | bytearray | memoryview
-"""The buffer types that can be sent."""
+"""The buffer types that can be sent over an RPC connection."""
 Received = bytes | memoryview
-"""Received bytes, which belong to the receiver and are never overwritten."""
+"""The type of bytes received over RPC, which the recipient owns and may keep.
+
+They are never overwritten.
+"""
 
 _FORMAT = Format("a frame", "the connection ends")
 MAGIC = b"CFS" + bytes([_FORMAT.version])
@@ -51,7 +54,10 @@ MESSAGE_BYTES_MAX = 8 << 20
 `meta.readdir` and `meta.layout` replies stay far below it.
 """
 PAYLOAD_BYTES_MAX = 16 << 20
-"""Payload limit. A fragment is at most a 4 MiB segment, and snapshots are chunked."""
+"""The maximum size of an RPC frame's bulk payload.
+
+A fragment is at most a 4 MiB segment, and snapshots are chunked.
+"""
 
 _HEADER = struct.Struct(">4sBBHQIIQII")
 _CRC = struct.Struct(">I")
@@ -64,7 +70,7 @@ _DEADLINE_MS_MAX = 0xFFFF_FFFF
 
 
 class Kind(enum.IntEnum):
-    """The type of a frame."""
+    """The type of an RPC frame, such as request, reply or ping."""
 
     HELLO = 1
     REQUEST = 2
@@ -80,7 +86,7 @@ _KINDS = frozenset(int(kind) for kind in Kind)
 
 
 class Header(NamedTuple):
-    """A validated frame header."""
+    """The parsed and validated header of an RPC frame."""
 
     kind: int
     method: int
@@ -101,7 +107,7 @@ def encode(
     epoch: int = 0,
     deadline_ms: int = 0,
 ) -> bytearray:
-    """Return the header and msgpack part as one buffer; the payload is sent after it.
+    """Encode an RPC frame's header and msgpack message; any bulk payload is sent after them.
 
     `message` None leaves the msgpack part out. Raises Malformed when a bound is exceeded.
     """

@@ -52,7 +52,7 @@ class Decoders(dict[int, Callable[[Received], Any]]):
         self._types = types
 
     def __missing__(self, number: int) -> Callable[[Received], Any]:
-        """Create and cache the decoder for a method."""
+        """Create and cache the message decoder for an RPC method."""
         decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(self._types[number])
         return self.setdefault(number, decoder.decode)
 

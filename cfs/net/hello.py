@@ -33,14 +33,14 @@ SOFTWARE = _software()
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The protocol versions and feature levels that one side supports."""
+    """The protocol versions and cluster feature levels that one side supports."""
 
     protocol_min: int = PROTOCOL_MIN
     protocol_max: int = PROTOCOL_MAX
     format_min: int = levels.OLDEST
     """The feature level of the sender's cluster; see `cfs.core.levels`."""
     format_max: int = levels.OLDEST
-    """The highest feature level that the sender's software supports."""
+    """The highest cluster feature level that the sender's software supports."""
     software: str = SOFTWARE
     now_ms: int = 0
     """The sender's wall time, or 0 if unknown."""

@@ -12,7 +12,10 @@ BOUNDS_S = (0.0001, 0.001, 0.01, 0.1, 1.0, 10.0)
 
 
 class Histogram:
-    """Bucket counts and the sum of durations. The last bucket has no upper bound."""
+    """A latency histogram: a count per bucket and the sum of all durations.
+
+    The last bucket has no upper bound.
+    """
 
     __slots__ = ("counts", "sum_s")
 
@@ -21,6 +24,6 @@ class Histogram:
         self.sum_s = 0.0
 
     def observe(self, seconds: float) -> None:
-        """Record one duration."""
+        """Add one duration, in seconds, to the latency histogram."""
         self.counts[bisect_left(BOUNDS_S, seconds)] += 1
         self.sum_s += seconds

@@ -26,7 +26,10 @@ from cfs.net.log import LOG
 
 PAUSE_MIN_S = 0.01
 PAUSE_MAX_S = 0.25
-"""Back-off between attempts: an election takes about a second."""
+"""The longest back-off between attempts to reach a Raft leader.
+
+An election takes about a second.
+"""
 
 Call = Callable[[int, str, Any, float], Awaitable[Any]]
 """An RPC function: takes node id, method, request and timeout, and returns the reply."""
@@ -39,7 +42,9 @@ class Leaders:
         self, call: Call, voters: Callable[[int], Sequence[int]], *, attempt_s: float,
         refresh: Callable[[], Awaitable[None]] | None = None,
     ) -> None:  # fmt: skip
-        """Create a router; `voters` returns a group's known voters and `refresh` reloads them.
+        """Create a router that directs RPCs to the leaders of Raft groups.
+
+        `voters` returns a group's known voters, and `refresh` reloads them.
 
         `attempt_s` is the timeout for one attempt on one node.
         """
@@ -52,7 +57,7 @@ class Leaders:
         """The node that last responded as leader, by Raft group."""
 
     def forget(self, group: int, node: int | None) -> None:
-        """Drop the cached leader of `group` if it is `node`."""
+        """Forget the cached leader of a Raft group if it is the given node."""
         if self.known.get(group) == node:
             self.known.pop(group, None)
 
@@ -103,7 +108,10 @@ class Leaders:
     async def _next_target(
         self, error: Retryable | DeadlineExceeded, group: int, node: int
     ) -> tuple[int | None, bool]:
-        """Return the next node to try after an error, and whether to skip the back-off."""
+        """Choose the next node to try after a failed call to a Raft leader.
+
+        Also returns whether to skip the back-off.
+        """
         match error:
             case NotLeader():
                 self.forget(group, node)
@@ -121,7 +129,10 @@ class Leaders:
                 return None, False
 
     async def _candidate(self, group: int) -> int | None:
-        """Return the next voter to try, refreshing the voter list once per round."""
+        """Return the next voter to try in a round-robin search for a Raft group's leader.
+
+        The voter list is refreshed once per round.
+        """
         voters = self._voters(group)
         turn = self._turns[group] = self._turns.get(group, -1) + 1
         if self._refresh is not None and (not voters or (turn and turn % len(voters) == 0)):

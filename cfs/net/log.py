@@ -11,7 +11,7 @@ from typing import Any
 
 
 class Log:
-    """Forwards to `structlog.get_logger()` if structlog is configured."""
+    """A logger that forwards to structlog if that is configured, and is silent otherwise."""
 
     def __getattr__(self, level: str) -> Any:
         """Return the logging function for a level: debug, info, warning, error or critical."""
@@ -25,4 +25,4 @@ LOG = Log()
 
 
 def _discard(event: str, **fields: object) -> None:
-    """Discard a log event."""
+    """Discard a log message instead of writing it."""

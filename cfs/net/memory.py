@@ -30,16 +30,16 @@ class Pipe:
 
     @property
     def room(self) -> int:
-        """Free buffer space in bytes."""
+        """The free bytes in the in-memory connection's buffer."""
         return PIPE_BYTES - len(self.data)
 
     def put(self, piece: memoryview) -> None:
-        """Append data that fits in the free buffer space."""
+        """Append data, which must fit, to the in-memory connection's buffer."""
         self.data += piece
         self.waiting.unpark_all()
 
     def end(self) -> None:
-        """Mark the end of the stream."""
+        """Signal end of stream to the reader of the in-memory connection."""
         self.ended = True
         self.waiting.unpark_all()
 
@@ -68,7 +68,7 @@ class MemoryConnection:
         return max(count, 0)
 
     def _refused(self) -> bool:
-        """Return whether the other end is known to have closed."""
+        """Return whether the other end of the in-memory connection is known to have closed."""
         return self._outbound.ended
 
     def _gone(self) -> Unavailable:
@@ -102,7 +102,7 @@ class MemoryConnection:
         raise self._gone()
 
     def close(self) -> None:
-        """Close the connection immediately; pending calls raise Unavailable."""
+        """Close the connection immediately; pending RPCs raise Unavailable."""
         if not self._closed:
             self._closed = True
             self._inbound.waiting.unpark_all()
@@ -112,7 +112,10 @@ class MemoryConnection:
 
 
 class MemoryListener:
-    """Accepts connections from `MemoryTransport.connect`."""
+    """A listener that accepts in-memory connections from within the same process.
+
+    They come from `MemoryTransport.connect`.
+    """
 
     def __init__(
         self, network: MemoryNetwork, address: tuple[str, int], owner: MemoryTransport
@@ -124,7 +127,7 @@ class MemoryListener:
 
     @property
     def port(self) -> int:
-        """The bound port."""
+        """The port number on which this listener accepts connections."""
         return self._address[1]
 
     async def serve(self, handler: Callable[[Connection], object]) -> None:
@@ -155,7 +158,7 @@ class MemoryNetwork:
         self._port = 40_000
 
     def free_port(self) -> int:
-        """Return a port that has never been bound."""
+        """Return a port number that has never been used in the in-memory network."""
         self._port += 1
         return self._port
 

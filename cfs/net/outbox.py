@@ -22,11 +22,17 @@ if TYPE_CHECKING:
     from cfs.net.ports import Connection
 
 QUEUE_BYTES_MAX = 16 << 20
-"""Queue limit (one maximum payload); above it calls wait and one-way messages fail."""
+"""The size of a connection's send queue above which RPCs wait and one-way messages fail.
+
+It equals one maximum payload.
+"""
 DIRECT_BYTES_MAX = 128 << 10
-"""Larger frames go through the writer task, so that no caller blocks the event loop."""
+"""The largest RPC frame that is sent directly instead of by the background writer task.
+
+The limit ensures that no caller blocks the event loop.
+"""
 GATHER_BYTES = 64 << 10
-"""Small outgoing buffers are coalesced up to this size.
+"""The size up to which a connection's small outgoing buffers are coalesced.
 
 That is a few TLS records, with one system call each.
 """
@@ -39,13 +45,15 @@ PIECE_BYTES = 256 << 10
 This allows for links of 128 KiB/s.
 """
 PROGRESS_BYTES = 64 << 10
-"""A completed send of at least this size shows that the peer is still reading."""
+"""The smallest completed send that counts as evidence that the RPC peer is still reading."""
 
 SendNow = Callable[[Buffer], int]
 
 
 class Outbox:
-    """A send queue with its writer. `failed` is called once if sending fails.
+    """An RPC connection's send queue and the task that writes it to the socket.
+
+    `failed` is called once if sending fails.
 
     `last_progress` is the trio time of the last queued send of at least `PROGRESS_BYTES`.
     """
@@ -65,7 +73,7 @@ class Outbox:
 
     @property
     def full(self) -> bool:
-        """Whether the queue has reached its size limit."""
+        """Whether the connection's send queue has reached its size limit."""
         return self.bytes_queued >= QUEUE_BYTES_MAX
 
     def push(self, head: Buffer, payload: Buffer = b"", *, gather: bool = False) -> None:
@@ -88,7 +96,7 @@ class Outbox:
             self._wake()
 
     def uncork(self) -> None:
-        """Send the frames that were queued while corked."""
+        """Stop holding back RPC frames for batching, and send those that are queued."""
         self.corked = False
         if self._parts and not self._sending:
             if self.bytes_queued <= DIRECT_BYTES_MAX and self._send_now is not None:
@@ -97,7 +105,10 @@ class Outbox:
                 self._wake()
 
     def flush(self) -> None:
-        """Send as much as possible without blocking; leave the rest to the writer task."""
+        """Send as many queued RPC frames as possible without blocking.
+
+        The rest is left to the writer task.
+        """
         assert self._send_now is not None
         parts = self._parts
         try:
@@ -114,12 +125,12 @@ class Outbox:
             self._failed(error)
 
     async def wait_for_space(self) -> None:
-        """Wait until the queue is below its bound, or closed."""
+        """Wait until the connection's send queue is below its size limit, or closed."""
         while self.full and not self._closed:
             await self._space_waiters.park()
 
     async def run(self) -> None:
-        """Drain the queue for as long as the connection lives."""
+        """Write queued RPC frames to the connection until it closes."""
         parts = self._parts
         try:
             while not self._closed:
@@ -140,7 +151,7 @@ class Outbox:
             self._failed(error)
 
     async def _send(self, part: Buffer) -> None:
-        """Send one buffer; frames pushed meanwhile are queued behind it."""
+        """Write one buffer to the connection; RPC frames added meanwhile queue behind it."""
         size = len(part)
         await self._connection.send([part])
         self._release(size)
@@ -148,7 +159,7 @@ class Outbox:
             self.last_progress = trio.current_time()
 
     def close(self) -> None:
-        """Close the queue and discard its contents."""
+        """Close the connection's send queue and discard its contents."""
         self._closed = True
         self._parts.clear()
         self.bytes_queued = 0

@@ -45,11 +45,11 @@ from cfs.net.silence import BUSY_SILENCE_S, Silence, Verdict
 HELLO_LIMIT_S = 5.0
 HELLO_BYTES_MAX = 4096
 STALL_LIMIT_S = 10.0
-"""How long a peer may leave its answers unread before the connection ends."""
+"""How long a peer may leave RPC replies unread before it is disconnected."""
 DEADLINE_S_MAX = 4_000_000
 """The longest deadline that a frame header can carry; longer ones are capped."""
 GATHER_CALLS = 4
-"""With this many calls in flight, requests are coalesced to save system calls."""
+"""The number of RPCs in flight from which requests are coalesced to save system calls."""
 
 _REQUEST, _REPLY, _ERROR = int(Kind.REQUEST), int(Kind.REPLY), int(Kind.ERROR)
 _CANCEL, _ONEWAY = int(Kind.CANCEL), int(Kind.ONEWAY)
@@ -80,7 +80,7 @@ class Peer:
         self.clock_ms = 0
         self.software = ""
         self.newest = levels.OLDEST
-        """The highest feature level that the peer's software supports."""
+        """The highest cluster feature level that the peer's software supports."""
         self.protocol = 0
         self.closed = trio.Event()
         self.counters = counters
@@ -101,7 +101,7 @@ class Peer:
 
     @property
     def last_heard(self) -> float:
-        """Trio time at which bytes last arrived."""
+        """The monotonic (trio) time at which bytes last arrived from the RPC peer."""
         return self._receiver.last_heard
 
     @property
@@ -175,7 +175,7 @@ class Peer:
         return request_id
 
     def post(self, method: str, request: Any, payload: Buffer = b"") -> None:
-        """Send a one-way message without waiting.
+        """Send the peer an RPC message that gets no reply, without waiting.
 
         Raises Unavailable when the queue is full or closed.
         """
@@ -190,7 +190,7 @@ class Peer:
         self._outbox.push(head, payload)
 
     def close(self, reason: str = "closed on this side") -> None:
-        """End the connection at once; pending calls raise Unavailable naming `reason`."""
+        """Close the RPC connection at once; pending calls raise Unavailable with the reason."""
         self._end(Unavailable(f"connection to {self.role} {self.name}: {reason}"))
 
     @property
@@ -199,7 +199,7 @@ class Peer:
         return getattr(self._connection, "peer_distrusted", False)
 
     def refuse(self, error: CfsError) -> None:
-        """End the connection before it is served, and tell the peer why."""
+        """Reject a new RPC connection before handling any request, and tell the peer why."""
         self._reject(error)
 
     def close_revoked(self) -> None:
@@ -348,7 +348,7 @@ class Peer:
             self._reject(error)
 
     async def _stall(self) -> None:
-        """Read no more from a peer that does not read its answers."""
+        """Apply backpressure: stop reading requests from a peer that leaves RPC replies unread."""
         with trio.move_on_after(STALL_LIMIT_S) as scope:
             await self._outbox.wait_for_space()
         if scope.cancelled_caught:
@@ -407,7 +407,10 @@ class Peer:
     # --- frames ----------------------------------------------------------------------------------
 
     def _admit(self, header: Header) -> None:
-        """Refuse a frame by its header alone. Raises Malformed, Refused."""
+        """Reject an invalid or unauthorised RPC frame by its header, before reading its body.
+
+        Raises Malformed, Refused.
+        """
         kind = header.kind
         if kind in (_REQUEST, _ONEWAY) and self._greeted:
             served = self._service.table.get(header.method)

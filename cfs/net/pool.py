@@ -47,7 +47,10 @@ _SERVING = ("meta", "storage")
 
 
 class _Link:
-    """The state of one connection: open, connecting, or backing off until `retry_at`."""
+    """The state of the pooled connection to one node: open, connecting or backing off.
+
+    A back-off lasts until `retry_at`.
+    """
 
     def __init__(self) -> None:
         self.peer: Peer | None = None
@@ -64,7 +67,10 @@ class _Link:
         self.posts: list[tuple[str, Any, Buffer]] = []
 
     def unavailable(self, node: int) -> Unavailable:
-        """Return the error for a failed connection. A refusal applies to this node only."""
+        """Return the error that callers get after connecting to a node has failed.
+
+        A refusal applies to this node only.
+        """
         kind = Revoked if self.revoked else Unavailable
         message = f"node {node}: {self.error}"
         return kind(message, node=node, refused=self.refused, outdated=self.outdated)
@@ -103,7 +109,7 @@ class Pool:
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the connections' tasks until cancelled, then close every connection.
+        """Run the RPC connection pool until cancelled, then close every connection.
 
         If the transport has a `ready` hook, it runs first and again with each peer's clock, because
         the local certificate may need renewal.
@@ -122,7 +128,7 @@ class Pool:
                     link.peer.close("the pool is shutting down")
 
     def close_old(self) -> None:
-        """Disconnect peers that are too old for the feature level.
+        """Disconnect peers that are too old for the cluster feature level.
 
         Call after a cluster map change.
         """
@@ -133,7 +139,7 @@ class Pool:
     async def call(
         self, node: int, method: str, request: Any, payload: Buffer = b"", *, timeout_s: float
     ) -> tuple[Any, Received]:
-        """Call a node, connecting on demand.
+        """Send an RPC to a node, connecting on demand.
 
         Raises the errors of `Peer.call`, and Unavailable immediately during a back-off. On that
         error, `is_turned_away` means that one side refused the other, and `is_outdated` that the
@@ -150,7 +156,9 @@ class Pool:
     def start_call(
         self, node: int, method: str, request: Any, on_reply: ReplyCallback, *, timeout_s: float
     ) -> None:
-        """Start an idempotent call without waiting; see `EagerCalls.start_call`.
+        """Start an idempotent RPC without waiting; a callback receives its outcome.
+
+        See `EagerCalls.start_call`.
 
         On an open connection the request is sent immediately, without a task. Raises Unavailable if
         the pool is not running.
@@ -263,7 +271,7 @@ class Pool:
         link.changed = trio.Event()
 
     async def _run_link(self, node: int, bulk: bool, link: _Link, address: tuple[str, int]) -> None:  # noqa: FBT001
-        """Make the connection, then run it until it ends."""
+        """Connect to a node, then process the RPC connection's traffic until it closes."""
         peer = None
         try:
             peer = await self._open(*address, node, link.limit_s)
@@ -300,7 +308,10 @@ class Pool:
                 self._on_disconnect(node, peer)
 
     async def _open(self, host: str, port: int, node: int | None, limit_s: float) -> Peer:
-        """Connect, authenticate and greet. Raises TooSlow, Unavailable, Refused, Malformed."""
+        """Open an RPC connection: connect, authenticate and negotiate the protocol version.
+
+        Raises TooSlow, Unavailable, Refused, Malformed.
+        """
         try:
             with trio.fail_after(limit_s):
                 peer = await self._handshake(host, port, node)
@@ -340,7 +351,10 @@ class Pool:
 async def _outcome(
     peer: Peer, method: str, request: Any, payload: Buffer, timeout_s: float
 ) -> tuple[Any, Received] | CfsError:
-    """Return a call's reply, or its error as a value so that no nursery wraps it."""
+    """Make an RPC and return its reply, or return its error instead of raising it.
+
+    No nursery can then wrap the error.
+    """
     try:
         return await peer.call(method, request, payload, timeout_s=timeout_s)
     except CfsError as error:

@@ -1,4 +1,4 @@
-"""Interfaces to the outside world, which the simulator replaces with its own.
+"""Interfaces to the network, clock, randomness and threads, which a simulator can replace.
 
 Monotonic time and sleeping are trio's (`trio.current_time`, `trio.sleep`): the simulator replaces
 trio's clock. Everything else comes through here.
@@ -15,14 +15,17 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 _Args = TypeVarTuple("_Args")
 ReplyCallback = Callable[["Outcome[tuple[Any, Any]]"], None]
-"""A callback for a call's (reply, payload) or CfsError. It must not block or raise."""
+"""A callback that receives an RPC's reply and payload, or its error.
+
+The error is a CfsError. The callback must not block or raise.
+"""
 
 
 class WallClock(Protocol):
     """A source of wall-clock time."""
 
     def time_ns(self) -> int:
-        """Nanoseconds since the epoch; may jump."""
+        """Return the wall-clock time in nanoseconds since the Unix epoch; it may jump."""
         ...
 
 
@@ -40,17 +43,20 @@ class Calls(Protocol):
     async def call(
         self, node: int, method: str, request: Any, payload: Any = b"", *, timeout_s: float
     ) -> tuple[Any, Any]:
-        """Call a node and return (reply, payload). Raises CfsError."""
+        """Send an RPC to a node and return its reply and payload. Raises CfsError."""
         ...
 
 
 class EagerCalls(Calls, Protocol):
-    """An RPC client that can also start calls without a task."""
+    """An RPC client that can also deliver a reply to a callback instead of a waiting task."""
 
     def start_call(
         self, node: int, method: str, request: Any, on_reply: ReplyCallback, *, timeout_s: float
     ) -> None:
-        """Call a node without waiting; `on_reply` gets the outcome once, after this returns."""
+        """Start an RPC to a node without waiting; a callback receives its outcome.
+
+        `on_reply` is called once, after this returns.
+        """
         ...
 
 
@@ -81,7 +87,7 @@ class Connection(Protocol):
         ...
 
     def close(self) -> None:
-        """Close the connection immediately; pending calls raise Unavailable."""
+        """Close the connection immediately; pending RPCs raise Unavailable."""
         ...
 
 
@@ -90,7 +96,7 @@ class Listener(Protocol):
 
     @property
     def port(self) -> int:
-        """The bound port."""
+        """The port number on which this listener accepts connections."""
         ...
 
     async def serve(self, handler: Callable[[Connection], object]) -> None:

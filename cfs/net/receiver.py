@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 
 BUFFER_BYTES = 128 << 10
 DIRECT_BYTES = 32 << 10
-"""Frame bodies of at least this size are received into a buffer of their own."""
+"""The size from which an RPC frame's body is received into a buffer of its own."""
 
 
 class Receiver:
-    """Reads the frames of a connection in order.
+    """Reads the RPC frames of a connection in order.
 
     `admit` may raise before a body is given any memory.
     """
@@ -38,12 +38,15 @@ class Receiver:
         self.last_heard = trio.current_time()
 
     def close(self) -> None:
-        """Free the buffer after the last read; a reference cycle may keep this object alive."""
+        """Free the RPC connection's receive buffer after the last read.
+
+        A reference cycle may keep this object alive.
+        """
         self._view = memoryview(b"")
         self._start = self._end = 0
 
     def next_buffered(self) -> tuple[Header, Received, Received] | None:
-        """Return (header, message, payload) of the next frame if it is fully buffered.
+        """Return the next RPC frame's header, message and payload if it is fully buffered.
 
         The message is a view that the next receive overwrites; the payload is the caller's.
         """
@@ -74,7 +77,10 @@ class Receiver:
                 return None
 
     async def _fill(self) -> bool:
-        """Move unparsed bytes to the front of the buffer and receive more; False at EOF."""
+        """Compact the RPC receive buffer and read more bytes into it; return False at EOF.
+
+        Unparsed bytes move to the front.
+        """
         rest = self._end - self._start
         if self._start:
             if rest:
@@ -97,7 +103,7 @@ class Receiver:
         return header, message, payload
 
     async def _take(self, count: int) -> memoryview:
-        """Receive exactly `count` bytes into fresh memory."""
+        """Receive exactly `count` bytes from the connection into a newly allocated buffer."""
         target = memoryview(bytearray(count))
         filled = min(count, self._end - self._start)
         target[:filled] = self._view[self._start : self._start + filled]

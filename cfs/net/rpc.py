@@ -34,9 +34,11 @@ class OutdatedPeers(dict[tuple[str, str], str]):
     """The software versions of callers that are too old for the cluster, by role and name."""
 
     MAX = 1024
-    """The maximum number of outdated peers remembered; the oldest are evicted.
+    """How many peers refused for running too old a release are remembered.
 
-    It is above any cluster's node count.
+    The oldest are evicted.
+
+    The limit is above any cluster's node count.
     """
 
     def note(self, peer: Peer) -> None:
@@ -49,7 +51,7 @@ class OutdatedPeers(dict[tuple[str, str], str]):
 
 
 class Server:
-    """Answers calls on every connection the listener accepts."""
+    """An RPC server that answers requests on every connection that its listener accepts."""
 
     def __init__(
         self,
@@ -79,11 +81,11 @@ class Server:
 
     @property
     def port(self) -> int:
-        """The bound port."""
+        """The port number on which the RPC server accepts connections."""
         return self._listener.port
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled; then every connection is closed."""
+        """Serve RPC requests until cancelled, then close every connection."""
         task_status.started()
         try:
             await self._listener.serve(self._serve)

@@ -27,10 +27,13 @@ if TYPE_CHECKING:
     from cfs.net.peer import Peer
 
 GATHER_TASKS = 4
-"""With this many handler tasks running, replies are coalesced to save system calls."""
+"""The number of running RPC handlers from which replies are coalesced to save system calls."""
 
 RENEWAL_METHODS = frozenset({"root.map", "root.renew"})
-"""Methods allowed with an expired certificate: finding the root leader, and renewal."""
+"""The RPC methods that a caller with an expired certificate may use in order to renew it.
+
+They are finding the root leader, and the renewal itself.
+"""
 
 _REQUEST, _REPLY, _ERROR = int(Kind.REQUEST), int(Kind.REPLY), int(Kind.ERROR)
 
@@ -52,7 +55,10 @@ class Serving:
     def start(
         self, nursery: trio.Nursery, header: Header, message: Received, payload: Received
     ) -> None:
-        """Answer a request or one-way message, or start its task. Raises Malformed."""
+        """Dispatch an incoming RPC request to its handler, inline or in a new task.
+
+        One-way messages are dispatched likewise. Raises Malformed.
+        """
         served = self._service.table[header.method]
         request_id = header.request if header.kind == _REQUEST else 0
         if self._peer.expired and served.name not in RENEWAL_METHODS:
@@ -90,7 +96,7 @@ class Serving:
         self._spawn(nursery, request_id, context, answer, len(message) + len(payload))
 
     def cancel(self, request_id: int) -> None:
-        """Stop a handler whose caller no longer waits."""
+        """Cancel the handler of an RPC request whose caller has stopped waiting."""
         scope = self._scopes.pop(request_id, None)
         if scope is not None:
             scope.cancel()

@@ -29,7 +29,7 @@ IDLE_S = 10.0
 
 
 class SystemClock:
-    """Wall time of this machine."""
+    """The real wall clock of this machine."""
 
     def time_ns(self) -> int:
         """Return the wall-clock time in nanoseconds since the epoch; it may jump."""
@@ -70,7 +70,7 @@ class TrioThreads:
 
     @property
     def busy(self) -> int:
-        """The number of running and queued calls."""
+        """The number of calls running or queued in the thread pool."""
         return self._unfinished
 
     async def run(self, function: Callable[[*_Args], _T], *args: *_Args) -> _T:
@@ -112,5 +112,5 @@ class TrioThreads:
 
 
 def _defer_cancel(_raise_cancel: object) -> trio.lowlevel.Abort:
-    """Let a cancellation wait until the call has ended."""
+    """Defer a task's cancellation until its call in a worker thread has ended."""
     return trio.lowlevel.Abort.FAILED

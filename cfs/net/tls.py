@@ -45,7 +45,7 @@ from cfs.net.system import SystemClock
 from cfs.net.tasks import open_tasks
 
 REACH_LIMIT_S = 2.0
-"""TCP connect timeout.
+"""The timeout for establishing a TCP connection, in seconds.
 
 The remote kernel accepts within this time however busy its processes are. Otherwise the link is
 down, and a new attempt gets through sooner than the next SYN retransmission.
@@ -65,7 +65,10 @@ USER_TIMEOUT_MS = 20_000
 REFUSAL_LINGER_S = 1.0
 """How long the holder of an expired token may take to read why it is refused."""
 DISTRUSTED_S = 30.0
-"""Time for a client to renew after its CA is retired; it polls every 2 s but may be busy."""
+"""The time that a connected client has to renew its certificate after its CA is retired.
+
+It polls every 2 s but may be busy.
+"""
 _ENROL = "enrol"
 _META = "meta"
 _CLIENTS = frozenset({"client", "gateway", "reader"})
@@ -76,16 +79,22 @@ class ExpiredAccess(enum.Enum):
 
     REFUSED = enum.auto()
     RETURNING = enum.auto()
-    """The holder may only renew the certificate (`cfs.net.serving`)."""
+    """The access level at which a peer with an expired certificate may only renew it.
+
+    See `cfs.net.serving`.
+    """
     MEMBER = enum.auto()
-    """The holder of the expired certificate keeps full access."""
+    """The access level at which a peer keeps full access despite its expired certificate."""
 
 
 class TlsConnection:
     """One authenticated stream. One task may send while another receives."""
 
     def __init__(self, sock: ssl.SSLSocket, cluster_id: bytes, now_ms: int = 0) -> None:
-        """Wrap a socket whose handshake finished at wall time `now_ms`. Raises Refused."""
+        """Wrap a socket after its TLS handshake, checking that the peer is of this cluster.
+
+        The handshake finished at wall time `now_ms`. Raises Refused.
+        """
         certificate = sock.getpeercert(binary_form=True)
         if certificate is None:
             raise Refused("the peer presented no certificate")
@@ -208,7 +217,7 @@ class TlsConnection:
             raise self._failure(error) from None
 
     def close(self) -> None:
-        """Close the connection immediately; pending calls raise Unavailable."""
+        """Close the connection immediately; pending RPCs raise Unavailable."""
         if not self._closed:
             self._closed = True
             trio.lowlevel.notify_closing(self._sock)
@@ -232,7 +241,7 @@ class TlsListener:
 
     @property
     def port(self) -> int:
-        """The bound port."""
+        """The port number on which this listener accepts connections."""
         return cast("int", self._sock.getsockname()[1])
 
     async def serve(self, handler: Callable[[Connection], object]) -> None:
@@ -270,7 +279,7 @@ class TlsListener:
             connection.close()
 
     def _handshake_to_drop(self) -> trio.CancelScope:
-        """Choose a handshake to drop: the oldest from the host with the most in progress."""
+        """Choose a pending TLS handshake to drop: the oldest from the host that has the most."""
         counts = Counter(self._handshakes.values())
         return max(self._handshakes, key=lambda scope: counts[self._handshakes[scope]])
 
@@ -398,7 +407,7 @@ class TlsTransport:
             raise
 
     async def _admitted(self, sock: ssl.SSLSocket, *, server: bool) -> TlsConnection:
-        """Return the connection if its peer is admitted; otherwise raise Refused."""
+        """Return a new TLS connection, or raise Refused if certificate expiry rules it out."""
         connection = TlsConnection(sock, self._cluster_id, self.clock.time_ns() // 1_000_000)
         refusal = self._check_expiry(connection, server=server)
         if refusal is None:
@@ -409,7 +418,10 @@ class TlsTransport:
         raise refusal
 
     def _check_expiry(self, connection: TlsConnection, *, server: bool) -> Refused | None:
-        """Record which side's certificate has expired; return the refusal for a caller, if any."""
+        """Check both certificates of a TLS connection for expiry; return any resulting refusal.
+
+        It records which side's certificate has expired. Only a caller is refused.
+        """
         now_s = connection.now_ms / 1000
         subject = connection.peer_subject
         # Metadata nodes accept each other's expired certificates.
@@ -447,7 +459,10 @@ async def handshake(sock: ssl.SSLSocket) -> None:
 
 
 async def _send_refusal(sock: ssl.SSLSocket, refusal: Refused) -> None:
-    """Send a refusal and wait for the peer to close; closing first could discard it."""
+    """Tell a TLS peer why it is refused, and wait for it to close the connection.
+
+    Closing first could discard the refusal.
+    """
     with contextlib.suppress(OSError), trio.move_on_after(REFUSAL_LINGER_S):
         sock.write(encode(Kind.ERROR, refusal.to_wire()))
         while True:

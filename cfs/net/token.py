@@ -38,7 +38,7 @@ from cfs.net.ports import Entropy
 PREFIX = "cfs1."
 SEVERAL_PREFIX = "cfs2."
 SEVERAL_BYTES_MAX = 1 << 20
-"""Limit on the decompressed size of a multi-role token."""
+"""The maximum decompressed size of a cluster join token that covers several roles."""
 TOKEN_VALID_S = 86_400
 TOKEN_ID_BYTES = 16
 _FORMAT = Format("the token", "the machine does not join")

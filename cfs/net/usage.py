@@ -41,7 +41,10 @@ class Usage:
         self.sent_bytes = 0
 
     def wrap(self, handlers: Mapping[str, Handler]) -> dict[str, Handler]:
-        """Return the handlers wrapped with metering, plus a handler for `node.usage`."""
+        """Wrap RPC handlers to collect request statistics, and add one that reports them.
+
+        The added method is `node.usage`.
+        """
         counted = {name: self._counted(name, handler) for name, handler in handlers.items()}
         return {**counted, "node.usage": self._report}
 
@@ -140,7 +143,7 @@ class Usage:
 
 
 def _operations(request: Any) -> Sequence[Any]:
-    """Return the shard operations in a request, which may be the request itself."""
+    """Return the metadata shard operations in a request, which may be the request itself."""
     if not hasattr(request, "shard"):
         return ()
     return request.ops if hasattr(request, "ops") else (request,)

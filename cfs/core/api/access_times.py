@@ -1,4 +1,4 @@
-"""Access times: the relatime rule and the message that reports reads to a shard."""
+"""Access times: the relatime rule and the message that reports reads to a metadata shard."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ DAY_NS = 86_400 * 10**9
 
 
 class Accessed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="accessed"):
-    """Reports reads in one shard as (inode, time in nanoseconds since the epoch) pairs.
+    """Reports reads in one metadata shard as (inode, time in nanoseconds since the epoch) pairs.
 
     A time is applied only if `is_due` holds and the inode has not changed since the read.
     """

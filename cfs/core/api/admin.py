@@ -1,4 +1,4 @@
-"""Administrative commands for the root leader (`root.admin`), listed in `COMMANDS`.
+"""Administrative commands for the cluster leader (`root.admin`), listed in `COMMANDS`.
 
 To add a command:
 
@@ -33,7 +33,7 @@ A = TypeVar("A", bound=msgspec.Struct)
 
 
 class Request(msgspec.Struct, Generic[A], frozen=True, kw_only=True, omit_defaults=True):
-    """Base class for the arguments of a command whose reply has type `A`."""
+    """Base class of administrative requests, generic in the type of their reply."""
 
 
 class Done(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,7 +56,7 @@ class TokenCreate(Request[Token], frozen=True, kw_only=True):
 
     role: str
     valid_s: int | None = None
-    """The token's lifetime in seconds; None means one hour."""
+    """The cluster join token's lifetime in seconds; None means one hour."""
 
 
 class TokenRevoke(Request[Done], frozen=True, kw_only=True):
@@ -195,18 +195,24 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     moves: tuple[Move, ...]
     nodes: tuple[Share, ...]
     bytes: int
-    """The estimated number of bytes to move."""
+    """The estimated number of bytes that the planned rebalance would move."""
     crowded: int
     """The number of placement groups with more members than necessary in one failure domain."""
     parity: int
     levels: tuple[tuple[int, str, int], ...]
-    """Fault tolerance per topology level after the rebalance; see `place.domains.exposure`."""
+    """The fault tolerance at each failure domain level (zone, rack, host) after a rebalance.
+
+    See `place.domains.exposure`.
+    """
     replicas: int
     """The number of metadata replicas to move."""
 
 
 class RebalancePlan(Request[Plan], frozen=True, kw_only=True):
-    """Plan a rebalance, optionally assuming a new domain and weight for `node`. Raises NotFound."""
+    """Plan a data rebalance, optionally as if one node had another failure domain or weight.
+
+    Raises NotFound.
+    """
 
     node: int | str | None = None
     domain: str | None = None
@@ -237,7 +243,7 @@ class ProfileSet(Request[CurrentProfile], frozen=True, kw_only=True):
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """All cluster settings that the root leader knows, by name."""
+    """All settings that the cluster leader knows, by name."""
 
     settings: dict[str, int | float]
 
@@ -297,13 +303,18 @@ class Revoke(Request[Revoked], frozen=True, kw_only=True):
 
 
 class Readmitted(msgspec.Struct, frozen=True, kw_only=True):
-    """The hexadecimal serial number of the readmitted certificate."""
+    """The serial number of a member certificate that the cluster accepts again.
+
+    It is in hexadecimal.
+    """
 
     serial: str
 
 
 class Readmit(Request[Readmitted], frozen=True, kw_only=True):
-    """Restore the record of a certificate that an older release discarded.
+    """A request to accept a member certificate that is missing from the cluster's issued list.
+
+    It restores the record of a certificate that an older release discarded.
 
     Raises NotFound unless its holder has tried to reconnect since this leader was elected.
     """
@@ -313,7 +324,7 @@ class Readmit(Request[Readmitted], frozen=True, kw_only=True):
 
 
 class Version(msgspec.Struct, frozen=True, kw_only=True):
-    """The new version number of the CA or the volume key."""
+    """The version number of the cluster CA or the volume encryption key after a rotation."""
 
     version: int
 
@@ -335,7 +346,7 @@ class CaRetire(Request[Version], frozen=True, kw_only=True):
 
 
 class KeyRotate(Request[Version], frozen=True, kw_only=True):
-    """Create a new volume key, which encrypts all data written from now on."""
+    """Create a new volume encryption key, which encrypts all data written from now on."""
 
 
 # --- jobs
@@ -347,21 +358,21 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     id: int
     kind: str
     spec: dict[str, Any] | None = None
-    """The parameters specific to the job's kind; omitted if the caller may not see them."""
+    """The background job's type-specific parameters; omitted if the caller may not see them."""
     state: str
     done: int
     total: int
-    """The total amount of work, or 0 if it is not known yet."""
+    """The background job's total amount of work, or 0 if it is not known yet."""
     unit: str
-    """The unit in which the job's completed and total work are counted."""
+    """The unit in which the background job's completed and total work are counted."""
     speed: float
-    """The job's speed in units per second."""
+    """The background job's speed in units per second."""
     eta_s: int | None
     rate: int
     """The rate limit in bytes per second; 0 means unlimited."""
     findings: int
     message: str
-    """A human-readable description of the job's current activity."""
+    """A human-readable description of the background job's current activity."""
     last_error: str
     started_by: str
     started_ms: int
@@ -417,7 +428,7 @@ class JobControl(Request[JobReply], frozen=True, kw_only=True):
 
     id: int
     action: str
-    """The action to take on the job: `pause`, `resume`, `cancel` or `rate`."""
+    """The action to take on the background job: `pause`, `resume`, `cancel` or `rate`."""
     rate: int | None = None
     """The new limit for the `rate` action, in bytes per second; 0 means unlimited."""
 
@@ -426,7 +437,7 @@ class JobControl(Request[JobReply], frozen=True, kw_only=True):
 
 
 class QuotaJob(msgspec.Struct, frozen=True, kw_only=True):
-    """The job that applies a quota change, or 0 if there is nothing to wait for."""
+    """The background job that applies a quota change, or 0 if there is nothing to wait for."""
 
     job: int
 
@@ -441,7 +452,7 @@ class QuotaSet(Request[QuotaJob], frozen=True, kw_only=True):
     kind: int
     """The quota type: TREE, USER or GROUP from `cfs.core.api.quota`."""
     id: int
-    """The inode number of the tree's root, or the uid or gid."""
+    """The quota's subject: a directory's inode number, a uid or a gid."""
     name: str = ""
     """The quota's display name; only the call that creates the quota sets it."""
     bytes: int | None = None
@@ -459,17 +470,20 @@ class QuotaRemove(Request[QuotaJob], frozen=True, kw_only=True):
 
 
 class QuotaRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The usage of a tree, user or group, with its limits if it has a quota."""
+    """The usage of a directory tree, user or group, with its limits if it has a quota."""
 
     kind: str
     id: int
     bytes: int
     inodes: int
     promised: int
-    """Bytes reserved by clients: counted as used, and writable even if the limit drops."""
+    """The bytes of quota that clients have reserved for future writes.
+
+    They count as used, and stay writable even if the limit drops.
+    """
     name: str | None = None
     gone: bool | None = None
-    """Whether the tree's root directory was removed."""
+    """Whether the directory to which this quota applies has been removed."""
     state: str | None = None
     bytes_hard: int | None = None
     bytes_soft: int | None = None
@@ -482,7 +496,7 @@ class QuotaRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Quotas(msgspec.Struct, frozen=True, kw_only=True):
-    """Quota rows, sorted by type and id."""
+    """A listing of quota limits and usage, sorted by quota type and id."""
 
     quotas: tuple[QuotaRow, ...]
 
@@ -494,7 +508,7 @@ class QuotaList(Request[Quotas], frozen=True, kw_only=True):
 
 
 class Miscount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A mismatch between a shard's quota counters and a recount, as (bytes, inodes)."""
+    """A mismatch between a metadata shard's quota counters and a recount, as (bytes, inodes)."""
 
     shard: int
     kind: str | None = None
@@ -502,7 +516,7 @@ class Miscount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     counted: tuple[int, int] | None = None
     found: tuple[int, int] | None = None
     busy: bool = False
-    """Whether the shard changed too often for a quota recount; the counts are then absent."""
+    """Whether the quota recount has no result because the metadata shard kept changing."""
 
 
 class QuotaCounts(msgspec.Struct, frozen=True, kw_only=True):
@@ -520,7 +534,7 @@ class QuotaCheck(Request[QuotaCounts], frozen=True, kw_only=True):
 
 
 class SnapshotCreated(msgspec.Struct, frozen=True, kw_only=True):
-    """The snapshot that was taken."""
+    """The reply to a snapshot creation request: the new snapshot's number and time."""
 
     epoch: int
     created_ms: int
@@ -716,7 +730,7 @@ class FindingRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     seen_ms: int
     count: int
     files: tuple[str, ...] | None = None
-    """The paths of the files at risk, if requested."""
+    """The paths of the files that this scrub finding puts at risk, if requested."""
 
 
 class Findings(msgspec.Struct, frozen=True, kw_only=True):
@@ -793,11 +807,11 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SegmentRow(msgspec.Struct, frozen=True, kw_only=True):
-    """A segment that stores part of a file."""
+    """A data segment that stores part of a file."""
 
     segment: str
     form: str
-    """The segment's redundancy, such as `3 copies` or `2+1`."""
+    """The data segment's redundancy, such as `3 copies` or `2+1`."""
     bytes: int
     """The number of the file's bytes in this segment."""
     extents: int
@@ -821,7 +835,7 @@ class Explained(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     replicas: tuple[str, ...]
     holders: tuple[Holder, ...]
     waits: tuple[str, ...]
-    """The conditions that would currently block a read."""
+    """Descriptions of everything that would currently make a read of the inode wait."""
     bytes: dict[str, int] | None = None
     """The file's byte counts by extent kind."""
     segments: tuple[SegmentRow, ...] | None = None
@@ -856,17 +870,20 @@ class Resolve(Request[Resolved], frozen=True, kw_only=True):
 
 
 class UpgradeProgress(msgspec.Struct, frozen=True, kw_only=True):
-    """The progress of an upgrade between feature levels (`cfs.core.levels`)."""
+    """The progress of an upgrade between cluster feature levels (`cfs.core.levels`)."""
 
     level: int
     newest: int
-    """The highest feature level that the root leader's software supports."""
+    """The highest feature level that the cluster leader's software supports."""
     older: tuple[str, ...]
-    """Nodes whose software does not support the newest feature level."""
+    """Nodes whose software does not support the newest cluster feature level."""
     away: tuple[str, ...]
     """Nodes that are offline, so that their software version is unknown."""
     mounts: tuple[str, ...]
-    """A sample of the connected mounts that do not support the newest feature level."""
+    """Some of the connected mounts whose software is too old for the cluster upgrade.
+
+    They do not support the newest feature level.
+    """
     behind: tuple[str, ...]
     """Nodes that have not adopted the cluster's feature level yet."""
 
@@ -906,11 +923,11 @@ class SiteStatusReply(msgspec.Struct, frozen=True, kw_only=True):
     summary: str = msgspec.field(name="said")
     """A human-readable summary of the replication state; may be empty."""
     paused: bool = False
-    """Replication is paused, at either site."""
+    """Whether site replication has been paused at either site."""
     rate: int = 0
     """The effective replication rate limit in bytes per second; 0 means unlimited."""
     full: bool = False
-    """The secondary has no space for the next recovery point."""
+    """The secondary has no space for the next replication recovery point."""
 
 
 class SiteStatus(Request[SiteStatusReply], frozen=True, kw_only=True):
@@ -930,7 +947,7 @@ class SiteInvite(Request[Token], frozen=True, kw_only=True):
 
     site: str
     valid_s: int | None = None
-    """The invitation's lifetime in seconds; None means one hour."""
+    """Seconds for which the token that enrols a secondary site is valid; None means one hour."""
 
 
 class FailoverResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -965,7 +982,7 @@ class SiteFailback(Request[JobId], frozen=True, kw_only=True):
 
 
 class SiteRemoved(msgspec.Struct, frozen=True, kw_only=True):
-    """The remaining site and the peer site that was removed."""
+    """The reply to removing a replication peer: the names of this site and the removed one."""
 
     name: str
     peer: str
@@ -984,7 +1001,7 @@ class ConflictDetail(msgspec.Struct, frozen=True, kw_only=True):
     change: str
     reason: str
     application: str = ""
-    """The recognised application data directory that contains the conflicting path, if any."""
+    """The data directory of a known application in which a failback conflict lies, if any."""
 
 
 class Conflicts(msgspec.Struct, frozen=True, kw_only=True):
@@ -994,7 +1011,7 @@ class Conflicts(msgspec.Struct, frozen=True, kw_only=True):
     details: tuple[ConflictDetail, ...] = ()
     """The details of each failback conflict; leaders of older releases send none."""
     cursor: str = ""
-    """The cursor for the next page; empty after the last page."""
+    """The cursor for the next page of failback conflicts; empty after the last page."""
 
 
 class SiteConflicts(Request[Conflicts], frozen=True, kw_only=True):
@@ -1009,7 +1026,10 @@ class SiteResolve(Request[JobId], frozen=True, kw_only=True):
     paths: tuple[str, ...]
     apply: bool
     whole: bool = False
-    """Make each path exactly what the old primary had, including files that it did not change."""
+    """Whether resolving a failback conflict restores the old primary's whole subtree.
+
+    Each path becomes exactly what the old primary had, including files that it did not change.
+    """
 
 
 # --- garbage collection
@@ -1124,7 +1144,10 @@ def plain(message: msgspec.Struct) -> dict[str, Any]:
 
 
 def pack(request: Request[Any]) -> Admin:
-    """Wrap a request in the `root.admin` RPC message."""
+    """Wrap an administrative request in the generic RPC message that carries it.
+
+    The RPC method is `root.admin`.
+    """
     return Admin(command=BY_REQUEST[type(request)].name, arguments=plain(request))
 
 

@@ -42,12 +42,14 @@ class MakeAnnex(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
 
     @property
     def name(self) -> bytes:
-        """The name of the directory entry that this operation creates."""
+        """The fixed name of the hidden subdirectory in which gateways keep their state."""
         return ANNEX
 
 
 class SetExempt(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="exempt"):
-    """Stop or resume counting a file against quotas, while another file takes over its bytes.
+    """An operation that exempts a file from quota accounting, or ends the exemption.
+
+    A file is exempt while another file takes over its bytes.
 
     A quota never refuses it. Returns the inode. Raises ENOENT, EISDIR.
     """

@@ -19,7 +19,7 @@ class Caller(msgspec.Struct, frozen=True, array_like=True):
     uid: int = 0
     gid: int = 0
     groups: tuple[int, ...] = ()
-    """Supplementary groups."""
+    """The supplementary POSIX group ids of the calling user."""
 
 
 class Attr(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -41,9 +41,9 @@ class Attr(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     btime_ns: int
     generation: int
     version: int
-    """A counter that increases with every change of attributes or data."""
+    """A counter that increases whenever the inode's attributes or data change."""
     data_version: int
-    """A counter that increases with every change of data or size."""
+    """A counter that increases whenever the file's data or size changes."""
     parent: int = 0
     """The parent of a directory; 0 for other file types."""
     target: bytes = b""
@@ -55,7 +55,10 @@ class Attr(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     project: int = 0
     """The root inode of the quota tree that contains this inode, or 0."""
     charged: int = 0
-    """The file size up to which quota is reserved; see `cfs.core.api.quota`."""
+    """The size to which the file may grow using quota already reserved for it.
+
+    See `cfs.core.api.quota`.
+    """
     protection: Annotated[Protection | None, Since(4)] = None
     """File attributes (chattr), retention and legal hold; see `core.meta.protection`."""
 

@@ -31,7 +31,7 @@ class Role(enum.StrEnum):
     ADMIN = "admin"
     ENROL = "enrol"
     READER = "reader"
-    """A read-only client."""
+    """The certificate role of a client that may only read the file system."""
     SITE = "site"
     """The certificate role of the peer site in replication. See `cfs.fs.root.sites`."""
 
@@ -60,13 +60,13 @@ class Node(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Failure domain; two members of a placement group never share one."""
     state: NodeState
     weight: float = 1.0
-    """Relative capacity."""
+    """The node's relative capacity, which weights its share of data placement."""
     serial: int = 0
     """The serial number of the node's current certificate."""
 
 
 class ShardPlacement(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The metadata nodes that hold replicas of a Raft group (0 is the root group)."""
+    """The metadata nodes that hold replicas of a Raft group (0 is the root Raft group)."""
 
     group: int
     voters: tuple[int, ...]
@@ -98,7 +98,7 @@ class ClusterMap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     shard_count: int
     profile: Profile
     key_version: int
-    """The version of the volume key that encrypts new chunks."""
+    """The version of the volume encryption key that encrypts new chunks."""
     nodes: tuple[Node, ...]
     groups: tuple[ShardPlacement, ...]
     placement: tuple[tuple[int, ...], ...]

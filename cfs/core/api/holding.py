@@ -6,7 +6,7 @@ import msgspec
 
 
 class Acquire(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="acquire"):
-    """Acquire the WRITE lease on an inode, after other sessions' leases are recalled.
+    """Acquire the WRITE lease on an inode, after other client sessions' leases are recalled.
 
     Also acquires the inodes in `more` that other sessions do not lease or release promptly. Returns
     the inodes now held. Raises ENOENT if `ino` no longer exists.

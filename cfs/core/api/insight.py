@@ -6,7 +6,7 @@ import msgspec
 
 
 class GetHolders(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask a shard leader for the sessions that hold leases or locks on an inode."""
+    """Ask a metadata shard leader for the client sessions that hold leases or locks on an inode."""
 
     shard: int
     ino: int
@@ -25,21 +25,23 @@ class HolderInfo(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class GetHoldersReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """All holders of a lease, pin or lock, and the conditions that would block a read."""
+    """A diagnostic reply: who leases, locks or has open an inode, and why a read would wait."""
 
     holders: tuple[HolderInfo, ...]
     waits: tuple[str, ...] = ()
 
 
 KEEP_OPEN = -1
-"""The special sequence number that keeps an export stream open without fetching data.
+"""The sequence number that marks a metadata export request as a keep-alive that fetches nothing.
 
 Older nodes raise NotFound and leave the stream unchanged.
 """
 
 
 class ExportState(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Open (`token` 0) or continue a stream of a Raft group's state, for a backup.
+    """A request to start or continue streaming a Raft group's state, for a backup.
+
+    `token` 0 opens a new stream.
 
     The reply's payload is a batch of records in the Raft snapshot format, empty at the end. The
     last batch may be requested again. Raises NotLeader, or NotFound if the stream is closed.
@@ -49,22 +51,30 @@ class ExportState(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     token: int = 0
     sequence: int = 0
     mark: int = 0
-    """The recovery point whose replicated records the peer site requests.
+    """The replication recovery point as of which the peer site wants the metadata exported.
+
+    Only the replicated records are exported.
 
     See `cfs.fs.meta.state.recovery_point`.
     """
     since: int = 0
-    """An earlier recovery point: export only the changes since then, if they are known."""
+    """The earlier replication recovery point on which an incremental export is based.
+
+    Only the changes since then are exported, if they are known.
+    """
 
 
 class ExportStateReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """An export stream's token; the first reply adds a `fs.meta.state.snapshot.Header`."""
+    """The reply to a metadata export request, with the token that continues the stream.
+
+    The first reply adds a `fs.meta.state.snapshot.Header`.
+    """
 
     token: int
     header: bytes = b""
     end: bool = False
     whole: bool = True
-    """Whether the export is full rather than incremental."""
+    """Whether the metadata export is full rather than incremental."""
 
 
 class GetUsage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -72,7 +82,10 @@ class GetUsage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class UsageRow(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Request totals for one `method`, `client`, `user` or `directory` (an inode)."""
+    """Request totals for one RPC method, client, user or directory.
+
+    The dimension is `method`, `client`, `user` or `directory` (an inode).
+    """
 
     dimension: str
     key: str
@@ -80,7 +93,7 @@ class UsageRow(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     bytes_in: int
     bytes_out: int
     seconds: float
-    """The sum of the requests' latencies."""
+    """The total latency, in seconds, of the requests counted in this statistics row."""
 
 
 class UsageReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""Journal messages, which make a small `fsync` durable in one round trip.
+"""RPC messages of the fsync journal, which makes small writes durable in one round trip.
 
 A *journal* holds the writes to one file that one client has synced but not yet committed. It
 consists of numbered records, which the client sends directly to the replicas of the file's shard.
@@ -19,11 +19,11 @@ RECORDS_MAX = 128
 Replay is one log entry, which blocks the shard.
 """
 EXTENTS_MAX = 64
-"""The most extents per journal record, which also limits the replay time."""
+"""The most file extents in one fsync journal record; this also limits its replay time."""
 
 
 class JournalId(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Identifies an fsync journal by the session and file state on which it builds.
+    """Identifies an fsync journal by the client session and file state on which it builds.
 
     Any change to that state ends the journal.
     """
@@ -32,13 +32,19 @@ class JournalId(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     session: int
     opened: int
-    """When the session was last opened in the shard: `OpenSessionReply.opened`."""
+    """The timestamp at which the writing client last opened its session in the metadata shard.
+
+    This is `OpenSessionReply.opened`.
+    """
     ino: int
     data_version: int
 
 
 class JournalRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The writes made durable by one `fsync`: a commit with only inline extents and holes."""
+    """An fsync journal record: the small writes that one `fsync` call made durable.
+
+    It is a commit with only inline extents and holes.
+    """
 
     journal: JournalId
     number: int
@@ -47,12 +53,12 @@ class JournalRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     The next record is sent once this one is durable.
     """
     at: int
-    """An index in the shard's Raft log at which the fsync journal was already open."""
+    """An index in the metadata shard's Raft log at which the fsync journal was already open."""
     commit: Commit
 
 
 class RecordKept(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A replica's acknowledgement that it accepted a journal record in `term` and synced it.
+    """A replica's acknowledgement that it accepted an fsync journal record in `term` and synced it.
 
     The record is durable once the leader and a majority of `voters` acknowledge it in the same
     term.
@@ -60,25 +66,31 @@ class RecordKept(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     term: int
     voters: tuple[int, ...] = ()
-    """The shard's voting members; only the leader reports them."""
+    """The metadata shard's voting members; only the leader reports them."""
 
 
 class Collect(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask a replica for its journal records and fence it against terms before `term`."""
+    """A Raft leader's request for a replica's fsync journal records; it fences older leaders.
+
+    The replica is fenced against terms before `term`.
+    """
 
     group: int
     term: int
 
 
 class Collected(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A replica's journal records; a recovering (`doubtful`) replica may have lost some."""
+    """A Raft replica's reply with all the fsync journal records that it holds.
+
+    A recovering (`doubtful`) replica may have lost some.
+    """
 
     records: tuple[JournalRecord, ...]
     doubtful: bool
 
 
 class ReplayAll(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask a shard leader to replay all durable fsync journal records into the Raft log.
+    """Ask a metadata shard leader to replay all durable fsync journal records into the Raft log.
 
     The leader must be that of `term` or a later one.
     """

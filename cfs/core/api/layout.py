@@ -1,4 +1,4 @@
-"""Messages that fetch the extents of many files from a shard in one request."""
+"""Messages that fetch the extents of many files from a metadata shard in one request."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from cfs.core.api.meta import LayoutReply
 
 
 class Layouts(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask for the extents of the first `length` bytes of files that may be read next."""
+    """A prefetch request for the extents of the first `length` bytes of several files."""
 
     shard: int
     session: int
@@ -26,4 +26,4 @@ class LayoutsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     layouts: tuple[LayoutReply, ...]
     xattrs: tuple[bytes | None, ...] | None = None
-    """The requested extended attribute of each file; None from an older leader."""
+    """The requested extended attribute of each file; None if the server is too old to send it."""

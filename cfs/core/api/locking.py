@@ -50,12 +50,15 @@ class Lock(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="lock
     pid: int = 0
     flock: bool = False
     waits: bool = False
-    """Whether the caller can block, and so queues behind earlier conflicting waiters.
+    """Whether the file lock request is blocking, and so queues behind conflicting waiters.
 
     A non-blocking caller yields only to a waiter whose turn has come.
     """
     yields: bool = False
-    """Set by the leader to refuse the lock because a waiter has priority."""
+    """Whether the file lock must be refused because a queued waiter has priority.
+
+    The shard leader sets it.
+    """
     held: bool = False
     """Whether the client already holds this file lock locally, under its WRITE lease.
 
@@ -110,7 +113,7 @@ class LockWait(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     shard: int
     session: int
     ticket: int
-    """Identifies this lock wait within the session."""
+    """Identifies this lock wait within the client session."""
     ino: int
     owner: int
     kind: int
@@ -118,13 +121,19 @@ class LockWait(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     end: int = OFFSET_MAX
     flock: bool = False
     waited_ms: int = 0
-    """The time waited so far, which preserves the queue order across a leader change."""
+    """How long the client has waited for the file lock, to keep its place after a failover.
+
+    This preserves the queue order across a leader change.
+    """
     leave: bool = False
     """Whether the caller withdraws from the file lock's wait queue."""
 
 
 class LockWaitReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The outcome of a lock wait; if `granted`, the client sends `Lock` now."""
+    """The reply to a wait for a file lock: whether it is now the client's turn to take it.
+
+    If `granted`, the client sends `Lock` now.
+    """
 
     granted: bool
 
@@ -139,7 +148,7 @@ class LockEdge(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class LockGraph(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A shard's long lock waits, sent to the leader of shard 0 for deadlock detection."""
+    """A metadata shard's long lock waits, sent to the leader of shard 0 for deadlock detection."""
 
     shard: int
     edges: tuple[LockEdge, ...]

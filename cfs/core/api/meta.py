@@ -54,7 +54,10 @@ from cfs.core.levels import Since
 
 
 class Lease(enum.IntEnum):
-    """Lease modes as combinable bits. Not an `IntFlag`, whose `&` is ten times slower."""
+    """The modes of a client's lease on an inode (read, write, open), as combinable bits.
+
+    It is not an `IntFlag`, whose `&` is ten times slower.
+    """
 
     NONE = 0
     READ = 1
@@ -71,7 +74,9 @@ class ExtentKind(enum.IntEnum):
 
 
 class Extent(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A run of a file's bytes. The extents of a file tile `[0, size)`, holes explicit.
+    """A contiguous byte range of a file, and where its data is stored.
+
+    The extents of a file tile `[0, size)`, with explicit holes.
 
     Bytes `[skip, skip + length)` of the chunk's plain text are the file's
     `[offset, offset + length)`.
@@ -91,13 +96,13 @@ class Extent(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     parity: int = 0
     segment_length: int = 0
     at: int = 0
-    """The offset of the encrypted chunk in the segment."""
+    """The offset of the encrypted chunk in the data segment."""
     stored: int = 0
     """The length of the encrypted chunk."""
     inline: bytes = b""
     """The encrypted chunk itself, for an INLINE extent."""
     inline_id: int = 0
-    """Identifies the stored inline chunk within the inode; assigned by the shard."""
+    """Identifies the stored inline chunk within the inode; assigned by the metadata shard."""
 
 
 # --- mutations ---------------------------------------------------------------------------------
@@ -128,11 +133,14 @@ class Create(Op, frozen=True, kw_only=True, tag="create"):
     target: bytes = b""
     lease: int = 0
     ino: int = 0
-    """An inode number from `ReserveInos` in this shard, or 0 to let the shard allocate one."""
+    """The new inode's number if the client reserved one, or 0 to have one allocated.
+
+    It comes from `ReserveInos` in this shard.
+    """
     time_ns: int = 0
     """The timestamp that the client assigned under a delegation; 0 uses the apply time."""
     umask: int = 0
-    """The umask, applied to the mode unless the directory has a default ACL."""
+    """The umask for the new inode's mode; ignored if its directory has a default ACL."""
     caller: Caller | None = None
 
 
@@ -146,7 +154,9 @@ class Unlink(Op, frozen=True, kw_only=True, tag="unlink"):
     time_ns: int = 0
     caller: Caller | None = None
     keeps_versions: Annotated[bool, Since(4)] = False
-    """Whether an S3 gateway sent the operation, so links of retention-locked files may change.
+    """Whether the operation comes from an S3 gateway, which may move WORM-protected files.
+
+    The links of retention-locked files may then change.
 
     A gateway may unlink, link and rename locked files.
     """
@@ -186,9 +196,9 @@ class Rename(Op, frozen=True, kw_only=True, tag="rename"):
     new_name: bytes
     flags: int = 0
     ino: int = 0
-    """The inode expected at the old name (otherwise ESTALE); 0 accepts any."""
+    """The inode that the rename expects at its source name (otherwise ESTALE); 0 accepts any."""
     replaces: int = -1
-    """The inode expected at the new name (otherwise ESTALE); 0 expects none, -1 any."""
+    """The inode that the rename expects to replace (otherwise ESTALE); 0 for none, -1 for any."""
     time_ns: int = 0
     caller: Caller | None = None
     keeps_versions: Annotated[bool, Since(4)] = False
@@ -286,7 +296,10 @@ ClientOp: TypeAlias = (
     | Release | ReserveInos | Lock | CopyRange | MakeOrphan | Charge | Protect
     | MakeAnnex | SetExempt
 )  # fmt: skip
-"""Any client mutation; each has a row in `cfs.core.meta.operations`."""
+"""The union of all metadata-changing operations that a client can send.
+
+Each has a row in `cfs.core.meta.operations`.
+"""
 
 
 class Mutate(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -306,16 +319,21 @@ class Mutate(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     Each operation carries its own credentials.
     """
     chained: bool = False
-    """Whether all operations after the first failed one fail with EIO."""
+    """Whether one failed operation makes all later ones in the batch fail with EIO."""
 
 
 class OpResult(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The result of one operation: an error, or the attributes of the changed inodes."""
 
     error: list[Any] | None = None
-    """The error, as encoded by `CfsError.to_wire()`."""
+    """The failed metadata operation's error in wire format, or None on success.
+
+    It is encoded by `CfsError.to_wire()`.
+    """
     attrs: tuple[Attr, ...] = ()
-    """The attributes of the changed inodes, in an order that depends on the operation.
+    """The new attributes of the inodes that a metadata operation changed.
+
+    Their order depends on the operation:
 
     Create, Link    the inode, the directory
     Unlink, Rmdir   the removed inode with its new nlink, the directory
@@ -326,7 +344,10 @@ class OpResult(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     taken effect.
     """
     ino: int = 0
-    """The first inode number from ReserveInos, or the new inode of a cross-shard Create."""
+    """The first inode number of a reserved range, or the inode made by a cross-shard create.
+
+    It is set for `ReserveInos` and for a cross-shard `Create`.
+    """
 
 
 class MutateReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -335,7 +356,7 @@ class MutateReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     at: int
     results: tuple[OpResult, ...]
     limits: int = 0
-    """A change counter for the set of trees, users and groups that have quotas.
+    """A change counter for the set of directory trees, users and groups that have quotas.
 
     It is 0 if no quota ever existed. See `GetLimits`.
     """
@@ -358,7 +379,10 @@ class Lookup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     name: bytes
     lease: bool = True
     snapshot: int = 0
-    """The epoch of the snapshot to read, or 0. Snapshots have no leases. Raises ESTALE."""
+    """The number (epoch) of the snapshot to read from, or 0 for the live file system.
+
+    Snapshots have no leases. Raises ESTALE.
+    """
     on_behalf: int = 0
     """The client session on whose behalf another shard performs this lookup.
 
@@ -375,9 +399,9 @@ class LookupReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     at: int
     entry: Entry | None
     directory_lease: int
-    """Lease modes now held on the directory."""
+    """The lease modes that the client now holds on the directory."""
     lease: int
-    """Lease modes now held on the inode."""
+    """The lease modes that the client now holds on the inode that it looked up."""
 
 
 class GetAttr(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -473,4 +497,4 @@ class StatFsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     logical_bytes: int
     """The sum of the file sizes, excluding holes."""
     inline_bytes: int
-    """The bytes of encrypted inline data stored in the shard itself."""
+    """The bytes of encrypted inline data stored in the metadata shard itself."""

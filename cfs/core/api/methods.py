@@ -44,11 +44,17 @@ _META, _STORAGE, _ADMIN = Role.META, Role.STORAGE, Role.ADMIN
 _USERS = frozenset({Role.CLIENT, Role.GATEWAY, Role.ADMIN})
 _NODES = frozenset({_META, _STORAGE})
 _READERS = _USERS | {Role.READER, Role.SITE}
-"""Roles that may read; `cfs.fs.meta.shard.readers` restricts read-only clients."""
+"""The certificate roles that may call the RPC methods that read the file system.
+
+`cfs.fs.meta.shard.readers` restricts read-only clients.
+"""
 _ENROLLED = _READERS | _NODES
 _SITE = frozenset({Role.SITE})
 _ANSWERED_BY_METAS = ("root.", "meta.", "raft.", "site.")
-"""Prefixes of methods that only metadata nodes may serve; other servers are impostors."""
+"""The name prefixes of the RPC methods whose replies are trusted only from metadata nodes.
+
+Other servers are impostors.
+"""
 
 
 class Method(msgspec.Struct, frozen=True, kw_only=True):
@@ -61,7 +67,7 @@ class Method(msgspec.Struct, frozen=True, kw_only=True):
     callers: frozenset[Role]
     idempotent: bool
     servers: frozenset[str]
-    """The roles whose replies to this method are trusted."""
+    """The certificate roles that a server must have for its replies to this RPC to be trusted."""
 
 
 class RaftMessages(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -70,9 +76,15 @@ class RaftMessages(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     sender: int
     messages: tuple[bytes, ...]
     outcomes: tuple[bytes, ...] = ()
-    """The sender's results of applying committed entries; see `fs.meta.replicas.applier`."""
+    """The key-value changes of applied Raft entries, which save followers from executing them.
+
+    See `fs.meta.replicas.applier`.
+    """
     disk_full: bool = False
-    """The sender's disk is full: see `fs.meta.log.disk_space`."""
+    """Whether the metadata disk of the node sending these Raft messages is full.
+
+    See `fs.meta.log.disk_space`.
+    """
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -63,7 +63,7 @@ class Fetch(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     raw_bytes: int
     sealed_bytes: int
     holders: tuple[tuple[int, int], ...]
-    """The sources as `(node, fragment index)` pairs, in order of preference."""
+    """Where to read the segment's fragments: (node, fragment index) pairs, best first."""
 
 
 class FetchFragments(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -80,10 +80,13 @@ class Fetched(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     digest: bytes = b""
     copied: int = 0
-    """The number of bytes that had to be copied or rebuilt."""
+    """The number of bytes copied or rebuilt to bring the fragment to this node."""
     error: str = ""
     lost: bool = False
-    """Whether the responding nodes have too few good fragments; if not, a retry may work."""
+    """Whether the nodes that responded hold too few intact fragments to rebuild this one.
+
+    If not, a retry may work.
+    """
 
 
 class FetchReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -121,7 +124,10 @@ class DropFragments(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class DropReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The numbers of fragments deleted, and kept because their digests differed."""
+    """The reply to deleting migrated fragments: how many were deleted and how many kept.
+
+    A fragment is kept if its digest differs.
+    """
 
     dropped: int
     kept: int = 0

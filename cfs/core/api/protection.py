@@ -11,26 +11,26 @@ from typing import ClassVar
 import msgspec
 
 PROTECTION_LEVEL = 4
-"""The feature level from which inodes can be protected."""
+"""The cluster feature level from which inodes can be protected."""
 
 
 class RetentionMode(enum.IntEnum):
     """Whether a retention period can end early."""
 
     GOVERNANCE = 1
-    """The retention period can be shortened or removed with an explicit bypass."""
+    """The WORM retention mode in which an explicit bypass can shorten or remove the period."""
     COMPLIANCE = 2
-    """The retention period can only be extended."""
+    """The WORM retention mode in which the period can be extended but never shortened."""
 
 
 class Retention(msgspec.Struct, frozen=True, array_like=True):
-    """A retention period."""
+    """A file's WORM retention: its mode (governance or compliance) and its end time."""
 
     LEVEL: ClassVar[int] = PROTECTION_LEVEL
 
     mode: RetentionMode
     until_ns: int
-    """The end of retention in nanoseconds since the epoch, by the shard leader's clock."""
+    """The end of retention in nanoseconds since the epoch, by the metadata shard leader's clock."""
 
 
 class Protection(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

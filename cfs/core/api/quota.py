@@ -35,7 +35,7 @@ class Charge(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="ch
 
 
 class GetLimits(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask a shard which trees, users and groups have quotas."""
+    """Ask a metadata shard which directory trees, users and groups have quotas."""
 
     shard: int
 
@@ -51,7 +51,7 @@ class GetLimitsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
 
 
 class QuotaNeed(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The bytes and inodes that an operation needs from one tree, user or group quota."""
+    """The bytes and inodes that an operation needs from one directory tree, user or group quota."""
 
     domain: Domain
     bytes: int
@@ -59,14 +59,14 @@ class QuotaNeed(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class RequestQuota(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask the root leader to increase a shard's share of a quota."""
+    """Ask the cluster leader to increase a metadata shard's share of a quota."""
 
     shard: int
     wants: tuple[QuotaNeed, ...]
 
 
 class RequestQuotaReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Whether all the requested quota is now available to the shard."""
+    """Whether all the requested quota is now available to the metadata shard."""
 
     made: bool
 

@@ -1,4 +1,7 @@
-"""Messages to the leader of the root group: the map, sessions, enrolment, heartbeats, status."""
+"""RPC messages to the cluster leader: cluster map, sessions, enrolment, heartbeats and status.
+
+The cluster leader is the leader of the root group.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,11 @@ from cfs.core.api.s3 import Access
 from cfs.core.api.store import StoreStat
 
 NOT_REPORTED = -1
-"""The value of a reply field that an older release does not report."""
+"""The placeholder for an RPC reply field that the server's older release does not send."""
 
 
 class GetMap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask any meta node for the cluster map; answered from its applied state.
+    """Ask any metadata node for the cluster map; answered from its applied state.
 
     With `repairing`, a segment, only the root leader answers: it names the node repairing it.
     """
@@ -25,7 +28,10 @@ class GetMap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class GetMapReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The cluster map, or None if it is not newer than the caller's (`have_epoch`)."""
+    """The reply with the cluster map, which is omitted if the caller's copy is current.
+
+    `map` is None if it is not newer than `have_epoch`.
+    """
 
     map: ClusterMap | None
     root_leader: int | None = None
@@ -48,18 +54,18 @@ class NewSessionReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True
 
 
 class GetVolumeKeys(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask for the volume keys (clients and gateways only)."""
+    """Ask for the volume encryption keys (clients and gateways only)."""
 
     access: bool = False
     """Whether to include the S3 access table; not available to read-only clients."""
 
 
 class GetVolumeKeysReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The 32-byte volume keys by version."""
+    """The 32-byte volume encryption keys by version."""
 
     keys: dict[int, bytes]
     access: Access | None = None
-    """The S3 access table; None if not requested or if the leader predates S3."""
+    """The S3 access keys and bucket settings; None if not requested or the server is too old."""
     cuts: int = 0
     """The seed for content-defined chunk boundaries (`cfs.core.data.chunking`)."""
 
@@ -173,11 +179,14 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     now_ms: int = 0
     """The sender's wall-clock time, or 0 if not reported."""
     newest: int = 1
-    """The highest feature level that the node's software supports."""
+    """The highest cluster feature level that the node's software supports."""
     level: int = 1
-    """The feature level that the node has adopted."""
+    """The cluster feature level that the node has adopted."""
     older_mounts: tuple[str, ...] = ()
-    """A sample of this metadata node's clients that do not support its newest feature level."""
+    """Some of the mounts connected to this metadata node that run older software than it does.
+
+    They do not support its newest feature level.
+    """
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -205,7 +214,7 @@ class NodeStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class GetStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask the root leader for the cluster status."""
+    """Ask the cluster leader for the cluster status."""
 
 
 class WorkerStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -245,13 +254,13 @@ class Status(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Admin(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """An operator's command to the root leader; see `cfs.core.api.admin`."""
+    """An operator's command to the cluster leader; see `cfs.core.api.admin`."""
 
     command: str
     arguments: dict[str, Any] = {}
 
 
 class AdminReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The result of an administrative command, as a map."""
+    """The result of an administrative command, as a dictionary."""
 
     value: dict[str, Any] = {}

@@ -8,7 +8,7 @@ from __future__ import annotations
 import msgspec
 
 READ, WRITE = "read", "write"
-"""The permissions that a key can have on a bucket; WRITE includes READ."""
+"""The permissions that an S3 access key can have on a bucket; write includes read."""
 
 
 class Key(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -23,12 +23,15 @@ class Key(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     gid: int
     groups: tuple[int, ...] = ()
     grants: dict[str, str] = {}
-    """READ or WRITE per bucket; if empty, only the user's file permissions apply."""
+    """The S3 access key's permission, read or write, on each bucket.
+
+    If empty, only the user's file permissions apply.
+    """
     created_ms: int = 0
 
 
 class Bucket(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A bucket with non-default settings."""
+    """The settings of an S3 bucket; stored only if they differ from the defaults."""
 
     name: str
     path: str = ""

@@ -12,9 +12,12 @@ class Finding(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A problem that a scrub found, and whether it was repaired."""
 
     kind: str
-    """The object type: `fragment`, `stripe`, `extent`, `dedupe`, `replica` or `namespace`."""
+    """The type of object in which scrub or fsck found the problem.
+
+    It is `fragment`, `stripe`, `extent`, `dedupe`, `replica` or `namespace`.
+    """
     key: str
-    """Identifies the damaged object, so that repeated findings have the same key."""
+    """A stable identifier of the damaged object, used to merge repeated scrub findings."""
     where: str
     """The affected node, and the disk if one is at fault."""
     detail: str
@@ -39,7 +42,7 @@ class VerifyFragments(msgspec.Struct, frozen=True, array_like=True, kw_only=True
 
 
 class VerifyReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The position that a verification step reached, and its findings."""
+    """The result of scrubbing a batch of fragments: the damage found and where to resume."""
 
     last: bytes
     last_index: int
@@ -70,7 +73,7 @@ class Stripe(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The fragment locations as `(node, fragment index)` pairs."""
     extents: tuple[Chunk, ...] = ()
     entries: tuple[Chunk, ...] = ()
-    """The chunks that the dedupe index expects in the segment."""
+    """The chunks that the dedupe index expects in the data segment."""
 
 
 class VerifyStripes(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -91,14 +94,14 @@ class VerifyStripesReply(msgspec.Struct, frozen=True, array_like=True, kw_only=T
 
 
 class ListEntries(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """List the segments that this node's dedupe entries point to, in order after `after`."""
+    """List the data segments that this node's dedupe entries point to, in order after `after`."""
 
     after: bytes = b""
     limit: int = 1000
 
 
 class SegmentEntries(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The dedupe entries of one segment."""
+    """The dedupe entries of one data segment."""
 
     segment: bytes
     chunks: tuple[Chunk, ...]
@@ -112,13 +115,13 @@ class ListEntriesReply(msgspec.Struct, frozen=True, array_like=True, kw_only=Tru
 
 
 class ForgetEntries(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Drop a node's dedupe entries for these segments because they are wrong."""
+    """Drop a node's dedupe entries for these data segments because they are wrong."""
 
     segments: tuple[bytes, ...]
 
 
 class ReportFindings(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Report scrub findings to the root group; a repeated key updates the earlier finding."""
+    """Report scrub findings to the root Raft group; a repeated key updates the earlier finding."""
 
     findings: tuple[Finding, ...]
 
@@ -138,7 +141,7 @@ class DigestOf(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class DigestReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A replica's latest state digests by applied index, and any damage found on disk."""
+    """A Raft replica's latest state digests by applied index, and any damage found on disk."""
 
     digests: dict[int, bytes]
     applied: int
@@ -149,6 +152,6 @@ class DigestReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class RebuildReplica(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask a metadata node to discard a replica's state and rebuild it from its peers."""
+    """Ask a metadata node to discard a Raft replica's state and rebuild it from its peers."""
 
     group: int

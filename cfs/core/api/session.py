@@ -16,7 +16,7 @@ class Held(msgspec.Struct, frozen=True, array_like=True):
 
 
 class OpenSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Open a session in a shard, or reassert its leases with a new leader.
+    """Open a client session in a metadata shard, or reassert its leases with a new leader.
 
     Replaces the leader's view of this session: exactly `held` (volatile READ and OPEN; WRITE is
     replicated and only confirmed). Raises SessionExpired when the leader gave the session's
@@ -43,7 +43,10 @@ class OpenSessionReply(msgspec.Struct, frozen=True, array_like=True, kw_only=Tru
     opened: int = 0
     """The timestamp of the session's last opening in the shard; it changes after an expiry."""
     trash: bool = False
-    """Whether the shard's trash is enabled; see `RenewReply.trash`."""
+    """Whether the metadata shard keeps deleted files in the trash.
+
+    See `RenewReply.trash`.
+    """
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -69,9 +72,12 @@ class RenewReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     not_leader: tuple[int, ...] = ()
     unknown: tuple[int, ...] = ()
     trash: bool = False
-    """Whether a shard has the trash enabled, so files must be committed before removal."""
+    """Whether a metadata shard has the trash enabled, so files must be committed before removal."""
     full: tuple[int, ...] = ()
-    """The shards whose disks are full; see `MutateReply.full`."""
+    """The metadata shards whose disks are full.
+
+    See `MutateReply.full`.
+    """
 
 
 class Recall(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -91,4 +97,4 @@ class Recall(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Empty(msgspec.Struct, frozen=True, array_like=True):
-    """A message without fields."""
+    """An RPC message without fields."""

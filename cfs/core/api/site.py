@@ -11,7 +11,9 @@ import msgspec
 
 
 class CreateRecoveryPoint(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask the primary's root leader to create a recovery point across all shards.
+    """Ask the primary site for a consistent point in time that the secondary can replicate.
+
+    The primary's root leader creates this recovery point across all shards.
 
     `shown` is the caller's current recovery point, or 0. Raises Refused if the callee is not the
     primary or a shard cannot be quiesced.
@@ -21,12 +23,15 @@ class CreateRecoveryPoint(msgspec.Struct, frozen=True, array_like=True, kw_only=
 
 
 class RecoveryPoint(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A recovery point, with the root group's snapshot, trash and quota records."""
+    """A consistent point in time of the primary site, for the secondary site to replicate.
+
+    It includes the root group's snapshot, trash and quota records.
+    """
 
     number: int
-    """Identifies the recovery point in every shard."""
+    """Identifies the replication recovery point in every metadata shard."""
     at_ms: int
-    """The time of the recovery point by the primary's wall clock."""
+    """The time of the replication recovery point by the primary's wall clock."""
     shard_count: int
     records: tuple[tuple[bytes, bytes], ...]
     next_snapshot: int
@@ -51,7 +56,10 @@ class Site(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     can_call: bool = False
     """Whether this site has credentials for calling its peer."""
     safe_failback: bool = False
-    """Whether the site supports failback options and `GetSettings`; older releases do not."""
+    """Whether the site's software accepts failback options and requests for its settings.
+
+    Older releases support neither the options nor `GetSettings`.
+    """
     paused: bool = False
     """An operator of this site has paused replication."""
     rate: int = 0
@@ -69,7 +77,7 @@ class Demote(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """
 
     term: int
-    """The term that the caller will have as primary."""
+    """The failover generation number (term) that the calling site will have as primary."""
 
 
 class BecomeSecondary(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -82,7 +90,7 @@ class ResumePrimary(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Ask the secondary site to become primary again at the end of a failback."""
 
     conflicts: tuple[tuple[bytes, bytes], ...] = ()
-    """The files that both sites changed, each with the path of its other version."""
+    """Failback conflicts: each file that both sites changed, and the path of its second copy."""
 
 
 class RequestFailback(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -93,7 +101,10 @@ class RequestFailback(msgspec.Struct, frozen=True, array_like=True, kw_only=True
     dry_run: bool = False
     no_merge: bool = False
     independent: tuple[str, ...] = ()
-    """Directories whose subdirectories merge independently; see `admin.SiteFailback`."""
+    """Directories whose subdirectories a failback merges independently of each other.
+
+    See `admin.SiteFailback`.
+    """
     rate: int = 0
     """The failback's rate limit in bytes per second; 0 means unlimited."""
 
@@ -114,7 +125,10 @@ class GetSettings(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class SiteSettings(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The records of the root group that are replicated; see `core.root.sites.SHARED`."""
+    """A site's replicated settings: its snapshots, schedules, trash retention and quotas.
+
+    These are records of the root group. See `core.root.sites.SHARED`.
+    """
 
     records: tuple[tuple[bytes, bytes], ...]
 

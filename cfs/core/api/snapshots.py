@@ -27,29 +27,38 @@ def is_local(epoch: int) -> bool:
 
 
 class Stage(enum.IntEnum):
-    """A stage of taking a snapshot or a recovery point in one shard."""
+    """A stage of taking a snapshot or a replication recovery point in one metadata shard."""
 
     FREEZE = 0
-    """Make clients commit their buffered changes, then block mutations."""
+    """The snapshot stage that flushes clients' buffered changes and then blocks new ones."""
     MARK = 1
-    """Take the snapshot. Raises Refused when the shard is not frozen for it any more."""
+    """The snapshot protocol stage in which a quiesced metadata shard takes the snapshot.
+
+    Raises Refused when the shard is not frozen for it any more.
+    """
     THAW = 2
-    """Resume accepting mutations."""
+    """The snapshot protocol stage in which a metadata shard resumes accepting changes."""
     HOLD = 3
-    """Block mutations without flushing the clients' buffered changes.
+    """The stage that blocks a metadata shard's changes without flushing clients' buffers.
 
     Raises Refused if requests in flight do not finish soon.
     """
     REMEMBER = 4
-    """Mark a recovery point for the secondary site. Raises Refused as `MARK` does."""
+    """The stage in which a quiesced metadata shard marks a site replication recovery point.
+
+    Raises Refused as `MARK` does.
+    """
     HIDE = 5
-    """Block readers and recall their leases on the records that are about to change."""
+    """The stage that blocks a secondary site's reads while replicated changes are applied.
+
+    It also recalls the readers' leases on the records that are about to change.
+    """
     SEEN = 6
-    """The stage that unblocks a shard's readers again."""
+    """The stage that unblocks a secondary site's reads after replicated changes are applied."""
 
 
 class RunStage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask a shard's leader for one stage of taking the snapshot `epoch`."""
+    """Ask a metadata shard's leader for one stage of taking the snapshot `epoch`."""
 
     shard: int
     epoch: int
@@ -72,7 +81,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class GetSnapshots(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask the root leader for every snapshot."""
+    """Ask the cluster leader for every snapshot."""
 
 
 class GetSnapshotsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -25,7 +25,7 @@ class PutFragment(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     parity: int
     segment_length: int
     raw_bytes: int = 0
-    """The plaintext size of the segment's chunks, counted once for reduction statistics."""
+    """The plaintext size of the data segment's chunks, counted once for reduction statistics."""
     sealed_bytes: int = 0
     repair: bool = False
     """Whether this is a background write, which may use the disk's reserved space.
@@ -38,7 +38,10 @@ class PutFragment(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     Only storage nodes may set it.
     """
     epoch: int = 0
-    """The epoch of the map used for placement; 0 for repair, which uses none."""
+    """The epoch of the cluster map by which the writer placed the fragment; 0 for a repair.
+
+    A repair uses no map.
+    """
 
 
 class GetFragment(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -100,7 +103,10 @@ class ListFragmentsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=T
 
 
 class ChunkRef(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The location of an encrypted chunk. The fields are as in `meta.Extent`."""
+    """The location of an encrypted chunk of file data within an erasure-coded segment.
+
+    The fields are as in `meta.Extent`.
+    """
 
     chunk_id: bytes
     segment: bytes
@@ -153,12 +159,12 @@ class StoreStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     capacity: int = 0
     free: int = 0
-    """The free space for new fragments, excluding the reserve."""
+    """The storage node's free bytes for new fragments, excluding its reserved space."""
     fragments: int = 0
     stored: int = 0
     """The bytes that live fragments occupy on the node, including their headers."""
     allocated: int = 0
-    """Blocks the volume logs occupy on disk."""
+    """The disk space that the storage node's fragment log files occupy."""
     index_bytes: int = 0
     raw_bytes: int = 0
     """The plaintext size of the segments whose first fragment is on this node.

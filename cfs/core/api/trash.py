@@ -1,4 +1,4 @@
-"""Messages that list and purge a shard's trash."""
+"""Messages that list and purge a metadata shard's trash."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from cfs.core.api.attr import Attr
 
 
 class ListTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """List up to `limit` deleted inodes in a shard's trash, oldest first.
+    """List up to `limit` deleted inodes in a metadata shard's trash, oldest first.
 
     The listing resumes after the cursor `(stamp, ino)`.
     """
@@ -23,7 +23,7 @@ class TrashEntry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A deleted file or directory in the trash."""
 
     stamp: int
-    """The deletion time in nanoseconds, by the shard's clock."""
+    """The deletion time in nanoseconds, by the metadata shard's clock."""
     attr: Attr
     parent: int
     """The directory that held the inode's last link; it may be in the trash too."""
@@ -38,7 +38,7 @@ class ListTrashReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
 
 
 class PurgeTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Permanently delete inodes from a shard's trash."""
+    """Permanently delete inodes from a metadata shard's trash."""
 
     shard: int
     inos: tuple[int, ...]

@@ -1,4 +1,4 @@
-"""Requests to the root leader to clone or restore a directory tree on a user's behalf.
+"""Requests to the cluster leader to clone or restore a directory tree on a user's behalf.
 
 Each reply is a map of plain values (`root.AdminReply`) that holds the job or its number.
 """
@@ -11,7 +11,9 @@ from cfs.core.api.meta import Caller
 
 
 class CloneTree(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Copy the tree `source` by reference to `name` in `parent`.
+    """A request to clone a directory tree, sharing its file data instead of copying it.
+
+    The tree `source` is cloned to `name` in `parent`.
 
     An empty name targets `parent` itself. `restore` means that the target has the same inodes as
     the source, which is how changes are detected. `remove` deletes entries that exist only in the
@@ -22,7 +24,7 @@ class CloneTree(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     parent: int
     name: bytes
     path: str
-    """The target path, for display."""
+    """The destination path of the directory tree clone, for display only."""
     restore: bool
     remove: bool
     caller: Caller | None
@@ -31,14 +33,14 @@ class CloneTree(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class GetJob(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask for the progress of a job that the caller started."""
+    """Ask for the progress of a background job that the caller started."""
 
     number: int
     caller: Caller | None
 
 
 class ControlJob(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Pause, resume, cancel or throttle a job that the caller started."""
+    """Pause, resume, cancel or throttle a background job that the caller started."""
 
     number: int
     action: str

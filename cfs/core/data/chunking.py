@@ -32,7 +32,10 @@ _NORMALISATION: Literal[2] = 2
 
 
 SEED_BYTES = 7
-"""The size of the chunking seed, which both `pyfastcdc` and a signed 64-bit integer can hold."""
+"""The size in bytes of the seed for content-defined chunking.
+
+Both `pyfastcdc` and a signed 64-bit integer can hold it.
+"""
 
 
 class Chunker:
@@ -59,7 +62,7 @@ def cut(data: bytes | bytearray | memoryview) -> Iterator[int]:
 
 
 def complete(data: bytes | bytearray | memoryview) -> int:
-    """Return the offset of the last chunk boundary that appending data cannot move."""
+    """Return the last content-defined chunk boundary that appending more data cannot move."""
     total = 0
     last = 0
     for last in cut(data):

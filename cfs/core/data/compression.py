@@ -64,7 +64,10 @@ def compress(
 
 
 def expand(codec: int, body: bytes, raw: int) -> bytes:
-    """Decompress a body to `raw` bytes, allocating no more than that. Raises Corrupt."""
+    """Decompress a data chunk, allocating no more than its declared size, `raw` bytes.
+
+    Raises Corrupt.
+    """
     if codec == Codec.RAW:
         if len(body) != raw:
             raise Corrupt(f"chunk: plaintext has {len(body)} bytes, expected {raw}")

@@ -1,4 +1,4 @@
-"""Derivation of chunk ids, chunk keys, nonces and MACs from a volume key.
+"""Derivation of chunk ids, chunk keys, nonces and MACs from a volume encryption key.
 
 A volume key (32 bytes) is never used directly. BLAKE3's key derivation produces its subkeys, each
 under its own context, and BLAKE3's keyed hash does the rest:
@@ -27,7 +27,7 @@ _CONTEXT = "cfs 2026 volume key: "
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Subkeys:
-    """The subkeys of one volume key."""
+    """The subkeys of one volume encryption key."""
 
     chunk_id: bytes
     encryption: bytes
@@ -36,7 +36,7 @@ class Subkeys:
 
 
 def derive(volume_key: bytes) -> Subkeys:
-    """Derive the subkeys of a volume key."""
+    """Derive the subkeys of a volume encryption key."""
     assert len(volume_key) == VOLUME_KEY_BYTES
     return Subkeys(
         chunk_id=_derive(volume_key, "chunk id"),

@@ -1,4 +1,4 @@
-"""Encryption and decryption of chunks under every version of the volume key.
+"""Encryption and decryption of chunks under every version of the volume encryption key.
 
 New chunks use the current version; existing chunks are decrypted with the version in their
 reference. Many threads may use one instance at once.
@@ -31,7 +31,10 @@ class ChunkCipher:
     """Encrypts and decrypts the chunks of one volume."""
 
     def __init__(self, keys: Mapping[int, bytes], current: int, *, cuts: int = 0) -> None:
-        """Take the volume keys by version, the version to encrypt with, and the chunking seed."""
+        """Set up chunk encryption from the versioned keys and the version for new data.
+
+        `cuts` is the chunking seed.
+        """
         self.chunker = Chunker(cuts)
         self._subkeys: dict[int, digest.Subkeys] = {}
         self.learn(keys)
@@ -75,7 +78,7 @@ class ChunkCipher:
         return encryption.decrypt(keys, chunk_id, raw, blob)
 
     def authenticates(self, ref: ChunkRef, blob: bytes | bytearray | memoryview) -> bool:
-        """Return whether a blob authenticates as the chunk that a reference names.
+        """Return whether encrypted bytes authenticate as the chunk that a reference names.
 
         Raises Newer.
         """
@@ -89,17 +92,20 @@ class ChunkCipher:
         return True
 
     def prove(self, ref: ChunkRef) -> ChunkRef:
-        """Return a chunk reference with its MAC added, if its volume key version is available."""
+        """Return a chunk reference with its MAC added, if its encryption key is available."""
         keys = self._subkeys.get(ref.key_version)
         return ref if keys is None else proof.prove(keys, ref)
 
     def is_proved(self, ref: ChunkRef) -> bool:
-        """Return whether a holder of the volume key published this reference."""
+        """Return whether a chunk reference has a valid MAC made with the volume encryption key.
+
+        That shows that a holder of the volume key published it.
+        """
         keys = self._subkeys.get(ref.key_version)
         return keys is not None and proof.is_proved(keys, ref)
 
     def learn(self, keys: Mapping[int, bytes]) -> None:
-        """Add volume keys for decryption; the encryption key does not change."""
+        """Add key versions for decrypting chunks, without changing the key for new data."""
         for version in keys.keys() - self._subkeys.keys():
             self._subkeys[version] = digest.derive(keys[version])
 

@@ -1,4 +1,4 @@
-"""MACs ("proofs") showing that a holder of the volume key published a chunk reference.
+"""MACs ("proofs") showing that a holder of the volume encryption key published a chunk reference.
 
 The dedupe index is kept by storage nodes, which have no key. Clients detect forged or damaged
 entries with a 16-byte MAC over all fields of the reference:

@@ -200,7 +200,7 @@ def inherit(default: bytes, mode: int) -> tuple[int, bytes]:
 
 
 def settable(kind: int, name: bytes, *, clears: bool) -> None:
-    """Check that a file type can have this ACL.
+    """Check that an access or default POSIX ACL may be set on this type of file.
 
     Raises EOPNOTSUPP for a symlink, and EACCES for a default ACL on a non-directory.
     """

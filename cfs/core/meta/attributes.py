@@ -58,7 +58,7 @@ def check(inode: Inode | Attr, op: SetAttr) -> None:
 
 
 def check_values(op: SetAttr) -> None:
-    """Reject out-of-range attribute values. Raises EFBIG, EINVAL."""
+    """Reject out-of-range values in a change of inode attributes. Raises EFBIG, EINVAL."""
     check_owner(op.uid, op.gid)
     for time_ns in (op.atime_ns, op.mtime_ns):
         if time_ns is not None and not -TIME_MAX <= time_ns <= TIME_MAX:

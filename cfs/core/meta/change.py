@@ -129,7 +129,10 @@ def _keeps_group(parent: Inode | Attr, op: Create | MakeOrphan) -> bool:
 
 
 def heritage(parent: Inode | Attr) -> bytes:
-    """Encode what new inodes inherit from a directory, for comparison by equality."""
+    """Encode what new inodes inherit from a directory, so that a change can be detected.
+
+    The results are compared for equality.
+    """
     passed = parent.gid if parent.mode & stat.S_ISGID else -1
     tree = parent.project.to_bytes(8, "big") if parent.project else b""
     return passed.to_bytes(5, "big", signed=True) + tree + parent.default_acl

@@ -42,7 +42,7 @@ class EntryRows(msgspec.Struct, frozen=True, array_like=True):
 
 
 class InodePage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="inodepage"):
-    """Ask a shard for the next batch of inodes for fsck.
+    """Ask a metadata shard for the next batch of inodes for fsck.
 
     The batch follows inode number `after`; `at` is the offset to resume in the first.
     """
@@ -70,7 +70,10 @@ class InodeRow(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class InodeRows(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A page of inodes, the cursor for the next (0 at the end), and the shard's counters."""
+    """One batch of a metadata shard's inodes for fsck, with the shard's counters.
+
+    The cursor for the next batch is 0 at the end.
+    """
 
     rows: tuple[InodeRow, ...]
     after: int
@@ -81,7 +84,7 @@ class InodeRows(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class EntriesOf(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="missing"):
-    """Ask which of these inodes of this shard do not exist."""
+    """Ask which of these inodes of this metadata shard do not exist."""
 
     inos: tuple[int, ...]
 

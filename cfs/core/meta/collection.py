@@ -1,4 +1,4 @@
-"""A shard's part in garbage collection: tracks segments marked for deletion or deleted.
+"""A metadata shard's part in garbage collection: tracks segments marked for deletion or deleted.
 
 A round condemns segments in every shard. Each shard then refuses new references to them and counts
 its existing ones. If all counts are zero and the round is still active everywhere, the segments are
@@ -23,7 +23,10 @@ from cfs.core.meta.results import Condemned, CondemnedCount, Done, Gone
 
 
 def check_usable(draft: Draft, new: Iterable[Extent]) -> None:
-    """Raise `Condemned` when extents refer to segments that are being collected or are gone."""
+    """Refuse new extents whose data segments garbage collection is deleting or has deleted.
+
+    Raises `Condemned`.
+    """
     segments = {e.segment: None for e in new if e.kind is ExtentKind.CHUNK}
     check_segments(draft, segments)
 
@@ -73,12 +76,12 @@ def withdraw(draft: Draft, command: Withdraw) -> Done:
 
 
 def standing(kv: Reader, number: int) -> CondemnedCount:
-    """Count the segments that a garbage collection round has marked for deletion."""
+    """Count the data segments that a garbage collection round has marked for deletion."""
     return CondemnedCount(count=len(_condemned_keys(kv, number)))
 
 
 def collected(draft: Draft, command: Collected) -> Gone:
-    """Record segments as deleted (`Collected`), except those still referenced here."""
+    """Record that garbage collection deleted data segments, except any this shard still uses."""
     _check_ids(command.segments)
     live: list[bytes] = []
     for segment in command.segments:
@@ -94,12 +97,12 @@ def collected(draft: Draft, command: Collected) -> Gone:
 
 
 def references(kv: Reader, segment: bytes) -> int:
-    """Count the extents that refer to a segment."""
+    """Count the extents that refer to a data segment."""
     return sum(COUNT.decode(value).extents for _, value in kv.scan(*keys.references_range(segment)))
 
 
 def is_deleted(kv: Reader, segment: bytes) -> bool:
-    """Return whether a segment is recorded as deleted."""
+    """Return whether a data segment is recorded as deleted."""
     session = session_of_segment(SegmentId(segment))
     sequence = sequence_of_segment(SegmentId(segment))
     below = _range_at_or_below(kv, session, sequence)

@@ -1,4 +1,4 @@
-"""The commands in a shard's Raft log, and their encoding.
+"""The commands in a metadata shard's Raft log, and their encoding.
 
 A log entry is a `Batch`: the msgpack array `[time_ns, [command, ...]]`, in which each command and
 step is a tagged array. `Shard.apply` returns one result per command: the type listed below (see
@@ -84,7 +84,7 @@ _FORMAT = Format("a command of a shard", "the metadata node stops", levels=())
 
 
 class Attach(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="attach"):
-    """A transaction step that points the entry `name` in `parent` at `ino`.
+    """A cross-shard transaction step that points the entry `name` in `parent` at `ino`.
 
     `replaces` is the inode that the entry must refer to now, or 0 if it must not exist. With
     `exchange`, the two file types need not match.
@@ -97,12 +97,15 @@ class Attach(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="at
     replaces: int = 0
     exchange: bool = False
     heritage: bytes = b""
-    """The inheritable attributes that the parent directory is expected to still have.
+    """The parent directory's expected inheritable attributes, to detect a concurrent change.
 
     Empty accepts any.
     """
     project: int = -1
-    """The quota tree that the directory must be in; -1 accepts any, as in other steps."""
+    """The id of the directory quota that the parent directory must be under; -1 accepts any.
+
+    Other transaction steps use -1 in the same way.
+    """
 
 
 class Detach(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="detach"):
@@ -142,7 +145,10 @@ class Adjust(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="ad
     """The directory and name of the removed link, recorded in the trash."""
     project: int = -1
     keeps_versions: Annotated[bool, levels.Since(4)] = False
-    """Whether an S3 gateway sent the operation, so links of retention-locked files may change."""
+    """Whether the operation comes from an S3 gateway, which may move WORM-protected files.
+
+    The links of retention-locked files may then change.
+    """
 
 
 class Empty(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="empty"):
@@ -154,7 +160,7 @@ class Empty(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="emp
 
 
 class Stay(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="stay"):
-    """A transaction step that keeps a directory from being moved out of `parent`.
+    """A cross-shard transaction step that keeps a directory from being moved out of `parent`.
 
     A transaction that moves a directory names every ancestor of its new place, so no concurrent
     move can close a cycle.
@@ -193,7 +199,10 @@ class ClientOps(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
 
 
 class InitShard(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="init"):
-    """Initialise the shard; `root` creates the root directory, inode 1."""
+    """The command that initialises a metadata shard, optionally with the root directory.
+
+    `root` creates the root directory, inode 1.
+    """
 
     root: bool
 
@@ -212,7 +221,7 @@ class ExpireSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True, 
 
 
 class DropLeases(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="drop"):
-    """Remove the WRITE leases that a session gave up in response to a recall."""
+    """Remove the WRITE leases that a client session gave up in response to a recall."""
 
     session: int
     inos: tuple[int, ...]
@@ -231,7 +240,10 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="re
 
 
 class Refuse(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="refuse"):
-    """Record that an operation was refused before it reached the log, unless it has an answer."""
+    """Store the error reply of a client operation that was refused before Raft replication.
+
+    An operation that already has a reply keeps it.
+    """
 
     session: int
     seq: int
@@ -246,14 +258,16 @@ class Reclaim(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="r
 
 
 class Pack(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="pack"):
-    """Replace inline chunks with their copies in a segment, skipping overwritten ones."""
+    """Replace inline chunks with their copies in a data segment, skipping overwritten ones."""
 
     ino: int
     replacements: tuple[tuple[int, ChunkRef], ...]
 
 
 class Relocate(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="relocate"):
-    """Point references to the chunks of `segment` at the new locations in `refs`.
+    """The command that points file extents at new copies of a data segment's chunks.
+
+    `refs` holds the new locations of the chunks of `segment`.
 
     Processes a limited number of reverse references after key `after`; see `relocation`.
     """
@@ -264,7 +278,7 @@ class Relocate(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="
 
 
 class Reencrypt(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="reseal"):
-    """Point file extents at chunks re-encrypted with a newer volume key.
+    """Point file extents at chunks re-encrypted with a newer volume encryption key.
 
     `pages` holds page keys. `chunks` maps old chunk ids to new locations; see `reencryption`.
     """
@@ -276,7 +290,7 @@ class Reencrypt(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
 
 
 class RetireKeys(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="retirekeys"):
-    """Refuse new extents that are encrypted with a volume key older than the given version."""
+    """Refuse new extents whose encryption key is older than the given version."""
 
     LEVEL: ClassVar[int] = 2
 
@@ -284,7 +298,7 @@ class RetireKeys(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag
 
 
 class Condemn(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="condemn"):
-    """Refuse new references to these segments during a garbage collection round."""
+    """Refuse new references to these data segments during a garbage collection round."""
 
     round: int
     segments: tuple[bytes, ...]
@@ -297,20 +311,23 @@ class Withdraw(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="
 
 
 class Standing(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="standing"):
-    """Count, through the Raft log, the segments a garbage collection round has marked here."""
+    """Count the data segments that a garbage collection round marked for deletion in a shard.
+
+    The count goes through the Raft log.
+    """
 
     round: int
 
 
 class Collected(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="collected"):
-    """Record that these segments are deleted, and refuse references to them permanently."""
+    """Record that these data segments are deleted, and refuse references to them permanently."""
 
     round: int
     segments: tuple[bytes, ...]
 
 
 class TxnPrepare(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="prepare"):
-    """Prepare a shard's part of a two-phase commit: validate, lock and store its steps.
+    """Prepare a metadata shard's part of a two-phase commit: validate, lock and store its steps.
 
     This is all or nothing.
     """
@@ -322,7 +339,7 @@ class TxnPrepare(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag
 
 
 class TxnDecide(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="decide"):
-    """Decide a transaction at its coordinator and record the reply to the client.
+    """Decide a cross-shard transaction at its coordinator and record the reply to the client.
 
     The first decision is final. `steps` is the coordinator's own part, unless that was prepared
     earlier. The steps are prepared and applied in this entry; if that fails, the decision is to
@@ -344,7 +361,7 @@ class TxnDecide(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
 
 
 class TxnFinish(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="finish"):
-    """Apply (`commit`) or drop the part of a transaction that was prepared here.
+    """Commit or abort a metadata shard's prepared part of a cross-shard transaction.
 
     `token` is what the preparation gave. A late repeat of a preparation that is finished and
     forgotten has another, so a late repeat of its finish cannot apply it again. 0: any.
@@ -463,7 +480,7 @@ def encode_command(command: Command) -> bytes:
 
 
 def decode_command(command: bytes) -> Command:
-    """Decode one shard command. Raises `Malformed`."""
+    """Decode one metadata shard command. Raises `Malformed`."""
     try:
         return _decode_command.decode(command)
     except UNREADABLE as error:

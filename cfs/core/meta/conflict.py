@@ -19,7 +19,7 @@ from cfs.core.meta.records import Slot
 
 
 class Touched(msgspec.Struct, frozen=True, array_like=True):
-    """The inodes (in this shard only), entries and shards that an operation touches."""
+    """The inodes (in this metadata shard only), entries and shards that an operation touches."""
 
     inos: tuple[int, ...]
     names: tuple[tuple[int, bytes], ...]
@@ -47,7 +47,7 @@ def touched(kv: Reader, op: ClientOp) -> Touched:
 
 
 def inos_of(steps: Iterable[Step]) -> tuple[int, ...]:
-    """List the inodes whose attributes or entries one shard's transaction steps change."""
+    """List the inodes whose attributes or entries one metadata shard's transaction steps change."""
     inos: dict[int, None] = {}
     for step in steps:
         if isinstance(step, (Attach, Detach)):
@@ -58,7 +58,7 @@ def inos_of(steps: Iterable[Step]) -> tuple[int, ...]:
 
 
 def names_of(steps: Iterable[Step]) -> tuple[tuple[int, bytes], ...]:
-    """List the directory entries that one shard's transaction steps change."""
+    """List the directory entries that one metadata shard's transaction steps change."""
     return tuple((s.parent, s.name) for s in steps if isinstance(s, (Attach, Detach)))
 
 

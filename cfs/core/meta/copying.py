@@ -1,4 +1,4 @@
-"""Copying a file range by reference within one shard.
+"""Copying a file range by reference within one metadata shard.
 
 Chunks in segments are shared: the target's extents point at the same ciphertext, and reverse
 references count them. Inline chunks belong to one inode, so each is copied once, with a mark that
@@ -62,7 +62,7 @@ def copy(draft: Draft, session: int, op: CopyRange) -> tuple[Attr, ...]:
 
 
 def _tiles(draft: Draft, op: CopyRange, length: int) -> list[Extent]:
-    """Return the source's extents, clipped to the range and shifted to the target offset."""
+    """Return a range copy's source extents, clipped and shifted to the destination offset."""
     stop, shift = op.start + length, op.to - op.start
     moved: list[Extent] = []
     for tile in pages.read(draft, op.source, op.start, stop):
@@ -74,7 +74,10 @@ def _tiles(draft: Draft, op: CopyRange, length: int) -> list[Extent]:
 
 
 def _own_inline(draft: Draft, op: CopyRange, tiles: list[Extent]) -> list[Extent]:
-    """Copy the source's inline chunks to the target inode and repoint the extents."""
+    """Give a range copy's destination file its own copies of the source's inline data.
+
+    The extents are pointed at the new inline chunks.
+    """
     spans: dict[int, tuple[int, int]] = {}
     for tile in tiles:
         if tile.kind is ExtentKind.INLINE:

@@ -75,7 +75,9 @@ class Draft:
         return self.now
 
     def commit(self, *, changed: bool = True) -> None:
-        """Write this operation's buffered changes to the batch's store view, and start the next.
+        """Commit one metadata operation's buffered key-value changes, and start the next.
+
+        The changes are written to the batch's store view.
 
         If `changed` is false, the operation is not counted as a change to the namespace.
         """
@@ -114,7 +116,7 @@ class Draft:
         self.tick()
 
     def rollback(self) -> None:
-        """Discard the operation's changes and begin the next operation."""
+        """Discard one metadata operation's buffered key-value changes, and start the next."""
         self._inodes.clear()
         self._changes.clear()
         self._references.clear()
@@ -126,7 +128,7 @@ class Draft:
         self.tick()
 
     def close(self) -> None:
-        """Finish the batch by writing the shard's state and quota usage."""
+        """Finish a batch of metadata operations by storing the shard's counters and quota usage."""
         self.ledger.write(self.state.epoch)
         self.kv.put(keys.STATE, STATE.encode(self.state, self.state.epoch))
 
@@ -147,7 +149,10 @@ class Draft:
         self._changes[key] = None
 
     def repack(self, key: bytes, value: bytes) -> None:
-        """Rewrite a record with equivalent content, without saving a version for snapshots."""
+        """Rewrite a metadata record without preserving its old value for snapshots.
+
+        The new content must be equivalent to the old.
+        """
         self._changes[key] = value
         self._repacked.add(key)
 
@@ -182,7 +187,7 @@ class Draft:
     # --- inodes
 
     def is_local(self, ino: int) -> bool:
-        """Return whether an inode belongs to this shard."""
+        """Return whether an inode belongs to this metadata shard."""
         return ino >> SERIAL_BITS == self._home
 
     def find(self, ino: int) -> Inode | None:
@@ -239,7 +244,7 @@ class Draft:
         self.put(keys.orphan(ino), PRESENT.encode(Present(self.now), self.state.epoch))
 
     def stamp(self, time_ns: int) -> int:
-        """Return the operation's timestamp: the client's if it set one, otherwise now."""
+        """Return a metadata operation's timestamp: the client's if it set one, otherwise now."""
         if not 0 <= time_ns <= TIME_MAX:
             raise FsError(errno.EINVAL, f"{time_ns} ns is no time")
         return time_ns or self.now
@@ -256,12 +261,12 @@ class Draft:
     # --- references
 
     def refer(self, segment: bytes, ino: int, bucket: int, difference: int) -> None:
-        """Adjust the count of extents that refer to a segment."""
+        """Adjust the count of extents that refer to a data segment."""
         key = (segment, ino, bucket)
         self._references[key] = self._references.get(key, 0) + difference
 
     def refer_page(self, key: bytes, page: bytes, difference: int) -> None:
-        """Adjust the segment reference counts for a live or snapshot extent page."""
+        """Adjust the data segment reference counts for a live or snapshot extent map page."""
         ino, offset = keys.page_position(key)
         kept = keys.KEPT if key.startswith(keys.KEPT_PAGES) else 0
         decoded = PAGE.decode(page)
@@ -372,5 +377,5 @@ class Draft:
 
 
 def cross_shard(ino: int) -> FsError:
-    """Return the EXDEV error that requests a cross-shard transaction."""
+    """Return the EXDEV error that signals that an operation needs a cross-shard transaction."""
     return FsError(errno.EXDEV, f"inode {ino} lives in another shard", cross=True)

@@ -35,7 +35,7 @@ def of_annex(kv: Reader, op: MakeAnnex, sums: Sums) -> None:
 
 
 def of_step(step: MakeInode, sums: Sums) -> None:
-    """Add a directory created by a transaction to the quota estimate."""
+    """Add a directory created by a cross-shard transaction to the quota estimate."""
     _add(sums, _owned(step.project, step.uid, step.gid), 0, 1)
 
 
@@ -45,7 +45,7 @@ def of_charge(kv: Reader, op: Charge, sums: Sums) -> None:
 
 
 def of_commit(kv: Reader, op: Commit, sums: Sums) -> None:
-    """Add a file's growth from a commit to the quota estimate."""
+    """Add the file growth caused by newly written extents to an estimate of quota needed."""
     end = op.extents[-1].offset + op.extents[-1].length if op.extents else 0
     _grow(kv, op.ino, max(end, op.size or 0), sums)
 
@@ -58,7 +58,7 @@ def of_copy(kv: Reader, op: CopyRange, sums: Sums) -> None:
 
 
 def of_attributes(kv: Reader, op: SetAttr, sums: Sums) -> None:
-    """Add a file's growth, and its whole size for a new owner, to the quota estimate."""
+    """Add a truncate's growth, or a chown's whole file size, to an estimate of quota needed."""
     if op.size is not None:
         _grow(kv, op.ino, op.size, sums)
     inode = _inode(kv, op.ino)

@@ -24,7 +24,10 @@ from cfs.core.meta.records import PRESENT, RANGES, Present, Range, Ranges
 RANGES_MAX = 1024
 """The most ranges that one owner may lock in one file, which is a 30 KiB record."""
 FILE_RANGES_MAX = 8192
-"""The number of locked ranges in a file at which new owners are refused, to limit scans."""
+"""The number of byte-range locks on one file at which further lock owners are refused.
+
+This limits scans.
+"""
 _READ, _WRITE, _NONE = int(LockKind.READ), int(LockKind.WRITE), int(LockKind.NONE)
 
 
@@ -74,7 +77,7 @@ def holders(kv: Reader, ino: int, *, flock: bool) -> Iterator[LockHolder]:
 
 
 def of_others(kv: Reader, ino: int, session: int) -> Iterator[LockHolder]:
-    """Yield every lock of other sessions on a file."""
+    """Yield every lock of other client sessions on a file."""
     for flock in (False, True):
         for holder in holders(kv, ino, flock=flock):
             if holder.session != session:

@@ -1,4 +1,4 @@
-"""Data of files: committing extents, truncating, extending.
+"""Metadata operations on file contents: committing written extents, truncating and extending.
 
 A commit replaces ranges of the file by chunks of segments, encrypted inline data, or
 holes; what growth leaves between is a hole. Segments that are condemned or deleted are refused.
@@ -34,7 +34,10 @@ SIZE_MAX = 16 << 40
 INLINE_BYTES_MAX = 128 << 10
 """The largest encrypted inline chunk accepted: twice the most that a client inlines."""
 _GROUP_GAP_BYTES = 4 << 20
-"""The gap between written extents above which the extent map between them is not loaded."""
+"""The distance above which two written extents update the file's extent map separately.
+
+The extent map between them is then not loaded.
+"""
 _HOLE, _CHUNK, _INLINE = ExtentKind.HOLE, ExtentKind.CHUNK, ExtentKind.INLINE
 _U32_MAX = (1 << 32) - 1
 
@@ -121,7 +124,7 @@ def _drop(draft: Draft, ino: int, end: int, size: int) -> int:
 
 
 def _cut_page(draft: Draft, ino: int, size: int) -> int:
-    """Truncate the extent page that spans offset `size`."""
+    """Truncate the extent map page that spans offset `size`."""
     if not size:
         return 0
     window = pages.load(draft, ino, size - 1, size)
@@ -169,7 +172,7 @@ def _check(new: tuple[Extent, ...]) -> int:
 
 
 def _appended(new: tuple[Extent, ...], size: int) -> tuple[Extent, ...]:
-    """Return the part of a commit that lies beyond the end of an append-only file.
+    """Return the parts of newly written extents that lie beyond an append-only file's end.
 
     A client that does not know the outcome of a commit sends those bytes again, together with later
     ones. Refusing that would lose the later bytes, so the existing bytes are left as they are.

@@ -1,4 +1,4 @@
-"""A read-only view of a shard's records as of a snapshot.
+"""A read-only view of a metadata shard's records as of a snapshot.
 
 `SnapshotReader` is a `Reader`, so `read`, `pages` and `entries` work on it too. Unversioned records
 (sessions, leases, references) appear with their current values; callers never read them from a
@@ -40,7 +40,10 @@ class SnapshotReader:
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the snapshot's key-value pairs in a key range, which must span one record type."""
+        """Yield the metadata key-value pairs in a key range as they were in the snapshot.
+
+        The range must lie within one record type.
+        """
         if not versions.is_versioned(start):
             yield from self._kv.scan(start, end, reverse=reverse)
             return

@@ -35,9 +35,9 @@ class Intent(msgspec.Struct, frozen=True, array_like=True):
     session: int
     steps: tuple[Step, ...]
     inos: tuple[int, ...]
-    """The inode number that each transaction step creates, or 0."""
+    """For each step of the cross-shard transaction, the inode number that it creates, or 0."""
     hlc: int
-    """The hybrid logical time of the transaction's last phase change.
+    """The hybrid logical time of the cross-shard transaction's last phase change.
 
     While PREPARED, it is also the preparation's token.
     """

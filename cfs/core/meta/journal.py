@@ -1,4 +1,4 @@
-"""Validation and replay of the journals that hold small fsyncs.
+"""Validation and replay of fsync journals, which hold small synced writes until their commit.
 
 A journal is *open* while its session holds WRITE on the file and the file's data is of the version
 that it builds on. The client's commit ends it, and so does a replay: each makes the next version.
@@ -29,7 +29,10 @@ It is four times a client's limit, and fits one log entry.
 
 
 def is_open(kv: Reader, journal: JournalId) -> bool:
-    """Return whether a journal is still open, so that its records are valid."""
+    """Return whether an fsync journal still applies to its file's current lease and data.
+
+    The journal is then open, and its records are valid.
+    """
     if read.write_lease(kv, journal.ino) != journal.session or mirror.is_secondary(kv):
         return False
     session, inode = read.session(kv, journal.session), read.inode(kv, journal.ino)
@@ -39,7 +42,7 @@ def is_open(kv: Reader, journal: JournalId) -> bool:
 
 
 def check(record: JournalRecord) -> None:
-    """Raise Malformed for an invalid journal record."""
+    """Raise Malformed for an invalid fsync journal record."""
     commit = record.commit
     if not 0 < commit.ino == record.journal.ino or not 0 <= record.number < RECORDS_MAX:
         raise Malformed(f"record {record.number} of inode {commit.ino} does not match its journal")
@@ -50,7 +53,7 @@ def check(record: JournalRecord) -> None:
 
 
 def is_replayable(kv: Reader, record: JournalRecord) -> bool:
-    """Return whether a journal record's commit would succeed if it were replayed now."""
+    """Return whether an fsync journal record's commit would succeed if it were replayed now."""
     inode = read.inode(kv, record.journal.ino)
     if inode is None or inode.doomed:  # it may not grow before it is trimmed
         return False

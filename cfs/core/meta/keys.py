@@ -61,7 +61,7 @@ from hashlib import blake2b
 BUCKET_SHIFT = 26
 BUCKET_BYTES = 5
 KEPT = 1 << 39
-"""The flag that marks a segment reference as coming from extents that only snapshots use.
+"""The flag that marks a data segment reference as coming from extents that only snapshots use.
 
 It is set in the bucket number of the reference's key.
 """
@@ -86,12 +86,12 @@ def u64(number: int) -> bytes:
 
 
 def number_at(key: bytes, at: int) -> int:
-    """Decode the 8-byte field at offset `at` of a key."""
+    """Decode the 8-byte big-endian integer at a byte offset of a metadata key."""
     return int.from_bytes(key[at : at + 8], "big")
 
 
 def inode(ino: int) -> bytes:
-    """Key of an inode's record in the shard's key-value store."""
+    """Return the database key of an inode's record in the metadata shard's key-value store."""
     return b"i" + ino.to_bytes(8, "big")
 
 
@@ -101,12 +101,12 @@ def name_hash(name: bytes) -> int:
 
 
 def entries(parent: int, hash58: int) -> bytes:
-    """Key of the directory entries that share one name hash."""
+    """Return the database key of the directory entries that share one name hash."""
     return b"d" + parent.to_bytes(8, "big") + hash58.to_bytes(8, "big")
 
 
 def entries_range(parent: int, hash58: int = 0) -> tuple[bytes, bytes]:
-    """Key range of a directory's entries, starting at a given name hash."""
+    """Return the database key range of a directory's entries, starting at a given name hash."""
     return entries(parent, hash58), b"d" + u64(parent) + b"\xff"
 
 
@@ -121,22 +121,22 @@ def page(ino: int, offset: int) -> bytes:
 
 
 def inline(ino: int, inline_id: int) -> bytes:
-    """Key of an encrypted inline chunk."""
+    """Return the database key of an encrypted inline chunk."""
     return b"b" + ino.to_bytes(8, "big") + inline_id.to_bytes(8, "big")
 
 
 def mark(inline_id: int, ino: int) -> bytes:
-    """Key of an inline chunk's reference count (its "mark")."""
+    """Return the database key of an inline chunk's reference count (its "mark")."""
     return b"n" + inline_id.to_bytes(8, "big") + ino.to_bytes(8, "big")
 
 
 def reference(segment: bytes, ino: int, bucket: int) -> bytes:
-    """Key of a back reference from a segment to a file range that uses it."""
+    """Key of a back reference from a data segment to a file range that uses it."""
     return b"r" + segment + ino.to_bytes(8, "big") + bucket.to_bytes(BUCKET_BYTES, "big")
 
 
 def references_range(segment: bytes) -> tuple[bytes, bytes]:
-    """Key range of the back references from a segment to the files that use it."""
+    """Key range of the back references from a data segment to the files that use it."""
     start = b"r" + segment
     return start, start + b"\xff" * (8 + BUCKET_BYTES + 1)
 
@@ -147,57 +147,57 @@ def candidate(segment: bytes) -> bytes:
 
 
 def xattr(ino: int, name: bytes) -> bytes:
-    """Key of an extended attribute."""
+    """Return the database key of an extended attribute."""
     return b"x" + ino.to_bytes(8, "big") + name
 
 
 def xattrs_range(ino: int) -> tuple[bytes, bytes]:
-    """Key range of an inode's extended attributes."""
+    """Return the database key range of an inode's extended attributes."""
     return xattr(ino, b""), b"x" + u64(ino + 1)
 
 
 def session(session_id: int) -> bytes:
-    """Key of a client session."""
+    """Return the database key of a client session."""
     return b"s" + session_id.to_bytes(8, "big")
 
 
 def answer(session_id: int, seq: int) -> bytes:
-    """Key of the stored reply to a session's operation."""
+    """Return the database key of the stored reply to a client session's operation."""
     return b"a" + session_id.to_bytes(8, "big") + seq.to_bytes(8, "big")
 
 
 def lease(ino: int) -> bytes:
-    """Key of a WRITE lease."""
+    """Return the database key of a WRITE lease."""
     return b"w" + ino.to_bytes(8, "big")
 
 
 def lease_of(session_id: int, ino: int) -> bytes:
-    """Key of a WRITE lease in the index by client session."""
+    """Return the database key of a WRITE lease in the index by client session."""
     return b"W" + session_id.to_bytes(8, "big") + ino.to_bytes(8, "big")
 
 
 def leases_range(session_id: int) -> tuple[bytes, bytes]:
-    """Key range of a client session's WRITE leases."""
+    """Return the database key range of a client session's WRITE leases."""
     return lease_of(session_id, 0), b"W" + u64(session_id) + b"\xff" * 9
 
 
 def file_lock(ino: int, session_id: int, owner: int, *, flock: bool) -> bytes:
-    """Key of an owner's locks on a file."""
+    """Return the database key of an owner's locks on a file."""
     return file_locks(ino, flock=flock) + u64(session_id) + u64(owner)
 
 
 def file_locks(ino: int, *, flock: bool) -> bytes:
-    """Key prefix of the locks of one type (flock or POSIX) on a file."""
+    """Return the database key prefix of the locks of one type (flock or POSIX) on a file."""
     return b"k" + ino.to_bytes(8, "big") + (b"\1" if flock else b"\0")
 
 
 def file_lock_of(session_id: int, ino: int, owner: int, *, flock: bool) -> bytes:
-    """Key of an owner's locks on a file, by session."""
+    """Return the database key of an owner's locks on a file, by session."""
     return b"K" + u64(session_id) + u64(ino) + (b"\1" if flock else b"\0") + u64(owner)
 
 
 def orphan(ino: int) -> bytes:
-    """Key that lists an unlinked inode as awaiting deletion."""
+    """Return the database key that lists an unlinked inode as awaiting deletion."""
     return b"o" + ino.to_bytes(8, "big")
 
 
@@ -207,7 +207,7 @@ def doomed(ino: int) -> bytes:
 
 
 def intent(txid: bytes) -> bytes:
-    """Key of a cross-shard transaction's part in this shard."""
+    """Return the database key of a cross-shard transaction's part in this shard."""
     return b"t" + txid
 
 
@@ -217,12 +217,12 @@ def decision(txid: bytes) -> bytes:
 
 
 def name_lock(parent: int, name: bytes) -> bytes:
-    """Key of a transaction's lock on a directory entry."""
+    """Return the database key of a cross-shard transaction's lock on a directory entry."""
     return b"ln" + parent.to_bytes(8, "big") + name
 
 
 def ino_lock(ino: int) -> bytes:
-    """Key of a cross-shard transaction's lock on an inode."""
+    """Return the database key of a cross-shard transaction's lock on an inode."""
     return b"li" + ino.to_bytes(8, "big")
 
 
@@ -232,12 +232,12 @@ def pins(ino: int) -> bytes:
 
 
 def condemned(segment: bytes) -> bytes:
-    """Key of a segment that garbage collection has marked for deletion."""
+    """Return the database key of a data segment that garbage collection has marked for deletion."""
     return b"c" + segment
 
 
 def deleted(session_id: int, first: int) -> bytes:
-    """Key of a range of deleted segments."""
+    """Return the database key of a range of deleted segments."""
     return b"D" + session_id.to_bytes(8, "big") + first.to_bytes(8, "big")
 
 
@@ -257,7 +257,10 @@ def version_ended(until: int, key: bytes) -> bytes:
 
 
 def local_version(key: bytes, until: int) -> bytes:
-    """Key of an old record version kept for site-local snapshots; `of_version` decodes it."""
+    """Return the key under which a record's old value is kept for unreplicated snapshots.
+
+    `of_version` decodes it.
+    """
     return b"v" + key + until.to_bytes(4, "big")
 
 
@@ -272,23 +275,23 @@ def kept_page_ranges(ino: int, start: int, stop: int) -> list[tuple[bytes, bytes
 
 
 def page_position(key: bytes) -> tuple[int, int]:
-    """Return the inode number and file offset of a live or snapshot extent page."""
+    """Return the inode number and file offset of a live or snapshot extent map page."""
     at = 1 if key[:1] == b"e" else 2
     return number_at(key, at), number_at(key, at + 8)
 
 
 def trashed(stamp: int, ino: int) -> bytes:
-    """Key of a trash entry, ordered by deletion time."""
+    """Return the database key of a trash entry, ordered by deletion time."""
     return b"y" + stamp.to_bytes(8, "big") + ino.to_bytes(8, "big")
 
 
 def usage(kind: int, number: int) -> bytes:
-    """Key of the quota usage of a tree, user or group."""
+    """Return the database key of the quota usage of a directory tree, user or group."""
     return b"q" + kind.to_bytes(1, "big") + number.to_bytes(8, "big")
 
 
 def kept_inline(inline_id: int, ino: int) -> bytes:
-    """Key of the count of snapshot extents that refer to an inline chunk."""
+    """Return the database key of the count of snapshot extents that refer to an inline chunk."""
     return b"N" + inline_id.to_bytes(8, "big") + ino.to_bytes(8, "big")
 
 
@@ -298,5 +301,5 @@ def trim(epoch: int) -> bytes:
 
 
 def epoch_at(key: bytes, at: int) -> int:
-    """Decode the snapshot epoch at byte offset `at` of a key."""
+    """Decode the snapshot number (epoch) at a byte offset of a metadata key."""
     return int.from_bytes(key[at : at + 4], "big")

@@ -19,7 +19,7 @@ from cfs.core.meta.records import HOLDER, PRESENT, Holder, Present
 
 
 def holder(kv: Reader, ino: int) -> int | None:
-    """Return the session that holds the WRITE lease on an inode, or None."""
+    """Return the client session that holds the WRITE lease on an inode, or None."""
     value = kv.get(keys.lease(ino))
     return None if value is None else HOLDER.decode(value).session
 
@@ -45,7 +45,7 @@ def acquire(draft: Draft, session: int, op: Acquire) -> tuple[Attr, ...]:
 
 
 def release(draft: Draft, session: int, op: Release) -> tuple[Attr, ...]:
-    """Release WRITE leases, ignoring those that the session does not hold."""
+    """Release WRITE leases, ignoring those that the client session does not hold."""
     for ino in op.inos:
         if holder(draft, ino) == session:
             revoke(draft, session, ino)

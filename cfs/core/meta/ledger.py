@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Ledger:
-    """The pending quota usage changes of one batch."""
+    """The unwritten quota usage changes of one batch of metadata operations."""
 
     def __init__(self, kv: Writer) -> None:
         self.enforced = False
@@ -57,7 +57,7 @@ class Ledger:
             self._promised.clear()
 
     def forget(self) -> None:
-        """Discard a failed operation's reservations and begin the next operation."""
+        """Discard a failed metadata operation's quota reservations, ready for the next one."""
         self._promised.clear()
         self.enforced = False
 
@@ -70,7 +70,7 @@ class Ledger:
         return usage
 
     def set_usage(self, domain: Domain, usage: Usage) -> None:
-        """Set the quota usage or limits of a tree, user or group immediately.
+        """Set the quota usage or limits of a directory tree, user or group immediately.
 
         The command must not fail afterwards.
         """
@@ -82,7 +82,7 @@ class Ledger:
         self._promised[domain] = self._promised.get(domain, 0) + inodes
 
     def write(self, epoch: int) -> None:
-        """Write the changed usage records at the end of the batch."""
+        """Store the changed quota usage at the end of a batch of metadata operations."""
         self._spread()
         for domain, usage in self._usages.items():
             key = keys.usage(domain.kind, domain.id)

@@ -1,4 +1,4 @@
-"""Applies the shard commands that set quota limits and reserve quota for file growth.
+"""Applies the metadata shard commands that set quota limits and reserve quota for file growth.
 
 `quota` does the accounting.
 
@@ -24,7 +24,7 @@ from cfs.core.meta.records import ENTRIES, Inode, Slot, Usage
 from cfs.core.meta.results import Capped, CappedRow, Marked, Reclaimed
 
 AMPLE = 8
-"""Limits extra quota reserved for a growing file to 1/N of the remaining quota."""
+"""The divisor N that caps a growing file's advance reservation at 1/N of the remaining quota."""
 
 
 def charge(draft: Draft, session: int, op: Charge) -> tuple[Attr, ...]:
@@ -89,7 +89,7 @@ def _capped(usage: Usage, cap: Cap) -> Usage:
 
 
 def _cap(before: int, wanted: int, taken: int) -> tuple[int, int]:
-    """Return a shard's new quota limit and, if usage is too high for it, the eventual target.
+    """Return a shard's new quota limit, and the lower limit to adopt once its usage allows.
 
     The limit shrinks to the target as usage falls; the target is -1 if already reached.
     """
@@ -149,7 +149,7 @@ def recount(draft: Draft, command: Recount) -> Reclaimed:
 
 
 def hold(draft: Draft, project: int, uid: int, gid: int, inodes: int) -> None:
-    """Reserve or release quota for an inode that a transaction will create."""
+    """Reserve or release quota for an inode that a cross-shard transaction will create."""
     if project:
         draft.ledger.promise(Domain(TREE, project), inodes)
     draft.ledger.promise(Domain(USER, uid), inodes)

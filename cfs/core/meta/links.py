@@ -40,14 +40,17 @@ def directory(draft: Draft, ino: int) -> Inode:
 
 
 def open_directory(draft: Draft, ino: int) -> Inode:
-    """Return a directory that accepts new entries. Raises as `directory` does, or `Locked`."""
+    """Return a directory's inode after checking that entries may be added to it.
+
+    Raises as `directory` does, or `Locked`.
+    """
     inode = directory(draft, ino)
     check_open(draft, ino)
     return inode
 
 
 def local(draft: Draft, ino: int) -> Inode:
-    """Return an inode of this shard. Raises EXDEV if it belongs to another shard."""
+    """Return an inode of this metadata shard. Raises EXDEV if it belongs to another shard."""
     if not draft.is_local(ino):
         raise cross_shard(ino)
     return draft.inode(ino)
@@ -82,7 +85,9 @@ def change_links(
 
 
 def adopt(draft: Draft, parent: Inode, ino: int) -> None:
-    """Flag a directory as gateway state (`IN_ANNEX`) if its new parent has that flag.
+    """Let a directory inherit its new parent's flag that marks hidden gateway state.
+
+    The flag is `IN_ANNEX`.
 
     This applies to a directory that is created in or moved into `parent`.
     """

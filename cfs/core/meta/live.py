@@ -1,4 +1,4 @@
-"""Finds the chunks of each segment that a shard still references, for compaction.
+"""Finds the chunks of each segment that a metadata shard still references, for compaction.
 
 No extra state is stored. Reverse references name the file buckets whose extents refer to a segment,
 and the pages there identify the chunks and byte ranges. A reply resumes at the reference where the
@@ -21,16 +21,16 @@ from cfs.core.meta.records import COUNT, PAGE, SegmentRef, State, Tile, since_of
 from cfs.core.segment.container import ROW_BYTES
 
 WORK_MAX = 4096
-"""The work limit for one reply to a live-chunk query.
+"""The work limit for one reply to compaction's query for the chunks that files still use.
 
 A reference costs 1 and an extent page `PAGE_WORK`.
 """
 PAGE_WORK = 8
 KEPT_REACH = 16 << 20
-"""The most file data that one extent page can map: 64 extents of 256 KiB."""
+"""The most file data that one extent map page can map: 64 extents of 256 KiB."""
 SEGMENTS_MAX = 512
 SMALL_BYTES_MAX = 64 << 10
-"""Segments up to this size are always reported to compaction.
+"""The size up to which a data segment is always a candidate for compaction.
 
 They are replicated and worth merging.
 """
@@ -38,7 +38,9 @@ _CHUNK = 1
 
 
 class Live(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="live"):
-    """Ask for referenced chunks after the cursor `after`, optionally only in `segments`.
+    """Ask a metadata shard for the next batch of data chunks that its files still reference.
+
+    The batch starts after the cursor `after`, and is optionally limited to `segments`.
 
     The scan is skipped if the shard's change counter still equals `changes`.
     """
@@ -49,18 +51,18 @@ class Live(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="live
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The referenced chunks of one segment, as far as one reply covers them."""
+    """The referenced chunks of one data segment, as far as one reply covers them."""
 
     segment: bytes
     data: int
     parity: int
     segment_length: int
     chunks: tuple[int, ...]
-    """Flattened triples for each chunk: offset, stored length and bytes still needed."""
+    """A flat list of each referenced chunk's segment offset, stored length and bytes in use."""
 
 
 class Thin(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A file that uses only part of some chunks whose remainder is unreferenced."""
+    """A file that wastes space by keeping data chunks alive of which only a part is used."""
 
     ino: int
     wasted: int
@@ -82,7 +84,7 @@ class LiveReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 def is_sparse(needed: int, segment_length: int) -> bool:
-    """Return whether at most two thirds of a segment is still needed.
+    """Return whether at most two thirds of a data segment is still needed.
 
     Where such segments are compacted, what is stored stays below one and a half times what is
     needed, and some two bytes are written for one that is freed.
@@ -96,7 +98,7 @@ def is_thin(shown: int, raw: int) -> bool:
 
 
 class _Chunk:
-    """The references to one chunk found so far."""
+    """The file references to one data chunk that a compaction scan has found so far."""
 
     __slots__ = ("inos", "kept", "pieces", "raw", "stored")
 
@@ -104,7 +106,7 @@ class _Chunk:
         self.stored = tile.stored
         self.raw = tile.raw
         self.pieces: dict[int, int] = {}
-        """The referenced length at each offset in the chunk."""
+        """The byte ranges of the data chunk that files reference, as a map of offset to length."""
         self.inos: dict[int, None] = {}
         self.kept = False
         """Whether a snapshot uses the chunk, so that it can only be moved as a whole."""
@@ -119,7 +121,10 @@ class _Chunk:
 
 
 class _SegmentUse:
-    """The references to one segment found so far; `whole` means that all were scanned."""
+    """The file references to one data segment that a compaction scan has found so far.
+
+    `whole` means that all were scanned.
+    """
 
     __slots__ = ("chunks", "form", "whole")
 
@@ -134,7 +139,7 @@ _UsedExtent = tuple[SegmentRef, Tile, bool]
 
 
 class _Scan:
-    """The state of one scan for the chunks that a shard still references."""
+    """The state of one scan for the chunks that a metadata shard still references."""
 
     def __init__(self, kv: Reader, state: State) -> None:
         self._kv = kv
@@ -145,7 +150,7 @@ class _Scan:
         self._buckets: dict[tuple[int, int], dict[bytes, list[_UsedExtent]]] = {}
 
     def take(self, key: bytes, count: int, *, first: bool) -> None:
-        """Record the file extents that one back reference from a segment points to."""
+        """Record the file extents that one back reference from a data segment points to."""
         self.work += 1
         segment, ino = key[1:17], keys.number_at(key, 17)
         bucket = int.from_bytes(key[25:], "big")
@@ -162,7 +167,7 @@ class _Scan:
             chunk.kept |= kept
 
     def _tiles(self, segment: bytes, ino: int, bucket: int, count: int) -> list[_UsedExtent]:
-        """Return the extents in one 64 MiB file range that refer to a segment.
+        """Return the extents in one 64 MiB file range that refer to a data segment.
 
         `count` is their number.
         """

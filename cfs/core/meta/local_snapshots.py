@@ -1,4 +1,4 @@
-"""Local snapshots: snapshots that belong to one site, and that replication never touches.
+"""Site-local snapshots, which exist at one site only and are never changed by replication.
 
 Ordinary snapshots (`versions`) live in the replicated records, so the primary decides about them at
 both sites. Local snapshots are an undo log beneath those records. Whatever changes an inode, an
@@ -46,13 +46,16 @@ _SAVED = frozenset(b"idexb")
 
 
 def read(kv: Reader) -> LocalSnapshots:
-    """Return the list of local snapshots."""
+    """Return a metadata shard's list of site-local (unreplicated) snapshots."""
     value = kv.get(keys.LOCAL_SNAPSHOTS)
     return LocalSnapshots() if value is None else LOCAL_SNAPSHOTS.decode(value)
 
 
 def save(draft: Draft, key: bytes, *, removed: bool) -> None:
-    """Save the value of `key` for the local snapshots. Call this before changing or removing it."""
+    """Preserve a metadata record's current value for site-local (unreplicated) snapshots.
+
+    Call this before changing or removing the record.
+    """
     local, kv = draft.local, draft.kv
     if not local.numbers or key[0] not in _SAVED:
         return
@@ -74,17 +77,20 @@ def save(draft: Draft, key: bytes, *, removed: bool) -> None:
 
 
 def shows_live(kv: Reader, key: bytes, local: LocalSnapshots) -> bool:
-    """Return whether a local snapshot still uses the live value of `key`."""
+    """Return whether a site-local snapshot still shares a metadata record's current value."""
     return bool(local.numbers) and not _saved_since(kv, key, local)
 
 
 def saved_inline(kv: Reader, ino: int, inline_id: int) -> bytes | None:
-    """Return the record of inline data that only local snapshots still have."""
+    """Return inline file data that is deleted but preserved for site-local snapshots, or None."""
     return next((value for _, value in _versions(kv, keys.inline(ino, inline_id)) if value), None)
 
 
 def take(draft: Draft, command: TakeLocalSnapshot) -> Done:
-    """Take a local snapshot. Raises Refused if it is late or a recovery point is being applied."""
+    """Take a site-local (unreplicated) snapshot of a metadata shard.
+
+    Raises Refused if it is late or a recovery point is being applied.
+    """
     number, local = command.epoch - LOCAL, draft.local
     if number in local.numbers:
         return Done()
@@ -118,7 +124,7 @@ def drop(draft: Draft, command: DropLocalSnapshot) -> Scanned:
 
 
 def purge_retired(draft: Draft, command: PurgeRetired) -> Scanned:
-    """Erase a batch of site-local snapshots' inline data that uses retired volume keys."""
+    """Erase from site-local snapshots a batch of inline file data encrypted with retired keys."""
     start = command.after + b"\0" if command.after else b"vb"
     batch = list(itertools.islice(draft.kv.scan(start, prefix_end(b"vb")), STEP_RECORDS))
     floor = draft.state.key_floor
@@ -150,7 +156,10 @@ class View:
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the snapshot's key-value pairs in a key range, which must span one record type."""
+        """Yield the metadata key-value pairs in a key range as they were in the snapshot.
+
+        The range must lie within one record type.
+        """
         live = self._kv.scan(start, end, reverse=reverse)
         both = heapq.merge(
             self._saved(start, end, reverse=reverse), live, key=_key, reverse=reverse
@@ -161,7 +170,7 @@ class View:
                 yield key, value
 
     def _saved(self, start: bytes, end: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the saved value of each key in the range that has changed since the snapshot."""
+        """Yield the snapshot's value of each metadata key in a range that has changed since."""
         batch = self._kv.scan(b"v" + start, b"v" + end, reverse=reverse)
         for key, group in itertools.groupby(batch, lambda pair: keys.of_version(pair[0])[0]):
             later = [pair for pair in group if keys.of_version(pair[0])[1] >= self._number]
@@ -185,7 +194,7 @@ def _versions(
 
 
 def _saved_since(kv: Reader, key: bytes, local: LocalSnapshots) -> list[tuple[bytes, bytes]]:
-    """List the versions of a key that were saved after the newest snapshot was taken."""
+    """List a metadata record's old values preserved since the newest site-local snapshot."""
     newest = local.numbers[-1]
     if newest != local.highest:
         return list(_versions(kv, key, newest))
@@ -195,7 +204,7 @@ def _saved_since(kv: Reader, key: bytes, local: LocalSnapshots) -> list[tuple[by
 
 
 def _needed(kv: Reader, key: bytes, until: int, numbers: tuple[int, ...]) -> bool:
-    """Return whether any of these local snapshots reads this saved version."""
+    """Return whether any given site-local snapshot needs this old value of a metadata record."""
     before = next(_versions(kv, key, 0, until, reverse=True), None)
     position = bisect_left(numbers, keys.of_version(before[0])[1] + 1 if before else 0)
     return position < len(numbers) and numbers[position] <= until

@@ -20,7 +20,7 @@ from cfs.core.meta.records import LOCK, PINS, Lock, Pin, Pins
 
 
 def held(kv: Reader, key: bytes) -> Lock | None:
-    """Return the transaction lock on a directory entry or inode, or None."""
+    """Return the cross-shard transaction lock on a directory entry or inode, or None."""
     value = kv.get(key)
     return None if value is None else LOCK.decode(value)
 
@@ -32,7 +32,7 @@ def pins_of(kv: Reader, ino: int) -> tuple[Pin, ...]:
 
 
 def check_name_free(draft: Draft, parent: int, name: bytes) -> None:
-    """Raise `Locked` if a transaction has locked the directory entry."""
+    """Raise `Locked` if a cross-shard transaction has locked the directory entry."""
     if draft.state.locks and (lock := held(draft, keys.name_lock(parent, name))):
         raise _locked(lock, f"name {name!r} in directory {parent}")
 
@@ -44,13 +44,16 @@ def check_ino_free(draft: Draft, ino: int) -> None:
 
 
 def check_open(draft: Draft, ino: int) -> None:
-    """Raise `Locked` when a transaction is about to remove the directory."""
+    """Raise `Locked` when a cross-shard transaction is about to remove the directory."""
     if draft.state.locks and (lock := held(draft, keys.ino_lock(ino))) and lock.shut:
         raise _locked(lock, f"directory {ino}")
 
 
 def check_removable(draft: Draft, ino: int) -> None:
-    """Raise `Locked` when a transaction holds or pins the directory."""
+    """Raise `Locked` if a cross-shard transaction currently forbids removing the directory.
+
+    The transaction may hold or pin it.
+    """
     check_ino_free(draft, ino)
     if draft.state.locks:
         for pin in pins_of(draft, ino):
@@ -73,7 +76,7 @@ def check_rename_lock_free(draft: Draft) -> None:
 
 
 def take(draft: Draft, key: bytes, lock: Lock) -> None:
-    """Take a transaction lock that is free or already held by the same transaction.
+    """Take a cross-shard transaction lock that is free or already held by the same transaction.
 
     Retaking it can add `shut`, which blocks new entries in a directory.
     """
@@ -87,7 +90,7 @@ def take(draft: Draft, key: bytes, lock: Lock) -> None:
 
 
 def drop(draft: Draft, key: bytes, txid: bytes) -> None:
-    """Drop a lock if this transaction holds it."""
+    """Release a metadata lock if the given cross-shard transaction holds it."""
     lock = held(draft, key)
     if lock is not None and lock.txid == txid:
         draft.delete(key)
@@ -104,7 +107,7 @@ def pin(draft: Draft, ino: int, new: Pin) -> None:
 
 
 def unpin(draft: Draft, ino: int, txid: bytes) -> None:
-    """Release all holds (pins) that a transaction has on a directory."""
+    """Release all holds (pins) that a cross-shard transaction has on a directory."""
     pins = pins_of(draft, ino)
     rest = tuple(p for p in pins if p.txid != txid)
     draft.state.locks -= len(pins) - len(rest)

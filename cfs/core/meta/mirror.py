@@ -1,4 +1,4 @@
-"""A shard at a secondary site, which mirrors the same shard at the primary.
+"""A metadata shard at a secondary site, which mirrors the same shard at the primary.
 
 Records first arrive *staged* (`Stage`) and invisible. Once every shard has its records, they are
 applied, a few thousand per log entry (`Show`). Readers wait meanwhile, so they see one recovery
@@ -29,22 +29,22 @@ from cfs.core.meta.versions import EPOCH_MAX
 SHARED = frozenset(b"idebnxouhHNygqm")
 """The record kinds that are replicated between sites; see `keys`."""
 SERIAL_LEAP = 1 << 24
-"""Inode numbers skipped at failover, since the old primary may already have used them."""
+"""How many inode numbers a site failover skips, since the old primary may have used them."""
 EVICT_PAGES = 512
-"""The number of extent map pages that one command scans to free space at a full secondary."""
+"""The extent map pages that one command scans when a secondary site must free disk space."""
 _EVICTED = b"\xff" * 8
-"""The id prefix of the placeholder segment for extents whose data a full secondary freed.
+"""The segment id prefix that marks extents whose data a secondary site deleted to free space.
 
 No such segment exists.
 """
 _PAGE, _STATE = ord("e"), ord("m")
 _PAGES = (b"e", b"he")
 _OWN = ("hlc", "locks", "file_locks", "condemned", "deleted", "round_closed", "changes")
-"""The fields of the shard state that are not replicated between sites."""
+"""The fields of the metadata shard state that are not replicated between sites."""
 
 
 def is_secondary(kv: Reader) -> bool:
-    """Return whether the shard is a secondary that mirrors another site."""
+    """Return whether the metadata shard is a secondary that mirrors another site."""
     return kv.get(keys.FOLLOWS) is not None
 
 
@@ -141,7 +141,7 @@ def evict(draft: Draft, command: Evict) -> Scanned:
 
 
 def follow(draft: Draft, _command: Follow) -> Done:
-    """Make the shard a read-only secondary (`Follow`)."""
+    """Make the metadata shard a read-only secondary (`Follow`)."""
     draft.kv.put(keys.FOLLOWS, PRESENT.encode(Present(draft.now), 0))
     return Done()
 
@@ -157,7 +157,10 @@ def lead(draft: Draft, _command: Lead) -> Done:
 
 
 def _check_pass(draft: Draft, number: int) -> None:
-    """Record the replication pass number. Raises Refused if a later pass has begun."""
+    """Store the number of the current site replication pass, which fences earlier passes.
+
+    Raises Refused if a later pass has begun.
+    """
     if not number:
         return
     value = draft.kv.get(keys.PASS)
@@ -174,7 +177,10 @@ def _discard_staged(draft: Draft) -> None:
 
 
 def _clear(draft: Draft, after: bytes, count: int) -> bytes:
-    """Remove a batch of records that the primary lacks; return the last key scanned."""
+    """Remove a batch of a secondary site's metadata records that the primary site lacks.
+
+    Returns the last key scanned.
+    """
     kv = draft.kv
     batch = [key for key, _ in itertools.islice(kv.scan(after + b"\0", b"\xff"), count)]
     for key in batch:
@@ -231,7 +237,7 @@ def _is_gone(kv: Reader, key: bytes) -> bool:
 
 
 def _merge(draft: Draft, value: bytes) -> None:
-    """Adopt the primary shard's counters, except the per-site ones."""
+    """Copy a metadata shard's counters from the primary site, except those kept per site."""
     theirs = STATE.decode(value)
     for name in theirs.__struct_fields__:
         if name not in _OWN:

@@ -1,4 +1,6 @@
-"""Shard commands for replication from the primary site; `mirror` applies them.
+"""The Raft commands with which a secondary site's shards apply the primary's metadata.
+
+The `mirror` module applies them.
 
 `number` identifies the replication pass and increases with each one, so a delayed command of an
 earlier pass is refused. 0 skips this check.
@@ -74,6 +76,6 @@ class Lead(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="lead
 
 
 class Follow(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="follow"):
-    """Make the shard a secondary, which accepts changes only from the primary site."""
+    """Make the metadata shard a secondary, which accepts changes only from the primary site."""
 
     LEVEL: ClassVar[int] = 2

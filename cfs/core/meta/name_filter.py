@@ -16,7 +16,10 @@ _STEP_SHIFT = 29
 
 
 class NameFilter:
-    """A Bloom filter of names evicted from a cache, which must not be reported as absent."""
+    """A Bloom filter of file names evicted from a directory cache, which may still exist.
+
+    They must not be reported as absent.
+    """
 
     __slots__ = ("_layers", "_remaining")
 

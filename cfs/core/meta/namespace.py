@@ -1,4 +1,4 @@
-"""POSIX create, unlink, rmdir and link within one shard.
+"""POSIX create, unlink, rmdir and link within one metadata shard.
 
 Whatever needs an inode of another shard is refused with EXDEV and `cross=True`; the service runs
 it as a transaction. Every function validates first and changes then. Renaming is in `renaming`.

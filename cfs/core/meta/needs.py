@@ -17,7 +17,7 @@ from cfs.core.meta.operations import OPERATIONS
 def lacking(
     kv: Reader, ops: Iterable[ClientOp], steps: Iterable[Step] = ()
 ) -> tuple[QuotaNeed, ...]:
-    """Return the operations' quota needs that exceed this shard's remaining share of a quota."""
+    """Return the quotas of which these operations need more than this shard's share has left."""
     sums: estimates.Sums = {}
     for op in ops:
         OPERATIONS[type(op)].estimate_quota(kv, op, sums)

@@ -86,30 +86,42 @@ class Operation(NamedTuple):
     """The properties of one type of client operation; omitted ones default to empty."""
 
     apply: Callable[[Draft, int, Any], tuple[Attr, ...] | int]
-    """The function that applies the operation to a shard.
+    """The function that applies this type of client operation to a metadata shard.
 
     It returns the changed inodes, or the first reserved inode number.
     """
     about: Callable[[Any], tuple[int, ...]]
-    """The inodes that the operation names."""
+    """A function that returns the inode numbers given in a client operation's arguments."""
     names: Callable[[Any], tuple[Name, ...]] = _nothing
     """The directory entries that the operation changes, along with their directories."""
     leads: Callable[[Any], tuple[Name, ...]] = _nothing
-    """The changed directory entries whose inodes also change."""
+    """A function that lists the entries that an operation changes along with their inodes.
+
+    These are directory entries.
+    """
     ends: Callable[[Any], tuple[Name, ...]] = _nothing
-    """The changed directory entries whose inodes may lose their last link."""
+    """A function that lists the directory entries whose inodes an operation may unlink.
+
+    Such an inode may lose its last link.
+    """
     changes: Callable[[Any], tuple[int, ...]] = _nothing
-    """Other inodes whose data or attributes the operation changes."""
+    """A function that lists the inodes whose data or attributes an operation changes directly.
+
+    Inodes reached through the changed directory entries are listed separately.
+    """
     claims: Callable[[Any], tuple[int, ...]] = _nothing
-    """Inodes whose leases are recalled from other sessions although nothing visible changes."""
+    """A function that lists the inodes that an operation needs exclusively but does not change.
+
+    Their leases are recalled from other sessions.
+    """
     estimate_quota: Callable[[Reader, Any, estimates.Sums], None] = _no_quota
-    """Adds the operation's quota needs to an estimate."""
+    """A function that adds the bytes and inodes that an operation needs to a quota estimate."""
     weight: Callable[[Any], int] = _weight
     """The operation's approximate encoded size in bytes."""
     is_reading: Callable[[Any], bool] = lambda _op: False
     """Whether a read-only client may send the operation."""
     is_answer: Callable[[Any, OpResult, int], bool] = lambda _op, _result, _shard: True
-    """Checks that a successful reply has the contents expected for this type of operation.
+    """A function that checks whether a success reply is well formed for this operation type.
 
     `OpResult` specifies them.
     """
@@ -144,7 +156,10 @@ def _ino(op: Any) -> tuple[int, ...]:
 
 
 def _is_shared(op: Lock) -> bool:
-    """Return False for an exclusive lock on the root directory, which blocks all others."""
+    """Return whether a lock request is anything but an exclusive lock on the root directory.
+
+    That lock blocks all others.
+    """
     return op.ino != ROOT_INO or op.kind != LockKind.WRITE
 
 
@@ -157,7 +172,7 @@ def _has_both_files(op: CopyRange, result: OpResult, shard: int) -> bool:
 
 
 def _has_entry(_op: Create, result: OpResult, _shard: int) -> bool:
-    """Return whether the reply to a create has a valid number of attribute sets.
+    """Return whether the reply to a file creation has a valid number of inodes' attributes.
 
     It has those of both inode and directory, or (cross-shard) neither.
     """
@@ -177,7 +192,10 @@ def _has_number(_op: ReserveInos, result: OpResult, shard: int) -> bool:
 
 
 def _on_inode(apply: Callable[[Draft, int, Any], tuple[Attr, ...]], **columns: Any) -> Operation:
-    """Build the dispatch table row of an operation on one inode that returns its attributes."""
+    """Build the dispatch table entry for a client operation that acts on a single inode.
+
+    The operation returns the inode's attributes.
+    """
     return Operation(apply, _ino, is_answer=_has_inode, **columns)
 
 

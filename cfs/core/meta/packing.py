@@ -22,7 +22,7 @@ from cfs.core.meta.results import Packed
 
 
 def pack(draft: Draft, command: Pack) -> Packed:
-    """Point a file's inline extents at the copies of their chunks in a segment.
+    """Point a file's inline extents at the copies of their chunks in a data segment.
 
     Raises Condemned, ENOENT, or EINVAL for a mismatched chunk.
     """

@@ -22,7 +22,7 @@ _RANGE_MAX = keys.OFFSET_MAX + 1
 
 
 class Window:
-    """Consecutive extent pages of one file: their start offsets and all their extents."""
+    """Consecutive extent map pages of one file: their start offsets and all their extents."""
 
     __slots__ = ("starts", "tiles")
 
@@ -107,7 +107,7 @@ def kept(
 
 
 def backwards(kv: Reader, ino: int, inode: Inode) -> Iterator[tuple[bytes, bytes]]:
-    """Yield an inode's extent pages in reverse order, including those awaiting trimming.
+    """Yield an inode's extent map pages in reverse order, including those awaiting trimming.
 
     Most files have no page or one: those are found without a scan.
     """
@@ -145,7 +145,7 @@ def encode(tiles: Sequence[Extent], since: int) -> bytes:
 
 
 def decode_into(tiles: list[Extent], offset: int, value: bytes) -> None:
-    """Decode the extent page that starts at file offset `offset` and append its extents."""
+    """Decode the extent map page that starts at file offset `offset` and append its extents."""
     page = PAGE.decode(value)
     segments = page.segments
     for t in page.tiles:

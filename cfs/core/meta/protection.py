@@ -1,4 +1,4 @@
-"""Protected inodes: the operations that a shard refuses with EPERM, for root too.
+"""Protected inodes: the operations that a metadata shard refuses with EPERM, for root too.
 
                   contents     attributes           its names            a directory's entries
     immutable     fixed        fixed                fixed                fixed
@@ -34,7 +34,7 @@ from cfs.core.meta.draft import Draft
 from cfs.core.meta.records import Inode
 
 _APPEND, _TRUNCATE = 0o2000, 0o1000
-"""Linux's O_APPEND and O_TRUNC."""
+"""The values of Linux's open(2) flags O_APPEND and O_TRUNC."""
 
 
 def protect(draft: Draft, _session: int, op: Protect) -> tuple[Attr, ...]:

@@ -27,7 +27,7 @@ Each of their extent pages costs the leader about 50 us.
 """
 SEARCHED_MAX = 4096
 LISTED_MAX = 100_000
-"""The most entries of one directory that are searched for an inode."""
+"""The most directory entries that are scanned when looking for an inode's name."""
 
 
 class Candidates(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="candidates"):
@@ -41,7 +41,7 @@ class Candidates(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag
 
 
 class Unreferred(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="unreferred"):
-    """Ask which of these segments the shard does not reference."""
+    """Ask which of these segments the metadata shard does not reference."""
 
     segments: tuple[bytes, ...]
 
@@ -57,7 +57,7 @@ class Referred(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="
 
 
 class Referrers(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="referrers"):
-    """Ask which inodes refer to a segment: at most `limit`."""
+    """Ask which inodes refer to a data segment: at most `limit`."""
 
     segment: bytes
     limit: int
@@ -71,7 +71,7 @@ class Name(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="name
 
 
 class Names(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="names"):
-    """Search the shard's next batch of directory entries for a name of each given inode.
+    """Search the metadata shard's next batch of directory entries for a name of each given inode.
 
     A batch has `SEARCHED_MAX` entries.
 
@@ -83,7 +83,7 @@ class Names(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="nam
 
 
 class Reference(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A segment's geometry and referenced chunks, according to one shard's file extents."""
+    """A data segment's erasure coding parameters and the chunks that one shard's files use."""
 
     segment: bytes
     data: int
@@ -93,7 +93,7 @@ class Reference(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     counted: int
     """The number of extents that refer to the segment, according to stored reference counts."""
     found: int
-    """The number of extents that actually refer to the segment."""
+    """The number of extents that actually refer to the data segment."""
 
 
 class Segments(msgspec.Struct, frozen=True, array_like=True):
@@ -106,13 +106,16 @@ _ENCODER = msgspec.msgpack.Encoder()
 
 
 class References(msgspec.Struct, frozen=True, array_like=True):
-    """The referenced segments; the reply to `Referred`."""
+    """A query reply that lists the data segments that a metadata shard's files reference.
+
+    The query is `Referred`.
+    """
 
     references: tuple[Reference, ...]
 
 
 class Inos(msgspec.Struct, frozen=True, array_like=True):
-    """The inodes that refer to a segment; the reply to `Referrers`."""
+    """The inodes that refer to a data segment; the reply to `Referrers`."""
 
     inos: tuple[int, ...]
 
@@ -145,7 +148,7 @@ _SEGMENTS = msgspec.msgpack.Decoder(Segments)
 
 
 def encode(query: Query) -> bytes:
-    """Encode a shard query."""
+    """Encode a metadata shard query."""
     return _ENCODER.encode(query)
 
 
@@ -163,7 +166,7 @@ def decode_references(answer: bytes) -> tuple[Reference, ...]:
 
 
 def decode_inos(answer: bytes) -> tuple[int, ...]:
-    """Decode the reply to a query for the inodes that refer to a segment."""
+    """Decode the reply to a query for the inodes that refer to a data segment."""
     return msgspec.msgpack.decode(answer, type=Inos).inos
 
 
@@ -183,12 +186,12 @@ def decode_live(answer: bytes) -> live.LiveReply:
 
 
 def decode_old(answer: bytes) -> reencryption.OldReply:
-    """Decode the reply to a query for extent pages that use old volume keys."""
+    """Decode the reply to a query for extent map pages that use old volume encryption keys."""
     return msgspec.msgpack.decode(answer, type=reencryption.OldReply)
 
 
 def answer(kv: Reader, query: bytes) -> bytes:
-    """Run an encoded query on a shard's state and encode the reply. Raises Malformed."""
+    """Run an encoded query on a metadata shard's state and encode the reply. Raises Malformed."""
     try:
         request = _QUERY.decode(query)
     except UNREADABLE as error:

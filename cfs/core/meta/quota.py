@@ -40,15 +40,18 @@ if TYPE_CHECKING:
     from cfs.core.meta.draft import Draft
 
 ALL = (1 << 64) - 1
-"""The quota recount position (`State.counted`) which means that every inode is counted."""
+"""The cursor value that marks a recount of quota usage as complete for all inodes.
+
+The cursor is `State.counted`.
+"""
 STEP_INODES = 256
-"""The number of inodes that each log entry counts during an incremental recount."""
+"""The number of inodes counted per Raft log entry during a recount of quota usage."""
 _KIND, _DIRECTORY = 0o170000, stat.S_IFDIR
 
 Owners = tuple[int, int, int]
-"""The tree, user and group to which an inode's usage is attributed."""
+"""The directory tree, user and group to which an inode's usage is attributed."""
 Sums = dict[Owners, list[int]]
-"""Usage per owner: bytes, reserved bytes, inodes, and bytes subject to enforcement."""
+"""Quota usage per owner: bytes, reserved bytes, inodes, and bytes subject to enforcement."""
 
 
 def domains(inode: Inode | Attr) -> tuple[Domain, ...]:
@@ -57,13 +60,13 @@ def domains(inode: Inode | Attr) -> tuple[Domain, ...]:
 
 
 def usage(kv: Reader, domain: Domain) -> Usage:
-    """Return the quota usage and limits of a tree, user or group in this shard."""
+    """Return the quota usage and limits of a directory tree, user or group in this shard."""
     value = kv.get(keys.usage(domain.kind, domain.id))
     return Usage() if value is None else USAGE.decode(value)
 
 
 def usages(kv: Reader, after: Domain | None = None) -> Iterator[tuple[Domain, Usage]]:
-    """Yield the trees, users and groups that have quota usage or limits in this shard.
+    """Yield the directory trees, users and groups that have quota usage or limits in this shard.
 
     They come in order after `after`.
     """
@@ -73,12 +76,12 @@ def usages(kv: Reader, after: Domain | None = None) -> Iterator[tuple[Domain, Us
 
 
 def is_limited(current: Usage) -> bool:
-    """Return whether a tree, user or group has a quota limit in this shard."""
+    """Return whether a directory tree, user or group has a quota limit in this metadata shard."""
     return current.cap_bytes != UNLIMITED or current.cap_inodes != UNLIMITED
 
 
 def remaining(current: Usage) -> tuple[int, int]:
-    """Return the bytes and inodes left under a quota cap; negative if it is exceeded."""
+    """Return the bytes and inodes left under a quota limit; negative if it is exceeded."""
     return (
         keys.OFFSET_MAX
         if current.cap_bytes == UNLIMITED
@@ -124,7 +127,7 @@ def spread(sums: Sums) -> dict[Domain, list[int]]:
 
 
 def added(current: Usage, delta: list[int]) -> Usage:
-    """Return the quota usage of a tree, user or group after applying a change."""
+    """Return the quota usage of a directory tree, user or group after applying a change."""
     updated = replace(
         current,
         bytes=current.bytes + delta[0],
@@ -154,7 +157,7 @@ def _lowered(cap: int, share: int, taken: int) -> tuple[int, int]:
 
 
 def check(usage_of: Callable[[Domain], Usage], sums: Sums, promised: Mapping[Domain, int]) -> None:
-    """Raise EDQUOT if a change would exceed a quota cap."""
+    """Raise EDQUOT if a change would exceed a quota limit."""
     differences = spread(sums)
     for domain in {**differences, **promised}:
         current = usage_of(domain)
@@ -170,7 +173,7 @@ def check(usage_of: Callable[[Domain], Usage], sums: Sums, promised: Mapping[Dom
 
 
 def exceeded(domain: Domain, what: str) -> FsError:
-    """Return the EDQUOT error for a tree, user or group that is over its quota."""
+    """Return the EDQUOT error for a directory tree, user or group that is over its quota."""
     subject = f"{NAMES[domain.kind]} {domain.id}"
     return FsError(errno.EDQUOT, f"the quota of {subject} has no room for more {what}")
 

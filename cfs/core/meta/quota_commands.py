@@ -7,7 +7,7 @@ import msgspec
 from cfs.core.api.quota import Domain
 
 KEEP = -2
-"""The value that leaves a quota cap unchanged."""
+"""The value that leaves a quota limit unchanged."""
 
 
 class Cap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -19,7 +19,7 @@ class Cap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class SetCaps(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="caps"):
-    """Set a shard's quota caps, not below used or reserved space, and return the result.
+    """Set a metadata shard's quota limits, not below used or reserved space, and return the result.
 
     `term` is the root leader's; commands from earlier leaders are refused from then on. `version`,
     if set, is the version of the set of limited domains. If `epoch` is set, the shard must be

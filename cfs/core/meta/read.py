@@ -1,4 +1,4 @@
-"""Reads of a shard: pure functions on a `Reader`, no mutation, no locks taken.
+"""Reads of a metadata shard: pure functions on a `Reader`, no mutation, no locks taken.
 
 A reader that must not see a state in doubt asks `locked` first: what a prepared transaction will
 change may already be decided elsewhere.
@@ -52,7 +52,7 @@ locks_of_others = file_locks.of_others
 
 
 class InlineCandidate(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """An inline chunk that is ready to be moved into a segment.
+    """An inline chunk that is ready to be moved into a data segment.
 
     `inline_id` is its commit time in nanoseconds.
     """
@@ -66,7 +66,7 @@ class InlineCandidate(msgspec.Struct, frozen=True, array_like=True, kw_only=True
 
 
 class OpenTransaction(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A shard's record of a transaction; `hlc` is the time of its last change.
+    """A metadata shard's record of a transaction; `hlc` is the time of its last change.
 
     `phase` None: only a decision is here. `decided` None: only a part is.
     """
@@ -77,7 +77,7 @@ class OpenTransaction(msgspec.Struct, frozen=True, array_like=True, kw_only=True
     decided: bool | None
     hlc: int
     inos: tuple[int, ...] = ()
-    """The inodes of this shard that the in-doubt transaction will change."""
+    """The inodes of this metadata shard that the in-doubt transaction will change."""
     token: int = 0
     """The token that must be presented to commit or abort this in-doubt transaction.
 
@@ -276,22 +276,22 @@ def condemned(kv: Reader) -> dict[bytes, int]:
 
 
 def standing(kv: Reader, number: int) -> int:
-    """Count the segments that a garbage collection round has marked for deletion."""
+    """Count the data segments that a garbage collection round has marked for deletion."""
     return collection.standing(kv, number).count
 
 
 def is_deleted(kv: Reader, segment: bytes) -> bool:
-    """Return whether a segment is recorded as permanently deleted."""
+    """Return whether a data segment is recorded as permanently deleted."""
     return collection.is_deleted(kv, segment)
 
 
 def references(kv: Reader, segment: bytes) -> int:
-    """Count the extents that refer to a segment."""
+    """Count the extents that refer to a data segment."""
     return collection.references(kv, segment)
 
 
 def referrers(kv: Reader, segment: bytes) -> Iterator[tuple[int, Extent]]:
-    """Yield every extent that refers to a segment, with its inode; of snapshots too."""
+    """Yield every extent that refers to a data segment, with its inode; of snapshots too."""
     for key, _ in kv.scan(*keys.references_range(segment)):
         ino = keys.number_at(key, 17)
         bucket = int.from_bytes(key[25:], "big")
@@ -317,7 +317,7 @@ def _kept_extents(kv: Reader, ino: int) -> Iterator[Extent]:
 
 
 def distinct_live(kv: Reader, segment: bytes) -> int:
-    """Sum the stored sizes of a segment's referenced chunks, counting each once."""
+    """Sum the stored sizes of a data segment's referenced chunks, counting each once."""
     return sum({e.at: e.stored for _, e in referrers(kv, segment)}.values())
 
 

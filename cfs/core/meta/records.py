@@ -53,9 +53,12 @@ class Inode(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     target: bytes = b""
     project: int = 0
     flags: int = 0
-    """Inode flag bits; see `links` and `cfs.core.api.annex`."""
+    """The inode's internal flag bits.
+
+    See `links` and `cfs.core.api.annex`.
+    """
     hlc: int = 0
-    """Hybrid logical stamp of the last change."""
+    """The hybrid logical clock timestamp of the inode's last change."""
     doomed: int = 0
     """The end of the truncated file range whose extents are still to be removed. See `trimming`.
 
@@ -67,7 +70,10 @@ class Inode(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     trashed: int = 0
     """The timestamp of the inode's trash entry, or 0 if it is not in the trash."""
     charged: int = 0
-    """The file size up to which quota is reserved; see `quota`."""
+    """The size to which the file may grow using quota already reserved for it.
+
+    See `quota`.
+    """
     protection: Annotated[Protection | None, levels.Since(4)] = None
     """The inode's chattr flags, retention and legal hold; see `protection`."""
 
@@ -100,7 +106,7 @@ class Inode(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Slot(msgspec.Struct, frozen=True, array_like=True):
-    """A directory entry, with a fixed number that tells it from others of the same name hash."""
+    """A stored directory entry, with a stable slot number that resolves name hash collisions."""
 
     slot: int
     name: bytes
@@ -149,7 +155,7 @@ class Page(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Inline(msgspec.Struct, frozen=True, array_like=True):
-    """An encrypted chunk stored inline in the shard."""
+    """An encrypted chunk stored inline in the metadata shard."""
 
     ciphertext: bytes
     chunk_id: bytes
@@ -158,7 +164,7 @@ class Inline(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Mark(msgspec.Struct, frozen=True, array_like=True):
-    """How many extents refer to an inline chunk, and the range of the file they lie in."""
+    """The reference count of a chunk of inline file data, and the file range that uses it."""
 
     refs: int
     stored: int
@@ -167,7 +173,7 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Count(msgspec.Struct, frozen=True, array_like=True):
-    """The number of extents in one 64 MiB file range that refer to one segment."""
+    """The number of extents in one 64 MiB file range that refer to one data segment."""
 
     extents: int
 
@@ -186,11 +192,11 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     opened_hlc: int
     applied: int
     acked: int
-    """The sequence number below which stored replies have been discarded."""
+    """The sequence number below which replies kept for the client's retries are discarded."""
 
 
 class Holder(msgspec.Struct, frozen=True, array_like=True):
-    """The session that holds a WRITE lease."""
+    """The client session that holds a WRITE lease."""
 
     session: int
 
@@ -211,7 +217,10 @@ class Ranges(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Present(msgspec.Struct, frozen=True, array_like=True):
-    """A marker record whose key carries the information; `hlc` is its creation time."""
+    """The placeholder value of a metadata record that matters only by its key's existence.
+
+    `hlc` is its creation time.
+    """
 
     hlc: int
 
@@ -228,7 +237,10 @@ class Lock(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Pin(msgspec.Struct, frozen=True, array_like=True):
-    """A transaction's hold that keeps a directory from being removed or, with `stay`, moved."""
+    """A cross-shard transaction's hold that keeps a directory from being removed.
+
+    With `stay`, the directory cannot be moved either.
+    """
 
     txid: bytes
     coordinator: int
@@ -242,7 +254,7 @@ class Pins(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Condemnation(msgspec.Struct, frozen=True, array_like=True):
-    """The garbage collection round that marked a segment for deletion."""
+    """The garbage collection round that marked a data segment for deletion."""
 
     round: int
 
@@ -254,7 +266,7 @@ class Deleted(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Trim(msgspec.Struct, frozen=True, array_like=True):
-    """The cursor for removing the old record versions of a deleted snapshot.
+    """The progress of removing the old metadata versions that a deleted snapshot preserved.
 
     It covers the versions that ended before the epoch `end`.
     """
@@ -264,14 +276,17 @@ class Trim(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LocalSnapshots(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The shard's local snapshots, by number; see `local_snapshots`."""
+    """The stored list of a metadata shard's site-local (unreplicated) snapshots.
+
+    See `local_snapshots`.
+    """
 
     LEVEL: ClassVar[int] = levels.SITE_CONTROLS
 
     numbers: tuple[int, ...] = ()
-    """The numbers of the local snapshots, oldest first."""
+    """The numbers of the site-local (unreplicated) snapshots, oldest first."""
     highest: int = 0
-    """The highest local snapshot number ever taken or dropped."""
+    """The highest number of any site-local (unreplicated) snapshot ever taken or deleted."""
 
 
 class Trashed(msgspec.Struct, frozen=True, array_like=True):
@@ -294,7 +309,7 @@ class Usage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     cap_inodes: int = -1
     share_bytes: int = -1
     share_inodes: int = -1
-    """The targets to which this shard's quota limits shrink as usage falls; -1 if reached."""
+    """The lower quota limits that this shard adopts as its usage falls; -1 if already adopted."""
 
 
 class State(msgspec.Struct, array_like=True, kw_only=True):
@@ -304,9 +319,12 @@ class State(msgspec.Struct, array_like=True, kw_only=True):
     """
 
     serial: int = 0
-    """The last inode serial number allocated."""
+    """The per-shard serial number of the most recently allocated inode."""
     epoch: int = 0
-    """The current snapshot epoch, stored as `since` in new record versions."""
+    """The current snapshot generation (epoch), stamped on each metadata record written.
+
+    It is stored as `since`.
+    """
     hlc: int = 0
     """Hybrid logical clock, nanoseconds; never goes back, no two operations share a stamp."""
     inodes: int = 0
@@ -320,7 +338,7 @@ class State(msgspec.Struct, array_like=True, kw_only=True):
     round_closed: int = 0
     """The highest closed garbage collection round; rounds are sequential."""
     changes: int = 0
-    """The number of operations that have taken effect."""
+    """The number of operations that have changed this metadata shard."""
     doomed: int = 0
     """The number of truncated files whose excess extents are still to be removed.
 
@@ -329,7 +347,10 @@ class State(msgspec.Struct, array_like=True, kw_only=True):
     file_locks: int = 0
     """The number of (file, owner) lock records; lock scans are skipped while it is 0."""
     snapshots: tuple[int, ...] = ()
-    """Epochs of the snapshots, oldest first; see `versions`."""
+    """The numbers (epochs) of the metadata shard's snapshots, oldest first.
+
+    See `versions`.
+    """
     versions: int = 0
     """The number of old record versions kept for snapshots."""
     trims: int = 0
@@ -341,18 +362,21 @@ class State(msgspec.Struct, array_like=True, kw_only=True):
     counted: int = 0
     """The highest inode number that quota accounting covers so far."""
     limits: int = 0
-    """A change counter for the set of trees, users and groups that have quotas.
+    """A change counter for the set of directory trees, users and groups that have quotas.
 
     It is 0 if no quota ever existed.
     """
     quota_term: int = 0
-    """The term of the last root leader to set quota caps; older terms are refused."""
+    """The Raft term of the cluster leader that last set this shard's quota limits.
+
+    Commands from root leaders of older terms are refused.
+    """
     key_floor: Annotated[int, levels.Since(2)] = 0
-    """The oldest volume key version that new extents may be encrypted with."""
+    """The oldest volume encryption key version that new extents may be encrypted with."""
 
 
 class Codec(Generic[RecordT]):
-    """Encodes and decodes one type of record."""
+    """Encodes and decodes one type of stored metadata record."""
 
     def __init__(self, type_: type[RecordT]) -> None:
         self._type = type_
@@ -360,11 +384,14 @@ class Codec(Generic[RecordT]):
         self._pack: Callable[[RecordT], bytes] = self._first
 
     def encode(self, record: RecordT, since: int) -> bytes:
-        """Encode a record for storage; `since` is the shard's snapshot epoch."""
+        """Encode a record for storage; `since` is the metadata shard's snapshot epoch."""
         return b"\x01" + since.to_bytes(4, "big") + self._pack(record)
 
     def _first(self, record: RecordT) -> bytes:
-        """Build the encoder on first use, since that takes milliseconds, and encode a record."""
+        """Encode the first metadata record of this type, building the encoder on demand.
+
+        Building it takes milliseconds.
+        """
         self._pack = levels.packer(self._type)
         return self._pack(record)
 

@@ -1,4 +1,4 @@
-"""Re-encryption: finding chunks under old volume keys and replacing them.
+"""Re-encryption: finding chunks under old volume encryption keys and replacing them.
 
 A worker with the keys asks for the affected live and snapshot pages (`OldKeyQuery`), encrypts their
 data with the current key, and points the pages at the result (`Reencrypt`). Readers see no change.
@@ -28,18 +28,18 @@ from cfs.core.meta.records import INLINE, since_of
 from cfs.core.meta.results import Done, Reencrypted
 
 SCANNED_MAX = 512
-"""The most extent pages scanned per reply; each costs the leader about 50 us."""
+"""The most extent map pages scanned per reply; each costs the leader about 50 us."""
 FOUND_BYTES_MAX = 4 << 20
 """The total plaintext size at which a listing of extents to re-encrypt is cut off.
 
 One extent page is always included.
 """
 PAGES_MAX = 64
-"""The most extent pages per re-encryption command; each may have 64 extents."""
+"""The most extent map pages per re-encryption command; each may have 64 extents."""
 
 
 class OldKeyQuery(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="old"):
-    """Ask a shard for the next extents that are encrypted with an old volume key version.
+    """Ask a shard for the next extents that are encrypted with an old encryption key version.
 
     Returns the extent pages after key `after` that use a version below `below`.
     """
@@ -49,21 +49,27 @@ class OldKeyQuery(msgspec.Struct, frozen=True, array_like=True, kw_only=True, ta
 
 
 class OldPage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The extents of one extent map page that use old volume keys, with any inline ciphertext."""
+    """The extents in one page of a file's extent map that need re-encrypting with a newer key.
+
+    Any inline ciphertext is included.
+    """
 
     key: bytes
     extents: tuple[Extent, ...]
 
 
 class OldReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A batch of extent pages that use old volume keys, and the next cursor (empty at the end)."""
+    """A batch of extent map pages whose data needs re-encrypting with a newer key.
+
+    It includes the next cursor, which is empty at the end.
+    """
 
     pages: tuple[OldPage, ...]
     after: bytes = b""
 
 
 def old_pages(kv: Reader, query: OldKeyQuery) -> OldReply:
-    """Return the next batch of extent pages that use old volume keys."""
+    """Return the next batch of extent map pages that use old volume encryption keys."""
     matches: list[OldPage] = []
     size = 0
     for number, (key, value) in enumerate(_pages(kv, query.after)):
@@ -81,7 +87,7 @@ def old_pages(kv: Reader, query: OldKeyQuery) -> OldReply:
 
 
 def reencrypt(draft: Draft, command: Reencrypt) -> Reencrypted:
-    """Point extent pages at re-encrypted chunks.
+    """Point extent map pages at re-encrypted chunks.
 
     Raises Condemned, or EINVAL for an invalid reference.
     """
@@ -113,13 +119,16 @@ def reencrypt(draft: Draft, command: Reencrypt) -> Reencrypted:
 
 
 def retire_keys(draft: Draft, command: RetireKeys) -> Done:
-    """Raise the minimum volume key version accepted for new extents (`RetireKeys`)."""
+    """Raise the minimum volume encryption key version accepted for new extents (`RetireKeys`)."""
     draft.state.key_floor = max(draft.state.key_floor, command.below)
     return Done()
 
 
 def check_keys(draft: Draft, new: tuple[Extent, ...] | list[Extent]) -> None:
-    """Raise Condemned for extents under a retired key, so that the client re-encrypts them."""
+    """Refuse new extents encrypted with a retired key, so that the client re-encrypts them.
+
+    Raises Condemned.
+    """
     floor = draft.state.key_floor
     if not floor:
         return

@@ -57,7 +57,10 @@ def relocate(draft: Draft, command: Relocate) -> Relocated:
 def _relocate_in(
     draft: Draft, segment: bytes, refs: dict[bytes, ChunkRef], ino: int, bucket: int
 ) -> int:
-    """Repoint the live or snapshot extents in one 64 MiB file range; return their number."""
+    """Point the extents in one 64 MiB file range at relocated chunks; return their number.
+
+    They are either live extents or those of snapshots.
+    """
     change = functools.partial(_changed, segment, refs)
     if bucket & keys.KEPT:
         return _relocate_kept(draft, ino, bucket & ~keys.KEPT, change)

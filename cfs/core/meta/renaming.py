@@ -1,4 +1,4 @@
-"""Renaming within one shard, as rename(2) and renameat2(2), atomic.
+"""Renaming within one metadata shard, as rename(2) and renameat2(2), atomic.
 
 No directory may become its own ancestor. Within the shard that is seen by walking up from the new
 parent; where the walk leaves the shard (other than at the root) the operation is refused with EXDEV

@@ -16,32 +16,35 @@ from cfs.core.formats import UNREADABLE
 
 
 class Failed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="failed"):
-    """The result of a refused command, which changed nothing; `error` is `CfsError.to_wire()`."""
+    """The result of a metadata shard command that was refused and changed nothing.
+
+    `error` is `CfsError.to_wire()`.
+    """
 
     error: list[Any]
 
 
 class Done(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="done"):
-    """The command succeeded, or its effect was already in place."""
+    """The result of a metadata command that succeeded or had already taken effect."""
 
 
 class Opened(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="opened"):
-    """The result of opening a session; `expired` means that it lost its WRITE leases."""
+    """The result of opening a client session; `expired` means that it lost its WRITE leases."""
 
     applied_seq: int
     expired: bool
     leases: tuple[int, ...]
-    """The inodes on which the session holds WRITE leases."""
+    """The inodes on which the client session holds WRITE leases."""
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="refused"):
-    """The result of recording a refusal: the reply now stored for that client operation."""
+    """The result of storing a client operation's error reply: the reply that retries now get."""
 
     answer: OpResult
 
 
 class Reclaimed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="reclaimed"):
-    """The result of a reclaim or recount step; `done` means that no work remains."""
+    """The result of one batch of inode deletion or quota recounting: whether all is done."""
 
     done: bool
 
@@ -53,7 +56,7 @@ class Emptied(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="e
 
 
 class Packed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="packed"):
-    """The number of inline chunks that still existed and have been moved into a segment."""
+    """The number of inline chunks that still existed and have been moved into a data segment."""
 
     replaced: int
 
@@ -68,7 +71,10 @@ class Shown(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="sho
 
 
 class Scanned(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="scanned"):
-    """One step of a scan: the records it changed, and the cursor for the next; empty at the end."""
+    """The result of one batch of a metadata scan: how many records changed, and where to resume.
+
+    The cursor is empty at the end.
+    """
 
     changed: int
     after: bytes = b""
@@ -103,7 +109,7 @@ class CondemnedCount(msgspec.Struct, frozen=True, array_like=True, kw_only=True,
 
 
 class Gone(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="gone"):
-    """Segments that were *not* taken as deleted because extents here still refer to them."""
+    """The result of recording data segments as deleted: those skipped as still referenced."""
 
     live: tuple[bytes, ...]
 
@@ -116,7 +122,7 @@ class Prepared(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="
 
 
 class Decided(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="decided"):
-    """A transaction's outcome; `error` explains why a requested commit was aborted.
+    """A cross-shard transaction's outcome; `error` explains why a requested commit was aborted.
 
     `attrs` and `inos` are of the coordinator's own part, when it was finished in this entry.
     """
@@ -128,7 +134,7 @@ class Decided(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="d
 
 
 class Finished(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="finished"):
-    """The inode that each committed transaction step changed.
+    """The result of finishing a cross-shard transaction: the inode that each step changed.
 
     Empty if this shard's part was already finished.
     """
@@ -137,7 +143,7 @@ class Finished(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="
 
 
 class CappedRow(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The quota usage, reservations and limits of a tree, user or group in one shard."""
+    """The quota usage, reservations and limits of a directory tree, user or group in one shard."""
 
     domain: Domain
     bytes: int
@@ -155,7 +161,10 @@ class Capped(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="ca
 
 
 class Marked(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="marked"):
-    """The progress of assigning inodes to a quota tree; `ino`, if set, must be marked next."""
+    """The progress of tagging a subtree's inodes with the id of their directory quota.
+
+    `ino`, if set, must be marked next.
+    """
 
     marked: int
     end: bool
@@ -204,5 +213,5 @@ def decode_result(result: bytes) -> Result:
 
 
 def failed(error: CfsError) -> Failed:
-    """Wrap an error as a result."""
+    """Convert an exception into the failure result of a metadata shard command."""
     return Failed(error=error.to_wire())

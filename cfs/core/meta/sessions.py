@@ -69,7 +69,7 @@ def find(kv: Reader, session: int) -> Session | None:
 
 
 def answer(kv: Reader, session: int, seq: int) -> OpResult | None:
-    """Return the stored reply to an operation, or None."""
+    """Return the reply stored for retries of a client's metadata operation, or None."""
     value = kv.get(keys.answer(session, seq))
     return None if value is None else ANSWER.decode(value)
 
@@ -126,7 +126,10 @@ def is_open(kv: Reader, session_id: int, seq: int) -> bool:
 
 
 def record(draft: Draft, session_id: int, seq: int, result: OpResult) -> None:
-    """Store the reply to a client operation that is not yet answered or acknowledged."""
+    """Store the reply to a client's metadata operation, so that a retry gets the same one.
+
+    The operation must not be answered or acknowledged yet.
+    """
     session = find(draft, session_id)
     assert session is not None
     since = draft.state.epoch
@@ -145,7 +148,7 @@ def refuse(draft: Draft, command: Refuse) -> Refused:
 
 
 def drop_leases(draft: Draft, command: DropLeases) -> Done:
-    """Revoke the listed WRITE leases if the session still holds them."""
+    """Revoke the listed WRITE leases if the client session still holds them."""
     for ino in command.inos:
         if leases.holder(draft, ino) == command.session:
             leases.revoke(draft, command.session, ino)
@@ -167,7 +170,7 @@ def open_session(draft: Draft, command: OpenSession) -> Opened:
 
 
 def expire(draft: Draft, command: ExpireSession) -> Done:
-    """Expire a session, revoking its WRITE leases and file locks."""
+    """Expire a client session, revoking its WRITE leases and file locks."""
     session = find(draft, command.session)
     if session is None or not session.open:
         return Done()

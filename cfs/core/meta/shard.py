@@ -1,4 +1,4 @@
-"""A shard of the namespace: a deterministic state machine over the ordered key-value port.
+"""A metadata shard of the namespace: a deterministic state machine over the ordered key-value port.
 
 One Raft entry is a batch of commands; `apply` gives a result for each. A refused command changes
 nothing and its result says why. Nothing is kept between entries but what is in the keys, so any
@@ -112,7 +112,7 @@ class Shard:
 
 
 def init(draft: Draft, command: InitShard) -> Done:
-    """Initialise the shard and, in shard 0, create the root directory."""
+    """Initialise the metadata shard and, in shard 0, create the root directory."""
     if not draft.state.inodes and not draft.state.serial:
         draft.state.counted = quota.ALL  # a new shard counts inodes as they are created
     if draft.is_local(ROOT_INO):
@@ -124,13 +124,13 @@ def init(draft: Draft, command: InitShard) -> Done:
 
 
 def take_snapshot(draft: Draft, command: TakeSnapshot) -> Done:
-    """Take a snapshot of the shard."""
+    """Take a snapshot of the metadata shard."""
     versions.take(draft, command.epoch)
     return Done()
 
 
 def drop_snapshot(draft: Draft, command: DropSnapshot) -> Done:
-    """Delete a snapshot of the shard."""
+    """Delete a snapshot of the metadata shard."""
     versions.drop(draft, command.epoch)
     return Done()
 

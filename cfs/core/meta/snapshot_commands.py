@@ -1,4 +1,7 @@
-"""Shard commands for snapshots and the trash; re-exported by `commands`."""
+"""The Raft commands that manage a metadata shard's snapshots and its trash of deleted files.
+
+The `commands` module re-exports them.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,10 @@ from cfs.core.levels import SITE_CONTROLS
 
 
 class TakeSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="snapshot"):
-    """Take the snapshot `epoch` of the current state. Refused if the shard is past that epoch."""
+    """The command that takes a numbered snapshot of a metadata shard's current state.
+
+    It is refused if the shard is past that epoch.
+    """
 
     epoch: int
 
@@ -24,7 +30,10 @@ class DropSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, t
 class TakeLocalSnapshot(
     msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="local_snapshot"
 ):
-    """Take the site-local snapshot `epoch`. Refused when a later one was taken or dropped."""
+    """The command that takes a site-local (unreplicated) snapshot of a metadata shard.
+
+    It is refused when a later one was taken or dropped.
+    """
 
     LEVEL: ClassVar[int] = SITE_CONTROLS
 
@@ -43,7 +52,7 @@ class DropLocalSnapshot(
 
 
 class PurgeRetired(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="purge_retired"):
-    """Erase a batch of site-local snapshots' inline data that uses retired volume keys."""
+    """Erase from site-local snapshots a batch of inline file data encrypted with retired keys."""
 
     LEVEL: ClassVar[int] = SITE_CONTROLS
 
@@ -57,7 +66,10 @@ class SetTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="
 
 
 class EmptyTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="empty_trash"):
-    """Purge `inos` from the trash, and a batch of inodes deleted before `before_ns` if set."""
+    """The command that permanently deletes listed or expired inodes from the trash.
+
+    It purges `inos`, and a batch of inodes deleted before `before_ns` if that is set.
+    """
 
     before_ns: int = 0
     inos: tuple[int, ...] = ()

@@ -55,7 +55,7 @@ def check(draft: Draft, step: Step) -> None:
 
 
 def hold(draft: Draft, txid: bytes, coordinator: int, step: Step) -> int:
-    """Take a transaction step's locks; return the inode number it will create, or 0."""
+    """Take a cross-shard transaction step's locks; return the inode number it will create, or 0."""
     lock = Lock(txid, coordinator)
     match step:
         case Attach() | Detach():

@@ -1,4 +1,4 @@
-"""Queries for a shard's quota usage, from its counters or recounted from its inodes."""
+"""Queries for a metadata shard's quota usage, from its counters or recounted from its inodes."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from cfs.core.meta import keys, quota, read
 from cfs.core.meta.records import INODE
 
 INODES_MAX = 2048
-"""The most inodes counted per reply, which costs the leader about 10 ms."""
+"""The most inodes that one quota recount query covers; it takes the leader about 10 ms."""
 DOMAINS_MAX = 4096
 
 
 class UsageOf(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="usageof"):
-    """Ask a shard for the quota usage of the given trees, users and groups."""
+    """Ask a metadata shard for the quota usage of the given directory trees, users and groups."""
 
     domains: tuple[Domain, ...]
 
@@ -29,7 +29,7 @@ class UsagePage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
 
 
 class UsageRow(msgspec.Struct, frozen=True, array_like=True):
-    """The quota usage of one tree, user or group."""
+    """The quota usage of one directory tree, user or group."""
 
     domain: Domain
     bytes: int
@@ -38,13 +38,16 @@ class UsageRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 class UsageRows(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A page of quota usage; `end` marks the last, `changes` is the shard's change counter."""
+    """One page of a metadata shard's quota usage listing.
+
+    `end` marks the last page, and `changes` is the shard's change counter.
+    """
 
     rows: tuple[UsageRow, ...]
     end: bool = True
     changes: int = 0
     counted: bool = True
-    """Whether quota accounting already covers every inode of the shard."""
+    """Whether quota accounting already covers every inode of the metadata shard."""
 
 
 class CountPage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="countpage"):
@@ -62,7 +65,7 @@ class CountRows(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 def usage_of(kv: Reader, query: UsageOf) -> UsageRows:
-    """Return the stored quota usage of the requested trees, users and groups."""
+    """Return the stored quota usage of the requested directory trees, users and groups."""
     rows = []
     for domain in query.domains:
         usage = quota.usage(kv, domain)

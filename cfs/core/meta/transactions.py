@@ -155,7 +155,7 @@ def _settle(draft: Draft, txid: bytes, part: Intent, *, commit: bool) -> tuple[A
 
 
 def _check_number(draft: Draft, command: TxnDecide) -> None:
-    """Raise when the client's operation was answered before."""
+    """Refuse to decide a cross-shard transaction whose client operation already has a reply."""
     if not command.seq:
         return
     session = sessions.find(draft, command.session)

@@ -76,7 +76,7 @@ def take_out(draft: Draft, ino: int, inode: Inode) -> Inode:
 
 
 def set_trash(draft: Draft, command: SetTrash) -> Done:
-    """Set the shard's trash retention time."""
+    """Set the metadata shard's trash retention time."""
     draft.state.trash_s = max(0, command.keep_s)
     return Done()
 

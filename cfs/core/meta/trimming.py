@@ -1,4 +1,4 @@
-"""Incremental removal of the extent pages left by truncating a large file.
+"""Incremental removal of the extent map pages that remain after a large file is truncated.
 
 Such a file may have millions of pages, and applying an entry must stay short. So its size changes
 at once and its pages beyond are *doomed*: pages that start in `[size, doomed)` are no part of the
@@ -85,7 +85,7 @@ def step(draft: Draft) -> None:
 
 
 def discard(draft: Draft, ino: int, key: bytes, value: bytes) -> int:
-    """Remove an extent page and return the change in allocated bytes."""
+    """Remove an extent map page and return the change in allocated bytes."""
     start = keys.number_at(key, 9)
     tiles: list[Extent] = []
     pages.decode_into(tiles, start, value)

@@ -53,12 +53,15 @@ _VERSIONED = frozenset(b"idex")
 
 
 def is_versioned(key: bytes) -> bool:
-    """Return whether snapshots cover records of this kind."""
+    """Return whether snapshots preserve old values of the metadata record with this key."""
     return key[0] in _VERSIONED
 
 
 def keep(draft: Draft, key: bytes) -> None:
-    """Save the value of `key` if a snapshot needs it; call before changing or removing it."""
+    """Preserve a metadata record's current value if a snapshot needs it (copy-on-write).
+
+    Call this before changing or removing the record.
+    """
     state = draft.state
     old = draft.kv.get(key)
     if old is None or since_of(old) >= state.snapshots[-1]:
@@ -72,7 +75,7 @@ def keep(draft: Draft, key: bytes) -> None:
 
 
 def take(draft: Draft, epoch: int) -> None:
-    """Take the snapshot `epoch` of the shard's current state. Raises Refused."""
+    """Take the snapshot `epoch` of the metadata shard's current state. Raises Refused."""
     state = draft.state
     if epoch in state.snapshots:
         return
@@ -85,7 +88,10 @@ def take(draft: Draft, epoch: int) -> None:
 
 
 def drop(draft: Draft, epoch: int) -> None:
-    """Delete a snapshot, or make sure that it is never taken; its versions are trimmed later."""
+    """Delete a metadata shard's snapshot or, if not taken yet, prevent it from being taken.
+
+    Its old record versions are trimmed later.
+    """
     state = draft.state
     state.epoch = max(state.epoch, min(epoch, EPOCH_MAX))
     if epoch not in state.snapshots:
@@ -99,7 +105,10 @@ def drop(draft: Draft, epoch: int) -> None:
 
 
 def step(draft: Draft) -> None:
-    """Clean up a batch of a deleted snapshot's versions; runs after every log entry."""
+    """Remove a batch of the old metadata versions that only a deleted snapshot needed.
+
+    This runs after every Raft log entry.
+    """
     state = draft.state
     if not state.trims:
         return

@@ -20,7 +20,10 @@ REPLACE = 2
 XATTR_NAME_BYTES_MAX = 255
 VALUE_BYTES_MAX = 64 << 10
 LIST_BYTES_MAX = 64 << 10
-"""The limit on an inode's xattr names with terminators: all that listxattr can return."""
+"""The maximum total size of an inode's xattr names, which is what listxattr can return.
+
+The names' terminators count.
+"""
 TOTAL_BYTES_MAX = 1 << 20
 """The limit on an inode's total xattr size, because setting one scans them all."""
 SPACES = (b"user.", b"trusted.", b"security.", b"system.posix_acl_")

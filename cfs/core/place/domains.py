@@ -138,6 +138,9 @@ def _above(path: str) -> tuple[str, ...]:
 
 
 def _units_of(path: str, larger: Collection[str]) -> tuple[str, ...]:
-    """Return a node's enclosing failure domains, with its own if other nodes nest below it."""
+    """Return the failure domains (such as zone, rack and host) that contain a node.
+
+    The node gets a domain of its own if other nodes nest below its path.
+    """
     own = path + SEPARATOR
     return (*_above(path), *((own,) if own in larger else ()), path)

@@ -8,7 +8,7 @@ from cfs.core.ids import PlacementGroupId, SegmentId
 
 
 def placement_group_of(segment: SegmentId, group_count: int) -> PlacementGroupId:
-    """Return a segment's placement group: a uniform hash of its id modulo `group_count`."""
+    """Return a data segment's placement group: a uniform hash of its id modulo `group_count`."""
     assert group_count > 0
     return PlacementGroupId(
         int.from_bytes(blake2b(segment, digest_size=8).digest(), "big") % group_count

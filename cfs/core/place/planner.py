@@ -190,7 +190,7 @@ class _State:
         self.take(leaving, -1)
 
     def best_candidate(self, group: int, members: Sequence[int], groups_left: int) -> int:
-        """Return the best node to add to `members`, or 0 if every failure domain is used.
+        """Return the best node to add to a placement group, or 0 if no failure domain is left.
 
         Nodes that crowd no unit come first. When all groups are planned in order, `groups_left`
         counts this group and the later ones. A unit that needs its full limit in each of them then
@@ -222,7 +222,7 @@ class _State:
         return any(self._deficit[u] > limits[u] * (groups_left - 1) for u in units)
 
     def fits(self, node: int, group: int, leaving: int) -> bool:
-        """Return whether `node` can replace `leaving` within the failure domain limits."""
+        """Return whether swapping a node into a placement group obeys failure domain limits."""
         counts, limits = self.counts[group], self.domains.limits
         for unit in self.domains.units[node]:
             if counts.get(unit, 0) >= limits[unit] and unit not in self.domains.units[leaving]:

@@ -35,7 +35,9 @@ class Copies(msgspec.Struct, kw_only=True):
 def lacking(
     copies: Copies, members: Sequence[int], position: int, source: int, *, source_answers: bool
 ) -> list[int]:
-    """Return the fragment indexes that the member at `position` should hold but lacks.
+    """Return the indexes of a segment's fragments that a placement group member is missing.
+
+    The member is the one at `position`.
 
     `members` already names the target at that position, and `source` is its predecessor. The target
     must hold whatever the source holds. If the source is unreachable or holds nothing (it may have
@@ -82,7 +84,7 @@ def owner_of(
 
 
 def is_unrecoverable(copies: Copies, index: int) -> bool:
-    """Return whether a fragment can be neither copied nor rebuilt from the listed ones."""
+    """Return whether too few of a segment's fragments survive to copy or rebuild a given one."""
     geometry = copies.held[0][1]
     indexes = {row.index for _, row in copies.held}
     return geometry.data > 1 and index not in indexes and len(indexes) < geometry.data

@@ -68,7 +68,7 @@ def size_of(group: int, host_count: int) -> int:
 
 
 def _crowding(domains: Domains, node: int, members: Sequence[int]) -> int:
-    """Score how much `node` crowds the failure domains of the other members."""
+    """Score how much a node shares failure domains with a Raft group's other replicas."""
     return domains.crowding(node, domains.count(m for m in members if m != node))
 
 

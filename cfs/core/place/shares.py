@@ -58,7 +58,7 @@ def _divide(
 def _taken(
     unit: Unit, level: float, weights: Mapping[int, float], count: int
 ) -> tuple[float, float]:
-    """Return a failure domain's placement group memberships at a given load per unit of weight.
+    """Return how many placement group slots a failure domain gets at a given load per weight.
 
     `level` is that load. Also returns the domain's weight that is not yet capped.
     """

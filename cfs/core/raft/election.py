@@ -50,7 +50,7 @@ _MASK = (1 << 64) - 1
 
 
 class ElectionTimer:
-    """When this replica last heard from a leader, and when it will campaign.
+    """When this Raft replica last heard from a leader, and when it will campaign.
 
     A message is stamped by the *next* Tick, so never before it really came: the promise not to
     vote for others that lies in every answer must not end early, also when the host stalled.
@@ -68,11 +68,11 @@ class ElectionTimer:
         self.deadline_ms = 0
 
     def heard(self) -> None:
-        """Note that the leader was heard just now."""
+        """Tell the Raft election timer that a message from the leader has just arrived."""
         self._fresh = True
 
     def tick(self, now_ms: int) -> None:
-        """Record the time of any leader contact since the last tick."""
+        """Restart the Raft election timer if the leader made contact since the last clock tick."""
         if self._fresh:
             self._fresh = False
             self.heard_ms = now_ms
@@ -84,16 +84,16 @@ class ElectionTimer:
         self.deadline_ms = now_ms + low + self._next_random() % (high - low + 1)
 
     def protects(self, now_ms: int) -> bool:
-        """Return whether a leader was heard too recently to vote for another."""
+        """Return whether the Raft leader made contact too recently to vote for a candidate."""
         return self._fresh or now_ms - self.heard_ms < self._settings.election_ms_min
 
     def ceased_to_lead(self, now_ms: int) -> None:
-        """Record that this replica has just stepped down as leader."""
+        """Record that this Raft replica has just stepped down as leader."""
         self._stepped_down_ms = now_ms
         self.restart(now_ms)
 
     def silent_ms(self, now_ms: int) -> int:
-        """Return the minimum time since this replica last heard from a leader or was one."""
+        """Return the minimum time since this Raft replica last heard from a leader or was one."""
         return 0 if self._fresh else now_ms - max(self.heard_ms, self._stepped_down_ms)
 
     def terms_lost_max(self) -> int:
@@ -113,7 +113,10 @@ class ElectionTimer:
 
 
 def answer_pre_vote(replica: Replica, message: PreVote, *, willing: bool) -> None:
-    """Reply to a pre-vote; `willing` means that no leader lease forbids the vote."""
+    """Grant or refuse a Raft pre-vote request.
+
+    `willing` means that no leader lease forbids the vote.
+    """
     granted = (
         willing
         and message.term > replica.term
@@ -161,7 +164,7 @@ def answer_vote(replica: Replica, message: Vote, *, willing: bool, silent_ms: in
 
 
 class Campaign:
-    """One election attempt: a pre-vote (`pre`) or a vote in the replica's term."""
+    """One election attempt: a pre-vote (`pre`) or a vote in the Raft replica's term."""
 
     __slots__ = ("_doubtful", "_replica", "_votes", "own_save_number", "pre", "silent_ms")
 
@@ -173,7 +176,7 @@ class Campaign:
         self._doubtful: set[int] = set()
         self.pre = pre
         self.silent_ms = 0 if transfer else silent_ms
-        """The shortest time without a leader among the voters that granted their vote."""
+        """The shortest time since any voter for this Raft candidate last heard from a leader."""
         self.own_save_number = 0
         """The sequence number of the disk write that makes the candidate's own vote durable."""
         if pre:

@@ -41,7 +41,7 @@ class Follower:
         self.acknowledge(message.sender, last_index)
 
     def _without_known(self, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-        """Truncate any conflicting suffix and return the entries that are not yet in the log."""
+        """Truncate any conflicting Raft log suffix; return the received entries that are new."""
         replica = self._replica
         start = replica.log.conflict(entries)
         if start is None:
@@ -65,7 +65,7 @@ class Follower:
         )
 
     def beat(self, message: Beat) -> None:
-        """Reply to a leader's heartbeat immediately, without waiting for a disk write.
+        """Reply to a Raft leader's heartbeat immediately, without waiting for a disk write.
 
         The lease promise needs only the timer.
         """
@@ -83,11 +83,11 @@ class Follower:
         )
 
     def refuse(self, sender: int) -> None:
-        """Notify a leader of an earlier term that it is stale."""
+        """Notify a Raft leader of an earlier term that it is stale."""
         self._reject(sender, self._replica.log.last_index, 0)
 
     def acknowledge(self, leader: int, index: int) -> None:
-        """Queue an acknowledgement to the leader that the logs match up to `index`.
+        """Queue an acknowledgement to the Raft leader that the logs match up to `index`.
 
         It is sent once this step's Save is durable.
         """
@@ -96,11 +96,11 @@ class Follower:
         self._acknowledge = (leader, index)
 
     def forget(self) -> None:
-        """Drop the pending acknowledgement because its term has ended."""
+        """Drop the Raft follower's unsent append acknowledgement, because the term has ended."""
         self._acknowledge = None
 
     def flush(self) -> None:
-        """Send the pending acknowledgement, if there is one."""
+        """Send the Raft follower's queued append acknowledgement to the leader, if there is one."""
         if self._acknowledge is None:
             return
         leader, index = self._acknowledge

@@ -39,7 +39,7 @@ from cfs.core.raft.reads import Reads
 from cfs.core.raft.replica import Replica
 
 _DEPARTURE_ELECTIONS = 3
-"""How many maximum election timeouts a leader keeps notifying a removed peer.
+"""How many maximum election timeouts a Raft leader keeps notifying a removed peer.
 
 The period restarts if the peer campaigns later.
 """
@@ -54,7 +54,7 @@ class Leadership:
         self._replica = replica
         lease_ms = replica.settings.election_ms_min - replica.settings.lease_margin_ms
         self.others_over_ms = replica.now_ms + min(0, lease_ms - silent_ms)
-        """The time by which every earlier leader had stopped serving reads.
+        """The time by which every earlier Raft leader had stopped serving reads.
 
         The quorum that granted its last lease or round includes one of this leader's voters, which
         had heard nothing for `silent_ms` when it voted. After a transfer (`silent_ms` 0), the lease
@@ -62,13 +62,13 @@ class Leadership:
         """
         self.peers: dict[int, Progress] = {}
         self._departing: dict[int, int] = {}
-        """Removed peers, each with the deadline for notifying it of its removal.
+        """The peers removed from the Raft group, each with the deadline for notifying it.
 
         Their replicas remain until they learn that they were removed.
         """
         self.reads = Reads(replica)
         self.resigned = False
-        """Whether this leader has stepped down, so that the replica must become a follower."""
+        """Whether this leader has stepped down, so that the Raft replica must become a follower."""
         self.transfer_to: int | None = None
         self._transfer_deadline_ms = 0
         self._lease_void = False
@@ -143,7 +143,7 @@ class Leadership:
             del self._departing[peer], self.peers[peer]
 
     def campaigned(self, peer: int) -> None:
-        """Handle a peer's campaign; if it is not a member, notify it of its removal."""
+        """Notify a peer that starts a Raft election if it was removed from the membership."""
         if peer not in self.peers and self._replica.commit >= self._own_from:
             self.peers[peer] = Progress(self._replica.log.last_index + 1, self._replica.now_ms)
             self._start_departure(peer)
@@ -187,7 +187,7 @@ class Leadership:
             self._probe_pipeline(reply.sender, progress)
 
     def snapshot_sent(self, peer: int, *, ok: bool) -> None:
-        """Resume replication to a peer whose snapshot stream has ended."""
+        """Resume Raft log replication to a peer whose snapshot transfer has ended."""
         if (progress := self.peers.get(peer)) is not None:
             progress.snapshot_ended(ok=ok)
 
@@ -238,7 +238,10 @@ class Leadership:
                 self._feed(peer, progress)
 
     def lease_holds(self) -> bool:
-        """Return whether no other leader can have been elected as of the last Tick."""
+        """Return whether the Raft leader lease was still valid at the last clock tick.
+
+        No other leader can then have been elected.
+        """
         replica, settings = self._replica, self._replica.settings
         if not settings.lease_reads or self._lease_void:
             return False
@@ -247,7 +250,7 @@ class Leadership:
         return replica.now_ms - acked_ms < lease_ms
 
     def needed_after(self) -> int:
-        """Return the log index after which some peer still needs the log."""
+        """Return the highest Raft log index up to which no follower needs entries any more."""
         return min((p.needs_after() for p in self.peers.values()), default=self._replica.applied)
 
     # --- internals
@@ -260,7 +263,10 @@ class Leadership:
         return entry.index
 
     def _follow_config(self) -> None:
-        """Keep a progress record for every other member and every departing peer."""
+        """Update the set of peers whose replication the leader tracks to the Raft membership.
+
+        It keeps a progress record for every other member and every departing peer.
+        """
         replica = self._replica
         wanted = members_of(replica.config) - {replica.node}
         for peer in sorted(self.peers.keys() - wanted - self._departing.keys()):

@@ -14,7 +14,7 @@ from cfs.core.raft.settings import ENTRY_OVERHEAD_BYTES
 
 
 def entry_bytes(entry: Entry) -> int:
-    """Return the size of a log entry for the purpose of byte limits."""
+    """Return the size of a Raft log entry for the purpose of byte limits."""
     return len(entry.data) + ENTRY_OVERHEAD_BYTES
 
 
@@ -36,7 +36,7 @@ class Log:
         return self.base_index + 1
 
     def reset(self, base_index: int, base_term: int) -> None:
-        """Discard the log; the next entry follows `(base_index, base_term)`."""
+        """Empty the in-memory Raft log, so that it continues after the given index and term."""
         self._entries: list[Entry] = []
         self.base_index = self.last_index = base_index
         self.base_term = self.last_term = base_term
@@ -111,14 +111,19 @@ class Log:
         return tuple(entries[position:end]), size
 
     def conflict(self, entries: Sequence[Entry]) -> int | None:
-        """Return the index of the first of `entries` that is missing here or has another term."""
+        """Return the index of the first given entry that the Raft log lacks or conflicts with.
+
+        An entry conflicts if it has another term.
+        """
         for entry in entries:
             if self.term_at(entry.index) != entry.term:
                 return entry.index
         return None
 
     def last_at_most(self, index: int, term: int) -> tuple[int, int]:
-        """Return the last log position not above a given index and term, to resolve a conflict.
+        """Return the last Raft log position whose index and term are at most the given ones.
+
+        This is used to resolve a conflict.
 
         It is the last `(index, term)` at which two logs may still match.
 
@@ -133,7 +138,7 @@ class Log:
         return self.base_index, self.base_term
 
     def tail_start(self, index: int, bytes_max: int) -> int:
-        """Return the lowest log index from which the entries up to `index` fit into `bytes_max`."""
+        """Return the start of the longest run of Raft entries up to `index` within a byte limit."""
         size = 0
         position = min(index, self.last_index) - self.base_index - 1
         while position >= 0:
@@ -144,5 +149,5 @@ class Log:
         return self.base_index + position + 2
 
     def is_current(self, last_index: int, last_term: int) -> bool:
-        """Return whether a log with this last entry is at least as up to date as this one."""
+        """Return whether a Raft log with this last entry is at least as up to date as this one."""
         return (last_term, last_index) >= (self.last_term, self.last_index)

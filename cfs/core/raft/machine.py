@@ -106,7 +106,7 @@ class Machine(View):
         self._reported_config: Config | None = None
 
     def entries_after(self, index: int) -> tuple[Entry, ...]:
-        """Return the log entries after `index`, which must not precede the compaction point."""
+        """Return the Raft log entries after `index`, none of which may have been compacted."""
         log = self._replica.log
         return log.between(index + 1, log.last_index + 1)
 
@@ -287,7 +287,7 @@ class Machine(View):
                 assert_never(message)
 
     def _in_own_term(self, reply: AnyMessage) -> bool:
-        """Return whether a reply is from the current term; step down if its term is newer."""
+        """Return whether a Raft reply is from the current term; step down if it is newer."""
         if reply.term > self._replica.term:
             self._follow(reply.term, None)
             return False
@@ -306,7 +306,7 @@ class Machine(View):
         return True
 
     def _is_willing(self, *, transfer: bool) -> bool:
-        """Return whether this replica may vote without violating a leader's lease.
+        """Return whether this Raft replica may vote without violating a leader's lease.
 
         A leader never may; it steps down through check-quorum.
         """

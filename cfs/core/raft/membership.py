@@ -34,7 +34,10 @@ def encode_config(config: Config) -> bytes:
 
 
 def decode_config(data: bytes) -> Config:
-    """Read the data of a CONFIG entry. Raises Newer, Malformed."""
+    """Decode the membership stored in a Raft configuration change entry.
+
+    Raises Newer, Malformed.
+    """
     if data and data[:1] != _VERSION:
         raise _FORMAT.later(data[0])
     try:
@@ -46,7 +49,7 @@ def decode_config(data: bytes) -> Config:
 def next_config(
     current: Config, voters: tuple[int, ...], learners: tuple[int, ...]
 ) -> Config | None:
-    """Return the next configuration towards the requested membership; None if invalid."""
+    """Return the next Raft configuration towards the requested membership; None if invalid."""
     wanted_voters, wanted_learners = set(voters), set(learners)
     if (
         not wanted_voters
@@ -74,7 +77,7 @@ def voters_of(config: Config) -> set[int]:
 
 
 def members_of(config: Config) -> set[int]:
-    """Return all nodes to which the log is replicated."""
+    """Return all nodes to which the Raft log is replicated."""
     return {*config.voters, *config.outgoing, *config.learners}
 
 

@@ -34,7 +34,10 @@ class EntryKind(enum.IntEnum):
     CONFIG = 1
     EMPTY = 2
     LEVEL = 3
-    """A log entry that raises the Raft group's feature level to the value of its data byte."""
+    """The type of Raft log entry that enables newer data formats (a higher feature level).
+
+    Its data byte is the Raft group's new feature level.
+    """
     MARK = 4
     """A log entry that marks a site replication recovery point, whose number is its data.
 
@@ -43,7 +46,7 @@ class EntryKind(enum.IntEnum):
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
-    """One record of the replicated log."""
+    """One entry of the Raft log."""
 
     index: int
     term: int
@@ -72,9 +75,9 @@ class HardState(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     term: int = 0
     vote: int = 0
-    """Node voted for in `term`; 0: none."""
+    """The node that this Raft replica voted for in the current term, or 0 for none."""
     commit: int = 0
-    """The commit index, which may lag; it only speeds up a restart."""
+    """The persisted Raft commit index, which may lag because it only speeds up a restart."""
 
 
 # --- messages between replicas -------------------------------------------------------------------
@@ -144,7 +147,10 @@ class Append(Message, frozen=True, kw_only=True, tag=5):
 
 
 class AppendReply(Message, frozen=True, kw_only=True, tag=6):
-    """An append reply: the matched `index` or, if `rejected`, the index and term to try."""
+    """The reply to Raft's AppendEntries: how far the logs match, or where to retry.
+
+    It has the matched `index` or, if `rejected`, the index and term to try.
+    """
 
     index: int
     rejected: bool = False
@@ -162,13 +168,13 @@ class Beat(Message, frozen=True, kw_only=True, tag=7):
 
 
 class BeatReply(Message, frozen=True, kw_only=True, tag=8):
-    """Answer to a heartbeat."""
+    """A Raft follower's reply to the leader's heartbeat."""
 
     round: int
 
 
 class TimeoutNow(Message, frozen=True, kw_only=True, tag=9):
-    """Leadership transfer: campaign at once."""
+    """The Raft message that tells the target of a leadership transfer to start an election."""
 
 
 AnyMessage = (
@@ -198,7 +204,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Tick(Event, frozen=True, kw_only=True):
-    """A clock event with the host's monotonic time.
+    """The input event that tells the Raft state machine the current monotonic time.
 
     `missed_ms` is how long the host itself was just stalled. Messages from that period are still
     queued, so it does not count as silence from the peers.
@@ -209,7 +215,7 @@ class Tick(Event, frozen=True, kw_only=True):
 
 
 class Received(Event, frozen=True, kw_only=True):
-    """A peer's message arrived."""
+    """The input event that delivers a peer's message to the Raft state machine."""
 
     message: AnyMessage
 
@@ -234,7 +240,10 @@ class ProposeConfig(Event, frozen=True, kw_only=True):
 
 
 class Read(Event, frozen=True, kw_only=True):
-    """Ask for a linearizable read. Effects, now or later: `ReadReady` or `ReadFailed`."""
+    """The input event that asks the Raft state machine for a linearizable read.
+
+    Its effect, now or later, is `ReadReady` or `ReadFailed`.
+    """
 
     token: int
 
@@ -246,7 +255,7 @@ class Saved(Event, frozen=True, kw_only=True):
 
 
 class Compact(Event, frozen=True, kw_only=True):
-    """State up to `index` is durable elsewhere: forget the log before it.
+    """The event that lets Raft discard log entries up to `index`, whose effects are durable.
 
     Less what lagging followers, within the machine's bound, still need.
     """
@@ -255,14 +264,14 @@ class Compact(Event, frozen=True, kw_only=True):
 
 
 class SnapshotSent(Event, frozen=True, kw_only=True):
-    """The snapshot stream to `peer` has ended."""
+    """The event that reports that sending a Raft snapshot to a peer succeeded or failed."""
 
     peer: int
     ok: bool
 
 
 class Backfill(Event, frozen=True, kw_only=True):
-    """A request to send a lagging peer committed entries that were compacted out of the log.
+    """A request to send a lagging peer committed entries that were compacted out of the Raft log.
 
     It is ignored unless this replica leads.
 
@@ -275,7 +284,10 @@ class Backfill(Event, frozen=True, kw_only=True):
 
 
 class SnapshotRestored(Event, frozen=True, kw_only=True):
-    """The host durably installed a snapshot from `sender`; the log restarts after it."""
+    """The event that reports that a received Raft snapshot is durably installed.
+
+    The snapshot came from `sender`, and the log restarts after it.
+    """
 
     meta: SnapshotMeta
     sender: int
@@ -283,7 +295,7 @@ class SnapshotRestored(Event, frozen=True, kw_only=True):
 
 
 class Transfer(Event, frozen=True, kw_only=True):
-    """Hand leadership to `peer`."""
+    """The input event that asks a Raft leader to transfer leadership to a peer."""
 
     peer: int
 
@@ -325,7 +337,10 @@ class Apply(Effect, frozen=True, kw_only=True):
 
 
 class Proposed(Effect, frozen=True, kw_only=True):
-    """The proposal sits at `(index, term)`; it took effect if that entry is applied."""
+    """Reports the index and term at which a proposal was appended to the Raft log.
+
+    The proposal took effect if that entry is applied.
+    """
 
     token: int
     index: int
@@ -333,28 +348,31 @@ class Proposed(Effect, frozen=True, kw_only=True):
 
 
 class Dropped(Effect, frozen=True, kw_only=True):
-    """The proposal was not taken: not the leader, transferring, or too many in flight."""
+    """Reports that a proposal was rejected instead of being appended to the Raft log.
+
+    The replica is not the leader, is transferring leadership, or has too many in flight.
+    """
 
     token: int
     leader: int | None
 
 
 class ReadReady(Effect, frozen=True, kw_only=True):
-    """Reading is linearizable once `index` is applied."""
+    """Reports that a linearizable read may proceed once Raft log entry `index` is applied."""
 
     token: int
     index: int
 
 
 class ReadFailed(Effect, frozen=True, kw_only=True):
-    """A read failed because this replica is not, or is no longer, the leader."""
+    """A read failed because this Raft replica is not, or is no longer, the leader."""
 
     token: int
     leader: int | None
 
 
 class RoleChanged(Effect, frozen=True, kw_only=True):
-    """The replica's role (follower, candidate, leader, learner), term or leader changed."""
+    """The Raft replica's role (follower, candidate, leader, learner), term or leader changed."""
 
     role: str
     term: int

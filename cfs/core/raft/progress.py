@@ -1,4 +1,4 @@
-"""A leader's replication state and flow control for one peer.
+"""A Raft leader's replication state and flow control for one peer.
 
     PROBE      where the logs agree is not known: one Append at a time, `next_index` goes down
     REPLICATE  they agree up to `match_index`: Appends are pipelined, bounded in number and bytes
@@ -14,11 +14,11 @@ import enum
 from collections import deque
 
 NEVER_MS = -(1 << 60)
-"""A timestamp earlier than every clock reading."""
+"""The timestamp that stands for "never": it is earlier than every clock reading."""
 
 
 class ProgressState(enum.Enum):
-    """The mode of replication to a peer."""
+    """How a Raft leader is updating a follower: probing, streaming entries, or by snapshot."""
 
     PROBE = "probe"
     REPLICATE = "replicate"
@@ -26,7 +26,7 @@ class ProgressState(enum.Enum):
 
 
 class Progress:
-    """The leader's replication state for one peer."""
+    """The Raft leader's replication state for one peer."""
 
     __slots__ = (
         "_inflight",
@@ -47,34 +47,37 @@ class Progress:
         self.next_index = next_index
         self.state = ProgressState.PROBE
         self.probing = False
-        """Whether the leader awaits the peer's reply to a log probe or to a snapshot."""
+        """Whether the leader awaits the peer's reply to a Raft log probe or to a snapshot."""
         self.quiet = False
-        """No reply to an Append came since the last reply to a heartbeat."""
+        """Whether the Raft follower has acknowledged no append since its last heartbeat reply."""
         self.snapshot_index = 0
-        """The log's compaction point when a snapshot for this peer was requested.
+        """The last compacted Raft log index at the time this follower needed a snapshot.
 
         The peer will need the entries after it.
         """
         self.heard_ms = now_ms
         self.acked_ms = NEVER_MS
-        """When the latest heartbeat that the peer answered was *sent*."""
+        """The send time of the latest Raft heartbeat that this follower acknowledged."""
         self.acked_round = 0
         self.inflight_bytes = 0
         self._inflight: deque[tuple[int, int]] = deque()
 
     @property
     def inflight_count(self) -> int:
-        """Appends that await their reply."""
+        """The number of Raft AppendEntries requests that this follower has not answered yet."""
         return len(self._inflight)
 
     def may_send(self, count_max: int, bytes_max: int) -> bool:
-        """Return whether the in-flight limits allow another Append."""
+        """Return whether flow control allows another Raft AppendEntries to this follower."""
         if self.state is ProgressState.REPLICATE:
             return len(self._inflight) < count_max and self.inflight_bytes < bytes_max
         return self.state is ProgressState.PROBE and not self.probing
 
     def sent(self, last_index: int, size: int) -> None:
-        """Note an Append with entries up to `last_index`, or an empty probe."""
+        """Record, for flow control, that a Raft AppendEntries was sent to this follower.
+
+        It has entries up to `last_index`, or is an empty probe.
+        """
         if self.state is ProgressState.PROBE:
             self.probing, self.quiet = True, False
         elif last_index >= self.next_index:
@@ -137,7 +140,11 @@ class Progress:
         self.snapshot_index = base_index
 
     def snapshot_ended(self, *, ok: bool) -> None:
-        """Wait for the peer's reply or two heartbeats, then probe just after the snapshot."""
+        """Go back to probing a Raft follower's log after its snapshot transfer has ended.
+
+        The leader waits for the peer's reply or two heartbeats, then probes just after the
+        snapshot.
+        """
         if self.state is not ProgressState.SNAPSHOT:
             return
         following = max(self.match_index, self.snapshot_index if ok else 0) + 1
@@ -145,7 +152,7 @@ class Progress:
         self.probing = True
 
     def needs_after(self) -> int:
-        """Return the log index after which this peer needs the log."""
+        """Return the highest Raft log index up to which this follower needs no more entries."""
         if self.state is ProgressState.SNAPSHOT:
             return max(self.match_index, self.snapshot_index)
         return self.match_index

@@ -13,7 +13,10 @@ from collections.abc import Callable, Iterable, Mapping
 from cfs.core.raft.message import Config
 
 UNBOUNDED = 1 << 62
-"""The quorum value of an empty voter set, which imposes no limit."""
+"""The "infinite" result of a Raft quorum calculation over an empty set of voters.
+
+It imposes no limit.
+"""
 
 
 class Outcome(enum.Enum):

@@ -1,4 +1,4 @@
-"""Linearizable reads at a leader: by lease, or confirmed by a round of heartbeats (ReadIndex).
+"""Linearizable reads at a Raft leader: by lease, or confirmed by a round of heartbeats (ReadIndex).
 
 A read's index is the commit index when it is taken up, and it is taken up only once an entry of
 the leader's own term is committed: before that the commit index may lag behind what an earlier
@@ -32,7 +32,7 @@ class Reads:
 
     @property
     def has_new(self) -> bool:
-        """Whether there are new reads that have no read index yet."""
+        """Whether any linearizable reads have not been assigned a Raft read index yet."""
         return bool(self._new)
 
     @property
@@ -49,14 +49,14 @@ class Reads:
         self._new.append(token)
 
     def answer_new(self) -> None:
-        """Answer the new linearizable reads immediately under the leader's lease."""
+        """Answer the new linearizable reads immediately under the Raft leader's lease."""
         index = self._replica.commit
         self._count -= len(self._new)
         self._replica.notices += [ReadReady(token=token, index=index) for token in self._new]
         self._new = []
 
     def await_round(self, number: int) -> None:
-        """Make the new reads wait for the heartbeat round that starts now."""
+        """Make new linearizable reads wait until a quorum acknowledges this Raft heartbeat."""
         self._waiting.append((number, self._replica.commit, self._new))
         self._new = []
 
@@ -68,7 +68,7 @@ class Reads:
             self._replica.notices += [ReadReady(token=token, index=index) for token in tokens]
 
     def fail(self, leader: int | None) -> None:
-        """Fail every read: leadership is lost."""
+        """Fail all pending linearizable reads, because Raft leadership was lost."""
         for _, _, tokens in self._waiting:
             self._replica.notices += [ReadFailed(token=t, leader=leader) for t in tokens]
         self._replica.notices += [ReadFailed(token=t, leader=leader) for t in self._new]

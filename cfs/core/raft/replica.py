@@ -60,7 +60,10 @@ class Replica:
         self.durable = self.log.last_index
         self.leader: int | None = None
         self.doubtful = False
-        """The log lost a tail that may have been acknowledged; see `election`."""
+        """Whether the Raft log lost its tail, possibly including acknowledged entries.
+
+        See `election`.
+        """
         self.now_ms = 0
         self.save_number = 0
         self.notices: list[Effect] = []
@@ -88,7 +91,7 @@ class Replica:
 
     @property
     def may_campaign(self) -> bool:
-        """Whether this replica may campaign: it is a voter, or was one at the commit index.
+        """Whether this Raft replica may campaign: it is a voter, or was one at the commit index.
 
         While the entry that removes it is not committed, it may hold the only log that is complete.
         """
@@ -101,12 +104,12 @@ class Replica:
 
     @property
     def stuck(self) -> bool:
-        """Whether the disk has made no progress on pending saves for too long."""
+        """Whether the disk has made no progress on pending Raft log writes for too long."""
         waited_ms = self.now_ms - self.saving_ms
         return bool(self._pending_saves) and waited_ms >= self.settings.save_ms_max
 
     def send(self, message: AnyMessage, *, after_save: bool = False) -> None:
-        """Put a message into the outbox."""
+        """Queue a Raft message for sending, at once or after the next log write is durable."""
         outbox = self.sends_after_save if after_save else self.sends_at_once
         outbox.append(Send(message=message, after_save=after_save))
 
@@ -116,7 +119,7 @@ class Replica:
         self.term, self.vote, self.leader = term, vote, None
 
     def doubt(self, terms_lost_max: int) -> None:
-        """Record that the log lost its tail, and skip every term this replica may have voted in."""
+        """Record that the Raft log lost its tail, and skip all terms that may hold a lost vote."""
         self.doubtful = True
         self.enter_term(self.term + terms_lost_max)
 
@@ -129,12 +132,12 @@ class Replica:
             self.doubtful = False
 
     def append(self, entries: tuple[Entry, ...]) -> None:
-        """Add entries at the end of the log, to be saved with this step."""
+        """Append entries to the in-memory Raft log, to be persisted when this step ends."""
         self.log.append(entries)
         self.membership.append(entries)
 
     def truncate(self, index: int) -> None:
-        """Truncate the uncommitted log from `index`, where it conflicts with the leader's."""
+        """Truncate the uncommitted log from `index`, where it conflicts with the Raft leader's."""
         assert index > self.commit, (index, self.commit)
         self.log.truncate(index)
         self.membership.truncate(index)
@@ -145,12 +148,12 @@ class Replica:
         self._pending_saves = deque((n, min(last, index - 1)) for n, last in self._pending_saves)
 
     def commit_to(self, index: int) -> None:
-        """Raise the commit index."""
+        """Advance the Raft commit index to at least `index`."""
         assert index <= self.log.last_index, (index, self.log.last_index)
         self.commit = max(self.commit, index)
 
     def compact(self, index: int) -> None:
-        """Forget the log up to `index`, which is applied."""
+        """Discard the in-memory Raft log entries up to `index`, which must have been applied."""
         assert index <= self.applied, (index, self.applied)
         self.log.compact(index)
         self.membership.compact(self.log.base_index)

@@ -19,14 +19,14 @@ class View:
         self._campaign: Campaign | None = None
 
     def accepts_snapshot(self, meta: SnapshotMeta) -> bool:
-        """Return whether a snapshot is ahead of this replica; otherwise do not install it."""
+        """Return whether a Raft snapshot is ahead of this replica and so may be installed."""
         replica = self._replica
         has_entry = replica.log.term_at(meta.index) == meta.term
         return self._leadership is None and meta.index > replica.commit and not has_entry
 
     @property
     def role(self) -> str:
-        """The replica's role: follower, candidate, leader or learner."""
+        """The Raft replica's role: follower, candidate, leader or learner."""
         if self._leadership is not None:
             return "leader"
         if self._campaign is not None:
@@ -55,17 +55,17 @@ class View:
 
     @property
     def durable(self) -> int:
-        """Highest index of this log that is durable here."""
+        """The highest Raft log index that is durable on this replica's disk."""
         return self._replica.durable
 
     @property
     def first_index(self) -> int:
-        """First index the log still holds."""
+        """The index of the first Raft log entry that has not been compacted away."""
         return self._replica.log.first_index
 
     @property
     def last_index(self) -> int:
-        """Last index of the log."""
+        """The index of the last entry in the Raft log."""
         return self._replica.log.last_index
 
     @property
@@ -93,7 +93,7 @@ class View:
 
     @property
     def doubtful(self) -> bool:
-        """Whether this replica lost its log's tail and has not caught up since."""
+        """Whether this Raft replica lost its log's tail and has not caught up since."""
         return self._replica.doubtful
 
     @property
@@ -105,7 +105,7 @@ class View:
         return self._campaign.waits_for if self._campaign is not None else ()
 
     def match(self, peer: int) -> int:
-        """Return the highest index known to be durable on `peer`, or 0 if unknown."""
+        """Return the highest Raft log index known to be durable on a peer, or 0 if unknown."""
         if peer == self._replica.node:
             return self._replica.durable
         progress = self._leadership.peers.get(peer) if self._leadership is not None else None
@@ -118,12 +118,12 @@ class View:
 
     @property
     def lease_holds(self) -> bool:
-        """Whether the leader lease allows an immediate read, as of the last Tick."""
+        """Whether the Raft leader lease allowed a local read at the last clock tick."""
         return self._leadership is not None and self._leadership.lease_holds()
 
     @property
     def others_over_ms(self) -> int:
-        """The monotonic time by which all earlier leaders had stopped serving reads.
+        """The monotonic time by which all earlier Raft leaders had stopped serving reads.
 
         At worst it is the time of the last Tick.
         """
@@ -132,7 +132,7 @@ class View:
 
     @property
     def log_bytes(self) -> int:
-        """Bytes of the log in memory."""
+        """The size in bytes of the Raft log entries held in memory."""
         return self._replica.log.bytes_size
 
     @property

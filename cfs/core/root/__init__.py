@@ -1,4 +1,4 @@
-"""The root group: the replicated cluster-wide state.
+"""The cluster-control Raft group: the replicated cluster-wide state.
 
 records            the keys and versioned record formats
 command            the base class of commands

@@ -1,4 +1,4 @@
-"""The commands of the root group, their result type and their encoding.
+"""The commands of the cluster-control Raft group, their result type and their encoding.
 
 A command carries every decision that needs a clock, randomness, keys or a plan. The leader decides,
 and the state machine checks that the decision still holds. The encoding is one version byte, then a
@@ -58,9 +58,9 @@ class CreateCluster(Command, frozen=True, kw_only=True, tag="create"):
     certificate_expires_ms: int
     secrets: dict[str, bytes]
     volume_key: bytes
-    """Version 1 of the volume key, wrapped with the master key."""
+    """Version 1 of the volume encryption key, wrapped with the master key."""
     others: tuple[CertificateRecord, ...] = ()
-    """Further certificates issued when the cluster is created: the first administrator's."""
+    """Additional certificates issued at cluster creation, such as the first administrator's."""
 
 
 class MintToken(Command, frozen=True, kw_only=True, tag="mint"):
@@ -126,7 +126,7 @@ class StateChange(msgspec.Struct, frozen=True, array_like=True):
     old: str
     new: str
     settled: bool = True
-    """Whether the node's new state is lasting rather than temporary.
+    """Whether the node's new lifecycle state is the one to resume after a later outage.
 
     After a temporary state, the node resumes its last settled one when it returns.
     """
@@ -162,7 +162,10 @@ class Place(Command, frozen=True, kw_only=True, tag="place"):
 
 
 class PlaceGroups(Command, frozen=True, kw_only=True, tag="groups"):
-    """Set the replicas of Raft groups, planned from `placement_epoch`."""
+    """The command that assigns the replicas of Raft groups to metadata nodes.
+
+    The assignment was planned from `placement_epoch`.
+    """
 
     placement_epoch: int
     groups: tuple[ShardPlacement, ...]
@@ -170,7 +173,10 @@ class PlaceGroups(Command, frozen=True, kw_only=True, tag="groups"):
 
 
 class SetDisks(Command, frozen=True, kw_only=True, tag="disks"):
-    """Record a storage node's disks and its latest repaired fragment loss (`NodeRecord`)."""
+    """Record a storage node's disks, and up to when its lost fragments have been rebuilt.
+
+    See `NodeRecord`.
+    """
 
     node_id: int
     disks: tuple[bytes, ...]
@@ -178,7 +184,7 @@ class SetDisks(Command, frozen=True, kw_only=True, tag="disks"):
 
 
 class Tidied(Command, frozen=True, kw_only=True, tag="tidied"):
-    """Record that a node that was OUT no longer holds misplaced fragments."""
+    """Record that a storage node that was out of service holds no misplaced fragments any more."""
 
     node_id: int
 
@@ -215,7 +221,10 @@ class Set(Command, frozen=True, kw_only=True, tag="set"):
 
 
 class Replacement(msgspec.Struct, frozen=True, array_like=True):
-    """In placement group `group`, `target` is to take the place of `source`."""
+    """The planned replacement of one storage node by another in a placement group.
+
+    `target` is to take the place of `source`.
+    """
 
     group: int
     source: int
@@ -223,13 +232,18 @@ class Replacement(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BeginMoves(Command, frozen=True, kw_only=True, tag="begin"):
-    """Atomically start member moves, at most one per placement group. Returns their number."""
+    """Atomically start migrating data to replacement nodes, at most one per placement group.
+
+    Returns the number of moves.
+    """
 
     moves: tuple[Replacement, ...]
 
 
 class SwitchMoves(Command, frozen=True, kw_only=True, tag="switch"):
-    """Replace the old members of these placement groups with the targets of their moves.
+    """The command that swaps each migration's destination node into its placement group.
+
+    It replaces the old member.
 
     Returns the epoch of the switch.
     """
@@ -244,13 +258,18 @@ class CutLists(Command, frozen=True, kw_only=True, tag="cut"):
 
 
 class TurnMoves(Command, frozen=True, kw_only=True, tag="turn"):
-    """Reverse placement group moves because the target is lost or the departing node is needed."""
+    """The command that reverses data migrations between the nodes of placement groups.
+
+    It is used when the target is lost or the departing node is needed.
+    """
 
     groups: tuple[int, ...]
 
 
 class EndMoves(Command, frozen=True, kw_only=True, tag="end"):
-    """End the finished or abandoned moves of these placement groups. Returns their number.
+    """End the finished or abandoned data migrations of these placement groups.
+
+    Returns their number.
 
     `unproven` lists the groups whose source may still hold fragments.
     """
@@ -270,14 +289,14 @@ class IssueSessions(Command, frozen=True, kw_only=True, tag="sessions"):
 
 
 class PutSecret(Command, frozen=True, kw_only=True, tag="secret"):
-    """Store a wrapped secret."""
+    """Store a cluster secret that is encrypted (wrapped) with the master key."""
 
     name: str
     blob: bytes
 
 
 class AddVolumeKey(Command, frozen=True, kw_only=True, tag="key"):
-    """Store the next version of the wrapped volume key, which then encrypts new chunks."""
+    """Store the next version of the wrapped encryption key, which then encrypts new chunks."""
 
     version: int
     blob: bytes
@@ -285,7 +304,7 @@ class AddVolumeKey(Command, frozen=True, kw_only=True, tag="key"):
 
 
 class RetireVolumeKeys(Command, frozen=True, kw_only=True, tag="retirekeys"):
-    """Delete the volume keys below this version, which no shard uses or accepts any more."""
+    """Delete the encryption keys below this version, which no shard uses or accepts any more."""
 
     LEVEL: ClassVar[int] = 2
 
@@ -335,7 +354,7 @@ class RoundDeleted(Command, frozen=True, kw_only=True, tag="deleted"):
 
 
 class CloseRound(Command, frozen=True, kw_only=True, tag="close"):
-    """Close a garbage collection round that is fully withdrawn or fully collected."""
+    """Close a garbage collection round whose cancellation or deletion work is complete."""
 
     number: int
 
@@ -356,7 +375,7 @@ class StartJob(Command, frozen=True, kw_only=True, tag="job"):
 
 
 class ReportJob(Command, frozen=True, kw_only=True, tag="report"):
-    """Record a job's progress; `state` (done or failed) ends a running job.
+    """Record a background job's progress; `state` (done or failed) ends a running job.
 
     Refused once the job has ended. Progress of a paused job is still recorded.
     """
@@ -374,7 +393,7 @@ class ReportJob(Command, frozen=True, kw_only=True, tag="report"):
 
 
 class ControlJob(Command, frozen=True, kw_only=True, tag="control"):
-    """Set a job's state (running, paused or cancelled) or rate limit for an operator."""
+    """Set a background job's state (running, paused or cancelled) or rate limit for an operator."""
 
     number: int
     now_ms: int
@@ -413,25 +432,25 @@ _VERSION_BYTE = bytes([VERSION])
 
 
 class Result(msgspec.Struct, frozen=True):
-    """The result of a root command: a number, or an error if nothing changed."""
+    """The result of a cluster-control command: a number, or an error if nothing changed."""
 
     error: CfsError | None = None
     value: int = 0
 
     def unwrap(self) -> int:
-        """Return the command's value, or raise its error."""
+        """Return a cluster-control command's numeric result, or raise its error."""
         if self.error is not None:
             raise self.error
         return self.value
 
 
 def encode(command: AnyCommand) -> bytes:
-    """Encode a root group command."""
+    """Encode a cluster-control Raft group command."""
     return _VERSION_BYTE + _ENCODER.encode(command)
 
 
 def decode(data: bytes) -> AnyCommand:
-    """Decode a root group command. Raises Malformed, also for one from a newer release."""
+    """Decode a root Raft group command. Raises Malformed, also for one from a newer release."""
     if data[:1] != _VERSION_BYTE:
         raise Malformed(f"root command of unknown version {data[:1].hex()}")
     try:

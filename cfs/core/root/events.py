@@ -1,4 +1,4 @@
-"""The cluster's numbered, size-limited event log, stored in the root group.
+"""The cluster's numbered, size-limited event log, stored in the cluster-control Raft group.
 
 The state machine derives most events from commands as they take effect, so none is lost or
 invented. Others, such as leader changes, are recorded with `NoteEvent`. The latest `KEPT_MAX` are

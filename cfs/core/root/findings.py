@@ -1,4 +1,4 @@
-"""The root group's records of the problems that scrub and fsck have found.
+"""The cluster-control Raft group's records of the problems that scrub and fsck have found.
 
 A finding is one fault of one object, identified by its key; a repeated report updates it. It is
 *open* until it is repaired or a later check no longer finds it (*gone*). The oldest closed findings
@@ -40,7 +40,7 @@ class FindingRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     detail: str
     state: FindingState
     since_ms: int
-    """When the fault was first found; a recurrence after a repair resets it."""
+    """When scrub or fsck first found the problem; a recurrence after a repair resets it."""
     seen_ms: int
     count: int = 1
     segment: bytes = b""
@@ -99,7 +99,7 @@ def note(kv: Writer, command: commands.NoteFindings) -> int:
 
 
 def close(kv: Writer, command: commands.CloseFindings) -> int:
-    """Close the findings that a complete check did not reproduce; return their number."""
+    """Close the scrub findings that a complete recheck did not reproduce; return their number."""
     closed = 0
     for record in read_findings(kv):
         if (

@@ -1,4 +1,4 @@
-"""The root group's records of background jobs, which survive leader changes.
+"""The cluster-control Raft group's records of background jobs, which survive leader changes.
 
     running <──> paused      running ──> done
     running ──> failed ──> running        running, paused, failed ──> cancelled
@@ -22,7 +22,7 @@ OVER_KEPT = 64
 SPEC_BYTES_MAX = 64 << 10
 CURSOR_BYTES_MAX = 64 << 10
 TEXT_MAX = 500
-"""The maximum stored length of a job's message or error, in characters."""
+"""The maximum stored length of a background job's message or error, in characters."""
 
 _OVER = (JobState.DONE, JobState.CANCELLED)
 _ENDS = (JobState.DONE, JobState.FAILED)
@@ -54,7 +54,10 @@ def is_over(record: JobRecord) -> bool:
 
 
 def refuse_duplicate(jobs: list[JobRecord], key: str) -> None:
-    """Raise Refused, naming the job, if an unfinished job has this key."""
+    """Refuse a new background job if an unfinished one already covers the same work.
+
+    Such jobs have the same key. Raises Refused, naming the job.
+    """
     for other in jobs:
         if key and other.key == key and not is_over(other):
             raise Refused(

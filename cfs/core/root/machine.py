@@ -1,4 +1,4 @@
-"""The root group's state machine.
+"""The cluster-control Raft group's state machine.
 
 Invariants:
 * a node id, session id, round, job number, snapshot epoch or key version is given once;
@@ -55,7 +55,7 @@ _NODE_ROLES = (Role.META.value, Role.STORAGE.value)
 
 
 class RootMachine:
-    """The state machine that applies the commands of the root Raft group.
+    """The state machine that applies the commands of the cluster-control Raft group.
 
     See `cfs.core.machine.StateMachine`.
     """
@@ -81,7 +81,7 @@ class RootMachine:
 
 
 def volume_key_name(version: int) -> str:
-    """Name of the secret that holds a volume key."""
+    """Name of the secret that holds a volume encryption key."""
     return f"volume/{version:010d}"
 
 
@@ -94,7 +94,7 @@ def read_secret(kv: Reader, name: str) -> bytes:
 
 
 def read_volume_keys(kv: Reader) -> dict[int, bytes]:
-    """Return the wrapped volume keys by version, excluding retired ones."""
+    """Return the wrapped volume encryption keys by version, excluding retired ones."""
     keys: dict[int, bytes] = {}
     for version in range(1, get_counters(kv).key_version + 1):
         name = records.SECRET_PREFIX + volume_key_name(version).encode()
@@ -247,7 +247,7 @@ def _revoke_token(kv: Writer, command: commands.RevokeToken) -> int:
 
 
 def check_token(kv: Reader, token_id: bytes, role: str, key_digest: bytes, now_ms: int) -> None:
-    """Raise Refused unless this key may enrol with this token for this role now."""
+    """Raise Refused unless a join token lets this public key join the cluster in this role."""
     token = get(kv, TokenRecord, records.TOKEN_PREFIX + token_id)
     if token is None:
         raise Refused("this token is unknown or expired: create a new one with cfs node token")

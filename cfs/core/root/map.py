@@ -1,4 +1,4 @@
-"""Builds the cluster map deterministically from the root group's records."""
+"""Builds the cluster map deterministically from the cluster-control Raft group's records."""
 
 from __future__ import annotations
 

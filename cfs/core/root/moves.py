@@ -1,4 +1,4 @@
-"""Moves that replace placement group members, one per group at a time.
+"""The state transitions that replace a storage node in a placement group, one node at a time.
 
     begin ──> copying ──switch──> switched ──end──> (no move)
                  │                  └──turn──> copying, the other way: the target is gone
@@ -45,7 +45,7 @@ def begin(kv: Writer, command: commands.BeginMoves) -> int:
 
 
 def switch(kv: Writer, command: commands.SwitchMoves) -> int:
-    """Replace placement groups' old members with their move targets, unless already done."""
+    """Swap each migration's destination node into its placement group, unless already done."""
     epoch = records.get_counters(kv).epoch + 1
     changed: dict[int, PlacementRecord] = {}
     for number in command.groups:
@@ -83,7 +83,7 @@ def cut(kv: Writer, command: commands.CutLists) -> int:
 
 
 def turn(kv: Writer, command: commands.TurnMoves) -> int:
-    """Reverse placement group moves whose target has already replaced the source.
+    """Reverse placement group migrations in which the new node has already replaced the old.
 
     A source keeps its data until that is verified elsewhere.
     """
@@ -104,7 +104,7 @@ def turn(kv: Writer, command: commands.TurnMoves) -> int:
 
 
 def end(kv: Writer, command: commands.EndMoves) -> int:
-    """End the moves of these placement groups, ignoring groups without one."""
+    """End the data migrations of these placement groups, ignoring groups without one."""
     for number in command.unproven:
         move = _require(kv, number).move
         key = number_key(records.NODE_PREFIX, move.source if move is not None else 0)

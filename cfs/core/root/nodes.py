@@ -1,4 +1,4 @@
-"""The part of the root machine that changes nodes, placement and session numbers.
+"""Applies the cluster-control commands that change nodes and placement and issue session ids.
 
 A plan (`Place`, `PlaceGroups`) names the placement epoch it was made from and is refused when
 nodes, states or placement changed since.
@@ -164,7 +164,7 @@ def _check_plan(kv: Reader, placement_epoch: int) -> Counters:
 
 
 def issue_sessions(kv: Writer, command: commands.IssueSessions) -> int:
-    """Hand out session ids."""
+    """Allocate a range of unique client session ids."""
     if not 0 < command.count <= commands.SESSION_COUNT_MAX:
         raise Malformed(f"{command.count} sessions at once")
     counters = get_counters(kv)
@@ -178,7 +178,7 @@ def issue_sessions(kv: Writer, command: commands.IssueSessions) -> int:
 
 
 def set_disks(kv: Writer, command: commands.SetDisks) -> int:
-    """Remember a storage node's disks; the map does not show them."""
+    """Store a storage node's list of disks, which is not published in the cluster map."""
     record = _node(kv, command.node_id)
     records.put_node(
         kv,

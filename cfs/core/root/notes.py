@@ -1,4 +1,4 @@
-"""Root group commands that record scrub findings and cluster events."""
+"""Cluster-control Raft commands that record scrub findings and cluster events."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The root group's quota records, and the division of a limit among shards.
+"""The cluster-control Raft group's quota records, and the division of a limit among shards.
 
     marking ──> limiting ──> active ──> clearing ──> forgotten
      a tree is   caps are     it is      limits are off, a tree's
@@ -38,18 +38,21 @@ class QuotaPhase(enum.IntEnum):
 
 
 class QuotaRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A quota; limits of -1 are none. Times are wall clock milliseconds."""
+    """The stored limits of a directory, user or group quota; -1 means unlimited.
+
+    Times are wall clock milliseconds.
+    """
 
     domain: Domain
     name: str
-    """The tree's path, or the user or group name, at the time the quota was set."""
+    """The quota's directory path, user name or group name at the time it was set."""
     phase: QuotaPhase
     bytes_hard: int = UNLIMITED
     bytes_soft: int = UNLIMITED
     inodes_hard: int = UNLIMITED
     inodes_soft: int = UNLIMITED
     grace_s: int = GRACE_S
-    """How long a soft limit may be exceeded."""
+    """The grace period in seconds for which a soft quota limit may be exceeded."""
     bytes_over_ms: int = 0
     """The time at which usage exceeded the soft limit, or 0 if it is within the limit."""
     inodes_over_ms: int = 0
@@ -62,7 +65,7 @@ class PutQuota(Command, frozen=True, kw_only=True, tag="quota"):
 
     record: QuotaRecord
     was: int
-    """The expected version of the existing record, or 0 if there must be none."""
+    """The version that the stored quota must have (compare-and-swap); 0 if it must not exist."""
 
 
 class ForgetQuota(Command, frozen=True, kw_only=True, tag="unquota"):
@@ -72,7 +75,9 @@ class ForgetQuota(Command, frozen=True, kw_only=True, tag="unquota"):
 
 
 class RaiseTerm(Command, frozen=True, kw_only=True, tag="quotaterm"):
-    """Raise the offset added to the Raft term that fences quota commands to shards.
+    """Increase the fencing token with which the cluster leader sets the shards' quota limits.
+
+    `RaiseTerm` raises the offset that is added to the root leader's Raft term.
 
     After a restore, shards may have seen later terms.
     """
@@ -81,12 +86,12 @@ class RaiseTerm(Command, frozen=True, kw_only=True, tag="quotaterm"):
 
 
 def key_of(domain: Domain) -> bytes:
-    """Key of a quota's record."""
+    """Return the database key of a quota's record."""
     return QUOTA_PREFIX + bytes([domain.kind]) + domain.id.to_bytes(8, "big")
 
 
 def read_all(kv: Reader) -> list[QuotaRecord]:
-    """Return all quotas of trees, users and groups."""
+    """Return all quotas of directory trees, users and groups."""
     return records.get_all(kv, QuotaRecord, QUOTA_PREFIX)
 
 
@@ -119,7 +124,10 @@ def forget(kv: Writer, command: ForgetQuota) -> int:
 
 
 def raise_term(kv: Writer, command: RaiseTerm) -> int:
-    """Raise the offset added to the leader's term in quota commands (`RaiseTerm`)."""
+    """Increase the fencing token with which the cluster leader sets the shards' quota limits.
+
+    `RaiseTerm` raises the offset that is added to the root leader's Raft term.
+    """
     counters = get_counters(kv)
     base = max(counters.quota_base, command.base)
     records.put_counters(kv, msgspec.structs.replace(counters, quota_base=base))
@@ -185,7 +193,7 @@ def limits_something(record: QuotaRecord) -> bool:
 
 
 def noted(record: QuotaRecord, used: tuple[int, int], now_ms: int) -> QuotaRecord:
-    """Return a quota record with updated timestamps of when its soft limits were exceeded."""
+    """Return a copy of a quota with its soft-limit grace timers updated for current usage."""
     over = {
         "bytes_over_ms": _over(used[0], record.bytes_soft, record.bytes_over_ms, now_ms),
         "inodes_over_ms": _over(used[1], record.inodes_soft, record.inodes_over_ms, now_ms),
@@ -221,7 +229,7 @@ def share(limit: int, taken: Sequence[int], wanting: int = -1, need: int = 0) ->
 
 
 def raised(limit: int, caps: Sequence[int], wanted: Sequence[int]) -> list[int]:
-    """Raise the shards' quota caps towards `wanted`, as far as the limit allows.
+    """Increase each shard's share of a quota towards its wanted size, within the total limit.
 
     `caps` are the current caps, after any planned reductions that were possible.
     """

@@ -1,4 +1,4 @@
-"""The root group's records: keys, values, versions.
+"""The keys and value formats of the records that the cluster-control Raft group stores.
 
 Every value is one version byte, then a msgpack array (`cfs.core.api` rules: new fields go last,
 with a default). Keys, all big endian:
@@ -69,7 +69,10 @@ TRASH_KEY = b"y"
 SECRET_CA = "ca"  # noqa: S105 - a name
 """Name of the secret that holds the certificate authority's private key."""
 SECRET_CA_NEXT = "ca-next"  # noqa: S105 - a name
-"""Name of the secret for the CA that is already trusted and will issue next."""
+"""The name under which the incoming CA's secret is stored during a CA rotation.
+
+That CA is already trusted and will issue next.
+"""
 
 
 class ClusterRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -103,25 +106,31 @@ class Counters(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     next_job: int = 1
     next_snapshot: int = 1
     quota_version: int = 0
-    """The version of the set of quotas."""
+    """A counter that increases whenever any quota changes."""
     quota_base: int = 0
-    """An offset added to the leader's term in quota commands; see `quotas.RaiseTerm`."""
+    """An offset added to the Raft term to form the fencing token of quota commands.
+
+    See `quotas.RaiseTerm`.
+    """
     level: Annotated[int, Since(2)] = 1
     """The cluster's feature level; see `cfs.core.levels`."""
 
 
 class NodeRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A node's map entry, with its recovery and disk state."""
+    """The stored state of a node: its cluster map entry, its disks and its repair status."""
 
     node: Node
     resting: NodeState
-    """The state that the node resumes when it returns from DOWN."""
+    """The lifecycle state that the node resumes when it comes back after being down."""
     stray: bool = False
     """Whether the node may hold fragments that now belong elsewhere, as after being OUT."""
     disks: tuple[bytes, ...] = ()
     """The ids of the node's disks; a missing one triggers a repair."""
     mended_ms: int = 0
-    """The timestamp (`StoreStat.lost_ms`) of the node's latest fragment loss that was repaired."""
+    """The time of the node's latest loss of fragments that has since been repaired.
+
+    It is a value of `StoreStat.lost_ms`.
+    """
 
 
 class MoveRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -151,17 +160,20 @@ class TokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     token_id: bytes
     role: str
     expires_ms: int
-    """The wall-clock time at which the token expires."""
+    """The wall-clock time at which the cluster join token expires."""
     serial: int
-    """Serial of the certificate inside the token."""
+    """The serial number of the certificate embedded in the join token."""
     used_by: bytes = b""
-    """The digest of the enrolled public key, which may retry; empty if the token is unused."""
+    """The digest of the public key that redeemed this join token; empty if it is unused.
+
+    That key may retry the enrolment.
+    """
     node_id: int = 0
     revoked: bool = False
 
 
 class CertificateRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A certificate that was issued."""
+    """The stored details of a TLS certificate that the cluster CA issued to a member."""
 
     serial: int
     role: str
@@ -183,7 +195,10 @@ class Phase(enum.IntEnum):
     """The phase of a garbage collection round."""
 
     CONDEMNING = 0
-    """Some or all shards refuse new references to the segments; nothing is deleted yet."""
+    """The garbage collection phase that forbids new references to the candidate segments.
+
+    Some or all shards refuse such references; nothing is deleted yet.
+    """
     DELETING = 1
     """Every shard has confirmed that the segments are garbage; deletion is now irreversible."""
     WITHDRAWING = 2
@@ -202,7 +217,7 @@ class RoundRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     phase: Phase
     segments: tuple[bytes, ...]
     pending: tuple[int, ...]
-    """Storage nodes that have not confirmed the deletion."""
+    """The storage nodes that have not confirmed deleting this garbage collection's segments."""
 
 
 class SettingsRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -231,13 +246,13 @@ class SettingsRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
 
 
 class DegradedRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The epoch since which segments may deviate from the erasure profile."""
+    """The cluster map epoch since which data may lack the configured erasure coding layout."""
 
     epoch: int
 
 
 class JobState(enum.StrEnum):
-    """The state of a job; DONE and CANCELLED are final."""
+    """The state of a background job; DONE and CANCELLED are final."""
 
     RUNNING = "running"
     PAUSED = "paused"
@@ -253,9 +268,12 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     number: int
     kind: str
     spec: dict[str, Any]
-    """The parameters specific to the job's kind."""
+    """The parameters specific to the background job's kind."""
     key: str
-    """An exclusion key: at most one unfinished job has it, unless it is empty."""
+    """A key that prevents duplicate background jobs: no two unfinished jobs share it.
+
+    An empty key excludes nothing.
+    """
     state: JobState
     started_by: str
     started_ms: int
@@ -263,15 +281,18 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     rate: int = 0
     """The rate limit in bytes per second; 0 means unlimited."""
     unit: str = "bytes"
-    """The unit in which the job's completed and total work are counted."""
+    """The unit in which the background job's completed and total work are counted."""
     done: int = 0
     total: int = 0
-    """The total amount of work, or 0 if it is not known yet."""
+    """The background job's total amount of work, or 0 if it is not known yet."""
     cursor: bytes = b""
-    """The position at which the next leader resumes the job, encoded by the job's kind."""
+    """The checkpoint from which a new cluster leader resumes the background job.
+
+    Its encoding depends on the job's kind.
+    """
     findings: int = 0
     message: str = ""
-    """A human-readable description of the job's current activity."""
+    """A human-readable description of the background job's current activity."""
     last_error: str = ""
     result: dict[str, Any] = {}
 
@@ -286,7 +307,7 @@ class SnapshotPhase(enum.IntEnum):
 
 
 class SnapshotRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The root group's stored record of a snapshot and its lifecycle phase."""
+    """The cluster-control Raft group's stored record of a snapshot and its lifecycle phase."""
 
     snapshot: Snapshot
     phase: SnapshotPhase
@@ -301,7 +322,7 @@ class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
 
 
 class TrashRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The trash retention time, and whether every shard has received it."""
+    """The trash retention time, and whether every metadata shard has received it."""
 
     keep_s: int = 0
     told: bool = True
@@ -321,7 +342,10 @@ _VERSION_BYTE = bytes([VERSION])
 
 
 def add_kind(kind: type) -> None:
-    """Register a decoder for a record type defined in another module of this package."""
+    """Register the decoder for a further type of stored cluster-control record.
+
+    It is for types defined in other modules of this package.
+    """
     _DECODERS[kind] = msgspec.msgpack.Decoder(kind)
 
 
@@ -331,7 +355,7 @@ def encode(record: object) -> bytes:
 
 
 def decode(kind: type[_T], value: bytes) -> _T:
-    """Decode a stored record of the root group. Raises Corrupt, Newer."""
+    """Decode a stored record of the cluster-control Raft group. Raises Corrupt, Newer."""
     if not value:
         raise Corrupt(f"root record {kind.__name__} is empty")
     if value[:1] != _VERSION_BYTE:
@@ -341,7 +365,7 @@ def decode(kind: type[_T], value: bytes) -> _T:
 
 
 def number_key(prefix: bytes, number: int) -> bytes:
-    """Key of a node, Raft group, placement group or snapshot."""
+    """Return the database key of a node, Raft group, placement group or snapshot."""
     return prefix + number.to_bytes(4, "big")
 
 
@@ -351,7 +375,7 @@ def long_key(prefix: bytes, number: int) -> bytes:
 
 
 def get(kv: Reader, kind: type[_T], key: bytes) -> _T | None:
-    """Read and decode the root group's record under a key; return None if there is none."""
+    """Read and decode the root Raft group's record under a key; return None if there is none."""
     value = kv.get(key)
     return None if value is None else decode(kind, value)
 
@@ -367,7 +391,10 @@ def get_counters(kv: Reader) -> Counters:
 
 
 def bump(kv: Writer, *, placed: bool = False, **fields: Any) -> None:
-    """Increment the map epoch and set counters; `placed` also invalidates placement plans."""
+    """Increment the cluster map epoch and update the given cluster-wide counters.
+
+    `placed` also invalidates placement plans.
+    """
     counters = get_counters(kv)
     epoch = counters.epoch + 1
     if placed:
@@ -381,7 +408,7 @@ def put_counters(kv: Writer, counters: Counters) -> None:
 
 
 def put_node(kv: Writer, record: NodeRecord) -> None:
-    """Store a node's record in the root group's state."""
+    """Store a node's record in the cluster-control Raft group's state."""
     kv.put(number_key(NODE_PREFIX, record.node.node_id), encode(record))
 
 
@@ -407,7 +434,7 @@ def read_secrets(kv: Reader) -> dict[str, bytes]:
 
 
 def put_secret(kv: Writer, name: str, blob: bytes) -> None:
-    """Store a wrapped secret."""
+    """Store a cluster secret that is encrypted (wrapped) with the master key."""
     kv.put(SECRET_PREFIX + name.encode(), encode(SecretRecord(blob=blob)))
 
 

@@ -23,7 +23,7 @@ class ReplicationRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
     LEVEL: ClassVar[int] = SITE_CONTROLS
 
     paused_term: int = 0
-    """The failover count (site term) at which replication was paused, or 0.
+    """The failover generation number (site term) in which replication was paused, or 0.
 
     A failover ends the pause.
     """

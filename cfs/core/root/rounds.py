@@ -1,4 +1,4 @@
-"""The root group's garbage collection rounds, which only move forward through phases.
+"""The root Raft group's garbage collection rounds, which only move forward through phases.
 
     CONDEMNING ──> DELETING ──> OWED ──> closed
         └────────> WITHDRAWING ────────> closed     (DELETING closes when nothing is pending)

@@ -1,4 +1,4 @@
-"""The root group's record of this site's role, peer and last recovery point.
+"""The cluster-control Raft group's record of this site's role, peer and last recovery point.
 
 A cluster that has never had a peer site has no record and acts as a primary.
 """
@@ -21,7 +21,7 @@ ABSENT = b"-"
 SECRET_LINK = "site-link"  # noqa: S105 - a name
 """Name of the secret that holds this site's identity at the other one."""
 SECRET_FOLLOWS = "site-follows"  # noqa: S105 - a name
-"""Name of the secret that holds the primary's name in a cluster created as a secondary."""
+"""The name of the stored secret that tells a new secondary site which cluster is its primary."""
 SECRET_CONFLICTS = "site-conflicts"  # noqa: S105 - a name
 """Name of the secret that lists failback conflicts, which only administrators may read."""
 PLAIN = frozenset({SECRET_FOLLOWS, SECRET_CONFLICTS})
@@ -32,11 +32,14 @@ SHARED = (
     records.TRASH_KEY,
     QUOTA_PREFIX,
 )
-"""The key prefixes of the root records that are replicated between sites."""
+"""The key prefixes of the cluster-wide settings that are replicated between sites."""
 
 
 class SiteRole(enum.StrEnum):
-    """A site's role: primary (WRITES), secondary (FOLLOWS) or diverged (ASIDE)."""
+    """A site's replication role: primary, secondary, or former primary with unmerged changes.
+
+    These are WRITES, FOLLOWS and ASIDE.
+    """
 
     WRITES = "writes"
     FOLLOWS = "follows"
@@ -49,17 +52,20 @@ class PromotionPhase(enum.IntEnum):
 
     DONE = 0
     DECIDED = 1
-    """Promotion to primary is decided, but no shard is writable yet.
+    """The failover phase in which this site's promotion is decided but it is still read-only.
 
     The common recovery point must still be marked.
     """
     ALONE = 2
-    """A forced failover is decided, but no shard is writable yet.
+    """The phase in which a forced failover to this site is decided but it is still read-only.
 
     Unlike in DECIDED, the common recovery point must be retained.
     """
     MARKED = 3
-    """The common recovery point is marked, and some shards may already be writable."""
+    """The failover phase after the last state that both sites share has been recorded.
+
+    The common recovery point is marked, and some shards may already be writable.
+    """
 
 
 class SiteRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -72,20 +78,29 @@ class SiteRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The peer site's cluster name; empty if the peer was removed."""
     term: int = 1
     moment: int = 0
-    """The last recovery point that both sites have."""
+    """The number of the latest replication recovery point that both sites have."""
     moment_ms: int = 0
-    """The local time at which the secondary requested the current recovery point.
+    """The local time at which the secondary requested the current replication recovery point.
 
     It is a lower bound on the time of that recovery point.
     """
     arrived_ms: int = 0
-    """The local time at which the recovery point became visible here."""
+    """The local time at which this site finished applying its replication recovery point."""
     common: int = 0
-    """The epoch of the snapshot of the last common recovery point, after a forced failover."""
+    """After a forced failover, the snapshot that preserves the last state both sites shared.
+
+    This is the epoch of the snapshot of the last common recovery point.
+    """
     showing: int = 0
-    """A recovery point that is fully received but only partly applied; it must finish first."""
+    """The replication recovery point that this site has fully received but only partly applied.
+
+    Applying it must finish first.
+    """
     handed: int = 0
-    """The final recovery point of a planned failover, until the peer continues from it."""
+    """The final replication recovery point that this site handed over in a planned failover.
+
+    It is kept until the peer continues from it.
+    """
     opening: int = 0
     """The progress of this site's promotion to primary; see `PromotionPhase`."""
 
@@ -100,7 +115,10 @@ class SetSite(Command, frozen=True, kw_only=True, tag="site"):
 
     record: SiteRecord
     was: bytes = b""
-    """The expected stored site record, or `ABSENT`; empty replaces it unconditionally."""
+    """The site replication state that must currently be stored (compare-and-swap).
+
+    `ABSENT` expects no site record; empty replaces it unconditionally.
+    """
 
 
 class Mirror(Command, frozen=True, kw_only=True, tag="mirror"):
@@ -132,7 +150,7 @@ def follows(kv: Reader) -> str:
 
 
 def set_site(kv: Writer, command: SetSite) -> int:
-    """Replace the site record, and increment the map epoch if the primary changed."""
+    """Store this site's replication state; a change of primary advances the cluster map epoch."""
     if command.was and command.was != (kv.get(SITE_KEY) or ABSENT):
         raise Retryable("this site's replication state has changed concurrently")
     was = follows(kv)
@@ -143,12 +161,12 @@ def set_site(kv: Writer, command: SetSite) -> int:
 
 
 def shared(kv: Reader) -> tuple[tuple[bytes, bytes], ...]:
-    """Return the root records that are replicated between sites."""
+    """Return the cluster-wide settings that are replicated between sites, as key-value pairs."""
     return tuple(pair for prefix in SHARED for pair in kv.scan(prefix, prefix_end(prefix)))
 
 
 def mirror(kv: Writer, command: Mirror) -> int:
-    """Replace the replicated root records with the primary's."""
+    """Replace a secondary site's replicated cluster-wide settings with the primary site's."""
     new = {key: value for key, value in command.records if key.startswith(SHARED)}
     for key, _ in shared(kv):
         if key not in new:

@@ -1,4 +1,7 @@
-"""Root group commands for snapshots and the trash; `snapshots` applies them."""
+"""The cluster-wide Raft commands that manage snapshots and the retention of deleted files.
+
+They belong to the root group, and the `snapshots` module applies them.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,10 @@ class BeginLocalSnapshot(BeginSnapshot, frozen=True, kw_only=True, tag="local_sn
 class SettleSnapshot(
     msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="settle_snapshot"
 ):
-    """Complete a snapshot that every shard has taken (`ready`), or abandon it."""
+    """The command that ends a snapshot's creation, by making it readable or abandoning it.
+
+    `ready` means that every shard has taken it.
+    """
 
     epoch: int
     ready: bool
@@ -41,7 +47,7 @@ class DeleteSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True,
 
 
 class ForgetSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="forget"):
-    """Delete the record of a snapshot that every shard has dropped."""
+    """Delete the record of a snapshot that every metadata shard has dropped."""
 
     epoch: int
 
@@ -55,7 +61,7 @@ class SetSchedule(msgspec.Struct, frozen=True, array_like=True, kw_only=True, ta
 
 
 class SetLocalSchedule(SetSchedule, frozen=True, kw_only=True, tag="local_schedule"):
-    """Set the schedule of a directory's local snapshots."""
+    """Set the schedule of a directory's site-local (unreplicated) snapshots."""
 
     LEVEL: ClassVar[int] = SITE_CONTROLS
 

@@ -1,4 +1,4 @@
-"""The root group's records of snapshots, snapshot schedules and trash retention.
+"""The cluster-control Raft group's records of snapshots, snapshot schedules and trash retention.
 
     TAKING ──> READY ──> DELETING ──> forgotten
        └─────────────────────┘         a taking that failed, or whose leader is gone
@@ -41,7 +41,7 @@ It is below a shard's limit, which includes those being deleted.
 """
 SCHEDULES_MAX = 256
 SLOTS = 4096
-"""The modulus under which the epochs of all existing snapshots must be distinct.
+"""The number of snapshot slots: no two snapshots may have the same number modulo this value.
 
 See `cfs.fs.client.numbers`.
 """
@@ -51,7 +51,7 @@ PERIODS_S = {"minutely": 60, "hourly": 3600, "daily": 86_400, "weekly": 7 * 86_4
 
 
 class LocalCounter(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The epoch of the next local snapshot."""
+    """The stored counter that numbers site-local (unreplicated) snapshots."""
 
     LEVEL: ClassVar[int] = SITE_CONTROLS
 
@@ -124,7 +124,7 @@ def begin(kv: Writer, command: commands.BeginSnapshot) -> int:
 
 
 def settle(kv: Writer, command: commands.SettleSnapshot) -> int:
-    """Mark a snapshot as readable, or abandon it."""
+    """End a snapshot's creation by marking it either as readable or as to be deleted."""
     record = _require(kv, command.epoch)
     phase = SnapshotPhase.READY if command.ready else SnapshotPhase.DELETING
     if record.phase == phase:
@@ -136,7 +136,7 @@ def settle(kv: Writer, command: commands.SettleSnapshot) -> int:
 
 
 def delete(kv: Writer, command: commands.DeleteSnapshot) -> int:
-    """Hide a snapshot; shards drop it later."""
+    """Mark a snapshot as being deleted, hiding it until the metadata shards have removed it."""
     record = _require(kv, command.epoch)
     if record.phase == SnapshotPhase.TAKING:
         raise Refused(f"the snapshot {record.snapshot.name!r} is still being taken; try again")
@@ -145,7 +145,7 @@ def delete(kv: Writer, command: commands.DeleteSnapshot) -> int:
 
 
 def forget(kv: Writer, command: commands.ForgetSnapshot) -> int:
-    """Forget a snapshot that every shard has dropped."""
+    """Forget a snapshot that every metadata shard has dropped."""
     record = get(kv, SnapshotRecord, _key(command.epoch))
     if record is None:
         return command.epoch
@@ -172,7 +172,7 @@ def schedule(kv: Writer, command: commands.SetSchedule) -> int:
 
 
 def keep_trash(kv: Writer, command: commands.KeepTrash) -> int:
-    """Set the trash retention time, or record that every shard has received it."""
+    """Set the trash retention time, or record that every metadata shard has received it."""
     if not 0 <= command.keep_s <= TRASH_S_MAX:
         raise Malformed(f"the trash can keep deleted files for up to {TRASH_S_MAX // 86_400} days")
     if command.told and trash(kv).keep_s != command.keep_s:

@@ -1,4 +1,4 @@
-"""The segment container: the self-describing unit of erasure coding.
+"""The data segment container: the self-describing unit of erasure coding.
 
     offset      size    field (numbers big endian)
     0           4       magic "CFSG"
@@ -35,7 +35,7 @@ _FORMAT = Format(
 )
 SEGMENT_BYTES_MAX = 4 << 20
 CHUNK_COUNT_MAX = 4096
-"""The most chunks in a segment, which limits its table to 208 KiB."""
+"""The most chunks in a data segment, which limits its table to 208 KiB."""
 
 MAGIC = b"CFSG"
 VERSION = _FORMAT.version
@@ -44,7 +44,7 @@ _ROW = struct.Struct(f">{CHUNK_ID_BYTES}sIIIII")
 _CRC = struct.Struct(">I")
 _VERSION_AT = len(MAGIC)
 PREFIX_BYTES = _HEADER.size
-"""The number of leading bytes of a segment needed to compute its chunk table's length."""
+"""The number of leading bytes of a data segment needed to compute its chunk table's length."""
 ROW_BYTES = _ROW.size
 
 
@@ -61,12 +61,12 @@ class Row:
 
 
 def built_length(chunk_count: int, blob_bytes: int) -> int:
-    """Return the length of a segment with this chunk count and total chunk size."""
+    """Return the length of a data segment with this chunk count and total chunk size."""
     return _HEADER.size + chunk_count * _ROW.size + _CRC.size + blob_bytes
 
 
 def build(chunks: Sequence[EncryptedChunk]) -> tuple[bytes, list[Row]]:
-    """Build a segment and its table. The caller enforces the chunk count and size limits."""
+    """Build a data segment and its table. The caller enforces the chunk count and size limits."""
     assert 0 < len(chunks) <= CHUNK_COUNT_MAX
     at = built_length(len(chunks), 0)
     rows = []
@@ -84,7 +84,7 @@ def build(chunks: Sequence[EncryptedChunk]) -> tuple[bytes, list[Row]]:
 
 
 def table_length(prefix: bytes | memoryview) -> int:
-    """Return the length of a segment's header and table from its prefix. Raises Corrupt."""
+    """Return the length of a data segment's header and table from its prefix. Raises Corrupt."""
     count, _ = _parse_header(prefix)
     return built_length(count, 0)
 

@@ -1,4 +1,4 @@
-"""The self-describing record of a volume log: one fragment or a list of deletions.
+"""The self-describing record of a fragment log file: one fragment or a list of deletions.
 
 A record starts at a multiple of `ALIGNMENT` in its file. Big endian:
 
@@ -64,13 +64,13 @@ _FORMAT = Format(
 )
 ALIGNMENT = 4096
 BLOCK_BYTES = 1 << 16
-"""The number of payload bytes that each checksum in a volume log record covers."""
+"""The number of payload bytes that each checksum in a fragment log record covers."""
 HEADER_BYTES = 64
-"""The size in bytes of the fixed part of a volume log record's header."""
+"""The size in bytes of the fixed part of a fragment log record's header."""
 HEADER_BYTES_MAX = ALIGNMENT
-"""The largest record header, so that one aligned read covers it."""
+"""The maximum size of an on-disk fragment header, chosen so that one aligned read covers it."""
 PAYLOAD_BYTES_MAX = 32 << 20
-"""The maximum payload of a volume log record: 32 MiB.
+"""The maximum payload of a fragment log record: 32 MiB.
 
 That takes 512 block checksums and a header of 2,112 bytes. Segments are up to 4 MiB.
 """
@@ -86,7 +86,7 @@ assert _header.size + _crc.size == HEADER_BYTES
 
 
 class RecordKind(enum.IntEnum):
-    """The type of a volume log record."""
+    """The type of a fragment log record."""
 
     FRAGMENT = 1
     TOMBSTONE = 2
@@ -97,7 +97,7 @@ _KINDS = {int(kind): kind for kind in RecordKind}
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
-    """A decoded volume log record header, without the payload."""
+    """A decoded fragment log record header, without the payload."""
 
     kind: RecordKind
     segment: SegmentId = SegmentId(bytes(SEGMENT_ID_BYTES))
@@ -114,7 +114,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def payload_start(self) -> int:
-        """The offset of the payload within a volume log record."""
+        """The offset of the payload within a fragment log record."""
         return HEADER_BYTES + len(self.block_crcs)
 
     @property
@@ -124,7 +124,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def span(self) -> int:
-        """The bytes that the record occupies in its volume log, including padding."""
+        """The bytes that the record occupies in its fragment log file, including padding."""
         return aligned(self.length)
 
 
@@ -138,17 +138,17 @@ class Tombstone(msgspec.Struct, frozen=True):
 
 
 def aligned(length: int) -> int:
-    """Round a byte count up to the alignment of volume log records."""
+    """Round a byte count up to the alignment of fragment log records."""
     return -(-length // ALIGNMENT) * ALIGNMENT
 
 
 def record_length(payload_length: int) -> int:
-    """Return the length of a volume log record, header included, for a given payload length."""
+    """Return the length of a fragment log record, header included, for a given payload length."""
     return HEADER_BYTES + 4 * -(-payload_length // BLOCK_BYTES) + payload_length
 
 
 def place_of(disk_id: bytes, volume: int, offset: int) -> bytes:
-    """Encode a volume log record's location, which the header checksum covers."""
+    """Encode a fragment log record's location, which the header checksum covers."""
     return _place.pack(disk_id, volume, offset)
 
 
@@ -169,7 +169,7 @@ def blocks_match(crcs: bytes, first: int, data: bytes | bytearray | memoryview) 
 
 
 def encode_header(record: Record, place: bytes) -> bytes:
-    """Encode a volume log record header, including its block checksums."""
+    """Encode a fragment log record header, including its block checksums."""
     assert len(record.block_crcs) == 4 * -(-record.payload_length // BLOCK_BYTES)
     assert record.payload_length <= PAYLOAD_BYTES_MAX
     fixed = _header.pack(
@@ -191,7 +191,7 @@ def encode_header(record: Record, place: bytes) -> bytes:
 
 
 def decode_header(buffer: bytes | memoryview, place: bytes) -> Record | None:
-    """Decode a record header, or return None if there is no valid one at this location.
+    """Decode a fragment log record's header; None if it is not valid at this disk location.
 
     The payload is not verified. Raises Newer for an intact header of a newer version or kind.
     """

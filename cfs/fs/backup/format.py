@@ -100,7 +100,7 @@ def read_records(objects: Objects, names: list[str]) -> Iterator[Records]:
 
 
 def root_state(objects: Objects, manifest: dict[str, Any]) -> MemoryStore:
-    """Load the root group's state from a backup."""
+    """Load the cluster-control Raft group's state from a backup."""
     state = MemoryStore()
     for page in read_records(objects, manifest["groups"]["0"]["pieces"]):
         state.write(page, sync=False)
@@ -131,7 +131,10 @@ def piece_path(name: str) -> str:
 
 
 def ends_piece(key: bytes, size: int) -> bool:
-    """Return whether a backup chunk ends at this record, by key hash or by size."""
+    """Return whether to end the current backup chunk at this metadata record.
+
+    The key's hash or the chunk's size decides.
+    """
     chosen = blake2b(key, digest_size=2).digest()
     return size >= PIECE_BYTES_MAX or (
         size >= PIECE_BYTES_MIN and int.from_bytes(chosen, "big") % BOUNDARY_ONE_IN == 0
@@ -139,7 +142,10 @@ def ends_piece(key: bytes, size: int) -> bool:
 
 
 def manifest_checksum(manifest: dict[str, Any]) -> str:
-    """Return the checksum of a manifest. Manifests of older releases do not store one."""
+    """Compute the checksum of a backup manifest.
+
+    Manifests of older releases do not store one.
+    """
     return blake2b(json.dumps(manifest, sort_keys=True).encode(), digest_size=16).hexdigest()
 
 

@@ -14,24 +14,27 @@ class Objects(Protocol):
     """A store of named backup objects, such as `pieces/ab/abcd`, written atomically."""
 
     location: str
-    """The store's path or URL, for messages."""
+    """The backup destination's path or URL, for use in messages."""
     proxy: str
-    """The HTTP proxy that the environment selects for this store, or ""."""
+    """The HTTP proxy that environment variables select for the backup destination, or ""."""
 
     def put(self, name: str, data: bytes) -> None:
-        """Store an object atomically and durably. Raises Unavailable."""
+        """Write an object to the backup store, atomically and durably. Raises Unavailable."""
         ...
 
     def get(self, name: str) -> bytes:
-        """Return an object's contents. Raises NotFound, Unavailable, or Corrupt if oversized."""
+        """Return the contents of an object in the backup store.
+
+        Raises NotFound, Unavailable, or Corrupt if oversized.
+        """
         ...
 
     def has(self, name: str) -> bool:
-        """Return whether an object exists. Raises Unavailable."""
+        """Return whether an object exists in the backup store. Raises Unavailable."""
         ...
 
     def names(self, folder: str) -> list[str]:
-        """Return the sorted names of the objects in a folder."""
+        """Return the sorted names of the objects in a folder of the backup store."""
         ...
 
 
@@ -42,7 +45,7 @@ class Progress(Protocol):
     """The number of metadata records processed so far."""
 
     def advance(self, count: int, message: str = "") -> None:
-        """Add `count` processed metadata records.
+        """Advance a backup's or restore's progress by `count` metadata records.
 
         A negative count takes back work that is retried.
         """

@@ -218,7 +218,10 @@ def _write(store: LmdbStore, prefix: bytes, page: list[tuple[bytes, bytes]]) -> 
 
 
 def _advance_counters(key: bytes, value: bytes) -> bytes:
-    """Advance the inode counter and clock in a shard's state record; keep other records."""
+    """Advance a restored shard's inode counter and clock past values used since the backup.
+
+    Records other than the shard's state record are returned unchanged.
+    """
     if key != keys.STATE:
         return value
     state = STATE.decode(value)

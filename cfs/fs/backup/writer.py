@@ -62,7 +62,7 @@ ATTEMPTS = 40
 EXPORTS_MAX = 10
 """Maximum attempts to export one Raft group; each node restart uses up one."""
 KEEP_OPEN_S = 30.0
-"""Keep-alive interval of export streams: a quarter of the node's idle timeout."""
+"""Keep-alive interval of metadata export streams: a quarter of the node's idle timeout."""
 CONCURRENT_WRITES = 8
 """Number of backup chunks written concurrently, to hide an object store's latency."""
 _T = TypeVar("_T")
@@ -79,7 +79,7 @@ class Backup:
         self._writing = trio.CapacityLimiter(CONCURRENT_WRITES)
         self._new = self._new_bytes = self._pieces = self._records = 0
         self._later: set[int] = set()
-        """Raft groups whose export was restarted, and so captured later than the others."""
+        """The Raft groups backed up later than the others because their export had to restart."""
 
     async def make(self) -> dict[str, Any]:
         """Write the backup and return its statistics. Raises Corrupt on a digest mismatch."""
@@ -124,7 +124,7 @@ class Backup:
         return _Stream(self._process.pool, group, node, reply.token, reply.header)
 
     async def _keep_open(self, streams: dict[int, _Stream]) -> None:
-        """Send keep-alives on queued or throttled export streams, until cancelled."""
+        """Send keep-alives on queued or throttled metadata export streams, until cancelled."""
         await run_periodically(
             lambda: run_all(_Stream.keep_open, list(streams.values())), KEEP_OPEN_S, wait_first=True
         )
@@ -225,7 +225,10 @@ async def require_external(process: Process, path: Path) -> None:
 
 @contextlib.contextmanager
 def _probe_file(path: Path) -> Iterator[tuple[int, bytes]]:
-    """Create a temporary file in the nearest existing directory; yield parent inode and name."""
+    """Create a temporary file that reveals which file system a backup destination is on.
+
+    It is created in the nearest existing directory. Yields its parent inode and name.
+    """
     existing = path.absolute()
     while not existing.is_dir():
         existing = existing.parent
@@ -292,7 +295,7 @@ class _Stream:
         raise _Lost(str(error))
 
     async def keep_open(self) -> None:
-        """Send a keep-alive for the export stream; failures surface at the next read."""
+        """Send a keep-alive for the metadata export stream; failures surface at the next read."""
         with contextlib.suppress(CfsError):
             await self._call(KEEP_OPEN)
 

@@ -32,7 +32,10 @@ def remedy_of(error: OSError) -> str:
 
 
 def one_line(error: BaseException) -> str:
-    """Describe a disk error, or a group of only disk errors, with its remedy; else ""."""
+    """Describe a disk error and its remedy in one line; return "" for any other exception.
+
+    An exception group qualifies if it holds only disk errors.
+    """
     if isinstance(error, BaseExceptionGroup):
         lines = [one_line(inner) for inner in error.exceptions]
         return lines[0] if all(lines) else ""

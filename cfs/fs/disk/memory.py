@@ -37,7 +37,7 @@ _RangeOp = tuple[str, int, int]
 
 
 class _Content:
-    """A file's current bytes, its bytes at the last sync, and the operations since."""
+    """A simulated file: its current bytes, its bytes at the last sync, and the changes since."""
 
     __slots__ = ("durable", "durable_holes", "holes", "lost", "now", "pending", "reserved")
 
@@ -48,9 +48,9 @@ class _Content:
         self.durable_holes: set[int] = set()
         self.pending: list[_Write | _RangeOp] = []
         self.lost = False
-        """Whether the cache holds bytes that a failed sync lost."""
+        """Whether the simulated page cache holds data that a failed fsync kept off the disk."""
         self.reserved = 0
-        """Blocks are allocated up to this offset, even beyond the end of the file."""
+        """The offset up to which the simulated file has blocks allocated, even past its end."""
 
     def allocated(self) -> int:
         return (-(-max(len(self.now), self.reserved) // BLOCK) - len(self.holes)) * BLOCK
@@ -65,7 +65,7 @@ class _Content:
         self.pending.clear()
 
     def lose(self, spares: Chance | None) -> None:
-        """Zero the pending writes, as a failed sync loses them."""
+        """Simulate a failed fsync by turning a file's unsynced writes into zeroes."""
         self.lost = self.lost or bool(self.pending)
         self.pending = [
             _Write(op.offset, _zero_pages(op.data, spares)) if isinstance(op, _Write) else op
@@ -73,7 +73,7 @@ class _Content:
         ]
 
     def stored(self) -> tuple[bytearray, set[int]]:
-        """Return the bytes and holes that the disk would hold after writeback."""
+        """Return a file's bytes and holes as the simulated disk would hold them after writeback."""
         if not self.lost:
             return self.now, self.holes
         data, holes = bytearray(self.durable), set(self.durable_holes)
@@ -82,7 +82,7 @@ class _Content:
         return data, holes
 
     def evict(self) -> None:
-        """Drop cached bytes that will never reach the disk."""
+        """Evict from the simulated page cache the data that a failed fsync kept off the disk."""
         self.now, self.holes = self.stored()
         self.lost = False
 
@@ -187,7 +187,10 @@ class MemoryDirectory:
     # --- faults --------------------------------------------------------------------------------
 
     def crash(self, chance: Chance | None = None) -> None:
-        """Simulate power loss; with `chance`, some unsynced data survives. Clears faults."""
+        """Simulate a power loss, in which all or a random part of the unsynced data is lost.
+
+        With `chance`, some of it survives. Injected faults are cleared.
+        """
         if chance is not None and self._pending:
             kept = chance(len(self._pending) + 1)
             if kept:
@@ -220,14 +223,14 @@ class MemoryDirectory:
         self._fail_sync = False
 
     def flip(self, name: str, offset: int, mask: int = 1) -> None:
-        """Damage the byte at `offset`, on the platter as well as in the cache."""
+        """Corrupt one byte of a simulated file, in both its durable and its cached copy."""
         content = self._find(name)
         content.now[offset] ^= mask
         if offset < len(content.durable):
             content.durable[offset] ^= mask
 
     def sync_content(self, content: _Content) -> None:
-        """Sync a file's bytes, or fail and lose them."""
+        """Simulate fsync of a file; an injected failure loses its unsynced writes."""
         if self._fail_sync and content.pending:
             self._fail_sync = False
             content.lose(self.spares)
@@ -240,7 +243,7 @@ class MemoryDirectory:
         content.sync()
 
     def touch(self) -> None:
-        """Count a call and raise the injected error if one is due."""
+        """Count a call to the simulated disk, and raise an injected error if one is due."""
         self.calls += 1
         if self._fail_at and (
             self.calls == self._fail_at or (self._fail_for_ever and self.calls > self._fail_at)
@@ -248,7 +251,7 @@ class MemoryDirectory:
             raise OSError(self._fail_errno, os.strerror(self._fail_errno))
 
     def reserve(self, content: _Content, count: int) -> int:
-        """Return how many of `count` more bytes fit into `content`; ENOSPC if none do."""
+        """Return how many bytes of an append fit on the simulated disk; ENOSPC if none do."""
         space = self.capacity - self._used() + -len(content.now) % BLOCK
         if (ahead := content.reserved - len(content.now)) > 0:
             space = max(0, self.capacity - self._used()) + ahead
@@ -386,7 +389,10 @@ def _change(data: bytearray, holes: set[int], operation: _Write | _RangeOp) -> N
 
 
 def _zero_pages(data: bytes, spares: Chance | None) -> bytes:
-    """Simulate lost writes by zeroing the pages of `data`, except those that `spares` selects."""
+    """Simulate a lost write by zeroing its pages, optionally sparing a random subset.
+
+    `spares` selects the pages that survive.
+    """
     stored = bytearray(len(data))
     for page in range(0, len(data) if spares is not None else 0, BLOCK):
         if spares is not None and spares(2):

@@ -27,7 +27,7 @@ class File(Protocol):
         ...
 
     def write_at(self, offset: int, parts: list[bytes | memoryview]) -> None:
-        """Write `parts` at `offset`, beyond which the file must contain only zeroes."""
+        """Write buffers at `offset`, beyond which the file must contain only zeroes."""
         ...
 
     def pread(self, offset: int, length: int) -> bytes:

@@ -13,9 +13,12 @@ from contextlib import suppress
 from cfs.fs.disk.port import File
 
 _PARTS_OF_DISK = 16
-"""Limits a file's preallocated space to 1/N of a small disk."""
+"""The divisor N that caps a file's preallocated space at 1/N of the disk's size."""
 _STEPS = 8
-"""Preallocated space is refilled after 1/N of it is used, and is nearly spent with 1/N left."""
+"""The divisor N such that a file's preallocated space is refilled once 1/N of it is used.
+
+The space is nearly spent with 1/N left.
+"""
 
 Usage = Callable[[], tuple[int, int]]
 """Returns the total and free bytes of a file system."""

@@ -35,15 +35,18 @@ from cfs.fs.kv.pages import miscount_of
 STARTUP_WAIT_S = 10.0
 """How long startup waits for the integrity check: enough for about 1 GB from memory."""
 SLICE_S = 0.5
-"""Duration of one read transaction, during which freed pages cannot be reused."""
+"""How long the LMDB integrity check keeps one read transaction open, blocking page reuse."""
 PROGRESS = "examined"
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
 _CRC_BYTES = 4
 _MAP_BYTES = 1 << 40
-"""LMDB map size (address space only); large because the file may grow during the check."""
+"""The LMDB map size for the integrity check; large because the file may grow meanwhile.
+
+It takes address space only.
+"""
 _NICE = 10
 _EXIT_DAMAGED = 3
-"""The subprocess's exit code when it finds damage."""
+"""The exit code with which the LMDB integrity check subprocess reports damage."""
 _CRASH_SIGNALS = frozenset(
     {signal.SIGBUS, signal.SIGSEGV, signal.SIGABRT, signal.SIGFPE, signal.SIGILL}
 )
@@ -63,10 +66,10 @@ class IntegrityCheck:
         self._ended = False
         self._thread: threading.Thread | None = None
         self.complete = False
-        """Whether the check finished without finding damage."""
+        """Whether the LMDB integrity check finished without finding damage."""
 
     def wait(self, limit_s: float | None = None) -> str | None:
-        """Block until the check ends; return the damage found, or "" if there is none.
+        """Wait for the LMDB integrity check; return the damage found, or "" if there is none.
 
         Returns None if the check was interrupted or is still running after `limit_s`.
         """
@@ -90,7 +93,7 @@ class IntegrityCheck:
         return self._output.strip().rpartition("\n")[2]
 
     def continue_in_background(self, on_damage: Callable[[str], None]) -> None:
-        """Wait for the check in a background thread, which calls `on_damage` if it finds damage."""
+        """Await the LMDB integrity check in a thread, and report any damage to a callback."""
 
         def work() -> None:
             if damage := self.wait():
@@ -100,7 +103,7 @@ class IntegrityCheck:
         self._thread.start()
 
     def stop(self) -> None:
-        """Stop the check; the next one resumes from its saved progress."""
+        """Stop the LMDB integrity check; the next one resumes from its saved progress."""
         self._process.kill()
         if self._thread is not None:
             self._thread.join()
@@ -109,12 +112,15 @@ class IntegrityCheck:
 
 
 def examine(path: Path) -> str:
-    """Check the environment at `path` and return its damage, or "" if intact. Blocks."""
+    """Check an LMDB database's integrity; describe its damage, or return "" if it is intact.
+
+    Blocks.
+    """
     return IntegrityCheck(path).wait() or ""
 
 
 def damage_of(path: Path, parent: int = 0) -> str:
-    """Check the environment in this process and return the first fault. May crash.
+    """Check an LMDB database in this process, which damage may crash; return the first fault.
 
     Other processes may use the environment meanwhile. Stops early if process `parent` exits.
     """
@@ -146,7 +152,10 @@ def damage_of(path: Path, parent: int = 0) -> str:
 
 
 def _damage_after(txn: lmdb.Transaction, after: bytes) -> tuple[str, bytes | None]:
-    """Check values for one time slice; return any fault and the next key (None at the end)."""
+    """Verify the checksums of LMDB values from a given key on, for a limited time.
+
+    Returns any fault and the next key (None at the end).
+    """
     until = time.monotonic() + SLICE_S
     with txn.cursor() as cursor:
         if not (cursor.set_range(after) if after else cursor.first()):

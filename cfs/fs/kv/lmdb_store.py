@@ -71,7 +71,7 @@ _unpack_crc: Callable[[bytes], tuple[int]] = struct.Struct("<I").unpack_from
 
 
 class LmdbStore:
-    """A durable `Store` in the directory `path`, which is made when missing.
+    """A durable ordered key-value store on LMDB, in a directory that is created if missing.
 
     Raises Corrupt when the environment or a value is damaged, NoSpace when the disk or the map is
     full. Up to `reserve_bytes` are kept allocated beyond the end of the file.
@@ -136,7 +136,7 @@ class LmdbStore:
         self._stale = True
         self._open: set[_Cursor] = set()
         self._suspect = False
-        """Whether a read hit damage, so that the next open must check the file first."""
+        """Whether a read found corruption, so that the LMDB file must be checked at next open."""
         if self._examination is not None and not self._examination.complete:
             self._examination.continue_in_background(self._on_damage)
 
@@ -236,7 +236,10 @@ class LmdbStore:
         return os.strerror(errno.EIO) in str(error) and self._usage()[1] < _WRITE_BYTES_MAX
 
     def _on_damage(self, damage: str) -> None:
-        """Record damage found by the background check. Called from another thread."""
+        """Record damage that the background LMDB integrity check found.
+
+        This is called from another thread.
+        """
         self._damage = damage
 
     def _raise_if_disk_error(self, error: lmdb.Error) -> None:
@@ -348,14 +351,17 @@ class View:
         )
 
     def close(self) -> None:
-        """Release the view's read transaction."""
+        """Close this point-in-time view of the store, releasing its LMDB read transaction."""
         with self._store._lock:  # noqa: SLF001
             self._store._open.discard(self._cursor)  # noqa: SLF001
             self._cursor.abort()
 
 
 class _Cursor:
-    """A registered read transaction; `txn` is None once aborted."""
+    """An LMDB read transaction that the store tracks so that it can abort it.
+
+    `txn` is None once aborted.
+    """
 
     __slots__ = ("_env", "txn")
 

@@ -52,7 +52,7 @@ class _Meta(NamedTuple):
     page_bytes: int
     free_root: int
     free_pages: int
-    """The number of pages that hold the free list, excluding overflow pages."""
+    """The number of pages that hold LMDB's free list, excluding overflow pages."""
     used: int
     """The number of LMDB pages in use: the data tree, the free list tree and the meta pages."""
     last: int
@@ -64,7 +64,9 @@ class _Damaged(Exception):
 
 
 def truncation_of(file: Path) -> str:
-    """Describe how an idle LMDB file is truncated; return "" if it is complete.
+    """Describe how much of an LMDB file has been cut off; return "" if it is complete.
+
+    The file must be idle.
 
     Raises Newer, OSError.
     """
@@ -122,7 +124,10 @@ def _newest(descriptor: int) -> _Meta:
 
 
 def _version_at(descriptor: int, offset: int) -> int:
-    """Return the version in the meta page of any LMDB release at `offset`, or 0."""
+    """Return the file format version in the LMDB meta page at `offset`, or 0 if none is there.
+
+    It understands the meta page of any LMDB release.
+    """
     data = os.pread(descriptor, _MAGIC_WITHIN, offset)
     at = data.find(_MAGIC_BYTES)
     return 0 if at < 0 else int.from_bytes(data[at + 4 : at + 8], "little")

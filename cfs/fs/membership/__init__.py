@@ -1,4 +1,4 @@
-"""Cluster membership of a process: its identity, cluster map and calls to the root leader.
+"""Cluster membership of a process: its identity, cluster map and calls to the cluster leader.
 
 directory         the identity and state that a node keeps on disk
 view              the newest cluster map that this process has seen

@@ -1,4 +1,4 @@
-"""Calls the root leader by address, for a process that is joining or rejoining the cluster.
+"""Calls the cluster leader by address, for a process that is joining or rejoining the cluster.
 
 The addresses are tried in turn until one returns the cluster map, which names the leader. A node
 whose own certificate is not renewed yet is retried. A node that rejects our certificate, or whose
@@ -38,7 +38,7 @@ async def call_by_address(
     timeout_s: float,
     needless: Callable[[root.GetMapReply], bool] = lambda _reply: False,
 ) -> Any:
-    """Find the root leader, call it and return its reply.
+    """Find the cluster leader, call it and return its reply.
 
     Returns None if `needless` decides from the map reply that the call is unnecessary. Raises the
     leader's error, or DeadlineExceeded if no leader was reached in time.
@@ -79,7 +79,7 @@ async def call_any_address(
 
 
 class _Search:
-    """The state of a leader search: the known addresses and the next one to try."""
+    """The state of a search for the cluster leader: known addresses and the next one to try."""
 
     def __init__(self, transport: Transport, addresses: Sequence[tuple[str, int]]) -> None:
         self._pool = Pool(
@@ -95,7 +95,7 @@ class _Search:
         """The leader's node id, according to the last NotLeader error."""
 
     async def leader(self, needless: Callable[[root.GetMapReply], bool]) -> tuple[str, int] | None:
-        """Fetch the cluster map from one node and return the leader's address according to it."""
+        """Find the cluster leader's address by fetching the cluster map from one node."""
         address = self._addresses.get(self.hint or 0)
         if address is None:
             address = self.candidates[self._next_index % len(self.candidates)]
@@ -115,7 +115,7 @@ class _Search:
         return reply
 
     def is_final(self, error: Refused) -> bool:
-        """Return whether a refusal is final, so that trying other nodes is pointless."""
+        """Return whether a node's refusal of an RPC makes trying other nodes pointless."""
         reason = error.detail.get("reason")
         self._refusals += reason in ("alert", "clock", "impostor", "token")
         node_specific = reason in ("alert", "clock", "lapsed", "impostor", "token")

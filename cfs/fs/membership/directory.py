@@ -107,11 +107,17 @@ class NodeDirectory:
         (self.identity_path / "pending.pem").unlink(missing_ok=True)
 
     def pending_key(self) -> bytes | None:
-        """Return the key of an unfinished enrolment; a used token accepts only this key."""
+        """Return the private key saved by an unfinished attempt to join the cluster, if any.
+
+        A used join token accepts only this key.
+        """
         return _read(self.identity_path / "pending.pem")
 
     def write_pending_key(self, key: bytes) -> None:
-        """Store the enrolment key. Call this before using the token."""
+        """Store the private key with which this machine is about to join the cluster.
+
+        Call this before using the join token.
+        """
         _make_directory(self.path)
         _make_directory(self.identity_path)
         write_whole(self.identity_path / "pending.pem", key, mode=0o600)
@@ -184,11 +190,14 @@ class NodeDirectory:
         sync_directory(self.path)
 
     def session_key(self) -> bytes:
-        """Return the key for session numbers, which always derives from the first master key."""
+        """Return the key that authenticates client session ids.
+
+        It always derives from the first master key.
+        """
         return _read(self.path / "session.key") or session_key(self.master_key())
 
     def write_session_key(self, key: bytes) -> None:
-        """Store the key for session numbers, readable only by this user."""
+        """Store the key that authenticates client session ids, readable only by this user."""
         write_whole(self.path / "session.key", key, mode=0o600)
 
     def genesis(self) -> bytes | None:
@@ -201,7 +210,7 @@ class NodeDirectory:
         write_whole(self.path / "genesis", command, mode=0o600)
 
     def remove_genesis(self) -> None:
-        """Delete the genesis command after the cluster has been created."""
+        """Delete the stored cluster bootstrap command, once the cluster has been created."""
         (self.path / "genesis").unlink(missing_ok=True)
         sync_directory(self.path)
 
@@ -211,7 +220,7 @@ class NodeDirectory:
         return {} if data is None else msgspec.msgpack.decode(data, type=dict[int, int])
 
     def begins_empty(self) -> bool:
-        """Return whether this metadata node may start without its previous log."""
+        """Return whether this metadata node is marked for rebuild, and so may lack its Raft log."""
         return (self.path / "rebuild").exists()
 
     def write_rebuilding(self, terms: dict[int, int], *, begins_empty: bool = False) -> None:
@@ -238,7 +247,7 @@ class NodeDirectory:
 
 
 def _level_of(member: bytes) -> int:
-    """Return the feature level in a `member` file, or the oldest level if it is corrupt."""
+    """Return the cluster feature level in a node's membership file; the oldest if corrupt."""
     if member and (member[0] <= levels.newest() or has_check(member)):
         return member[0]
     return levels.OLDEST

@@ -1,4 +1,4 @@
-"""Sends this node's liveness and statistics to the root leader twice a second.
+"""Sends this node's liveness and statistics to the cluster leader twice a second.
 
 A node whose software is too old for the cluster's feature level exits, because its peers no longer
 accept its connections.
@@ -25,14 +25,14 @@ from cfs.net.system import SystemClock
 PERIOD_S = 0.5
 TIMEOUT_S = 2.0
 ATTEMPT_S = 0.7
-"""Timeout of one attempt, so that a stalled leader cannot get this node marked down."""
+"""The timeout of one heartbeat; short, so that a stalled leader cannot get a node marked down."""
 REJECTED_EVENT = "shut_out"
 SILENCE_S = 5.0
-"""How long the root leader may be unreachable before an error is logged."""
+"""How long the cluster leader may be unreachable before an error is logged."""
 
 
 class ReplicaHost(Protocol):
-    """The part of a metadata node's Raft host that heartbeats report on."""
+    """The interface through which node heartbeats read Raft replica and disk space status."""
 
     @property
     def groups(self) -> Mapping[int, Any]:
@@ -46,7 +46,7 @@ class ReplicaHost(Protocol):
 
 
 class HeartbeatSender:
-    """Sends heartbeats until cancelled."""
+    """Sends this node's heartbeats to the cluster leader until cancelled."""
 
     def __init__(
         self,
@@ -76,7 +76,7 @@ class HeartbeatSender:
         self._last_reply_at = 0.0
         self._logged_event = ""
         self.last: Heartbeat | None = None
-        """The most recent heartbeat."""
+        """The most recent heartbeat that this node built for the cluster leader."""
         self._memory = memory or rss_anon_bytes
         self._clock = clock or SystemClock()
         self._older_mounts = older_mounts
@@ -108,14 +108,17 @@ class HeartbeatSender:
         return self._logged_event == REJECTED_EVENT
 
     def _on_reply(self) -> None:
-        """Record a heartbeat reply, and log the recovery if an error was logged before."""
+        """Note that a node heartbeat was answered, and log the end of any reported outage."""
         self._last_reply_at = trio.current_time()
         if self._logged_event:
             LOG.info("root_reached_again")
             self._logged_event = ""
 
     def _on_failure(self, error: Exception) -> None:
-        """Log a failed heartbeat, once: a rejection immediately, an outage after `SILENCE_S`."""
+        """Log a failure of this node's heartbeats, only once per outage or rejection.
+
+        A rejection is logged immediately, an outage after `SILENCE_S`.
+        """
         if isinstance(error, CfsError) and error.is_outdated:
             raise levels.Newer(
                 (

@@ -92,7 +92,7 @@ async def join(
 async def _enrol(
     token: Token, request: root.Enrol, transport: Transport, timeout_s: float, clock: WallClock
 ) -> root.EnrolReply:
-    """Enrol with the root leader. A refusal mentions the clocks if they may be the cause."""
+    """Enrol with the cluster leader. A refusal mentions the clocks if they may be the cause."""
     try:
         reply = await call_by_address(
             transport, token.addresses, "root.enrol", request, timeout_s=timeout_s

@@ -1,4 +1,4 @@
-"""Calls the leaders of the root group and the shards, following leader changes."""
+"""Calls the leaders of the cluster-control Raft group and the shards, following leader changes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ATTEMPT_S = 2.0
 
 
 class RootLeader:
-    """Finds the root leader and calls it."""
+    """Finds the cluster leader and calls it."""
 
     def __init__(self, calls: Calls, view: ClusterView) -> None:
         self._calls = calls
@@ -27,7 +27,7 @@ class RootLeader:
     async def call(
         self, method: str, request: Any, *, timeout_s: float = 15.0, attempt_s: float = ATTEMPT_S
     ) -> Any:
-        """Call the root leader and return its reply.
+        """Call the cluster leader and return its reply.
 
         An unresponsive node delays the call by at most `attempt_s`. Raises the errors of `Leaders`.
         """

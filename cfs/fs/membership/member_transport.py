@@ -1,4 +1,6 @@
-"""A TLS transport that lets peers with expired certificates return, and renews its own first.
+"""A TLS transport that lets cluster members rejoin after their certificates have expired.
+
+It renews its own certificate first.
 
 An expired certificate proves that its holder is a member that was offline (`docs/keys.md`). It
 grants:
@@ -36,9 +38,12 @@ from cfs.net.tls import ExpiredAccess, TlsTransport
 Addresses = tuple[tuple[str, int], ...]
 
 RENEW_TIMEOUT_S = 15.0
-"""Timeout for renewing an expired certificate; equal to that of any root leader call."""
+"""Timeout for renewing an expired certificate; equal to that of any cluster leader call."""
 EARLY_RENEW_TIMEOUT_S = 2.0
-"""Timeout for renewing a certificate that is still valid; the command continues anyway."""
+"""The timeout for the best-effort renewal of a certificate that has not expired yet.
+
+The command continues even if it fails.
+"""
 
 
 class MemberTransport(TlsTransport):
@@ -92,7 +97,7 @@ class MemberTransport(TlsTransport):
         return cluster_map is not None and self._home.membership().authority < cluster_map.authority
 
     async def _renew(self, timeout_s: float) -> bool:
-        """Renew the certificate at the root leader, unless the cluster's clock shows no need."""
+        """Renew the certificate at the cluster leader, unless the cluster's clock shows no need."""
         cluster_map, member = _map_of(self._home), self._home.membership()
         if cluster_map is None:
             return False
@@ -127,7 +132,10 @@ class MemberTransport(TlsTransport):
         self, identity: Identity, addresses: Addresses, timeout_s: float,
         needless: Callable[[root.GetMapReply], bool] = lambda _reply: False,
     ) -> tuple[bytes, root.EnrolReply] | None:  # fmt: skip
-        """Request a renewal as `identity`. Return the new key and reply, or None if unneeded."""
+        """Ask the cluster leader for a new certificate, authenticating with the given identity.
+
+        Returns the new key and reply, or None if no renewal is needed.
+        """
         key = new_key()
         request = root.RenewCertificate(csr=make_request(key))
         plain = TlsTransport(identity, self.counters, clock=self.clock)
@@ -137,7 +145,10 @@ class MemberTransport(TlsTransport):
         return None if reply is None else (key, reply)
 
     async def _interim_identity(self, addresses: Addresses) -> Identity:
-        """Get a temporary certificate for an older release's leader, which rejects expired ones."""
+        """Get a temporary certificate with which to request the renewal of an expired one.
+
+        The leader of an older release rejects expired certificates.
+        """
         key = new_key()
         request = root.RenewCertificate(csr=make_request(key), interim=True)
         plain = TlsTransport(self.identity, self.counters, clock=self.clock)

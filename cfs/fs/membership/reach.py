@@ -40,7 +40,7 @@ class ReachabilityProbe:
         return {n: error for n, (tries, error) in self._failures.items() if tries >= TRIES}
 
     async def poll(self, nodes: Sequence[Node], calls: Calls, epoch: int) -> None:
-        """Probe each assigned node once."""
+        """Test once whether each node that this node monitors is reachable."""
         chosen = probe_targets(self._node_id, nodes)
         self._failures = {
             n: f for n, f in self._failures.items() if any(n == c.node_id for c in chosen)
@@ -67,7 +67,7 @@ class ReachabilityProbe:
 
 
 def probe_targets(node_id: int, nodes: Iterable[Node]) -> list[Node]:
-    """Return the nodes that `node_id` must probe.
+    """Return the nodes whose network reachability the given node must monitor.
 
     Each node is probed by its `PROBERS` predecessors in the ring of ids. Predecessors on the same
     machine are skipped if the cluster has several machines.

@@ -34,7 +34,7 @@ renewed every two seconds.
 
 
 def renewed(member: Membership, key: bytes, reply: root.EnrolReply) -> tuple[Membership, Identity]:
-    """Build the membership record and identity that result from a renewal."""
+    """Build a member's updated membership record and TLS identity after certificate renewal."""
     identity = Identity(key, reply.certificate, reply.ca_bundle)
     return msgspec.structs.replace(member, authority=reply.map.authority), identity
 

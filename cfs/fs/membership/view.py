@@ -59,7 +59,7 @@ class ClusterView:
         self.ahead_ms = 0
         """How far this node's clock is ahead of the cluster median, as last reported."""
         self.root_leader: int | None = None
-        """The last known leader of the root group; only a hint."""
+        """The last known leader of the cluster-control Raft group; only a hint."""
         self._index()
 
     # --- reading
@@ -98,7 +98,7 @@ class ClusterView:
         return self._reach.unreached
 
     def meta_nodes(self) -> list[int]:
-        """Return the ids of the metadata nodes, with the root group's voters first."""
+        """Return the ids of the metadata nodes, with the root Raft group's voters first."""
         voters = [g.voters for g in self._map.groups if g.group == 0]
         first = list(voters[0]) if voters else []
         rest = [n.node_id for n in self._map.nodes if n.role == Role.META]
@@ -111,7 +111,10 @@ class ClusterView:
     # --- updating
 
     def attach(self, calls: Calls) -> None:
-        """Set the connection pool used to fetch cluster maps; it is created after this object."""
+        """Set the connection pool through which cluster maps are fetched.
+
+        The pool is created after this object.
+        """
         self._calls = calls
 
     def on_epoch(self, epoch: int) -> None:

@@ -54,9 +54,9 @@ _LOG = structlog.get_logger()
 
 ROOT_SHARD = 0
 SECONDARY_POLL_S = 1.0
-"""How often workers check whether the shard is on a secondary site."""
+"""How often workers check whether the metadata shard is on a secondary site."""
 LEVEL_POLL_S = 1.0
-"""How often a shard compares its feature level with the cluster's."""
+"""How often a metadata shard compares its feature level with the cluster's."""
 
 
 class MetaService:
@@ -75,7 +75,9 @@ class MetaService:
         is_full: Callable[[Group], bool] = lambda _group: False,
         admit: Callable[[Group], Awaitable[None]] | None = None,
     ) -> None:
-        """Create the service; `trash_clock` times trash expiry, `level` is the feature level.
+        """Create the RPC service for the metadata shards that this node leads.
+
+        `trash_clock` times trash expiry, and `level` is the feature level.
 
         `belongs` tells whose a session may be: `SessionNumbers.belongs`. `is_full` tells whether
         a group's disks are full: `DiskSpace.is_full`. `admit` paces changes: `CatchUp.admit`.
@@ -146,7 +148,7 @@ class MetaService:
                     await self._wake.wait()
 
     def shard_leader(self, shard: int) -> ShardLeader:
-        """Return this node's leader object for a shard. Raises NotLeader."""
+        """Return this node's leader object for a metadata shard. Raises NotLeader."""
         entry = self._shard_leaders.get(shard)
         if entry is None or not entry[0].group.is_leader:
             raise not_leader(shard, self._host.groups.get(group_of(ShardId(shard))))
@@ -155,7 +157,7 @@ class MetaService:
         return entry[0]
 
     def shard_leaders(self) -> list[ShardLeader]:
-        """List the shards that are served here now."""
+        """List the leader objects of the metadata shards that this node currently leads."""
         return [leader for leader, _ in self._shard_leaders.values() if leader.group.is_leader]
 
     # --- leadership
@@ -373,7 +375,7 @@ class MetaService:
         await trash.expire(leader, self._trash_clock)
 
     async def _sync_level(self, leader: ShardLeader) -> None:
-        """Keep a shard at the cluster's feature level."""
+        """Keep a metadata shard at the cluster's feature level."""
         await run_periodically(
             lambda: leader.group.raise_level(self._level()),
             LEVEL_POLL_S,

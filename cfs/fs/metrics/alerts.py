@@ -40,7 +40,10 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
     fact: str
     action: str
     summary: str = ""
-    """The alert's summary template, which may use labels; empty means `fact`."""
+    """The template of the Prometheus alert's summary, which may refer to metric labels.
+
+    If it is empty, `fact` is used.
+    """
 
 
 def rules() -> Iterator[Rule]:

@@ -14,9 +14,15 @@ from cfs.fs.metrics.page import Page
 from cfs.fs.metrics.process import STARTING
 
 SILENT_S = 5.0
-"""Metadata stall after which a client is unhealthy: twice the time of a leader change."""
+"""How long metadata requests may stall before a client reports itself unhealthy.
+
+It is twice the time of a leader change.
+"""
 STORAGE_S = 15.0
-"""Storage stall after which a client is unhealthy; bypassing a hung node takes 5 to 10 s."""
+"""How long requests to storage nodes may stall before a client reports itself unhealthy.
+
+Bypassing a hung node takes 5 to 10 s.
+"""
 BUSY_S = 1.0
 """Minimum wait for storage nodes that counts as a stall."""
 

@@ -1,4 +1,4 @@
-"""Cluster-wide metrics, exported while this metadata node is the root leader.
+"""Cluster-wide metrics, exported while this metadata node is the cluster leader.
 
 They are refreshed in the background every few seconds, so a scrape never waits for a shard. Every
 kind of problem is exported, usually as 0, so that an alert resolves when its problem does.
@@ -60,7 +60,7 @@ class ClusterMetrics:
         return status
 
     def show(self, page: Page) -> None:
-        """Add the cluster-wide metrics to a scrape if this node is the root leader."""
+        """Add the cluster-wide metrics to a scrape if this node is the cluster leader."""
         root_server = self._root_server
         if self._status is None or not root_server.replica.leads:
             return

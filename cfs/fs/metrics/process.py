@@ -15,7 +15,10 @@ from cfs.net.usage import Usage
 STARTING = "the process is starting"
 """The health error of a process that has not finished starting."""
 EVENTS_MAX = 100
-"""Maximum number of network event labels; about thirty exist."""
+"""The maximum number of label values of the network event counter metric.
+
+About thirty exist.
+"""
 _PROCESS = Path("/proc/self")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 

@@ -325,4 +325,4 @@ SITE_RECEIVED = Metric(
 )  # fmt: skip
 
 TABLE = tuple(value for value in list(globals().values()) if isinstance(value, Metric))
-"""All metric definitions, in the order of this file."""
+"""The definitions of all Prometheus metrics, in declaration order."""

@@ -1,4 +1,6 @@
-"""Assembles a client (`Files`) for a mount, a gateway or a Python program.
+"""Assembles the file system client that a mount, a gateway or a Python program uses.
+
+The client is a `Files`:
 
 async with open_files(Path("/var/lib/cfs/client")) as files:
     await files.write_file("/hello", b"world")
@@ -33,12 +35,12 @@ from cfs.fs.node.volume_keys import VolumeKeys
 from cfs.net.log import LOG
 
 PROBE_S = 10.0
-"""How long one attempt to reach the root leader may take: several elections."""
+"""How long one attempt to reach the cluster leader may take: several elections."""
 RETRY_S = 0.5
 
 
 class ClientNode:
-    """A client of a cluster, not yet started."""
+    """A process that accesses the cluster as a file system client once it is started."""
 
     def __init__(self, directory: Path, *, ports: Ports | None = None) -> None:
         self.files: Files
@@ -46,14 +48,17 @@ class ClientNode:
         """Whether this process's file system client has been created."""
         self._others: list[Files] = []
         self.collectors: list[Callable[[Page], None]] = []
-        """Services that start later in this process add their metrics here."""
+        """Callbacks through which other services of this client process export their metrics.
+
+        Services that start later register here.
+        """
         self.process = Process(directory, handlers={"client.recall": self._recall}, ports=ports)
 
     async def start(
         self, nursery: trio.Nursery, adopt: Callable[[], Awaitable[ClientState]] | None = None,
         *, exclusive: bool = False, wait_s: float = 0.0,
     ) -> Files:  # fmt: skip
-        """Start the process and return its client, waiting up to `wait_s` for the cluster."""
+        """Connect to the cluster, waiting up to `wait_s`, and return a file system client."""
         process = self.process
         await nursery.start(process.pool.run)
         await nursery.start(process.view.run)
@@ -100,7 +105,7 @@ class ClientNode:
 
 
 async def wait_for_cluster(probe: Callable[[], Awaitable[None]], wait_s: float) -> None:
-    """Repeat `probe` until it succeeds, and raise its last error after `wait_s`.
+    """Wait for the cluster by retrying a probe; raise the last error after `wait_s` seconds.
 
     A cluster that rejects this client, as revoked or too old, is not waited for.
     """
@@ -124,7 +129,7 @@ async def connect(
     adopt: Callable[[], Awaitable[ClientState]] | None = None, *, exclusive: bool = False,
     beside: bool = False,
 ) -> Files:  # fmt: skip
-    """Create a client with volume keys and a session, running its tasks in `nursery`.
+    """Create a client with volume encryption keys and a session, running its tasks in `nursery`.
 
     `register` receives the client before any lease can be recalled, so that the caller can route
     `client.recall` to it. With `exclusive`, no other client may use the file system; EBUSY names

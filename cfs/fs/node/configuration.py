@@ -40,7 +40,7 @@ ConfigurationError = quantity.ConfigurationError
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeSection:
-    """`[node]`: the identity and address of this process."""
+    """`[node]`: configuration of this process's name, role and address in the cluster."""
 
     name: str = ""
     """The member name in the certificate, unique within the role."""
@@ -55,7 +55,7 @@ class NodeSection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StorageSection:
-    """`[storage]`: the disks of a storage node."""
+    """`[storage]`: configuration of a storage node's disks and their scrubbing."""
 
     disks: tuple[str, ...] = ()
     """One data directory per device; relative paths are inside the node directory."""
@@ -69,7 +69,7 @@ class StorageSection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MetaSection:
-    """`[meta]`: a metadata node."""
+    """`[meta]`: configuration of a metadata node's small-file packing and scrubbing."""
 
     pack_after_s: float = 20.0
     """Age at which small files move from the metadata store into segments."""
@@ -79,7 +79,7 @@ class MetaSection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientSection:
-    """`[client]`: a mount."""
+    """`[client]`: configuration of a mounted client, such as its read cache and write-back."""
 
     dirty_bytes: int = 64 << 20
     """Maximum amount of dirty (written but not yet stored) data in a mount."""
@@ -93,7 +93,7 @@ class ClientSection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class S3Section:
-    """`[s3]`: the object store for `cfs admin backup s3://...`."""
+    """`[s3]`: configuration of the S3 service that `cfs admin backup s3://...` writes to."""
 
     endpoint: str = ""
     """URL of the S3 service; empty means AWS."""
@@ -104,7 +104,7 @@ class S3Section:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogSection:
-    """`[log]`: log level, destination and rotation."""
+    """`[log]`: configuration of the log level, log file and log rotation."""
 
     level: str = "info"
     """The log level: `debug`, `info`, `warning`, `error` or `critical`."""
@@ -118,7 +118,7 @@ class LogSection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MetricsSection:
-    """`[metrics]`: the monitoring endpoint; see [metrics.md](metrics.md)."""
+    """`[metrics]`: configuration of the monitoring endpoint; see [metrics.md](metrics.md)."""
 
     listen: str = ""
     """`HOST:PORT` for `/metrics` and `/health`, without authentication; empty disables them."""
@@ -182,7 +182,7 @@ class _Source:
     text: str
 
     def tree(self) -> dict[str, Any]:
-        """Parse the text as TOML. Raises ConfigurationError."""
+        """Parse the configuration file's text as TOML. Raises ConfigurationError."""
         try:
             return tomllib.loads(self.text)
         except tomllib.TOMLDecodeError as error:
@@ -197,7 +197,7 @@ class _Source:
             ) from None
 
     def at(self, section: str, key: str = "") -> str:
-        """Return "FILE, line N" for a key or section, or just the file if it is not found."""
+        """Return "FILE, line N" for a configuration key or section; only FILE if not found."""
         inside = ""
         for number, line in enumerate(self.text.splitlines(), 1):
             header = re.match(r"\s*\[\s*[\"']?([^\]\"']*?)[\"']?\s*\]", line)
@@ -255,7 +255,7 @@ def _section(source: _Source, name: str, section: type, content: dict[str, Any])
 
 
 def _typed(key: str, hint: Any, value: Any) -> Any:
-    """Convert a value to its key's type; numbers may be strings with a unit."""
+    """Convert a configuration value to its declared type; numbers may be strings with a unit."""
     if isinstance(hint, types.GenericAlias):
         if isinstance(value, list) and all(isinstance(v, str) for v in value):
             return tuple(value)
@@ -286,11 +286,11 @@ _PARSERS: dict[str, Callable[[str], float]] = {
     "_s": parse_duration,
     "": parse_count,
 }
-"""The parser for a number given as a string, by the suffix of the key."""
+"""The parsers of configuration values with units, by the suffix of the setting's name."""
 
 
 def _checked(key: str, value: Any) -> Any:
-    """Return a value after checking it against its key's choices or range."""
+    """Return a configuration value after checking it against its allowed choices or range."""
     if key in _CHOICES and value and value.lower() not in _CHOICES[key]:
         near = nearest(value, _CHOICES[key])
         raise ConfigurationError(f"{key} cannot be '{value}'{near}")
@@ -312,7 +312,7 @@ _RANGES: dict[str, tuple[float, float]] = {
     "log.rotate_bytes": (0, math.inf),
     "log.keep": (0, 1000),
 }
-"""Minimum and maximum of numeric keys; unlisted keys must not be negative."""
+"""The allowed range of numeric configuration settings; unlisted ones must not be negative."""
 _CHOICES = {
     "node.role": tuple(role.value for role in Role),
     "client.binding": ("kernel", "pyfuse3"),

@@ -23,21 +23,21 @@ class Daemon:
     pid: int
     mountpoint: str
     directory: Path
-    """The client's directory."""
+    """The state directory of the client that the mount daemon runs."""
     arguments: list[str]
     """The daemon's command-line arguments, starting with `mount`."""
 
     def has(self, option: str) -> bool:
-        """Return whether the daemon was started with an option."""
+        """Return whether the mount daemon was started with the given command-line option."""
         return option in dict(_options(self.arguments[1:]))
 
     def value(self, option: str) -> str:
-        """Return the value of one of the daemon's options; empty if it was not given."""
+        """Return the value of one of the mount daemon's options; empty if it was not given."""
         return dict(_options(self.arguments[1:])).get(option, "")
 
 
 def daemons(mountpoint: Path) -> list[Daemon]:
-    """Find the daemons of a mount point, including a replaced one that has not yet exited."""
+    """Find the mount daemons of a mount point, including a replaced one that has not yet exited."""
     wanted = resolved(mountpoint)
     return [daemon for daemon in all_daemons() if daemon.mountpoint == wanted]
 
@@ -58,7 +58,7 @@ def all_daemons() -> list[Daemon]:
 
 
 def is_connected(pid: int) -> bool:
-    """Return whether a daemon still has its connection to the kernel."""
+    """Return whether a mount daemon still has its connection to the kernel."""
     try:
         for entry in Path(f"/proc/{pid}/fd").iterdir():
             with contextlib.suppress(FileNotFoundError):  # closed since the listing
@@ -89,7 +89,7 @@ def _daemon(pid: int, words: list[str]) -> Daemon:
 
 
 def _options(words: list[str]) -> Iterator[tuple[str, str]]:
-    """Yield options and their values, either of which may be empty."""
+    """Split a mount daemon's command line into (option, value) pairs; either may be empty."""
     rest = iter(words)
     for word in rest:
         option, equals, value = word.partition("=")

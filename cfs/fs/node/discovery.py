@@ -58,11 +58,13 @@ class Mount:
     point: Path
     device: str
     inside: Path
-    """The CFS path that appears at the mount point."""
+    """The directory of the distributed file system that appears at the mount point."""
 
 
 def find(roles: tuple[str, ...], given: tuple[Path, ...] = ()) -> tuple[Path, str]:
-    """Find the credentials directory for the first available role, and explain the choice.
+    """Find cluster credentials for one of the roles; return their directory and a reason.
+
+    The first available role is used.
 
     `given` holds the command's path arguments. Raises ConfigurationError.
     """
@@ -110,13 +112,19 @@ def identities(place: Path) -> list[Identity]:
 
 
 def client_in(place: Path) -> Path:
-    """Return the client directory at or inside a path, as `--dir` does for a mount."""
+    """Return the directory with a client's credentials at or inside the given path.
+
+    This is what `--dir` does for a mount.
+    """
     inside = [] if (place / FILE_NAME).exists() else identities(place)
     return select(inside, CLIENTS, place) or place
 
 
 def refuse_excluded(default: Path) -> None:
-    """Raise ConfigurationError if the environment forbids using a default directory's cluster."""
+    """Refuse to default to a cluster that an environment variable excludes from discovery.
+
+    Raises ConfigurationError.
+    """
     if os.environ.get(EXCLUDE_VARIABLE) and any(map(is_excluded, identities(default))):
         raise ConfigurationError(
             f"the cluster in {default} is listed in {EXCLUDE_VARIABLE}: name it with --dir"
@@ -179,7 +187,10 @@ def remembered() -> Iterator[Path]:
 
 
 def _search_steps(given: tuple[Path, ...]) -> Iterator[tuple[bytes, tuple[Path, ...], str]]:
-    """Yield where to search for credentials: (required cluster id or "", directories, reason)."""
+    """Yield the places to search for cluster credentials, in order of precedence.
+
+    Each is (required cluster id or "", directories, reason).
+    """
     named = os.environ.get(VARIABLE)
     if named:
         yield b"", (Path(named),), VARIABLE
@@ -193,7 +204,10 @@ def _search_steps(given: tuple[Path, ...]) -> Iterator[tuple[bytes, tuple[Path, 
 
 
 def _search_near_mount(mount: Mount) -> Iterator[tuple[bytes, tuple[Path, ...], str]]:
-    """Yield credential locations for a mount's cluster, if its client directory is readable."""
+    """Yield the places to search for credentials of the cluster behind a mount point.
+
+    The mount's client directory must be readable.
+    """
     points = {other.point for other, _ in _mounts() if other.device == mount.device}
     for daemon in (daemon for point in points for daemon in daemons(point)):
         with contextlib.suppress(CfsError, OSError):
@@ -204,7 +218,10 @@ def _search_near_mount(mount: Mount) -> Iterator[tuple[bytes, tuple[Path, ...], 
 
 
 def select(candidates: list[Identity], roles: tuple[str, ...], place: Path) -> Path | None:
-    """Select credentials by role, preferring those in a directory to those in its children."""
+    """Choose the credentials directory for the first of the given roles that has one.
+
+    Credentials in `place` are preferred to those in its children.
+    """
     for role in roles:
         of_role = [i.directory for i in candidates if i.member.role == role]
         if place in of_role:

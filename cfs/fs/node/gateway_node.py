@@ -48,7 +48,10 @@ class Endpoint:
     domains: tuple[str, ...] = ()
     """The domains for virtual-hosted bucket names."""
     tls: Callable[[], ssl.SSLContext] | None = None
-    """Returns the TLS context of an operator-supplied certificate; unused with `https`."""
+    """A function that returns the gateway's TLS context for an operator-supplied certificate.
+
+    It is unused with `https`.
+    """
     https: bool = False
     proxies: tuple[Network, ...] = ()
     """Load balancers whose forwarding headers are trusted."""
@@ -152,7 +155,10 @@ async def serve_s3(
     stop_s: float = STOP_S, domains: Iterable[str] = (), proxies: Iterable[Network] = (),
     ready: Callable[[], None] = lambda: None,
 ) -> None:  # fmt: skip
-    """Serve S3 until `stopped`, allow requests `stop_s` to finish, then close the client."""
+    """Run the S3 gateway until told to stop, then drain requests and close its cluster client.
+
+    Requests get `stop_s` to finish after `stopped` is set.
+    """
 
     async def fetch() -> Access | None:
         reply = await process.leader.call("root.keys", GetVolumeKeys(access=True), timeout_s=20)

@@ -38,13 +38,19 @@ class Memory(NamedTuple):
     More arenas reduce contention between threads, but malloc_trim only shrinks the first.
     """
     kept_bytes: int
-    """Free memory kept at the end of the first arena for future buffers."""
+    """The bytes of free memory that malloc keeps at the top of its main arena for reuse."""
 
 
 DATA = Memory(arenas=2, kept_bytes=32 << 20)
-"""Malloc settings for data processes, whose native code allocates large buffers in many threads."""
+"""Malloc settings for processes that handle file data in large buffers on many threads.
+
+Their native code allocates those buffers.
+"""
 METADATA = Memory(arenas=1, kept_bytes=8 << 20)
-"""Malloc settings for metadata nodes, where a second arena wasted up to 64 MiB."""
+"""Malloc settings for metadata nodes, which use a single arena to save memory.
+
+A second arena wasted up to 64 MiB.
+"""
 
 
 def keep_freed(memory: Memory) -> None:

@@ -1,4 +1,4 @@
-"""Assembles a metadata node: Raft host, shard service and root group."""
+"""Assembles a metadata node: Raft host, shard service and cluster-control Raft group."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ class MetaNode:
         )
 
     def _data(self, uploader: Uploader) -> DataPath:
-        """Build the data path through which the root leader reads and writes segments."""
+        """Build the reader and uploader with which the cluster leader accesses stored file data."""
         return DataPath(
             reader=Fragments(
                 client=FragmentClient(self.process.pool),
@@ -155,7 +155,10 @@ class MetaNode:
         )
 
     def _open(self, directory: Path, *, rebuilt: bool) -> None:
-        """Open the log and state. Raises Corrupt, or Refused if they are missing or foreign."""
+        """Open the metadata node's write-ahead log and state database.
+
+        Raises Corrupt, or Refused if they are missing or foreign.
+        """
         process = self.process
         log_directory = process.ports.log_directory()
         member = process.member
@@ -280,7 +283,7 @@ class MetaNode:
         await self.packer.run(leader)  # type: ignore[arg-type]
 
     async def _ensure_session(self) -> None:
-        """Wait until the uploader has the session that it needs to allocate segment ids."""
+        """Wait until the uploader has the client session that it needs to allocate segment ids."""
         while not self._session:
             try:
                 name = f"packer of {self.process.member.name}"

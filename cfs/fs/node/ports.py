@@ -55,7 +55,7 @@ class Ports(Protocol):
         ...
 
     def log_directory(self) -> Directory:
-        """Lock the directory of the metadata log."""
+        """Lock and return the directory of the metadata node's write-ahead log."""
         ...
 
     def state_store(self) -> ViewableStore:
@@ -76,7 +76,10 @@ class Ports(Protocol):
 
 
 class SystemPorts:
-    """The real machine's resources, for the process whose node directory is `directory`."""
+    """A process's real (not simulated) disks, network, clock and threads.
+
+    `directory` is the process's node directory.
+    """
 
     inline_log = False
     meta_reserve_bytes = 32 << 20
@@ -95,7 +98,7 @@ class SystemPorts:
         return NodeTransport(self.home, counters, clock=self.clock, threads=self.threads)
 
     def log_directory(self) -> Directory:
-        """Lock the directory of the metadata log."""
+        """Lock and return the directory of the metadata node's write-ahead log."""
         return RealDirectory(self.directory / "wal")
 
     def state_store(self) -> ViewableStore:

@@ -138,7 +138,9 @@ def configuration_of(directory: Path) -> Configuration:
 
 
 def _defer_signals(*numbers: signal.Signals) -> list[int]:
-    """Record signals that arrive while no receiver is open, in the returned list.
+    """Install handlers that append signals to the returned list instead of acting on them.
+
+    They record the signals that arrive while no receiver is open.
 
     At startup they are handled a moment later. At shutdown the process is exiting anyway, and if it
     were killed before recording a clean exit, it would be reported as having lost data.

@@ -47,7 +47,7 @@ def leave(directory: Path, why: str = "") -> None:
 
 
 def failure(directory: Path) -> str | None:
-    """Return why the directory's last process failed, or None if it did not fail."""
+    """Return why the last daemon run in a node's state directory failed, or None if it did not."""
     try:
         lines = (directory / PID_FILE).read_text().splitlines()
     except OSError:

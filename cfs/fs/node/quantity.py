@@ -207,7 +207,10 @@ def _number(text: str, typed: str) -> float:
 
 
 def _to_int(value: float, typed: str) -> int:
-    """Truncate to an integer, refusing a small fraction, which suggests a missing unit."""
+    """Truncate a quantity that the user typed to an integer; refuse a non-integer below 10.
+
+    Such a value suggests a missing unit.
+    """
     if value < 10 and value != int(value):
         raise ConfigurationError(f"'{typed}' is not a whole number; is a unit missing?")
     return int(value)

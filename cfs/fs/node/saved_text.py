@@ -32,7 +32,7 @@ def read_secret(data: bytes) -> str:
 
 
 def without_typography(text: str) -> str:
-    """Drop invisible characters, and turn every kind of space and line end into the plain one."""
+    """Remove invisible characters from text, and normalise its spaces and line endings."""
     kinds = {character: unicodedata.category(character) for character in set(text)}
     plain = {
         ord(c): " " if kind == "Zs" else "" for c, kind in kinds.items() if kind in {"Zs", "Cf"}

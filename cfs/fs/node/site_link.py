@@ -105,14 +105,14 @@ def files_of(directory: Path) -> dict[str, bytes]:
 
 
 class SiteLinks:
-    """Creates connections to the peer site for this node's root leader."""
+    """Creates connections to the peer site for this node's cluster leader."""
 
     def __init__(self, directory: Path, vault: Callable[[], Vault]) -> None:
         self._directory = directory / DIRECTORY
         self._vault = vault
 
     async def enrol(self, replica: RootReplica, token: str) -> None:
-        """Join the peer site's cluster, and store the credentials in the root group."""
+        """Join the peer site's cluster, and store the credentials in the root Raft group."""
         name = replica.cluster().name
         files = await trio.to_thread.run_sync(enrol, token, self._directory, name)
         await self._store_identity(replica, files)
@@ -171,7 +171,7 @@ class SiteLinks:
 
 @asynccontextmanager
 async def linked(make: Callable[[Mapping[str, Handler]], Process]) -> AsyncIterator[SiteLink]:
-    """Run a member process of the peer cluster, and yield a link that uses it."""
+    """Connect to the peer site's cluster as one of its members; yield the replication link."""
     clients: list[Files] = []
 
     async def recall(context: object, request: object, payload: object) -> object:
@@ -212,7 +212,7 @@ class Incoming:
         return bytes(piece) if piece or not request.sequence else None
 
     async def keep_open(self) -> None:
-        """Send the peer site a keep-alive for the export stream."""
+        """Send the peer site a keep-alive for the metadata export stream."""
         request = msgspec.structs.replace(self._request, sequence=KEEP_OPEN)
         await self._pool.call(self._node, "site.export", request, timeout_s=PIECE_S)
 
@@ -240,7 +240,7 @@ class SiteLink:
         return self._process.view.map
 
     async def call(self, method: str, request: Any, *, timeout_s: float = 15.0) -> Any:
-        """Call a method on the peer site's root leader."""
+        """Call a method on the peer site's cluster leader."""
         return await self._process.leader.call(
             method, request, timeout_s=timeout_s, attempt_s=timeout_s
         )
@@ -250,7 +250,7 @@ class SiteLink:
         return await connect(self._process, nursery, self._clients.append, beside=True)
 
     async def export(self, group: int, mark: int, since: int) -> Incoming:
-        """Open an export stream of a Raft group's state at the recovery point `mark`."""
+        """Start fetching a Raft group's metadata from the peer site, as of a recovery point."""
         request = ExportState(group=group, mark=mark, since=since)
         node, reply = await self._process.leader.begin(
             group, "site.export", request, timeout_s=BEGIN_S, attempt_s=PIECE_S

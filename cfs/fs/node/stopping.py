@@ -29,7 +29,10 @@ from cfs.net.log import LOG
 FLUSH_TIMEOUT_S = 75.0
 """Maximum wait for mounts: less than the 90 s that systemd allows at shutdown."""
 SIGNAL_DELAY_S = 1.0
-"""Time for a mount that was signalled together with the node to start its final flush."""
+"""How long a stopping node waits for local mounts to begin flushing their dirty data.
+
+A mount may have been signalled together with the node.
+"""
 _POLL_S = 0.1
 UNREADABLE = b""
 
@@ -71,7 +74,10 @@ def _any_flushing(daemons: list[Daemon]) -> bool:
 
 
 def _serves(daemon: Daemon) -> bool:
-    """Return whether a daemon that this user cannot inspect still serves its mount."""
+    """Return whether a mount daemon still serves its mount point, if /proc cannot tell.
+
+    A daemon that this user can inspect is taken to be serving.
+    """
     if os.geteuid() == 0 or os.access(f"/proc/{daemon.pid}/fd", os.R_OK):
         return True
     if mount_at(daemon.mountpoint) is None:

@@ -1,4 +1,4 @@
-"""Fetches a client's volume keys from the root leader, and follows key rotations."""
+"""Fetches a client's volume encryption keys from the cluster leader, and follows key rotations."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ POLL_S = 1.0
 
 
 class VolumeKeys:
-    """Fetches the volume keys from the root leader."""
+    """Fetches the volume encryption keys from the cluster leader."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
 
     async def fetch(self) -> dict[int, bytes]:
-        """Return all volume keys, by version."""
+        """Return all volume encryption keys, by version."""
         return (await self._request_keys()).keys
 
     async def cipher(self) -> ChunkCipher:
@@ -31,7 +31,7 @@ class VolumeKeys:
         return ChunkCipher(reply.keys, version, cuts=reply.cuts)
 
     async def follow(self, uploader: Uploader, fetcher: Fetcher) -> None:
-        """Switch the uploader and fetcher to each new volume key, until cancelled."""
+        """Switch the uploader and fetcher to each new volume encryption key, until cancelled."""
 
         async def step() -> None:
             version = self._process.view.map.key_version

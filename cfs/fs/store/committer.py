@@ -19,7 +19,10 @@ from cfs.net.histogram import Histogram
 from cfs.net.ports import Threads
 
 GROUP_BYTES_MAX = 32 << 20
-"""Commit group size limit: syncing it delays the next put by 0.1 s at 350 MB/s."""
+"""The most fragment bytes that a disk writes and syncs in one group commit.
+
+Syncing them delays the next put by 0.1 s at 350 MB/s.
+"""
 CHECKPOINT_S = 1.0
 """Interval between index checkpoints, which limits log replay after a crash."""
 
@@ -41,7 +44,10 @@ class Committer:
         """The latency histogram of group commits."""
 
     async def submit(self, job: Put | Delete) -> None:
-        """Queue a put or delete and wait until it is durable. Raises the job's error."""
+        """Queue a fragment write or deletion; wait until it is durable, or raise its error.
+
+        Raises the job's error.
+        """
         if self._closed:
             raise Unavailable(f"disk {self.disk.name} is being closed")
         done = trio.Event()
@@ -55,7 +61,7 @@ class Committer:
             raise job.error
 
     def client_peak(self) -> int:
-        """Return the peak of queued client bytes since the last call."""
+        """Return the peak bytes of client writes queued for this disk since the last call."""
         peak, self._client_peak = self._client_peak, self._client_bytes
         return peak
 

@@ -1,4 +1,4 @@
-"""One disk of a storage node: fragments in volume logs, located through an index.
+"""One disk of a storage node: fragments in fragment log files, located through an index.
 
 Defines the order of effects that makes a put durable and a delete final. `commit` handles one group
 of puts and deletes at a time:
@@ -63,7 +63,10 @@ from cfs.fs.store.volume import VOLUME_BYTES_MAX, VolumeLog
 from cfs.net.ports import WallClock
 
 FULL_BYTES = 4 << 20
-"""A disk is full when its free space above the reserve is less than one largest fragment."""
+"""The free space, beyond the reserve, below which a storage disk counts as full.
+
+It is the size of one largest fragment.
+"""
 REBUILT_MS = 3_600_000
 """How long the status shows a warning after an index rebuild."""
 
@@ -168,7 +171,7 @@ class Disk:
     def after(
         self, segment: bytes, index: int, limit: int, written_before_ns: int
     ) -> list[tuple[bytes, int, Entry]]:
-        """List fragments in order after `(segment, index)`."""
+        """List the disk's fragments in order, after a cursor of segment id and fragment index."""
         page: list[tuple[bytes, int, Entry]] = []
         for row in self._readable().after(segment, index):
             if row[2].written_ns <= written_before_ns:
@@ -206,7 +209,7 @@ class Disk:
         return bool(self._index.pending or self._index.dead)
 
     def counts(self) -> FragmentIndex:
-        """Return the index for reading its counters, even during a rebuild."""
+        """Return the disk's fragment index for reading usage counters, even during a rebuild."""
         return self._index
 
     def allocated(self) -> int:

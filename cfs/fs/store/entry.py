@@ -23,7 +23,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def payload_at(self) -> int:
-        """Offset of the payload in the volume log."""
+        """Offset of the payload in the fragment log file."""
         return self.offset + HEADER_BYTES + len(self.block_crcs)
 
     @property
@@ -33,7 +33,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def span(self) -> int:
-        """The bytes that the record occupies in its volume log, including padding."""
+        """The bytes that the record occupies in its fragment log file, including padding."""
         return aligned(self.length)
 
     @staticmethod
@@ -54,7 +54,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Use(msgspec.Struct, frozen=True):
-    """The amount of live data in a volume log or on a disk.
+    """The amount of live data in a fragment log file or on a disk.
 
     `raw` and `sealed` count only fragment 0.
     """
@@ -65,7 +65,7 @@ class Use(msgspec.Struct, frozen=True):
     sealed: int = 0
 
     def plus(self, index: int, entry: Entry, sign: int) -> Use:
-        """Return the usage with a fragment added (`sign` 1) or removed (-1)."""
+        """Return the disk usage totals with one fragment added (`sign` 1) or removed (-1)."""
         first = sign if index == 0 else 0
         return Use(
             self.fragments + sign,

@@ -143,13 +143,13 @@ class FragmentIndex:
         return entry
 
     def add_dead(self, volume: int, offset: int, length: int) -> None:
-        """Mark a volume log record as deleted, so that its disk blocks are freed."""
+        """Mark a fragment log record as deleted, so that its disk blocks are freed."""
         with self._lock:
             self.dead[volume, offset] = self.unpunched[volume, offset] = length
             self._pending[b"P" + _location.pack(volume, offset)] = _u32.pack(length)
 
     def drop_dead(self, locations: Iterable[tuple[int, int]]) -> None:
-        """Stop tracking deleted volume log records whose disk blocks are durably freed."""
+        """Stop tracking deleted fragment log records whose disk blocks are durably freed."""
         with self._lock:
             for location in locations:
                 self.unpunched.pop(location, None)
@@ -157,7 +157,7 @@ class FragmentIndex:
                     self._pending[b"P" + _location.pack(*location)] = None
 
     def drop_volume(self, volume: int) -> None:
-        """Forget a volume log without fragments."""
+        """Remove from the disk's index a fragment log file that holds no fragments any more."""
         with self._lock:
             self.volumes.pop(volume, None)
             self._pending[b"V" + _u32.pack(volume)] = None
@@ -211,7 +211,7 @@ class FragmentIndex:
                 self._pending[b"R" + ref.segment + ref.chunk_id] = b""
 
     def entries(self, after: bytes, limit: int) -> list[tuple[bytes, list[ChunkRef]]]:
-        """List the dedupe index entries by segment, starting after the segment `after`."""
+        """List the dedupe index entries by segment, starting after the data segment `after`."""
         rows: list[tuple[bytes, list[ChunkRef]]] = []
         for key, _ in self._scan(b"R" + after + b"\xff" * 33 if after else b"R", b"S"):
             segment, ref = key[1:17], self.find(key[17:])
@@ -224,7 +224,7 @@ class FragmentIndex:
         return rows
 
     def forget(self, segment: bytes) -> None:
-        """Remove the dedupe entries that point to a segment."""
+        """Remove the dedupe entries that point to a data segment."""
         start = b"R" + segment
         for key, _ in list(self._scan(start, prefix_end(start))):
             chunk_id = ChunkId(key[17:])
@@ -242,7 +242,10 @@ class FragmentIndex:
         return len(self._pending) + len(self._frozen)
 
     def freeze(self, volume: int, offset: int) -> None:
-        """Freeze the index changes up to a log position for writing; call it between mutations."""
+        """Set aside the fragment index's pending changes, to be written by a checkpoint.
+
+        They cover the log up to the given position. Call this between mutations.
+        """
         with self._lock:
             if (volume, offset) != self.position:
                 self.position = volume, offset
@@ -254,7 +257,7 @@ class FragmentIndex:
             self._pending = SortedDict()
 
     def commit(self) -> None:
-        """Durably write the index changes frozen for a checkpoint. Blocks.
+        """Durably write the fragment index changes that were set aside for a checkpoint. Blocks.
 
         They stay frozen on an error.
         """
@@ -273,7 +276,7 @@ class FragmentIndex:
         return self._store.bytes_used()
 
     def close(self) -> None:
-        """Close the store; uncommitted changes are replayed at the next open."""
+        """Close the fragment index; uncommitted changes are replayed at the next open."""
         self._store.close()
 
     def _get(self, key: bytes) -> bytes | None:

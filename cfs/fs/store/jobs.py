@@ -17,7 +17,10 @@ Buffer = bytes | bytearray | memoryview
 
 
 class Put(msgspec.Struct, kw_only=True):
-    """A fragment to store; `commit` sets `error` if it fails."""
+    """A queued request to write one erasure-coded fragment to a disk.
+
+    `commit` sets `error` if it fails.
+    """
 
     segment: SegmentId
     index: int
@@ -45,7 +48,7 @@ class Delete(msgspec.Struct, kw_only=True):
 
 
 def record_of(put: Put, now_ns: int) -> Record:
-    """Build the log record for a put, computing its checksums."""
+    """Build the on-disk record header for a fragment write, computing its checksums."""
     return Record(
         kind=RecordKind.FRAGMENT,
         segment=put.segment,
@@ -62,7 +65,7 @@ def record_of(put: Put, now_ns: int) -> Record:
 
 
 def is_same(stored: Entry | Record, record: Record) -> bool:
-    """Return whether a stored fragment has the same contents as a record."""
+    """Return whether a stored fragment has the same contents as one about to be written."""
     return (
         stored.payload_length == record.payload_length
         and stored.block_crcs == record.block_crcs
@@ -88,5 +91,5 @@ def touched_blocks(entry: Entry, offset: int, length: int) -> tuple[int, int, in
 
 
 def cut_range(data: bytes | bytearray, skip: int, length: int) -> Buffer:
-    """Return `length` bytes starting at `skip`, without copying."""
+    """Return `length` bytes of a buffer, starting at offset `skip`, without copying."""
     return data if skip == 0 and length == len(data) else memoryview(data)[skip : skip + length]

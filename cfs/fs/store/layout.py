@@ -22,7 +22,7 @@ from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.store.index import FragmentIndex
 
 OpenStore = Callable[[bool], Store]
-"""A function that opens a disk's index store or, if passed True, replaces it with an empty one."""
+"""A function that opens a disk's fragment index database, emptying it first if passed True."""
 
 
 class DiskHandle(msgspec.Struct, frozen=True, kw_only=True):
@@ -39,11 +39,14 @@ class DiskPath(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     path: str
     open: Callable[[bool], DiskHandle]
-    """Locks the directory, creating it first if passed True. Raises Refused, OSError."""
+    """A function that locks the disk's directory, creating it first if passed True.
+
+    Raises Refused, OSError.
+    """
 
 
 def path_of(path: Path) -> DiskPath:
-    """Return a `DiskPath` for a directory without accessing it."""
+    """Describe a storage disk's location by its directory, without accessing it."""
     return DiskPath(
         name=str(path), path=str(path.absolute()), open=lambda make: lock_disk(path, make=make)
     )

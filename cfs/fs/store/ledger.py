@@ -38,7 +38,10 @@ class OwnedDisk(msgspec.Struct, frozen=True, kw_only=True):
     """A disk of this node."""
 
     disk_id: str
-    """The disk id in hex; empty if an earlier release used the disk without listing it."""
+    """The storage disk's id in hexadecimal, or empty if it was never recorded.
+
+    An earlier release used such a disk without listing it.
+    """
     path: str
     """The absolute path of the disk's directory."""
     given_up: bool = False
@@ -54,20 +57,20 @@ class DiskProbe(msgspec.Struct, frozen=True, kw_only=True):
 
     path: str
     disk_id: str = ""
-    """The id of this node's disk at the path, or "" if there is none."""
+    """The id of this node's disk found at the probed path, or "" if there is none."""
     what: str = "nothing"
-    """Describes a path without a disk, for messages: `nothing`, `an empty directory`, ..."""
+    """What was found at a path instead of a disk, such as "an empty directory", for messages."""
     unusable: str = ""
-    """Why the disk path cannot be used at all: it has another owner, or I/O errors."""
+    """Why the disk path is unusable, such as I/O errors or belonging to another node."""
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     """The result of comparing a node's recorded disks with its configured disk paths."""
 
     refused: dict[str, str]
-    """The paths that must not be used, each with a message that explains why."""
+    """The configured disk paths that must not be used, each with the reason."""
     lost: tuple[OwnedDisk, ...]
-    """Abandoned disks, whose fragments must be rebuilt."""
+    """The disks given up as lost, whose fragments must be rebuilt."""
 
 
 class Ledger:
@@ -129,7 +132,7 @@ def check_disks(
 
 
 def unlisted(probes: Iterable[DiskProbe]) -> tuple[OwnedDisk, ...]:
-    """Build the disk list of a node that is assumed to have a disk at every probed path."""
+    """Build a storage node's disk list by assuming that each configured path holds a disk."""
     return tuple(OwnedDisk(disk_id=probe.disk_id, path=probe.path) for probe in probes)
 
 

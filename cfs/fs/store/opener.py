@@ -50,7 +50,7 @@ class DiskOpener:
         self._node_id, self._cluster_id = node_id, cluster_id
         self._paths = {path.path: path for path in map(_path_of, disks)}
         self._borrowed = {handle.name for handle in disks if isinstance(handle, DiskHandle)}
-        """Paths whose directories the caller locked and remains responsible for."""
+        """The disk directories that were passed in already locked, and that the caller unlocks."""
         self._threads, self._clock, self._entropy = threads, clock, entropy
         self._ledger = ledger
         self._served = served
@@ -58,7 +58,7 @@ class DiskOpener:
         self._disks: dict[str, Disk] = {}
         self._handles: dict[str, DiskHandle] = {}
         self.failed: dict[str, str] = {}
-        """An error message for each disk path that is not in use."""
+        """For each configured disk path that could not be put to use, the error message."""
         self._broken: dict[str, str] = {}
         """The disk paths that are not in use because of I/O errors."""
         self._too_new: dict[str, str] = {}
@@ -161,7 +161,7 @@ class DiskOpener:
         return True
 
     def _record_error(self, path: DiskPath, error: OSError | CfsError) -> str:
-        """Return the message for a path's error, and remember errors that need a restart."""
+        """Describe a failure to open a disk, and remember it if only a restart can clear it."""
         if isinstance(error, Newer):
             return self._too_new.setdefault(path.path, f"disk {path.name} is not used: {error}")
         if isinstance(error, CfsError):
@@ -171,7 +171,7 @@ class DiskOpener:
         return message
 
     def _unlock(self, path: DiskPath, handle: DiskHandle | None) -> None:
-        """Unlock a directory that is not used, so that its file system can be unmounted."""
+        """Unlock an unused storage disk's directory, so that the disk can be unmounted."""
         close: Callable[[], None] | None = getattr(handle and handle.directory, "close", None)
         if close is not None and path.path not in self._borrowed:
             close()

@@ -75,7 +75,7 @@ class Peers:
         await self._call(node, "store.put", request, payload)
 
     async def forget_entries(self, segment: bytes) -> None:
-        """Drop a segment's dedupe entries on every node, skipping nodes that fail."""
+        """Drop a data segment's dedupe entries on every node, skipping nodes that fail."""
         for node in self.serving():
             try:
                 await self._call(node, "store.forget", ForgetEntries(segments=(segment,)))

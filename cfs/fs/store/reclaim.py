@@ -51,7 +51,10 @@ def reserve_of(total: int) -> int:
 def append_or_full(
     log: VolumeLog, records: list[tuple[Record, bytes | memoryview]]
 ) -> list[tuple[int, int]]:
-    """Append records and return their locations; on a full disk, undo and return []."""
+    """Append records to the fragment log; return their locations, or [] if the disk is full.
+
+    On a full disk the append is undone.
+    """
     try:
         return log.append(records)
     except OSError as error:
@@ -78,7 +81,7 @@ def tombstones_for(index: FragmentIndex, deletes: Iterable[Delete]) -> list[Tomb
 def append_tombstones(
     log: VolumeLog, index: FragmentIndex, tombstones: list[Tombstone], now_ns: int
 ) -> None:
-    """Append tombstones; on a full disk, first punch the deleted records to free space.
+    """Log fragment deletions as tombstones; on a full disk, first hole-punch the fragments.
 
     A crash in between leaves index entries without blocks. That deletion was never acknowledged,
     and a retry completes it. Raises NoSpace if there is still no space, or OSError.
@@ -109,7 +112,7 @@ def apply_tombstones(index: FragmentIndex, tombstones: Iterable[Tombstone]) -> N
 
 
 def punch_dead(log: VolumeLog, index: FragmentIndex, limit: int | None = None) -> None:
-    """Punch holes over deleted volume log records that still occupy disk blocks. Raises OSError."""
+    """Punch holes over the deleted fragments that still occupy disk blocks. Raises OSError."""
     for location, length in list(index.unpunched.items())[:limit]:
         try:
             log.punch(*location, length)
@@ -123,7 +126,7 @@ def punch_dead(log: VolumeLog, index: FragmentIndex, limit: int | None = None) -
 
 
 def list_empty(log: VolumeLog, index: FragmentIndex) -> list[int]:
-    """List the volume logs that hold only tombstones and can be removed.
+    """List the fragment log files that hold only tombstones and can be removed.
 
     The list is empty while a dead record still has blocks.
     """
@@ -137,7 +140,7 @@ def list_empty(log: VolumeLog, index: FragmentIndex) -> list[int]:
 
 
 def sync_volumes(log: VolumeLog, volumes: Iterable[int]) -> None:
-    """Sync volume logs to make their punched holes durable. Raises OSError."""
+    """Sync fragment log files to make their punched holes durable. Raises OSError."""
     for volume in sorted(set(volumes)):
         try:
             log.sync(volume)
@@ -146,7 +149,7 @@ def sync_volumes(log: VolumeLog, volumes: Iterable[int]) -> None:
 
 
 def remove_volumes(log: VolumeLog, index: FragmentIndex, volumes: list[int]) -> None:
-    """Remove empty volume logs. Raises OSError."""
+    """Remove empty fragment log files. Raises OSError."""
     for volume in volumes:
         log.remove(volume)
         index.drop_volume(volume)

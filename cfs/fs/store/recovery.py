@@ -45,7 +45,9 @@ class PositionLost(Corrupt):
 
 
 def recover(log: VolumeLog, index: FragmentIndex, *, now_ms: int, synced: bool = False) -> None:
-    """Replay the logs from the index's position, truncate a torn tail and commit the index.
+    """Bring a disk's fragment index up to date by replaying its log from the last checkpoint.
+
+    A torn tail is truncated, and the index is committed.
 
     `synced` means that the disk kept running, so all records were acknowledged and nothing is
     truncated. Raises PositionLost, OSError.
@@ -105,7 +107,7 @@ def _replay_volume(
     verify: bool,
     now_ms: int,
 ) -> int:
-    """Replay one volume log and return the end of its last intact record.
+    """Replay one fragment log file and return the end of its last intact record.
 
     In a rebuild, data known to be synced needs no `verify`, because its headers suffice. Other data
     is read past the page cache; see `engine` on failed syncs.
@@ -159,7 +161,7 @@ def _end_active(
     end: int,
     damage: dict[tuple[int, int], int],
 ) -> bool:
-    """Truncate the active volume log at `end`; return whether the tail held damage."""
+    """Truncate the active fragment log file at `end`; return whether the tail held damage."""
     volume = log.active
     torn = [p for p in damage if p[0] == volume and p[1] >= end]
     for location in torn:
@@ -171,7 +173,9 @@ def _end_active(
 
 
 class _Reader:
-    """Reads one volume log; with `stored`, in large windows that bypass the page cache.
+    """Reads one of a disk's append-only data files during recovery.
+
+    With `stored`, it reads the volume log in large windows that bypass the page cache.
 
     With `tolerant` an unreadable block reads as 0xff: no record, no hole.
     """

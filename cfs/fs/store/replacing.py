@@ -23,10 +23,10 @@ CALL_TIMEOUT_S = 5.0
 
 
 class Leader(Protocol):
-    """An RPC client for the root leader."""
+    """An RPC client for the cluster leader."""
 
     async def call(self, method: str, request: Any, *, timeout_s: float) -> Any:
-        """Call the root leader. Raises CfsError."""
+        """Call the cluster leader. Raises CfsError."""
         ...
 
 
@@ -41,7 +41,7 @@ class Replacements:
         self._threads = threads
 
     async def check(self, disk: Disk, segment: bytes, index: int, requester: str) -> None:
-        """Raise Refused unless the storage node named `requester` may replace this fragment now."""
+        """Raise Refused unless the requesting storage node may overwrite this local fragment."""
         entry, damage = await self._threads.run(disk.damage_of, segment, index)
         if entry is None or damage:
             return

@@ -1,4 +1,4 @@
-"""Sends scrub findings to the root group with retries; a full queue drops the oldest.
+"""Sends scrub findings to the root Raft group with retries; a full queue drops the oldest.
 
 A finding that is lost in a crash is found again in the next pass: damage does not go away.
 """
@@ -24,10 +24,10 @@ RETRY_S = 1.0
 
 
 class Leader(Protocol):
-    """An RPC client for the root leader."""
+    """An RPC client for the cluster leader."""
 
     async def call(self, method: str, request: Any, *, timeout_s: float) -> Any:
-        """Call the root leader. Raises CfsError."""
+        """Call the cluster leader. Raises CfsError."""
         ...
 
 
@@ -40,7 +40,7 @@ class Reporter:
         self._wake = trio.Event()
 
     def add(self, findings: Iterable[Finding]) -> None:
-        """Log scrub findings and queue them for the root leader."""
+        """Log scrub findings and queue them for the cluster leader."""
         for finding in findings:
             log = _LOG.warning if finding.repaired else _LOG.error
             log("scrub_finding", kind=finding.kind, what=finding.key, where=finding.where,

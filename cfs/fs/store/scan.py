@@ -1,4 +1,4 @@
-"""Scans a volume log record by record, skipping holes and damage.
+"""Scans the records of a fragment log file in order, skipping holes and damage.
 
 After invalid bytes, the scan resumes at the next aligned offset with a valid header for that
 position. A gap of zeroes was punched or never written; any other gap is damage.
@@ -29,11 +29,14 @@ _CHUNK_BYTES = 1 << 20
 _ZEROES = bytes(_CHUNK_BYTES)
 
 Read = Callable[[int, int], bytes]
-"""A function that reads `(offset, length)` of a volume log; short only at the log's end."""
+"""A function that reads `(offset, length)` from a disk's append-only data file.
+
+A read is short only at the end of the volume log.
+"""
 
 
 class ScannedRecord(msgspec.Struct, frozen=True):
-    """A volume log record found by the scan; `payload` is set only for tombstones."""
+    """A fragment log record found by the scan; `payload` is set only for tombstones."""
 
     offset: int
     record: Record
@@ -41,7 +44,7 @@ class ScannedRecord(msgspec.Struct, frozen=True):
 
 
 class Gap(msgspec.Struct, frozen=True):
-    """A byte range without a valid volume log record; `damaged` if it is not all zeroes."""
+    """A byte range without a valid fragment log record; `damaged` if it is not all zeroes."""
 
     offset: int
     length: int
@@ -92,7 +95,7 @@ def _payload(read: Read, record: Record, offset: int, *, verify: bool) -> bytes 
 
 
 def _gap_at(read: Read, disk_id: bytes, volume: int, offset: int, size: int) -> Gap:
-    """Return the gap that extends from `offset` to the next valid volume log record."""
+    """Return the gap that extends from `offset` to the next valid fragment log record."""
     damaged = False
     at = offset
     while at < size:

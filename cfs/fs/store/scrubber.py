@@ -65,7 +65,7 @@ class ScrubProgress(msgspec.Struct, array_like=True, kw_only=True):
     verified: int = 0
     passes: int = 0
     done_ms: int = 0
-    """When the last completed pass started; all older data has been verified since."""
+    """When the last completed scrub pass started; all older data has been verified since."""
     damaged: int = 0
     repaired: int = 0
 
@@ -127,7 +127,7 @@ class Scrubber:
             self._wake.set()
 
     async def run(self) -> None:
-        """Scrub until cancelled."""
+        """Run the storage node's background fragment scrub and repair until cancelled."""
         self._load()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._reporter.run)

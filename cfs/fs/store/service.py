@@ -273,7 +273,10 @@ class StorageService:
             nursery.start_soon(committer.run_checkpoints)
 
     def _has_served(self) -> bool:
-        """Return whether the local cluster map shows that this node has served before."""
+        """Return whether this storage node has finished joining, according to its cluster map.
+
+        Such a node has been in service before.
+        """
         cluster_map = self._cluster_map()
         node = None if cluster_map is None else cluster_map.node(self._node_id)
         return node is not None and node.state != NodeState.JOINING
@@ -288,7 +291,10 @@ class StorageService:
         return Empty()
 
     def _check_placement(self, segment: SegmentId, epoch: int) -> None:
-        """Raise StaleEpoch unless this node and the writer agree on the placement group."""
+        """Reject a fragment write that is misdirected or placed by an outdated cluster map.
+
+        Raises StaleEpoch unless this node and the writer agree on the placement group.
+        """
         cluster_map = self._cluster_map()
         if cluster_map is None:
             raise Unavailable("this node has no cluster map yet")

@@ -32,7 +32,7 @@ Location = tuple[int, int]
 
 
 class StripeResult(msgspec.Struct, kw_only=True):
-    """The result of verifying one segment."""
+    """The result of verifying one data segment."""
 
     bytes_read: int = 0
     findings: list[Finding] = msgspec.field(default_factory=list)
@@ -51,7 +51,7 @@ class StripeVerifier:
         self._threads = threads
 
     async def verify(self, stripe: Stripe, *, repair: bool) -> StripeResult:
-        """Verify one segment. Damage becomes a finding; only retryable errors are raised."""
+        """Verify one data segment. Damage becomes a finding; only retryable errors are raised."""
         result = StripeResult()
         profile = Profile(stripe.data, stripe.parity)
         length = erasure.fragment_length(stripe.segment_length, profile)
@@ -243,7 +243,7 @@ def choose(stripe: Stripe, profile: Profile, good: Mapping[Location, bytes]) -> 
 
 
 def verified_table(segment: bytes, length: int) -> list[container.Row] | None:
-    """Return a segment's table if the whole segment matches its checksums."""
+    """Return a data segment's table if the whole segment matches its checksums."""
     try:
         rows = container.parse_table(segment)
         for row in rows:

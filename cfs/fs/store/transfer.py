@@ -55,10 +55,13 @@ from cfs.net.tasks import open_tasks
 
 PAGE_ROWS = 2000
 PAGE_SCANNED_MAX = 50_000
-"""Index entries scanned per disk for one page of results: 0.2 s."""
+"""The most index entries scanned per disk for one page of a fragment listing (about 0.2 s)."""
 FETCHES_MAX = 256
 FETCHES_AT_ONCE = 4
-"""Concurrent fetches; each holds a fragment (up to 4 MiB), or several to rebuild one."""
+"""The most fragments that a storage node fetches from other nodes at the same time.
+
+Each fetch holds a fragment (up to 4 MiB), or several to rebuild one.
+"""
 GET_S = 10.0
 DIGEST_BYTES = 16
 _HOP_BYTES = 256 << 10

@@ -1,4 +1,4 @@
-"""The volume logs of one disk: numbered append-only files of records.
+"""The fragment log of one disk: numbered append-only files (volume logs) of records.
 
 Owns the files `NNNNNNNN.volume` of a directory: which one takes appends (always the highest
 number), when the next begins, and how a failed append is undone. What a record means is the
@@ -37,7 +37,7 @@ from cfs.fs.disk.port import Directory, File
 
 VOLUME_BYTES_MAX = 1 << 30
 OPEN_FILES_MAX = 256
-"""The most open volume log files per disk; three disks stay below the usual 1,024 descriptors."""
+"""The most open fragment log files per disk; three disks stay below the usual 1,024 descriptors."""
 
 CACHE_BYTES = 128 << 20
 """How many recently written bytes per disk stay in the page cache.
@@ -56,7 +56,7 @@ _READ_ATTEMPTS = 4
 
 
 class _Run:
-    """A written range of a volume log that is still in the page cache."""
+    """A written range of a fragment log file that is still in the page cache."""
 
     __slots__ = ("length", "offset", "volume")
 
@@ -67,7 +67,7 @@ class _Run:
 
 
 class VolumeLog:
-    """The volume files of the disk `disk_id` in `directory`."""
+    """The append-only files (volume logs) in which one disk stores its fragments."""
 
     def __init__(
         self, directory: Directory, disk_id: bytes, *, volume_bytes_max: int = VOLUME_BYTES_MAX
@@ -88,14 +88,17 @@ class VolumeLog:
             self._create(1)
         self.active = max(self._numbers)
         self.end = self.size(self.active)
-        """The offset of the next record; recovery sets it after truncating the tail."""
+        """The offset in the active fragment log file at which the next record is appended.
+
+        Recovery sets it after truncating the tail.
+        """
 
     def numbers(self) -> list[int]:
-        """List the numbers of the disk's volume log files."""
+        """List the numbers of the disk's fragment log files."""
         return sorted(self._numbers)
 
     def append(self, records: Sequence[tuple[Record, bytes | memoryview]]) -> list[tuple[int, int]]:
-        """Append records without syncing; return the volume and offset of each.
+        """Append records to the fragment log without syncing; return each file and offset.
 
         On OSError nothing of them is left, or the log is `broken`.
         """
@@ -127,7 +130,7 @@ class VolumeLog:
         return locations
 
     def cut(self, end: int | None = None) -> None:
-        """Truncate the active volume log at `end`; by default, undo a failed append."""
+        """Truncate the active fragment log file at `end`; by default, undo a failed append."""
         end = self.end if end is None else end
         try:
             self._file(self.active).truncate(end)
@@ -137,7 +140,7 @@ class VolumeLog:
             self.end = end
 
     def repair_end(self, end: int) -> None:
-        """Make the active volume log end at `end`, durably. Raises OSError."""
+        """Make the active fragment log file end at `end`, durably. Raises OSError."""
         file = self._file(self.active)
         if file.size() != end:
             file.truncate(end)
@@ -145,11 +148,14 @@ class VolumeLog:
         self.end = end
 
     def sync(self, volume: int | None = None) -> None:
-        """Sync a volume log's appends and holes; by default those of the active volume."""
+        """Sync the appends and punched holes of a fragment log file, by default the active one."""
         self._file(self.active if volume is None else volume).sync()
 
     def release(self) -> None:
-        """Drop all but the newest `CACHE_BYTES` of synced data from the page cache."""
+        """Drop all but the most recently written synced fragments from the page cache.
+
+        The newest `CACHE_BYTES` stay.
+        """
         while self._cached_bytes > CACHE_BYTES:
             run = self._cached.popleft()
             self._cached_bytes -= run.length
@@ -160,11 +166,14 @@ class VolumeLog:
                     forget(run.offset, run.length)
 
     def read_stored(self, volume: int, offset: int, length: int) -> bytes:
-        """Read a range of a volume log like `read`, but bypass the page cache."""
+        """Read a byte range of a fragment log file from the disk itself, bypassing the page cache.
+
+        It otherwise behaves like `read`.
+        """
         return self._file(volume).read_stored(offset, length)
 
     def read(self, volume: int, offset: int, length: int) -> bytes:
-        """Read a range of a volume log; short at its end. Raises NotFound or OSError."""
+        """Read a range of a fragment log file; short at its end. Raises NotFound or OSError."""
         for _ in range(_READ_ATTEMPTS):
             try:
                 return self._file(volume).pread(offset, length)
@@ -187,13 +196,16 @@ class VolumeLog:
         return None if pread_now is None else pread_now(offset, length)
 
     def punch(self, volume: int, offset: int, length: int) -> None:
-        """Free the blocks of a dead record. Durable after a sync of the volume. Raises OSError."""
+        """Free a deleted fragment log record's disk blocks by punching a hole.
+
+        This is durable after a sync of the volume. Raises OSError.
+        """
         self._file(volume).punch(offset, aligned(length))
         self._changes += 1
         self._allocated.pop(volume, None)
 
     def remove(self, volume: int) -> None:
-        """Remove a volume log without live records; durable after `sync_names`."""
+        """Remove a fragment log file without live records; durable after `sync_names`."""
         assert volume != self.active
         self._directory.remove(_name(volume))
         self._numbers.discard(volume)
@@ -204,15 +216,15 @@ class VolumeLog:
             file.close()
 
     def sync_names(self) -> None:
-        """Sync the directory, so that the removal of volume log files is durable."""
+        """Sync the directory, so that the removal of fragment log files is durable."""
         self._directory.sync()
 
     def size(self, volume: int) -> int:
-        """Return a volume log's size in bytes, including holes."""
+        """Return a fragment log file's size in bytes, including holes."""
         return self._file(volume).size()
 
     def allocated(self) -> int:
-        """Return the bytes of disk space that all volume logs occupy."""
+        """Return the bytes of disk space that all fragment log files occupy."""
         total = 0
         for number in self.numbers():
             try:
@@ -228,7 +240,7 @@ class VolumeLog:
         return total
 
     def close(self) -> None:
-        """Close all open volume log files."""
+        """Close all open fragment log files."""
         with self._lock:
             files = list(self._files.values())
             self._files.clear()

@@ -16,17 +16,23 @@ from cfs.net.http.stream import Gone, Stream
 LINE_BYTES_MAX = 4096
 TRAILERS_MAX = 32
 READ_AHEAD_BYTES = 512
-"""Read-ahead when reading a line; bytes after the line cost one extra copy."""
+"""The bytes read ahead when looking for a line's end in an HTTP request body.
+
+Bytes after the line cost one extra copy.
+"""
 _SIZE = re.compile(rb"([0-9A-Fa-f]{1,15})[ \t]*(?:;[^\r\n]*)?\r\n")
 
 
 class StreamBody:
-    """The body of one request. `buffered` holds buffered bytes of this and later requests."""
+    """The body of one HTTP request, read from its connection on demand.
+
+    `buffered` holds buffered bytes of this and later requests.
+    """
 
     def __init__(self, head: Head, stream: Stream, buffered: bytearray) -> None:
         self.length = None if head.chunked else head.length
         self.expected = head.expects
-        """The peer waits for `100 Continue`."""
+        """Whether the HTTP client is waiting for `100 Continue` before it sends the body."""
         self._left = head.length
         self._chunked = head.chunked
         self._first = True
@@ -35,18 +41,18 @@ class StreamBody:
 
     @property
     def done(self) -> bool:
-        """Whether the entire body has been read."""
+        """Whether the entire HTTP request body has been read."""
         return not self._left and not self._chunked
 
     async def receive_into(self, buffer: memoryview) -> int:
-        """Read at least one byte of the request body into a buffer; return 0 at its end."""
+        """Read at least one byte of the HTTP request body into a buffer; return 0 at its end."""
         try:
             return await self._receive(buffer)
         except Gone as error:
             raise _to_bad_request(error) from None
 
     async def line(self, limit: int) -> bytes:
-        """Read one line of the request body, with its terminator, up to `limit` bytes."""
+        """Read one line of the HTTP request body, with its terminator, up to `limit` bytes."""
         if self._chunked:
             return await self._slow_line(limit)
         limit = min(limit, self._left)
@@ -72,7 +78,10 @@ class StreamBody:
         return bytes(line)
 
     async def read(self, limit: int) -> bytes:
-        """Return the entire request body. Raises BadRequest, also if it exceeds `limit` bytes."""
+        """Return the entire HTTP request body.
+
+        Raises BadRequest, also if it exceeds `limit` bytes.
+        """
         if (self.length or 0) > limit:
             raise BadRequest(413, f"the body has {self.length} bytes; the limit is {limit}")
         data = bytearray(min(self.length if self.length is not None else 4096, limit) + 1)
@@ -115,7 +124,7 @@ class StreamBody:
                 await self._stream.send(CONTINUE)
 
     async def _read_ahead(self, limit: int) -> None:
-        """Append up to `limit` received bytes to the read-ahead buffer."""
+        """Receive up to `limit` bytes from the HTTP connection into the read-ahead buffer."""
         more = bytearray(limit)
         count = await self._stream.receive_into(memoryview(more))
         if not count:

@@ -32,11 +32,14 @@ from cfs.net.log import LOG
 from cfs.net.tasks import run_all
 
 IDLE_S = 75.0
-"""Idle timeout; above the usual 60 s of load balancers, so that they close first."""
+"""The timeout after which an idle HTTP connection is closed.
+
+It is above the usual 60 s of load balancers, so that they close first.
+"""
 HEAD_S = 15.0
 READ_BYTES = 16 << 10
 UNREAD_BYTES_MAX = 256 << 10
-"""An unread body up to this size is drained to keep the connection open."""
+"""The largest unread HTTP request body that is drained to keep the connection reusable."""
 LINGER_S = 2.0
 
 
@@ -55,9 +58,9 @@ class Connection:
 
     def __init__(self, stream: Stream, peer: str, number: str, settings: ServiceSettings) -> None:
         self.idle_since: float | None = trio.current_time()
-        """When the connection became idle, or None while a request is in flight."""
+        """When the HTTP connection became idle, or None while a request is in flight."""
         self.closing = False
-        """Whether to close after the current response."""
+        """Whether to close the HTTP connection after the current response."""
         self._scope = trio.CancelScope()
         self._stream = stream
         self._peer = peer
@@ -67,13 +70,13 @@ class Connection:
         self._buffered = bytearray()
 
     def end(self) -> None:
-        """Close the connection after the current response, or immediately if it is idle."""
+        """Close the HTTP connection after the current response, or immediately if it is idle."""
         self.closing = True
         if self.idle_since is not None:
             self._scope.cancel()
 
     async def run(self) -> None:
-        """Serve requests until either side closes the connection."""
+        """Serve requests until either side closes the HTTP connection."""
         try:
             with self._scope:
                 while not self.closing and await self._next():
@@ -82,7 +85,7 @@ class Connection:
             return
 
     async def _next(self) -> bool:
-        """Serve one request; return whether the connection can be reused."""
+        """Serve one HTTP request; return whether the connection can be reused."""
         self._count += 1
         request_id = f"{self._number}{self._count:04X}"
         self._stream.begin(IDLE_S)
@@ -180,7 +183,7 @@ class Connection:
     async def _send(
         self, response: Response, request_head: head.Head | None, *, close: bool
     ) -> None:
-        """Send a response. Raises Gone, and any error from the body generator."""
+        """Send an HTTP response. Raises Gone, and any error from the body generator."""
         headers = dict(response.headers)
         body, length, status = response.body, response.length, response.status
         if not isinstance(body, AsyncGenerator):
@@ -223,7 +226,7 @@ class Connection:
         assert not left, "the response is shorter than its declared length"
 
     async def _skip(self, body: StreamBody) -> bool:
-        """Drain the rest of a request body; return whether its end was reached."""
+        """Drain the rest of an HTTP request body; return whether its end was reached."""
         buffer = memoryview(bytearray(READ_BYTES))
         size = 0
         try:
@@ -237,7 +240,7 @@ class Connection:
         return False
 
     async def _linger(self) -> None:
-        """Discard input briefly, so that the peer can read the response before the close."""
+        """Discard input briefly before closing, so that the HTTP client can read the response."""
         self._stream.finish()
         buffer = memoryview(bytearray(READ_BYTES))
         with trio.move_on_after(LINGER_S):
@@ -255,5 +258,5 @@ class Connection:
 
 
 async def _run_concurrently(*steps: Callable[[], Awaitable[None]]) -> None:
-    """Run all steps concurrently to completion, even if one fails."""
+    """Run the given async functions concurrently to completion, even if one fails."""
     await run_all(lambda step: step(), steps)

@@ -20,7 +20,7 @@ import h11
 from cfs.net.http.message import BadRequest
 
 HEAD_BYTES_MAX = 32 << 10
-"""Size limit for the request line and headers.
+"""Size limit for the HTTP request line and headers.
 
 A 1,024-byte key takes 3 KiB, its metadata 2 KiB and a signature 1 KiB; each may appear twice.
 """
@@ -43,7 +43,10 @@ class Head:
     )  # fmt: skip
 
     def __init__(self, event: h11.Request) -> None:
-        """Convert an h11 request event. Raises BadRequest."""
+        """Take an HTTP request's line and headers from the h11 parser's event.
+
+        Raises BadRequest.
+        """
         headers: dict[str, str] = {}
         for raw_name, raw_value in event.headers:
             name, value = raw_name.decode("ascii"), raw_value.decode("latin-1")
@@ -71,7 +74,10 @@ class Head:
 
 
 def parse(data: bytearray) -> Head | None:
-    """Consume the headers at the start of `data`; None if incomplete. Raises BadRequest."""
+    """Parse and remove the HTTP request headers at a buffer's start; None if incomplete.
+
+    Raises BadRequest.
+    """
     while data[:2] == b"\r\n":  # some clients send CRLF after a body
         del data[:2]
     terminator = _END.search(data)
@@ -95,7 +101,7 @@ def parse(data: bytearray) -> Head | None:
 
 
 def compose(status: int, headers: Mapping[str, str]) -> bytes:
-    """Encode the status line and headers of a response."""
+    """Encode the status line and headers of an HTTP response."""
     lines = [_status_line(status), f"date: {_date(int(time.time()))}"]
     for name, value in headers.items():
         assert not _INVALID_IN_VALUE.search(name + value), (

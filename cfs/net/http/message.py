@@ -25,31 +25,37 @@ class BadRequest(CfsError):
 
 
 class CutOff(BadRequest):
-    """The peer disconnected before the end of the request body."""
+    """The peer disconnected before the end of the HTTP request body."""
 
     def __init__(self) -> None:
         super().__init__(400, "the body is truncated")
 
 
 class Body(Protocol):
-    """A request body. Leaving it unread may close the connection."""
+    """The body of an HTTP request. Leaving it unread may close the connection."""
 
     length: int | None
-    """The body length in bytes, or None for a chunked body."""
+    """The HTTP request body's length in bytes, or None for chunked transfer encoding."""
 
     async def receive_into(self, buffer: memoryview) -> int:
-        """Read at least one byte of the request body into a buffer; return 0 at its end.
+        """Read at least one byte of the HTTP request body into a buffer; return 0 at its end.
 
         Raises BadRequest when it is cut off or slow.
         """
         ...
 
     async def line(self, limit: int) -> bytes:
-        """Read a line including its terminator, stopping at `limit` bytes or the body's end."""
+        """Read a line of the HTTP request body with its terminator, up to `limit` bytes.
+
+        It also stops at the body's end.
+        """
         ...
 
     async def read(self, limit: int) -> bytes:
-        """Return the entire body. Raises BadRequest, also if it exceeds `limit` bytes."""
+        """Return the entire HTTP request body.
+
+        Raises BadRequest, also if it exceeds `limit` bytes.
+        """
         ...
 
 
@@ -64,9 +70,9 @@ class Request:
     headers: Mapping[str, str]
     body: Body
     peer: str
-    """The remote address, which may be that of a load balancer."""
+    """The address that the HTTP request came from, which may be that of a load balancer."""
     secure: bool
-    """Whether the request arrived over TLS."""
+    """Whether the HTTP request arrived over TLS."""
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
@@ -82,14 +88,14 @@ class Response:
     body: Buffer | Pieces = b""
     length: int | None = None
     work: Callable[[], Awaitable[None]] | None = None
-    """A task that runs while the body is sent and completes even if the peer disconnects."""
+    """A task that runs while the HTTP response is sent, even if the client disconnects."""
 
 
 RequestHandler = Callable[[Request], Awaitable[Response]]
-"""A request handler. An unexpected exception is logged and becomes status 500."""
+"""An HTTP request handler. An unexpected exception is logged and becomes status 500."""
 
 ErrorResponder = Callable[[int, str, str], Response]
-"""Builds the server's own error responses from a status, a reason and the request id."""
+"""Builds the server's own error responses from a status, a reason and the HTTP request id."""
 
 
 def plain_text_error(status: int, reason: str, request_id: str) -> Response:

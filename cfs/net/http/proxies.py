@@ -18,13 +18,13 @@ _WITH_PORT = re.compile(r"\[(.*)\](?::\d+)?|([\d.]+):\d+")
 
 
 class TrustedProxies:
-    """The networks whose forwarding headers are believed."""
+    """The networks of the HTTP proxies whose `X-Forwarded-*` headers are trusted."""
 
     def __init__(self, networks: Iterable[Network] = ()) -> None:
         self._networks = tuple(networks)
 
     def resolve(self, request: Request) -> Request:
-        """Return the request with its client's address and protocol. Raises BadRequest."""
+        """Return the HTTP request with its client's address and protocol. Raises BadRequest."""
         if not self._networks or not self._trusts(_address(request.peer)):
             return request
         peer = request.peer

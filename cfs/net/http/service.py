@@ -29,7 +29,7 @@ HANDSHAKE_S = 10.0
 STOP_S = 10.0
 ACCEPT_RETRY_S = 0.1
 EVICT_POLL_S = 1.0
-"""How often to check for an idle connection to close while at the connection limit."""
+"""How often to check for an idle connection to close while at the HTTP connection limit."""
 _HELLO = b"\x16"
 """The first byte of a TLS handshake."""
 

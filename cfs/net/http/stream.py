@@ -32,7 +32,10 @@ _ReadRecord = Callable[[int, memoryview], int]
 
 
 class Gone(CfsError):
-    """The peer disconnected, or is too slow if `slow` is set."""
+    """The error raised when an HTTP client disconnects or transfers data too slowly.
+
+    `slow` is set in the second case.
+    """
 
     def __init__(self, message: str, *, slow: bool = False) -> None:
         super().__init__(message)
@@ -40,7 +43,7 @@ class Gone(CfsError):
 
 
 class Stream:
-    """One connected socket. One task uses it."""
+    """The socket of one HTTP connection, with or without TLS, for use by a single task."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
@@ -48,7 +51,10 @@ class Stream:
         self.received = 0
         self.sent = 0
         self.waited_s = 0.0
-        """The time spent waiting for the peer since the transfer rate measurement began."""
+        """The time spent waiting for the HTTP client, for enforcing a minimum transfer rate.
+
+        It counts from the start of the current measurement.
+        """
         self._moved_before = 0
         self._grace_s = STALL_S
         self._calls = 0
@@ -57,7 +63,10 @@ class Stream:
             self._read = partial(_read_records, cast("_ReadRecord", sock.read))
 
     def begin(self, grace_s: float | None = None) -> None:
-        """Restart the transfer rate measurement, allowing `grace_s` without any progress."""
+        """Restart the measurement that enforces an HTTP client's minimum transfer rate.
+
+        `grace_s` may pass without any progress.
+        """
         self.waited_s = 0.0
         self._grace_s = STALL_S if grace_s is None else grace_s
         self._moved_before = self.received + self.sent
@@ -72,7 +81,7 @@ class Stream:
         return count
 
     async def send(self, data: Buffer) -> None:
-        """Send all of `data`. Raises Gone."""
+        """Send all the given bytes to the HTTP client. Raises Gone."""
         view, at = memoryview(data), 0
         while at < len(view):
             count = await self._transfer(self._sock.send, view[at : at + PIECE_BYTES], STALL_S)
@@ -110,7 +119,7 @@ class Stream:
             raise Gone("the connection is too slow", slow=True)
 
     def finish(self) -> None:
-        """Shut down the sending side; later input can only be discarded."""
+        """Half-close the HTTP socket for sending; later input can only be discarded."""
         with contextlib.suppress(OSError):
             self._sock.shutdown(socket.SHUT_WR)
         self._read = self._sock.recv_into  # bypass TLS, which the shutdown has ended

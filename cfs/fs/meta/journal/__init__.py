@@ -1,4 +1,4 @@
-"""The metadata nodes' side of journals, which make a small `fsync` one round trip.
+"""The server side of fsync journals, which make small writes durable in one round trip.
 
 records   the records that one replica keeps, in memory and in the write-ahead log
 replayer  replays records into the Raft log before anything could end their journals

@@ -1,4 +1,4 @@
-"""The journal records that one replica keeps, in memory and in the write-ahead log.
+"""The fsync journal records that one Raft replica keeps, in memory and in the write-ahead log.
 
 A record is in memory from the moment it is taken, so a collection sees all that may be acknowledged
 later. It is dropped when the applied state shows that its journal has ended, and never by age.
@@ -22,7 +22,7 @@ from cfs.fs.meta.state.state import GroupState
 BYTES_MAX = 6 << 20
 """The limit on fsync journal bytes per replica, so that all its records fit in one RPC frame."""
 MEMBER_BYTES_MAX = REPLAY_BYTES_MAX
-"""The limit on fsync journal bytes per client on one replica.
+"""The limit on fsync journal bytes per client on one Raft replica.
 
 It applies per cluster member, so that others have space and each journal fits one replay.
 
@@ -39,7 +39,7 @@ class _Entry(NamedTuple):
 
 
 class Records:
-    """The fsync journal records that one replica holds.
+    """The fsync journal records that one Raft replica holds.
 
     `logged` has those recovered from the log, by serial.
     """
@@ -57,7 +57,7 @@ class Records:
             self._insert(serial, _Entry(record, "", len(_encode(record))))
 
     def by_serial(self) -> dict[int, JournalRecord]:
-        """Return all journal records by serial number."""
+        """Return all fsync journal records by serial number."""
         return {serial: entry.record for serial, entry in self._entries.items()}
 
     def add(self, record: JournalRecord, member: str) -> None:

@@ -41,17 +41,21 @@ A journal that is open at two polls is replayed; live clients commit sooner.
 RETRY_S = 0.1
 """Delay before asking an unresponsive replica for its fsync journal records again."""
 COLLECT_S = 5.0
-"""How long a leader may collect journal records from replicas before waiters get Unavailable.
+"""How long requests wait for a leader to collect fsync journal records from its replicas.
+
+They then get Unavailable.
 
 The pending collection is then logged.
 """
 
 FetchRecords = Callable[[int, Collect], Awaitable[Collected]]
-"""Fetches the journal records of a node, which may be this one."""
+"""A function that fetches the fsync journal records of a local or remote Raft replica."""
 
 
 def ended_by(batch: Sequence[commands.Command]) -> int | None:
-    """Return the session whose fsync journals must be replayed before these commands, or None.
+    """Return the client session whose fsync journals these commands could invalidate, or None.
+
+    The journals must be replayed first.
 
     The commands could otherwise end those journals unreplayed.
     """
@@ -68,7 +72,7 @@ def ended_by(batch: Sequence[commands.Command]) -> int | None:
 
 
 class Replayer:
-    """Replays one shard's journals during one leadership term."""
+    """Replays a metadata shard's fsync journals into its Raft log during one leader's term."""
 
     def __init__(self, group: Group, propose: Callable[..., Awaitable[Any]]) -> None:
         self._group = group
@@ -77,13 +81,13 @@ class Replayer:
         self._blocked: Counter[int] = Counter()
         """Sessions that may not add fsync journal records now, each with a nesting count."""
         self._abandoned: Counter[int] = Counter()
-        """Sessions barred from new journal records because an abandoned command may still apply."""
+        """Client sessions barred from fsync journals while a cancelled Raft proposal may apply."""
         self._collected = trio.Event()
         if group.level < levels.JOURNALS:
             self._collected.set()
 
     def admits(self, record: JournalRecord) -> bool:
-        """Return whether this leader can acknowledge a journal record now."""
+        """Return whether this leader can acknowledge an fsync journal record now."""
         group = self._group
         return (
             self._collected.is_set()
@@ -96,7 +100,9 @@ class Replayer:
 
     @asynccontextmanager
     async def replayed(self, session: int = EVERY_SESSION) -> AsyncIterator[None]:
-        """Replay a session's durable fsync journal records, and block new ones in this context.
+        """Replay a client's fsync journal, and block new records until the `with` block ends.
+
+        Only the session's durable records are replayed.
 
         Raises Retryable.
         """

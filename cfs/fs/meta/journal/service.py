@@ -1,4 +1,4 @@
-"""The journal RPC methods, served by leaders and followers alike.
+"""The RPC methods of the fsync journal, served by Raft leaders and followers alike.
 
 A follower's state may lag, so it accepts any record that belongs to the sender; the leader
 validates. Raft terms fence records as they fence entries. A replica that has answered a term's
@@ -29,7 +29,7 @@ POLL_S = 0.3
 
 
 class JournalService:
-    """Serves the journal methods for all replicas on one node."""
+    """Serves the fsync journal RPCs for all Raft replicas on one metadata node."""
 
     def __init__(
         self, host: Host, leader_of: Callable[[int], ShardLeader], belongs: Belongs
@@ -38,7 +38,7 @@ class JournalService:
         self._leader_of = leader_of
         self._belongs = belongs
         self.kept_count = 0
-        """The number of journal records accepted since startup."""
+        """The number of fsync journal records accepted since startup."""
         self.handlers: Mapping[str, Handler] = {
             "meta.journal": self._store,
             "meta.collect": self._collect,

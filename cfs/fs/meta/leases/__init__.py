@@ -1,4 +1,4 @@
-"""Concurrency control on a shard leader: leases, file locks and latches.
+"""Concurrency control on a metadata shard leader: leases, file locks and latches.
 
 leases      the table of sessions and their READ leases and OPEN pins
 recalls     recalls leases from clients

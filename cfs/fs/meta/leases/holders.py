@@ -10,7 +10,7 @@ from cfs.fs.meta.shard.leader import ShardLeader
 
 
 def holders(leader: ShardLeader, ino: int) -> GetHoldersReply:
-    """Return the sessions that hold leases or locks on an inode, and the reasons to wait."""
+    """Report the clients with leases or locks on an inode, and why a read of it would wait."""
     state, table = leader.group.state, leader.table
     held: dict[int, list[str]] = {}
     for session in table.readers(ino, 0):

@@ -1,4 +1,4 @@
-"""Latches: in-process locks on directory entries and inodes in a shard leader.
+"""Latches: in-process locks on directory entries and inodes in a metadata shard leader.
 
 An operation latches its entries first (exclusive), then its inodes (shared, or exclusive to acquire
 a write lease), each set in sorted order. This global order prevents deadlock. Waiters for a key are
@@ -40,13 +40,13 @@ class _Latch:
 
 
 class Latches:
-    """All latches of one shard leader; a key costs memory only while held."""
+    """All latches of one metadata shard leader; a key costs memory only while held."""
 
     def __init__(self) -> None:
         self._latches: dict[Key, _Latch] = {}
 
     def try_take(self, keys: Mapping[Key, bool]) -> bool:
-        """Take all the requested latches without waiting, or none of them.
+        """Take all the requested in-process metadata locks (latches) without waiting, or none.
 
         The argument maps each key to whether its latch is exclusive.
         """
@@ -59,7 +59,7 @@ class Latches:
         return True
 
     async def take(self, keys: Mapping[Key, bool]) -> None:
-        """Take the latches for all `keys` in sorted order; on cancellation none is held."""
+        """Acquire in-process metadata locks (latches) in key order; hold none if cancelled."""
         if self.try_take(keys):
             return
         held: list[Key] = []
@@ -72,7 +72,7 @@ class Latches:
             raise
 
     def release(self, keys: Iterable[Key]) -> None:
-        """Release latches that the caller has each taken once."""
+        """Release in-process metadata locks (latches), each of which the caller took once."""
         for key in keys:
             latch = self._latches[key]
             latch.holders -= 1

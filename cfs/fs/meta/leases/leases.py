@@ -1,4 +1,4 @@
-"""A shard leader's lease table: which sessions may cache which inodes.
+"""A metadata shard leader's lease table: which sessions may cache which inodes.
 
 READ leases and OPEN pins are volatile and live here; WRITE leases are replicated in the shard's
 state. A client stops trusting its leases `TERM_MS` after it *sent* its last acknowledged renewal.
@@ -23,7 +23,7 @@ from cfs.core.errors import Refused, SessionExpired, SessionUnknown
 from cfs.net.rpc import Peer
 
 TERM_MS = 3000
-"""Lease duration.
+"""How long a client's caching leases last without renewal, in milliseconds.
 
 After a leader dies, it counts from the last heartbeat plus the 0.75 s leader lease (`grace_ends`),
 and sessions get 2 s after an election (<= 2.2 s). Either way mutations pause for less than 5 s.
@@ -31,13 +31,16 @@ and sessions get 2 s after an election (<= 2.2 s). Either way mutations pause fo
 MARGIN_MS = 250
 """Extra wait after a lease term, to allow for clock drift."""
 REASSERT_MS = 2000
-"""Minimum time to reassert leases with a new leader; clients renew three times a term."""
+"""The minimum time that clients get to reclaim their leases from a new shard leader.
+
+Clients renew three times a lease term.
+"""
 FORGET_S = 60.0
-"""A session silent for this long is expired even if nothing conflicts with it."""
+"""The silence after which a client session expires even if it blocks no other client."""
 
 
 class Session:
-    """The leader's volatile state for one client session in this shard."""
+    """A metadata shard leader's in-memory state for one client session."""
 
     __slots__ = (
         "doomed", "opened", "owner", "peer", "read", "reconnected", "renewed_at", "session",
@@ -54,7 +57,10 @@ class Session:
         self.reconnected = trio.Event()
 
     def bind(self, peer: Peer) -> None:
-        """Bind the session to the connection `peer`. Raises Refused for another member."""
+        """Attach the client session to a connection, which must come from the session's owner.
+
+        Raises Refused for another member.
+        """
         if peer is not self.peer:
             if (peer.role, peer.name) != self.owner:
                 raise not_owned(self.session, peer)
@@ -85,12 +91,12 @@ def grace_ends(now: float, others_over: float) -> float:
 
 
 class LeaseTable:
-    """The in-memory (unreplicated) leases of one shard, for one term of leadership."""
+    """The in-memory (unreplicated) leases of one metadata shard, for one term of leadership."""
 
     def __init__(self) -> None:
         self.sessions: dict[int, Session] = {}
         self.unasserted: set[int] = set()
-        """The previous leader's sessions that have not yet reasserted their leases."""
+        """The client sessions that have not reclaimed their leases since the leader changed."""
         self.asserted = trio.Event()
         self._readers: dict[int, tuple[int, ...]] = {}
         self._openers: dict[int, tuple[int, ...]] = {}
@@ -139,7 +145,7 @@ class LeaseTable:
             entry.renewed_at = min(entry.renewed_at + seconds, trio.current_time())
 
     def settle(self, session: int) -> None:
-        """Stop waiting for `session` to reassert its leases."""
+        """Stop waiting for a client session to reclaim its leases after a leader change."""
         if session in self.unasserted:
             self.unasserted.discard(session)
             self.asserted.set()
@@ -161,7 +167,10 @@ class LeaseTable:
     # --- leases
 
     def grant(self, entry: Session, ino: int, modes: int) -> int:
-        """Grant as many requested lease modes as possible; return the unreplicated modes held."""
+        """Grant a client the read and open leases it wants on an inode, as far as possible.
+
+        Returns the unreplicated modes held.
+        """
         free = all(s == entry.session for s in self._pending.get(ino, ()))
         granted = modes & (Lease.OPEN | Lease.READ if free else Lease.OPEN)
         if granted:
@@ -171,11 +180,11 @@ class LeaseTable:
         return held | (Lease.OPEN if ino in entry.opened else Lease.NONE)
 
     def drop(self, entry: Session, ino: int, modes: int) -> None:
-        """Remove lease modes from a session, ignoring those that it does not hold."""
+        """Remove lease modes from a client session, ignoring those that it does not hold."""
         self._remove(entry, ino, modes)
 
     def readers(self, ino: int, but: int) -> list[int]:
-        """List the sessions that hold a READ lease on an inode, except the session `but`."""
+        """List the client sessions that hold a READ lease on an inode, except the session `but`."""
         return [s for s in self._readers.get(ino, ()) if s != but]
 
     def read_inos(self) -> list[int]:
@@ -187,7 +196,7 @@ class LeaseTable:
         return list(self._openers.get(ino, ()))
 
     def free(self, ino: int, session: int) -> bool:
-        """Return whether no other session holds READ on the inode or is about to change it."""
+        """Return whether no other client has a read lease on the inode or is about to change it."""
         others = self._pending.get(ino, ())
         return not self.readers(ino, session) and all(s == session for s in others)
 
@@ -196,12 +205,18 @@ class LeaseTable:
         return ino in self._openers
 
     def mark_pending(self, session: int, inos: Iterable[int]) -> None:
-        """Withhold leases on `inos` from every session but this one, until cleared."""
+        """Withhold leases on inodes from all clients but the one that is about to change them.
+
+        This lasts until `clear_pending`.
+        """
         for ino in inos:
             self._pending.setdefault(ino, []).append(session)
 
     def clear_pending(self, session: int, inos: Iterable[int]) -> None:
-        """Allow leases on these inodes to be granted again, undoing one `mark_pending`."""
+        """Stop withholding leases on inodes that a client session was about to change.
+
+        This undoes one `mark_pending`.
+        """
         for ino in inos:
             marks = self._pending[ino]
             marks.remove(session)

@@ -32,7 +32,10 @@ Wait = tuple[int, int]
 
 
 class _Report:
-    """A shard's latest wait-for edges, and those that its previous report also had."""
+    """One metadata shard's part of the file lock wait-for graph, for deadlock detection.
+
+    It has the latest edges, and those that the shard's previous report also had.
+    """
 
     __slots__ = ("edges", "lasting", "since", "until")
 
@@ -49,7 +52,7 @@ class DeadlockDetector:
         self._reports: dict[int, _Report] = {}
 
     def report(self, request: LockGraph) -> LockGraphReply:
-        """Record a shard's wait-for edges and return its deadlock victims."""
+        """Record a metadata shard's wait-for edges and return its deadlock victims."""
         now = trio.current_time()
         fresh = _Report(_flat(request.edges), now)
         before = self._reports.get(request.shard)
@@ -78,7 +81,7 @@ class DeadlockDetector:
 
 
 async def report_waits(shard: int, queue: LockQueue, leaders: Leaders) -> None:
-    """Report a shard's lock waits to shard 0's leader and fail the deadlock victims."""
+    """Report a metadata shard's lock waits to shard 0's leader and fail the deadlock victims."""
     edges = queue.edges(WAITED_S)
     if not edges:
         return

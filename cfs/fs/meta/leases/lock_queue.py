@@ -1,4 +1,4 @@
-"""FIFO wait queues for file locks on a shard leader, with deadlock detection.
+"""FIFO wait queues for file locks on a metadata shard leader, with deadlock detection.
 
 Nothing here is replicated. A waiter long-polls with `meta.lockwait`. It keeps its queue position
 between polls, for a few seconds after the last contact. Each poll carries the time already waited,
@@ -57,7 +57,7 @@ Key = tuple[int, bool, int]
 
 
 class Waiter:
-    """One blocking lock request."""
+    """A client's blocking request for a file lock, waiting in the queue."""
 
     __slots__ = (
         "asking", "deadlocked", "end", "event", "flock", "ino", "kind", "leave_at", "owner",
@@ -78,7 +78,7 @@ class Waiter:
         self.asking = 0
         self.deadlocked = False
         self.recalled = False
-        """Whether the file's WRITE lease was recalled, making its holder report its local locks."""
+        """Whether the file's write lease was recalled to learn of its holder's local locks."""
         self.event = trio.Event()
 
     @property
@@ -99,7 +99,7 @@ class Waiter:
         return not self.asking and self.leave_at <= now
 
     def conflicts(self, other: Waiter | Lock) -> bool:
-        """Return whether this request conflicts with another owner's request."""
+        """Return whether this file lock request conflicts with another owner's request."""
         return (
             self.flock == other.flock
             and self.start <= other.end
@@ -109,7 +109,7 @@ class Waiter:
 
 
 class LockQueue:
-    """The file lock waiters of one shard leader."""
+    """The file lock waiters of one metadata shard leader."""
 
     def __init__(self, *, group: Group, table: LeaseTable, recalls: Recalls) -> None:
         self._group = group
@@ -206,7 +206,7 @@ class LockQueue:
         )
 
     async def expire_dead_holders(self, session: int, ops: Iterable[Any]) -> None:
-        """Expire dead sessions whose locks conflict with the lock operations in `ops`."""
+        """Expire the dead client sessions whose file locks block the given lock requests."""
         state = self._group.state
         for op in ops:
             if _acquires(op):
@@ -217,7 +217,7 @@ class LockQueue:
                 )
 
     def applied(self, session: int, op: Lock) -> None:
-        """Update the queue after a lock or unlock, and wake waiters that can proceed."""
+        """Update a file lock's wait queue after a lock or unlock; wake waiters that can proceed."""
         queue = self._queues.get(op.ino)
         if not queue:
             return
@@ -262,7 +262,10 @@ class LockQueue:
         )
 
     def refuse(self, victims: Iterable[tuple[int, int]]) -> None:
-        """Fail these waits, identified by session and ticket, with EDEADLK."""
+        """Fail with EDEADLK the file lock waits that were chosen as deadlock victims.
+
+        They are identified by session and ticket.
+        """
         chosen = set(victims)
         for queue in self._queues.values():
             for waiter in queue:
@@ -345,7 +348,7 @@ class LockQueue:
         return False
 
     def _waits_for(self, start: Key, goal: Key, *, queued: bool) -> bool:
-        """Return whether owner `start` transitively waits for owner `goal`.
+        """Return whether one file lock owner waits for another, directly or transitively.
 
         Follows held locks and, with `queued`, earlier waiters. A search that grows too large
         returns False; a later poll finds the cycle.
@@ -386,5 +389,5 @@ class LockQueue:
 
 
 def _acquires(op: Any) -> bool:
-    """Return whether an operation requests a lock that its owner does not hold yet."""
+    """Return whether an operation requests a file lock that its owner does not hold yet."""
     return type(op) is Lock and op.kind != LockKind.NONE and not op.held

@@ -35,30 +35,30 @@ TRY_RECALL_S_MAX = 15.0
 SPECULATIVE_S_MAX = 1.0
 """The timeout of a best-effort lease recall; it ends before the client's lease can expire."""
 CALL_TIMEOUT_S = 5.0
-"""Timeout of one recall attempt on one connection."""
+"""The timeout of one attempt to recall leases from a client over one connection."""
 AWAKE_S = 3 * TICK_S
 """The time that a resumed process needs to notice that it was suspended."""
 
 
 class _Recall:
-    """A recall in flight: its start time and its optional soft timeout."""
+    """A lease recall that awaits the client's reply, with its start time and optional timeout."""
 
     __slots__ = ("began", "done", "soft_timeout_s")
 
     def __init__(self, began: float, soft_timeout_s: float) -> None:
         self.began = began
         self.soft_timeout_s = soft_timeout_s
-        """When to give up on a slow client; 0 waits until it replies or is expired."""
+        """Seconds after which to abandon a lease recall; 0 waits for a reply or session expiry."""
         self.done = trio.Event()
 
     @property
     def limit_s(self) -> float:
-        """The recall's time limit."""
+        """The time in seconds that the client has to answer this lease recall."""
         return self.soft_timeout_s or RECALL_S_MAX
 
 
 class Recalls:
-    """The lease recalls of one shard leader."""
+    """The lease recalls of one metadata shard leader."""
 
     def __init__(
         self,
@@ -70,7 +70,7 @@ class Recalls:
         outliving: Callable[..., Awaitable[Any]],
         on_unpinned: Callable[[], None],
     ) -> None:
-        """Set up the lease recalls of one shard leader.
+        """Set up the lease recalls of one metadata shard leader.
 
         `outliving` runs a function to completion even if its caller is cancelled.
         """
@@ -92,13 +92,16 @@ class Recalls:
         self._table.extend_deadlines(seconds)
 
     async def _was_awake(self) -> bool:
-        """Confirm a timeout: wait briefly and return False if this leader was just suspended."""
+        """Return whether a lease timeout is real, not caused by this process being suspended.
+
+        It waits briefly to find out.
+        """
         before = self._stopped_s
         await trio.sleep(AWAKE_S)
         return self._stopped_s == before
 
     async def clear(self, session: int, inos: Iterable[int]) -> bool:
-        """Recall all other sessions' leases on `inos`; return whether there were any."""
+        """Recall all other client sessions' leases on `inos`; return whether there were any."""
         state = self._group.state
         # The caller's own replicated WRITE lease already excludes all other leases.
         open_to_others = [i for i in inos if read.write_lease(state, i) != session]
@@ -109,7 +112,10 @@ class Recalls:
         return False
 
     async def recall(self, inos: Iterable[int], *, but: int, keep: int) -> bool:
-        """Downgrade other sessions' leases on `inos` to `keep`; return whether any existed."""
+        """Recall other clients' leases on the given inodes; return whether there were any.
+
+        The leases are downgraded to `keep`.
+        """
         recalled = False
         while True:
             holders = self._holders(inos, but, readers=not keep)
@@ -125,7 +131,7 @@ class Recalls:
                     nursery.start_soon(self._recall_session, session, held, keep)
 
     async def try_recall(self, inos: Iterable[int]) -> None:
-        """Try once to recall the WRITE leases on `inos`; a slow client keeps its lease."""
+        """Try once to recall the write leases on some inodes; a slow client keeps its lease."""
         holders = self._holders(inos, 0, readers=False)
         async with open_tasks() as nursery:
             for session, held in holders.items():
@@ -134,7 +140,9 @@ class Recalls:
                 )
 
     async def recall_speculatively(self, inos: Iterable[int], *, but: int, readers: bool) -> None:
-        """Speculatively recall WRITE leases (all leases with `readers`) on `inos`.
+        """Make a best-effort recall of other clients' leases on the given inodes.
+
+        It recalls WRITE leases, or all leases with `readers`.
 
         A slow or silent client keeps its leases. Recalls already in flight are not awaited.
         """
@@ -149,11 +157,14 @@ class Recalls:
                     nursery.start_soon(self._recall_session, session, held, keep, SPECULATIVE_S_MAX)
 
     def running(self, session: int, ino: int) -> bool:
-        """Return whether a session's lease on the inode is being recalled."""
+        """Return whether a client session's lease on the inode is being recalled."""
         return (session, ino) in self._running
 
     async def settled(self, session: int, inos: Iterable[int]) -> None:
-        """Wait for recalls of the session's own leases, so that a later grant is a new lease."""
+        """Wait until the running recalls of a client's leases on these inodes have ended.
+
+        A later grant is then a new lease.
+        """
         for ino in inos:
             while (recall := self._running.get((session, ino))) is not None:
                 await recall.done.wait()
@@ -164,7 +175,7 @@ class Recalls:
             await self.expire(session)
 
     async def expire(self, session: int) -> None:
-        """Expire a session in the log and drop its volatile leases."""
+        """Expire a client session through the Raft log, and drop its in-memory leases."""
         _LOG.info("session_expire", shard=self._shard, session=session)
         await self._propose(commands.ExpireSession(session=session))
         if self._table.forget(session):
@@ -185,7 +196,7 @@ class Recalls:
         return sessions if writer in {None, but} else {*sessions, writer}
 
     async def _barrier(self, session: int) -> None:
-        """Wait until no other session can hold a lease that this leader does not know of."""
+        """Wait until no other client session can hold a lease that this leader does not know of."""
         table = self._table
         while table.unasserted - {session}:
             left = self.term_over_at - trio.current_time()
@@ -200,7 +211,10 @@ class Recalls:
     async def _recall_session(
         self, session: int, inos: list[int], keep: int, soft_timeout_s: float = 0.0
     ) -> None:
-        """Recall leases from a session; with `soft_timeout_s`, give up on a slow client."""
+        """Recall leases from one client session, optionally giving up if it is slow.
+
+        `soft_timeout_s` sets when to give up.
+        """
         running = [self._running[session, i] for i in inos if (session, i) in self._running]
         if running:
             for recall in running:

@@ -127,5 +127,5 @@ class Backlog:
                 raise
 
     def close(self) -> None:
-        """Close the backlog file, freeing its space."""
+        """Close the file of Raft entries retained for lagging replicas, freeing its space."""
         self._file.close()

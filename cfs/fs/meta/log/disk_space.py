@@ -44,7 +44,7 @@ class DiskSpace:
         self._low = False
         self._logged_full = False
         self._state = ""
-        """The error of the last state flush, or "" if it succeeded."""
+        """The error of the last flush of metadata to LMDB, or "" if it succeeded."""
         self.full_peers: set[int] = set()
         """Nodes that last reported a full disk. Earlier releases never report it."""
 
@@ -55,7 +55,7 @@ class DiskSpace:
 
     @property
     def full_reason(self) -> str:
-        """Why this node counts as full; empty if it does not."""
+        """Why this node's metadata disk counts as full; empty if it does not."""
         return self.blocked or ("only the reserve for deletions is left" if self._low else "")
 
     def record_peer(self, peer: int, *, full: bool) -> None:

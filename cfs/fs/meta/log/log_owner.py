@@ -1,4 +1,6 @@
-"""Ensures that a metadata node starts with its own log, unless the operator rebuilds it.
+"""Stops a metadata node from starting with a missing or foreign write-ahead log.
+
+The exception is a node that the operator rebuilds.
 
 A voter that starts with an empty log has forgotten its promises: it may vote twice in a term, and a
 majority may lose acknowledged entries. An unmounted disk leaves exactly such an empty directory. So

@@ -1,4 +1,4 @@
-"""The thread that writes the log: one batch syncs while the event loop fills the next.
+"""The thread that writes the write-ahead log: one batch syncs while the event loop fills the next.
 
 A dedicated thread costs one queue operation and one event loop wake-up per batch. The loop fills
 and encodes the batch. The thread only appends and syncs, so it holds the GIL briefly. `write_now`
@@ -32,7 +32,10 @@ _LOCK_S = 0.1
 
 
 class Saver(Protocol):
-    """A replica that requested a log write; it is passed back to the completion callback."""
+    """A Raft replica that awaits the completion of a write-ahead log write.
+
+    It is passed back to the completion callback.
+    """
 
     @property
     def group(self) -> int: ...
@@ -74,7 +77,7 @@ class LogWriter:
         self._token: trio.lowlevel.TrioToken | None = None
         self._nursery: trio.Nursery | None = None
         self.full = ""
-        """Why the log is waiting for disk space, or "" if it is not."""
+        """Why the write-ahead log is waiting for disk space, or "" if it is not."""
         self._stopping = threading.Event()
         self._inline_batch: Prepared | None = None
         self._inline_error: LogFailed | None = None
@@ -86,7 +89,7 @@ class LogWriter:
         """The latency histogram of write-ahead log batch writes."""
 
     def start(self, nursery: trio.Nursery) -> None:
-        """Start the log writer thread; call this from the event loop.
+        """Start the write-ahead log writer thread; call this from the event loop.
 
         In inline mode the nursery is used instead of a thread.
         """
@@ -112,7 +115,7 @@ class LogWriter:
         self._filling.records.append(record)
 
     def submit(self) -> None:
-        """Start writing the next batch, unless it is empty or another is in flight."""
+        """Start writing the next write-ahead log batch, unless it is empty or one is in flight."""
         if self._busy or not self._filling.records or self._token is None:
             return
         batch, self._filling = self._filling, _Batch()
@@ -130,13 +133,16 @@ class LogWriter:
             self._queue.put((prepared, batch))
 
     async def write_through(self, record: Record) -> None:
-        """Add a record and wait until it and all earlier ones are durable; see `written`."""
+        """Append a write-ahead log record and wait until it and all earlier ones are durable.
+
+        See `written`.
+        """
         if self._token is not None:
             self.add(record)
         await self.written()
 
     async def written(self) -> None:
-        """Wait until every record added so far is durable.
+        """Wait until every record added to the write-ahead log so far is durable.
 
         Raises Unavailable if the log stops first; the outcome is then known only after a restart.
         """
@@ -160,7 +166,9 @@ class LogWriter:
             self._wal.write(records)
 
     def renew_now(self, records: Sequence[Record]) -> bool:
-        """Write the pending records, then restart the log with `records`; see `Wal.renew`.
+        """Flush the write-ahead log, then replace its contents with the given records.
+
+        See `Wal.renew`.
 
         Blocks. Raises LogFailed, LogFull.
         """
@@ -191,7 +199,7 @@ class LogWriter:
             waiter.set()
 
     def write_rest(self) -> None:
-        """Write the log records still pending after the writer thread has stopped.
+        """Write the write-ahead log records still pending after the writer thread has stopped.
 
         Raises LogFailed, LogFull.
         """
@@ -200,7 +208,10 @@ class LogWriter:
 
     @contextmanager
     def _free_log(self) -> Iterator[None]:
-        """Lock the log between batches. Raises LogFull if a batch is waiting for space."""
+        """Lock the write-ahead log for exclusive use between two batch writes.
+
+        Raises LogFull if a batch is waiting for space.
+        """
         while not self._wal_lock.acquire(timeout=_LOCK_S):
             if self.full:
                 raise LogFull(self.full)
@@ -256,7 +267,10 @@ class LogWriter:
             self._wal_lock.release()
 
     def _try(self, prepared: Prepared) -> LogFailed | None:
-        """Commit a write-ahead log batch once and return a fatal error, if any. Raises LogFull."""
+        """Make one attempt to commit a write-ahead log batch; return any fatal error.
+
+        Raises LogFull.
+        """
         began = time.perf_counter()
         try:
             self._wal.commit(prepared)
@@ -279,4 +293,4 @@ class LogWriter:
 
 
 def _nothing() -> None:
-    """Do nothing; the simulator adds disk latency to this call."""
+    """Do nothing; this is a hook at which the cluster simulator injects disk latency."""

@@ -65,11 +65,17 @@ Syncs are over twice as fast without growth.
 
 
 class LogFailed(CfsError):
-    """The log could not be written or synced: the node must stop, and replay when it restarts."""
+    """The fatal error raised when the write-ahead log cannot be written or synced.
+
+    The node must stop, and replay the log when it restarts.
+    """
 
 
 class LogFull(CfsError):
-    """The disk has no space for a batch; none of the batch is in the log."""
+    """The error raised when a write-ahead log batch does not fit on the disk.
+
+    None of the batch is in the log.
+    """
 
 
 class Prepared(NamedTuple):
@@ -121,9 +127,12 @@ class Wal:
         self._segments_max = SEGMENTS_MAX
         self._may_have_lost = False
         self.torn: str | None = None
-        """A description of the torn tail that was truncated, or None."""
+        """A description of the torn write truncated from the write-ahead log's end, or None."""
         self.replayed: dict[int, Replayed] = {}
-        """Each Raft group's log as replayed at open; the host takes ownership of it."""
+        """Each Raft group's log, as recovered when the write-ahead log was opened.
+
+        The host takes ownership of it.
+        """
         try:
             self._reserve = Reserve(directory.usage, reserve_bytes)
             self._replay()
@@ -166,7 +175,10 @@ class Wal:
             ) from error
 
     def give_up(self) -> None:
-        """Fail all further writes, after abandoning a batch that did not fit on the disk."""
+        """Make all further write-ahead log writes fail, after giving up on a full disk.
+
+        A batch that did not fit has been abandoned.
+        """
         self._failed = True
 
     def write(self, records: Sequence[Record]) -> None:
@@ -180,7 +192,7 @@ class Wal:
         return log_damage(self._directory, sizes)
 
     def renew(self, records: Sequence[Record]) -> bool:
-        """Durably start a new segment with `records` and remove the older segments.
+        """Durably start a new write-ahead log file with `records`, and remove the older files.
 
         Returns False if an older segment must stay, because it has live entries that `records`
         lacks.
@@ -205,7 +217,9 @@ class Wal:
 
     @property
     def reserve_spent(self) -> bool:
-        """Whether a full disk's log reserve is nearly used up and rewriting the log would help.
+        """Whether the write-ahead log should be rewritten to free space on a full disk.
+
+        That is so when the log's reserve is nearly used up and rewriting would help.
 
         `renew` would then free space.
         """
@@ -214,7 +228,10 @@ class Wal:
 
     @property
     def directory(self) -> Directory:
-        """The log's directory; files that are not named like segments are ignored there."""
+        """The directory that holds the write-ahead log's segment files.
+
+        Files that are not named like segments are ignored there.
+        """
         return self._directory
 
     def bytes_used(self) -> int:
@@ -227,7 +244,7 @@ class Wal:
         return len(self._sizes)
 
     def close(self) -> None:
-        """Close the log file; completed writes are already durable."""
+        """Close the write-ahead log file; completed writes are already durable."""
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -273,7 +290,7 @@ class Wal:
         self._reserve.refill(self._file, self._offset)
 
     def _open_segment(self, records: Sequence[Record]) -> None:
-        """Start a new log segment with its first batch, then remove the segments now obsolete."""
+        """Start a new write-ahead log file with its first batch, then remove obsolete files."""
         if self._file is None or self._offset:
             self._roll()
         checkpoint, obsolete = self._checkpoint()
@@ -307,7 +324,10 @@ class Wal:
         self._batch = 1
 
     def _checkpoint(self) -> tuple[list[Record], list[int]]:
-        """Return a new segment's opening records and the segments that they make obsolete."""
+        """Return the checkpoint records that begin a write-ahead log file, and obsolete files.
+
+        These are the segments that the records make obsolete.
+        """
         records: list[Record] = []
         for group, live in self._live.items():
             records.append(Record(Kind.MARK, group, live.snapshot))
@@ -353,7 +373,7 @@ class Wal:
         return records
 
     def _track(self, record: Record, sequence: int) -> None:
-        """Update the index of still needed log contents after a record has become durable."""
+        """Update which write-ahead log contents are still needed, after a record is durable."""
         if record.kind is Kind.REMOVE:
             self._live.pop(record.group, None)
             return
@@ -404,7 +424,7 @@ class Wal:
             file.close()
 
     def _cut_tail(self, sequence: int, segment: SegmentReader) -> None:
-        """Truncate the last segment after its last complete batch and append from there."""
+        """Truncate the write-ahead log after its last complete batch, and append from there."""
         whole_bytes = segment.whole_bytes
         self._file = self._directory.open(_name(sequence))
         self._sequence = sequence

@@ -65,10 +65,13 @@ _FORMAT = Format("the write-ahead log", "the metadata node does not start")
 SEGMENT_MAGIC = b"CFSWAL%02d" % _FORMAT.version
 RECORD_MAGIC = 0x57434C52
 BODY_BYTES_MAX = 1 << 28
-"""A longer record body indicates corruption; Raft's entry limit is far lower."""
+"""The size above which a write-ahead log record's body is taken to be corrupt.
+
+Raft's entry limit is far lower.
+"""
 LAST_OF_BATCH = 1
 PIECE_BYTES = 1 << 20
-"""Read size for scanning a segment, unless a record is longer."""
+"""The read size for scanning a write-ahead log file, unless a record is longer."""
 
 _SEGMENT = struct.Struct("<8sQ")
 SEGMENT_HEADER_BYTES = _SEGMENT.size + 8
@@ -80,7 +83,7 @@ _MAGIC_BYTES = _CRC.pack(RECORD_MAGIC)
 
 
 class Kind(enum.IntEnum):
-    """The type of a log record."""
+    """The type of a write-ahead log record."""
 
     STATE = 1
     ENTRIES = 2
@@ -113,7 +116,10 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Record(NamedTuple):
-    """One change to a Raft group's log; the module docstring lists the `body` types."""
+    """A write-ahead log record: one change to a Raft group's log.
+
+    The module docstring lists the `body` types.
+    """
 
     kind: Kind
     group: int
@@ -132,7 +138,7 @@ def segment_header(sequence: int) -> bytes:
 def encode_batch(
     records: Sequence[Record], *, sequence: int, offset: int, batch: int
 ) -> list[bytes | memoryview]:
-    """Encode a batch for writing at `offset` of segment `sequence`."""
+    """Encode a batch of write-ahead log records for a given log file and offset."""
     parts: list[bytes | memoryview] = []
     last = len(records) - 1
     for count, (kind, group, content) in enumerate(records):
@@ -148,7 +154,7 @@ def encode_batch(
 
 
 class SegmentReader:
-    """Reads a log segment of `size` bytes incrementally, so it need not fit in memory.
+    """Reads a write-ahead log file incrementally, so that it need not fit in memory.
 
     `whole_bytes` and `is_short` are final once `batches` is exhausted.
     """
@@ -156,7 +162,10 @@ class SegmentReader:
     def __init__(
         self, read: Callable[[int, int], bytes], size: int, *, name: str, sequence: int
     ) -> None:
-        """`read(offset, length)` returns bytes of the segment; short only at its end."""
+        """Set up the reading of one write-ahead log file through a `read(offset, length)` call.
+
+        A read is short only at the file's end.
+        """
         self._read = read
         self._size = size
         self._name = name
@@ -166,11 +175,14 @@ class SegmentReader:
         self.batch_count = 0
         self._is_padded = False
         self.whole_bytes = 0
-        """The end of the last complete batch, or 0. Anything after it is a torn tail."""
+        """The offset at which the write-ahead log file's last complete batch ends, or 0.
+
+        Anything after it is a torn tail.
+        """
         self.torn_bytes = 0
-        """The length of the torn tail, without padding."""
+        """The length of the torn write at the end of the write-ahead log, without padding."""
         self.is_short = False
-        """Whether the log's torn tail is only an incompletely written batch.
+        """Whether the write-ahead log's torn tail is only an incompletely written batch.
 
         Bytes are then missing but none are wrong, except possibly the last record's length.
         """
@@ -200,7 +212,7 @@ class SegmentReader:
         self._classify_tail(offset)
 
     def _record(self, offset: int) -> _Parsed | None:
-        """Return the valid record at `offset`, if any, reading more data as needed."""
+        """Return the valid write-ahead log record at `offset`, if any, reading more as needed."""
         parsed = _record_at(self._piece, offset - self._piece_at, self._sequence, self._piece_at)
         if parsed is None and self._fetch(offset, PIECE_BYTES):
             parsed = _record_at(self._piece, 0, self._sequence, offset)
@@ -210,7 +222,7 @@ class SegmentReader:
         return parsed
 
     def _fetch(self, offset: int, length: int) -> bool:
-        """Read more of the log segment into the buffer; False if there is nothing at `offset`."""
+        """Buffer more of the write-ahead log file; return False if it ends before `offset`."""
         length = min(length, self._size - offset)
         if length <= 0:
             return False
@@ -219,7 +231,7 @@ class SegmentReader:
         return True
 
     def _classify_tail(self, offset: int) -> None:
-        """Classify the bytes from `offset` as a torn tail, or raise Corrupt."""
+        """Accept invalid bytes at the write-ahead log's end as a torn write, or raise Corrupt."""
         tail = self._read(offset, self._size - offset) if offset < self._size else b""
         self._piece = memoryview(b"")
         batch = self.batch_count + 1
@@ -280,7 +292,10 @@ def _length_at(view: memoryview, at: int) -> int:
 
 
 def _ends_inside(tail: bytes, batch: int) -> bool:
-    """Return whether the log file ends before or inside a plausible record of a given batch."""
+    """Return whether a write-ahead log file looks cut off partway through the given batch.
+
+    It then ends before or inside a plausible record of that batch.
+    """
     if len(tail) < RECORD_HEADER_BYTES:
         return _MAGIC_BYTES.startswith(tail[:4])
     magic, length, of_batch, _, kind, _ = _RECORD.unpack_from(tail)
@@ -293,7 +308,7 @@ def _ends_inside(tail: bytes, batch: int) -> bool:
 
 
 def _valid_after(tail: bytes, offset: int, sequence: int) -> Iterator[tuple[int, int]]:
-    """Yield (offset, batch) of the valid records in `tail`, which starts with damage."""
+    """Yield the offset and batch number of each valid write-ahead log record after damage."""
     view = memoryview(tail)
     at = tail.find(_MAGIC_BYTES)
     while at >= 0:
@@ -303,7 +318,7 @@ def _valid_after(tail: bytes, offset: int, sequence: int) -> Iterator[tuple[int,
 
 
 def _header_is_foreign(data: bytes) -> bool:
-    """Return whether a segment header is intact but of another version."""
+    """Return whether a write-ahead log file's header is intact but of another format version."""
     head = data[: _SEGMENT.size]
     stored = data[_SEGMENT.size : _SEGMENT.size + 4]
     return (

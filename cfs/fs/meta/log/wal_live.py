@@ -1,4 +1,4 @@
-"""Tracks the log records that each Raft group still needs, and their segments.
+"""Tracks which write-ahead log records each Raft group still needs, and the files they are in.
 
 The log keeps one `Live` per group, changed by every durable record in order. A new segment repeats
 state, mark and journal records from it; entries in a segment about to go are found by it.
@@ -36,7 +36,7 @@ class Live(msgspec.Struct):
     journals: dict[int, JournalRecord] = {}
 
     def note(self, record: Record, sequence: int) -> None:  # noqa: C901 - one branch a kind
-        """Update a Raft group's live log contents for a record written to segment `sequence`."""
+        """Update which write-ahead log contents a Raft group needs, given a new record."""
         body = record.body
         match record.kind:
             case Kind.STATE:
@@ -91,7 +91,7 @@ def _extend(spans: list[Span], first: int, last: int, sequence: int) -> None:
 
 
 def _move(spans: list[Span], first: int, last: int, sequence: int) -> None:
-    """Record that the live entries `first..last` were copied to segment `sequence`."""
+    """Record that a range of still needed Raft entries was copied to another log file."""
     before = [s for s in spans if s.last < first]
     after = [s for s in spans if s.first > last]
     for span in spans:

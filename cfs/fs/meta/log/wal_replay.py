@@ -19,14 +19,14 @@ class Replayed(msgspec.Struct, kw_only=True):
     state: HardState = HardState()
     snapshot: SnapshotMeta = NO_SNAPSHOT
     entries: list[Entry] = []
-    """Consecutive entries, starting right after `snapshot.index`."""
+    """The recovered Raft log entries, consecutive from just after the snapshot's index."""
     doubtful: bool = False
     journals: dict[int, JournalRecord] = {}
-    """Journal records by serial number."""
+    """The fsync journal records recovered from the write-ahead log, by serial number."""
 
 
 class Replay:
-    """Accumulates one Raft group's records during replay."""
+    """Accumulates one Raft group's entries and state while the write-ahead log is replayed."""
 
     def __init__(self) -> None:
         self.result = Replayed()
@@ -45,7 +45,10 @@ class Replay:
         self.last = min(self.last, start - 1)
 
     def finish(self, group: int) -> Replayed:
-        """Return the recovered log. Raises Corrupt if an entry is missing."""
+        """Return the Raft log recovered from the write-ahead log.
+
+        Raises Corrupt if an entry is missing.
+        """
         result = self.result
         first = result.snapshot.index + 1
         for index in range(first, first + len(self.entries)):
@@ -58,7 +61,7 @@ class Replay:
 def replay_record(  # noqa: C901 - one branch a kind
     replays: dict[int, Replay], record: Record
 ) -> None:
-    """Apply the next log record to its Raft group's replay."""
+    """Add the next write-ahead log record to its Raft group's recovered state."""
     kind, group, body = record
     if kind is Kind.REMOVE:
         replays.pop(group, None)

@@ -47,7 +47,10 @@ As a rule there is one.
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True):
-    """The write set of one Raft entry: its key-value changes to the state with digest `before`."""
+    """The key-value changes (write set) that applying one Raft log entry produced.
+
+    They apply to the state with digest `before`.
+    """
 
     group: int
     index: int
@@ -55,7 +58,7 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True):
     before: bytes
     changes: Changes
     after: bytes = b""
-    """The state digest after the changes; empty from earlier releases."""
+    """The digest of the replica's state after this Raft entry; older releases send none."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -71,7 +74,10 @@ def decode_outcome(data: bytes) -> Outcome:
 
 
 class Node(Protocol):
-    """The interface that applying Raft entries needs from the node's replica host (`Host`)."""
+    """The metadata node facilities needed to apply committed Raft entries.
+
+    `Host` provides them.
+    """
 
     state: State
     outbox: Outbox
@@ -84,7 +90,7 @@ class Applier:
         self, host: Node, state: GroupState, commands: StateMachine, waiters: Waiters
     ) -> None:
         self.held: list[Entry] = []
-        """Committed entries that wait for a flush to free memory."""
+        """Committed Raft entries that cannot be applied until a flush to disk frees memory."""
         self._host = host
         self._state = state
         self._commands = commands
@@ -122,13 +128,16 @@ class Applier:
         self._waiters.applied(state.applied)
 
     def apply_held(self, peers: Collection[int]) -> None:
-        """Apply the committed entries deferred for lack of memory, unless it is still short."""
+        """Apply the committed Raft entries deferred for lack of memory, if there is enough now."""
         if self.held and not self._host.state.full:
             held, self.held = self.held, []
             self.apply(held, peers)
 
     def _run(self, entry: Entry, peers: Collection[int]) -> Any:
-        """Execute a command and return its result, or adopt the leader's write set (None)."""
+        """Apply a Raft entry, by executing it or by copying the leader's key-value changes.
+
+        Returns the command's result, or None if the leader's write set was adopted.
+        """
         state, index = self._state, entry.index
         outcome = self._expected.pop(index, None) if self._expected else None
         if (
@@ -162,5 +171,5 @@ class Applier:
 
 
 def unknown(group: int) -> Unavailable:
-    """Return the error for a proposal that may or may not take effect."""
+    """Return the error for a Raft proposal whose outcome is unknown after losing leadership."""
     return Unavailable(f"group {group}: leadership was lost in flight; outcome unknown")

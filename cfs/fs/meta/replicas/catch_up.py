@@ -40,16 +40,19 @@ TIMEOUT_S = 30.0
 WRITE_SHARE = 0.75
 """Bytes that clients may write per byte of backlog that a catching-up peer accepts."""
 WRITE_BYTES_PER_S_MIN = 64 << 10
-"""The write rate that clients keep however slowly a peer catches up."""
+"""The lowest rate to which client writes are throttled while a Raft replica catches up."""
 DELAY_S_MAX = 2.0
-"""The longest that throttling delays a request."""
+"""The longest that a client request is delayed to let a lagging Raft replica catch up."""
 STALL_S = 10.0
-"""Clients are not throttled for a peer that has accepted nothing for this long."""
+"""How long a lagging Raft replica may make no progress before client throttling for it ends."""
 _POLL_S = 0.01
 
 
 class Node(Protocol):
-    """The interface that replica catch-up needs from the node's replica host (`Host`)."""
+    """The metadata node facilities needed to bring lagging Raft replicas up to date.
+
+    `Host` provides them.
+    """
 
     log: Wal
     disk_space: DiskSpace
@@ -67,7 +70,7 @@ class _Retention:
     def __init__(self, term: int) -> None:
         self.term = term
         self.after: dict[int, int] = {}
-        """For each peer, the index after which it needs the log."""
+        """For each lagging peer, the Raft log index after which entries must be retained."""
 
 
 class _Feed:
@@ -134,7 +137,10 @@ class CatchUp:
         return sum(backlog.size for backlog in self._backlogs.values())
 
     def retain(self, group: Group, peer: int, index: int) -> None:
-        """Keep the entries after `index`, which are still in memory, for `peer`."""
+        """Retain the Raft log entries after `index` for a lagging peer.
+
+        They must still be in memory.
+        """
         assert index >= group.machine.base.index
         retention = self._retentions.get(group)
         if retention is None or retention.term != group.term:
@@ -240,7 +246,7 @@ class CatchUp:
             self._backlogs.popitem()[1].close()
 
     def _retained(self, group: Group) -> dict[int, int]:
-        """Return the index after which the log is retained for each peer that still needs it."""
+        """Return, for each lagging peer, the index after which Raft entries are retained."""
         retention, machine = self._retentions.get(group), group.machine
         if retention is None or group.removed or retention.term != group.term:
             return {}
@@ -258,7 +264,10 @@ class CatchUp:
         return position
 
     async def _send_batches(self, group: Group, peer: int, after: int, size: int) -> int:
-        """Send about `size` bytes of the entries that follow `after`; return the last index."""
+        """Send a lagging peer the next retained Raft entries; return the last index sent.
+
+        It sends about `size` bytes of the entries that follow `after`.
+        """
         async with self._lock:
             if (position := self._position(group, peer)) > after:
                 return position

@@ -18,7 +18,7 @@ from cfs.net.handlers import Context, Handler
 
 
 class Examiner:
-    """Serves the RPCs that return a replica's state digests and that rebuild a replica.
+    """Serves the RPCs that return a Raft replica's state digests and that rebuild a replica.
 
     They are `meta.digest` and `meta.rebuild`.
     """

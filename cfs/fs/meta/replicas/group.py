@@ -49,7 +49,7 @@ TICK_STALE_MS_MAX = 75
 _EVENTS_MAX = 65536
 """The most messages queued for a paused Raft replica; more are dropped, as a network might."""
 _HELD_LOGS_MAX = 4
-"""How far a follower's in-memory log may grow while applying waits for a flush.
+"""How far a Raft follower's in-memory log may grow while a slow disk stalls applying entries.
 
 The limit is this multiple of `Settings.log_bytes_max`. Further Appends are dropped, and the leader
 sends them again.
@@ -67,14 +67,16 @@ class Group:
         self.state: GroupState = state
         self.machine = machine
         self.ready = False
-        """This replica leads, and an entry of its own term is applied."""
+        """Whether this replica is the Raft leader and has applied an entry of its own term."""
         self.paused = False
         self.removed = False
         self.doubtful = machine.doubtful
-        """Whether the log lost its tail and no leader has yet made up for the loss."""
+        """Whether this replica lost the tail of its Raft log and has not yet recovered it."""
         self.journals = Records(state, host.writer, journals)
         self.replayed: Callable[[], AbstractAsyncContextManager[None]] = self._not_served
-        """Opens a context in which all synced fsync journal records are in the Raft log.
+        """A context manager factory that first replays all fsync journals into the Raft log.
+
+        Inside the context, all synced journal records are in the log.
 
         See `Replayer`.
         """
@@ -118,7 +120,10 @@ class Group:
 
     @property
     def others_over_s(self) -> float:
-        """The trio time by which all earlier leaders had stopped serving; at most now."""
+        """The monotonic (trio) time by which all earlier Raft leaders had stopped serving.
+
+        It is never in the future.
+        """
         return self.machine.others_over_ms / 1000
 
     @property
@@ -133,7 +138,7 @@ class Group:
 
     @property
     def has_journals(self) -> bool:
-        """Whether clients may have sent journal records to this Raft group's replicas."""
+        """Whether clients may have sent fsync journal records to this Raft group's replicas."""
         return self.group != ROOT_GROUP and self.state.level >= levels.JOURNALS
 
     @property
@@ -148,7 +153,7 @@ class Group:
 
     @property
     def last_index(self) -> int:
-        """Last index of the log."""
+        """The index of the last entry in the Raft log."""
         return self.machine.last_index
 
     @property
@@ -214,7 +219,10 @@ class Group:
         return self._lease_known and self.ready and self.state.applied >= machine.commit
 
     async def read_barrier(self) -> int:
-        """Return the applied index once reading `state` is linearizable; at once under a lease."""
+        """Wait until a local read is linearizable, and return the applied Raft log index.
+
+        It returns at once under a leader lease.
+        """
         if self.readable():
             return self.state.applied
         if self.machine.role != "leader":
@@ -262,7 +270,9 @@ class Group:
             raise host.state.damaged(error) from error
 
     def end_doubt(self) -> None:
-        """End recovery from a lost log tail, once nothing that may have been lost still matters.
+        """Mark this Raft replica as recovered from the loss of its log's tail.
+
+        Call it once nothing that may have been lost still matters.
 
         This clears `doubtful`.
         """
@@ -336,7 +346,7 @@ class Group:
             self._host.schedule(self)
 
     def fail_all(self, reason: str) -> None:
-        """Fail every waiter with Unavailable, because this replica is stopping."""
+        """Fail all pending proposals and reads with Unavailable, as this Raft replica stops."""
         self._waiters.fail_all(Unavailable(f"group {self.group}: {reason}"))
         self._progress.unpark_all()
 
@@ -384,7 +394,7 @@ class Group:
         self._notice_role()
 
     def _caught_up(self) -> None:
-        """End recovery from a lost log tail, unless fsync journal records may be lost too.
+        """End recovery from a lost Raft log tail, unless fsync journal records may be lost too.
 
         See `journal.service`.
         """
@@ -435,7 +445,7 @@ class Group:
             self._host.want_flush()
 
     def _peers(self) -> frozenset[int]:
-        """Return the nodes that get this replica's write sets: the other members, if it leads."""
+        """Return the followers to send each applied Raft entry's changes to; none if not leader."""
         machine = self.machine
         if machine.role != "leader":
             return frozenset()

@@ -121,7 +121,7 @@ class Host:
         return self._groups
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run all tasks until cancelled, then write pending records and flush the state.
+        """Run the node's Raft replicas until cancelled, then flush their log and state.
 
         Raises LogFailed or Corrupt if durability can no longer be guaranteed.
         """
@@ -266,11 +266,14 @@ class Host:
         return self._token
 
     def lift_doubt(self, group: Group) -> None:
-        """Record in the log that a replica with a torn tail has caught up."""
+        """Record in the write-ahead log that a Raft replica has recovered its lost log tail."""
         self.writer.add(Record(Kind.DOUBT, group.group, False))
 
     def reset_log(self, group: Group, meta: raft.SnapshotMeta) -> None:
-        """Restart a Raft group's log after a snapshot; ordered before whatever it saves next."""
+        """Record in the write-ahead log that a Raft group's log restarts after a snapshot.
+
+        The record is ordered before whatever the group saves next.
+        """
         self.writer.add(Record(Kind.RESET, group.group, meta))
         self._marked[group.group] = meta.index
 
@@ -394,7 +397,7 @@ class Host:
             self.writer.submit()
 
     def _compact(self, group: Group, *, pressed: bool) -> None:
-        """Release log entries that are flushed to LMDB.
+        """Release the Raft log entries whose effects have been flushed to LMDB.
 
         `pressed` also releases those still in the machine's memory, so that old segments can be
         removed.

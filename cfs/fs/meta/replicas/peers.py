@@ -17,7 +17,10 @@ from cfs.core.raft import message as raft
 from cfs.net import frame
 
 SNAPSHOT_PIECE_S_MAX = 30.0
-"""Timeout for a snapshot piece: one LMDB transaction, plus the install for the last."""
+"""The timeout for sending one piece of a Raft snapshot to a replica.
+
+It covers one LMDB transaction, plus the install for the last piece.
+"""
 MESSAGE_BYTES_MAX = 4 << 20
 """The size at which a batch of Raft messages is split, so that it cannot delay heartbeats long."""
 FRAME_BYTES_MAX = frame.MESSAGE_BYTES_MAX - 4096
@@ -40,7 +43,10 @@ class Sender(Protocol):
         ...
 
     async def send_snapshot(self, node: int, chunk: SnapshotChunk, payload: bytes) -> None:
-        """Send a snapshot piece. Raises Retryable, DeadlineExceeded or the receiver's error."""
+        """Send one piece of a Raft snapshot to a node.
+
+        Raises Retryable, DeadlineExceeded or the receiver's error.
+        """
         ...
 
 
@@ -54,7 +60,7 @@ class Link(Protocol):
     async def call(
         self, node: int, method: str, request: Any, payload: bytes = b"", *, timeout_s: float
     ) -> tuple[Any, Any]:
-        """Call a node and return (reply, payload)."""
+        """Send an RPC to a node and return its reply and payload."""
         ...
 
 

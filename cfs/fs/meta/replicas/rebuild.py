@@ -1,4 +1,4 @@
-"""Rebuilds a replica from its peers: its state is discarded and its vote is not trusted.
+"""Rebuilds a Raft replica from its peers: its state is discarded and its vote is not trusted.
 
 A voter that starts empty may have acknowledged entries and cast votes that it no longer knows. That
 is exactly a *doubtful* replica (`core.raft.election`): it continues in a term after any that it can
@@ -33,7 +33,10 @@ EMPTY = SnapshotMeta(index=0, term=0, config=Config())
 
 
 class RebuildMarker(Protocol):
-    """Persists the list of Raft groups being rebuilt; implemented by `NodeDirectory`."""
+    """The interface that persists which of a node's Raft replicas are being rebuilt.
+
+    `NodeDirectory` implements it.
+    """
 
     def rebuilding(self) -> dict[int, int]:
         """Return the Raft groups being rebuilt, with their terms."""
@@ -60,7 +63,7 @@ def begin_empty(log: Wal, state: State, terms: dict[int, int]) -> None:
 
 
 async def rebuild(host: Host, number: int, marker: RebuildMarker) -> None:
-    """Durably discard a replica's state, so that its leader sends a fresh copy.
+    """Durably discard a Raft replica's state, so that its leader sends a fresh copy.
 
     Raises NotFound, Refused if there are no peers, or Unavailable if it leads and no peer takes
     over.

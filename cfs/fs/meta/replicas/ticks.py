@@ -11,7 +11,10 @@ from cfs.fs.meta.replicas.group import Group
 
 TICK_S = 0.1
 LATE_S = 0.25
-"""A tick that is this late means that the process was not getting CPU time."""
+"""The delay of a Raft clock tick above which the process is taken to have been suspended.
+
+It was not getting CPU time.
+"""
 
 
 async def send_ticks(groups: Mapping[int, Group]) -> None:

@@ -31,11 +31,14 @@ if TYPE_CHECKING:
     from cfs.fs.meta.replicas.host import Host
 
 OUTGOING_MAX = 2
-"""Concurrent outgoing snapshots; each holds an LMDB view and one piece in memory."""
+"""The maximum number of Raft snapshots that a node sends at the same time.
+
+Each holds an LMDB view and one piece in memory.
+"""
 
 
 class _Stream:
-    """The state of an incoming snapshot."""
+    """The progress of receiving one Raft snapshot."""
 
     def __init__(self, incoming: Incoming, key: tuple[int, int, int]) -> None:
         self.incoming = incoming
@@ -45,7 +48,7 @@ class _Stream:
 
 
 class Transfers:
-    """A host's incoming and outgoing snapshot transfers."""
+    """A metadata node's incoming and outgoing Raft snapshot transfers."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -82,7 +85,10 @@ class Transfers:
                 group.enqueue(raft.SnapshotSent(peer=peer, ok=ok))
 
     async def receive(self, group: Group, chunk: SnapshotChunk, payload: Any) -> None:
-        """Receive a snapshot piece. Raises Unavailable if it does not continue a stream."""
+        """Receive one piece of a Raft snapshot.
+
+        Raises Unavailable if it does not continue a stream.
+        """
         stream = self._streams.get(group.group)
         key = (chunk.term, chunk.index, chunk.sender)
         if chunk.sequence == 0:

@@ -1,4 +1,4 @@
-"""Tasks that wait for a replica to apply a proposal or to reach a read index.
+"""Tasks that wait for a Raft replica to apply a proposal or to reach a read index.
 
 Each waiter has a token and is woken at most once. The result for a cancelled waiter is discarded.
 """
@@ -18,11 +18,11 @@ class Waiters:
     def __init__(self) -> None:
         self.tasks: dict[int, trio.lowlevel.Task] = {}
         self.proposals: dict[int, tuple[int, int]] = {}
-        """Pending proposals: (term, token) by log index."""
+        """The term and waiter token of each pending Raft proposal, by log index."""
         self._reads: list[tuple[int, int]] = []
 
     async def park(self, token: int) -> Any:
-        """Wait for the proposal or read with this token; return its value or raise its error."""
+        """Wait for a Raft proposal or linearizable read; return its result or raise its error."""
         self.tasks[token] = trio.lowlevel.current_task()
 
         def abort(_raise_cancel: Any) -> trio.lowlevel.Abort:
@@ -32,17 +32,17 @@ class Waiters:
         return await trio.lowlevel.wait_task_rescheduled(abort)
 
     def complete(self, token: int, value: Any) -> None:
-        """Wake a waiter with a value."""
+        """Wake the task that waits for a Raft proposal or read, passing it the result."""
         if (task := self.tasks.pop(token, None)) is not None:
             trio.lowlevel.reschedule(task, outcome.Value(value))
 
     def refuse(self, token: int, error: Exception) -> None:
-        """Wake a waiter with an error."""
+        """Wake the task that waits for a Raft proposal or read, raising an error in it."""
         if (task := self.tasks.pop(token, None)) is not None:
             trio.lowlevel.reschedule(task, outcome.Error(error))
 
     def await_applied(self, token: int, index: int) -> None:
-        """Answer a read once `index` is applied."""
+        """Queue a linearizable read to be answered once Raft log entry `index` is applied."""
         heapq.heappush(self._reads, (index, token))
 
     def applied(self, index: int) -> None:

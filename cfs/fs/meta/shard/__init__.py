@@ -1,4 +1,4 @@
-"""The shard leader: serves one shard's reads and mutations and runs its workers.
+"""The metadata shard leader: serves one shard's reads and mutations and runs its workers.
 
 leader         lease handling around the replicated state machine
 mutation       executes a client's numbered operations

@@ -1,4 +1,4 @@
-"""Pauses a shard's mutations, so that a snapshot is one point in time across all shards.
+"""Pauses a metadata shard's mutations, so that a snapshot is one point in time across all shards.
 
     open      requests are admitted
     draining  WRITE leases are recalled, so clients commit their buffered changes; only requests
@@ -28,11 +28,14 @@ from cfs.fs.meta.leases.recalls import Recalls
 from cfs.fs.meta.replicas.host import Group
 
 FREEZE_S_MAX = 15.0
-"""Maximum duration of a freeze, well within the client timeout of 60 s."""
+"""The longest time for which a metadata shard blocks changes in order to take a snapshot.
+
+It is well within the client timeout of 60 s.
+"""
 LEASES_AT_ONCE = 512
 POLL_S = 0.01
 HOLD_S = 0.03
-"""How long pausing a shard for a recovery point waits for requests in flight.
+"""How long to wait for running requests when pausing a metadata shard for site replication.
 
 It is short because recovery points are frequent.
 """
@@ -40,20 +43,23 @@ HOLD_POLL_S = 0.001
 
 
 class Term(Protocol):
-    """Runs tasks for as long as this node leads the shard: see `ShardLeader`."""
+    """The interface for starting tasks that end when this node stops leading a metadata shard.
+
+    See `ShardLeader`.
+    """
 
     def background(self, function: Callable[..., Awaitable[None]], *args: Any) -> bool: ...
 
 
 class Freezer:
-    """The admission gate for one shard leader's mutations."""
+    """The admission gate for one metadata shard leader's mutations."""
 
     def __init__(self, *, group: Group, recalls: Recalls, propose: Callable[..., Any]) -> None:
         self._group = group
         self._recalls = recalls
         self._propose = propose
         self.epoch = 0
-        """The epoch of the snapshot for which the shard is being frozen; 0 if it is not frozen."""
+        """The number of the snapshot for which the shard is blocking changes; 0 if none."""
         self._stopped = False
         self._marking = trio.Lock()
         self._in_flight = 0
@@ -62,13 +68,13 @@ class Freezer:
     # --- the gate
 
     async def admitted(self, session: int, request: meta.Mutate) -> None:
-        """Wait until a request is admitted; returns immediately unless the shard is frozen."""
+        """Hold back a client's change while the metadata shard is quiesced for a snapshot."""
         while self.epoch and (self._stopped or not self._unblocks_recall(session, request)):
             await self._thawed.wait()
 
     @asynccontextmanager
     async def passing(self) -> AsyncIterator[None]:
-        """Admit a background worker's mutation once the shard is not frozen."""
+        """Admit a background worker's mutation once the metadata shard is not frozen."""
         while self.epoch:
             await self._thawed.wait()
         self.enter()
@@ -78,15 +84,15 @@ class Freezer:
             self.leave()
 
     def enter(self) -> None:
-        """Count an admitted request as in flight."""
+        """Count a metadata change as in flight, so that a snapshot waits for it."""
         self._in_flight += 1
 
     def leave(self) -> None:
-        """Count an admitted request as finished."""
+        """Count a metadata change as finished, so that a snapshot no longer waits for it."""
         self._in_flight -= 1
 
     def _unblocks_recall(self, session: int, request: meta.Mutate) -> bool:
-        """Return whether a pending recall may be waiting for this request."""
+        """Return whether a client may need this request to finish before it can return a lease."""
         state = self._group.state
         return request.chained or any(
             isinstance(op, meta.Release)
@@ -117,7 +123,7 @@ class Freezer:
                 raise Refused("clients did not commit their writes in time; try again")
 
     async def hold(self, leader: Term, epoch: int) -> None:
-        """Pause the shard's mutations without recalling leases.
+        """Pause the metadata shard's mutations without recalling leases.
 
         Raises Refused if it does not quiesce.
         """
@@ -143,7 +149,7 @@ class Freezer:
             await self._group.mark(number)
 
     async def mark(self, epoch: int) -> None:
-        """Durably take the snapshot for which the shard was quiesced. Raises Refused."""
+        """Durably take the snapshot for which the metadata shard was quiesced. Raises Refused."""
         while self._holds(epoch) and _in_doubt(self._group):  # noqa: ASYNC110 - applied state
             await trio.sleep(POLL_S)
         async with self._marking:
@@ -155,7 +161,10 @@ class Freezer:
             raise from_wire(result.error)
 
     async def limit(self, command: commands.SetCaps) -> results.Result:
-        """Set quota caps in a shard that was frozen for that purpose. Raises Refused."""
+        """Set the quota limits of a metadata shard that was quiesced for that purpose.
+
+        Raises Refused.
+        """
         async with self._marking:
             if not self._holds(command.epoch):
                 raise Refused("the shard did not stay frozen long enough; try again")
@@ -166,7 +175,7 @@ class Freezer:
         return self.epoch == epoch and self._stopped
 
     def thaw(self, epoch: int) -> None:
-        """Resume the shard's mutations, if it is frozen for this snapshot."""
+        """Let the metadata shard accept changes again, if it was quiesced for this snapshot."""
         if epoch and self.epoch == epoch:
             self.epoch = 0
             self._stopped = False

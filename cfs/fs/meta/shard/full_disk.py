@@ -1,4 +1,4 @@
-"""Decides which operations a shard refuses while its disks are full (`disk_space`).
+"""Decides which operations a metadata shard refuses while its disks are full (`disk_space`).
 
 It refuses operations that add names, inodes or attributes, if their caller still waits for the
 result. It never refuses one that a client has acknowledged to a program: queued operations and the
@@ -36,6 +36,9 @@ def needs_space(state: Reader, op: Any) -> bool:
 
 
 def check_replication(shard: int, command: commands.Command, *, full: bool) -> None:
-    """Raise NoSpace if a full shard is sent records of the primary site, which will retry."""
+    """Raise NoSpace for updates from the primary site if the shard's metadata disks are full.
+
+    The sender will retry.
+    """
     if full and isinstance(command, commands.Stage) and command.records:
         raise NoSpace(f"the metadata disks of shard {shard} are full: free space there")

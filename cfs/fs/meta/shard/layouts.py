@@ -70,7 +70,7 @@ def _granted(
     leader: ShardLeader, session: Session | None, attr: meta.Attr, extents: tuple[meta.Extent, ...],
     end: int, modes: int,
 ) -> meta.LayoutReply:  # fmt: skip
-    """Build a layout reply, granting as many of the requested lease modes as possible."""
+    """Build the reply with a file's extent map, granting the requested leases if possible."""
     lease = leader.grant(session, attr.ino, modes)
     return meta.LayoutReply(
         at=leader.group.applied, attr=attr, extents=extents, end=end, lease=lease

@@ -1,4 +1,4 @@
-"""The shard leader: lease handling around a replicated state machine.
+"""The metadata shard leader: lease handling around a replicated state machine.
 
 A mutation goes through five stages, whose order keeps caches coherent:
 
@@ -62,18 +62,24 @@ _T = TypeVar("_T")
 
 ORPHANS_MAX = 1 << 20
 LINGER_S = 3.0
-"""How long an unlinked inode is kept: longer than a busy client takes from lookup to use."""
+"""How long deleting an unlinked inode is delayed, for clients that have just looked it up.
+
+It is longer than a busy client takes from lookup to use.
+"""
 LINGERING_MAX = 4096
 FREE_S = 0.05
 """How long a request waits for best-effort lease recalls before skipping contended inodes."""
 
 Resolve = Callable[[bytes, int, int], Awaitable[None]]
 Belongs = Callable[[int, str, str], bool]
-"""Checks whether a session number may belong to the member with this role and name."""
+"""Checks whether a client session number may belong to the member with this role and name."""
 
 
 class MustWaitError(Exception):
-    """A read cannot be answered yet: recall WRITE leases, wait for a transaction or an event."""
+    """Signals that a metadata read must first wait for a lease recall, transaction or event.
+
+    The leases to recall are WRITE leases.
+    """
 
     def __init__(
         self,
@@ -88,14 +94,17 @@ class MustWaitError(Exception):
 
 
 class ShardLeader:
-    """Serves a shard for one term of this node's leadership."""
+    """Serves a metadata shard for one term of this node's leadership."""
 
     def __init__(
         self, *, shard: int, group: Group, clock: WallClock, resolve: Resolve,
         belongs: Belongs = lambda _session, _role, _name: True,
         level: Callable[[], int] = lambda: levels.OLDEST,
     ) -> None:  # fmt: skip
-        """`level` returns the cluster's feature level, as far as this node knows."""
+        """Set up the state for leading one metadata shard during one Raft term.
+
+        `level` returns the cluster's feature level, as far as this node knows.
+        """
         self._belongs = belongs
         self.shard = shard
         self.group = group
@@ -124,7 +133,10 @@ class ShardLeader:
         self.reap = trio.Event()
         self._reaping: dict[int, trio.Event] = {}
         self.open_parts: dict[bytes, tuple[int, ...]] = {}
-        """The inodes that each prepared transaction keeps pending until it is finished."""
+        """For each prepared cross-shard transaction, the inodes on which leases are withheld.
+
+        They stay pending until the transaction is finished.
+        """
         self.driving: dict[bytes, trio.Event] = {}
         """The cross-shard transactions that this leader is currently coordinating."""
         self.driven = 0
@@ -159,7 +171,10 @@ class ShardLeader:
             self.orphans.add(ino)
 
     async def run(self, *workers: Callable[[ShardLeader], Awaitable[None]]) -> None:
-        """Run this Raft term's workers until cancelled."""
+        """Run the metadata shard leader's background workers until cancelled.
+
+        They belong to this Raft term.
+        """
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
@@ -226,13 +241,16 @@ class ShardLeader:
         return result
 
     async def work(self, *batch: commands.Command) -> tuple[int, list[Any]]:
-        """Propose a background worker's file changes. Raises like `propose` and `working`."""
+        """Replicate a background worker's metadata changes through the shard's Raft log.
+
+        Raises like `propose` and `working`.
+        """
         async with self.working():
             return await self.propose(*batch)
 
     @asynccontextmanager
     async def working(self) -> AsyncIterator[None]:
-        """Let a background worker propose file changes; waits while the shard is frozen.
+        """Let a background worker propose file changes; waits while the metadata shard is frozen.
 
         Raises Unavailable on a secondary site, because the primary does that work.
         """
@@ -262,7 +280,7 @@ class ShardLeader:
     # --- reads
 
     def serve_read(self, now: Callable[[], _T]) -> Any:
-        """Run a read immediately if it need not wait; otherwise return an awaitable for it."""
+        """Run a metadata read at once if it need not wait; otherwise return an awaitable."""
         if self.group.readable() and not self.barrier.closed:
             try:
                 return now()
@@ -273,7 +291,7 @@ class ShardLeader:
         return self._read_later(now, None)
 
     async def _diagnose(self, error: Corrupt) -> Any:
-        """Determine whether inconsistent state is local damage or common to all replicas.
+        """Determine whether corrupt metadata is local damage or common to all Raft replicas.
 
         Local damage stops the node with a diagnosis, and the client retries elsewhere. Otherwise
         raises `error`.
@@ -302,7 +320,9 @@ class ShardLeader:
                 return await self._diagnose(error)  # type: ignore[no-any-return]
 
     def check_readable(self, session: int, inos: Iterable[int], *, in_doubt: bool = True) -> None:
-        """Raise `MustWaitError` when another session may have newer data, or a lock is held.
+        """Make a read of inodes wait for another client's write lease or a transaction's lock.
+
+        Raises `MustWaitError`. The holder of a write lease may have newer data.
 
         Not `in_doubt`: locks do not matter.
         """
@@ -322,11 +342,11 @@ class ShardLeader:
         return read.locked(self.group.state, target) if self.open_parts else None
 
     async def wait_unlocked(self, txid: bytes, coordinator: int) -> None:
-        """Wait for a transaction's locks to be released, resolving it if necessary."""
+        """Wait for a cross-shard transaction's locks to be released, resolving it if necessary."""
         await self._resolve(txid, coordinator, self.shard)
 
     def owns(self, session: int, ino: int) -> bool:
-        """Return whether a session holds the exclusive WRITE lease on an inode."""
+        """Return whether a client session holds the exclusive WRITE lease on an inode."""
         return read.write_lease(self.group.state, ino) == session
 
     def grant(self, session: Session | None, ino: int, modes: int) -> int:
@@ -342,7 +362,9 @@ class ShardLeader:
         return held
 
     async def free_soon(self, session: int, inos: Iterable[int], *, of_readers: bool) -> None:
-        """Speculatively recall others' WRITE leases, and READ leases with `of_readers`.
+        """Recall other clients' leases on some inodes, waiting only briefly for their replies.
+
+        It recalls WRITE leases speculatively, and READ leases too with `of_readers`.
 
         Returns when that is done, or after `FREE_S`: then some may not be free yet.
         """
@@ -383,7 +405,7 @@ class ShardLeader:
         self._end_reaping(free, done)
 
     async def _end_reaping_later(self, inos: list[int], done: trio.Event) -> None:
-        """Let inodes be opened again once a cancelled proposal to delete them cannot be pending."""
+        """Let inodes be opened again once a cancelled Raft proposal to delete them has settled."""
         try:
             with suppress(CfsError):
                 await self._propose()  # entries are applied in order
@@ -428,7 +450,10 @@ class ShardLeader:
     # --- sessions
 
     async def open_session(self, peer: Any, request: meta.OpenSession) -> meta.OpenSessionReply:
-        """Open or reassert a session; see `meta.OpenSession`. Raises SessionExpired, Refused."""
+        """Open a client session, or let it reclaim its leases from this new shard leader.
+
+        See `meta.OpenSession`. Raises SessionExpired, Refused.
+        """
         await self.group.read_barrier()
         table, session = self.table, request.session
         self.check_owner(session, peer)
@@ -520,6 +545,6 @@ class ShardLeader:
 
 
 def not_leader(shard: int, group: Group | None) -> NotLeader:
-    """Return the NotLeader error for a shard, with a leader hint."""
+    """Return the NotLeader error for a metadata shard, with a leader hint."""
     leader = group.leader if group else None
     return NotLeader(f"the leader of shard {shard} is node {leader}", leader=leader)

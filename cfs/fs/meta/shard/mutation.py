@@ -1,4 +1,4 @@
-"""Executes a client's sequence-numbered mutations on a shard leader.
+"""Executes a client's sequence-numbered mutations on a metadata shard leader.
 
 `leader` describes the five stages.
 
@@ -48,7 +48,10 @@ class Mutations:
         self._transactions = transactions
 
     async def run(self, leader: ShardLeader, peer: Any, request: meta.Mutate) -> meta.MutateReply:
-        """Apply the operations, each exactly once; see `meta.Mutate`."""
+        """Apply a client's batch of metadata operations, each exactly once.
+
+        See `meta.Mutate`.
+        """
         session = leader.table.require_session(request.session, peer)
         await leader.quota_shares.ensure(self._transactions.call, request.ops)
         freezer = leader.freezer
@@ -104,7 +107,10 @@ class Mutations:
     async def _refuse_for_space(
         self, leader: ShardLeader, session: Session, request: meta.Mutate, start: int
     ) -> OpResult | None:
-        """Answer an operation with ENOSPC if it needs space; None if it is to be carried out."""
+        """On a full metadata disk, fail an operation with ENOSPC if it needs space.
+
+        Returns None if the operation is to be carried out.
+        """
         op, seq, state = request.ops[start], request.first_seq + start, leader.group.state
         if request.chained or not needs_space(state, op):
             return None
@@ -153,7 +159,10 @@ class Mutations:
             return await _refuse(leader, session, seq, error)
 
     async def _back_off(self, leader: ShardLeader, lock: Locked, seq: int, attempt: int) -> None:
-        """Wait before a retry: for the conflicting lock, or for a staggered back-off."""
+        """Wait before retrying a metadata operation that a transaction's lock blocked.
+
+        It waits for the conflicting lock, or for a staggered back-off.
+        """
         txid, coordinator = lock.detail.get("txid", b""), lock.detail.get("coordinator", -1)
         if txid and coordinator >= 0 and txid in leader.open_parts:
             await leader.wait_unlocked(txid, coordinator)
@@ -246,7 +255,10 @@ class Mutations:
     def _check_unchanged(
         self, leader: ShardLeader, ops: Sequence[Any], inos: Sequence[int]
     ) -> None:
-        """Raise `Locked` if a recalled delegation changed which inodes `ops` touch."""
+        """Force a retry if a client's operations affect other inodes after a lease recall.
+
+        A recalled delegation can cause this. Raises `Locked`.
+        """
         more = set(_touched(leader.group.state, ops)).difference(inos)
         if more or any(self._transactions.spans(leader, op) for op in ops):
             raise PlanAgain("the directory entries changed meanwhile; try again")
@@ -286,7 +298,9 @@ async def _refuse(leader: ShardLeader, session: int, seq: int, error: FsError) -
 
 
 def _trimmed(leader: ShardLeader, session: int, op: Any) -> Any:
-    """Drop contended optional inodes from a lease request; shorten an oversized xattr value.
+    """Reduce a client operation to its essential parts before it enters the Raft log.
+
+    It drops contended optional inodes from a lease request, and shortens an oversized xattr value.
 
     The value is refused when applied, for which one byte over the limit is enough.
     """
@@ -325,7 +339,7 @@ def _removed_directories(state: Reader, ops: Sequence[Any]) -> list[int]:
 
 
 def _last_names(leader: ShardLeader, ops: Sequence[Any]) -> list[int]:
-    """List the files that would lose their last name and must give their quota back at once."""
+    """List the files whose last link these operations remove, to release their quota at once."""
     if not leader.quota_shares.version:
         return []
     inos: list[int] = []

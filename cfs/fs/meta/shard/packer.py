@@ -52,13 +52,13 @@ class Packer:
         self.packed_chunks = 0
         self.last_error = ""
         self._lock = trio.Lock()
-        """The lock that lets one shard at a time move inline data into segments.
+        """The lock that lets one metadata shard at a time move inline data into segments.
 
         This bounds memory and fills the segments.
         """
 
     async def run(self, leader: ShardLeader) -> None:
-        """Move inline file data into segments for as long as this node leads the shard."""
+        """Move inline file data into segments for as long as this node leads the metadata shard."""
 
         async def step() -> None:
             async with self._lock:

@@ -1,4 +1,4 @@
-"""Requests a larger quota share for a shard before an operation would exceed it.
+"""Requests a larger quota share for a metadata shard before an operation would exceed it.
 
 Each shard has a share of every limit, and the root leader moves shares to where they are needed. It
 is called only when the local share is too small, by one operation at a time. If it is unreachable,
@@ -22,11 +22,14 @@ from cfs.fs.meta.replicas.host import Group
 CALL_TIMEOUT_S = 10.0
 
 Call = Callable[..., Awaitable[Any]]
-"""A function that calls a Raft group's leader: `cfs.fs.meta.transactions.leaders.Leaders.call`."""
+"""The type of a function that sends an RPC to a Raft group's leader.
+
+See `cfs.fs.meta.transactions.leaders.Leaders.call`.
+"""
 
 
 class QuotaShares:
-    """One shard's shares of the quota limits."""
+    """One metadata shard's shares of the quota limits."""
 
     def __init__(self, *, shard: int, group: Group) -> None:
         self._shard = shard
@@ -45,7 +48,10 @@ class QuotaShares:
         return GetLimitsReply(version=self.version, domains=domains)
 
     async def ensure(self, call: Call, ops: Sequence[Any], steps: Sequence[Step] = ()) -> None:
-        """Obtain enough quota share for the operations, if possible. Raises Retryable."""
+        """Request a larger share of a quota for this shard if the operations need it.
+
+        The request may not be granted in full. Raises Retryable.
+        """
         state = self._group.state
         if not self.version or not needs.lacking(state, ops, steps):
             return

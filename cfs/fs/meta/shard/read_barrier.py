@@ -1,4 +1,4 @@
-"""Blocks reads on a secondary site while a shard switches to the next recovery point.
+"""Blocks reads on a secondary site while a metadata shard switches to the next recovery point.
 
 The barrier is closed in every shard before any shard changes, and opened after the last has
 changed, so readers always see one recovery point of the whole tree. Leases on changing records are
@@ -18,7 +18,9 @@ from cfs.fs.meta.leases.recalls import Recalls
 from cfs.fs.meta.replicas.group import Group
 
 CLOSED_S_MAX = 60.0
-"""How long a secondary's shard blocks reads at most, in case the root leader dies.
+"""The longest time for which a secondary site blocks reads while applying replicated changes.
+
+The limit matters if the root leader dies.
 
 The leader's successor closes or opens the barrier again.
 """
@@ -29,7 +31,7 @@ STAGED_MAX = 20_000
 
 
 class BarrierOwner(Protocol):
-    """The part of the shard leader that the read barrier uses."""
+    """The interface of a metadata shard leader needed to block reads during site replication."""
 
     group: Group
     table: LeaseTable
@@ -37,17 +39,17 @@ class BarrierOwner(Protocol):
 
 
 class ReadBarrier:
-    """Blocks one shard's reads during a recovery point switch."""
+    """Blocks a metadata shard's reads while a secondary site applies replicated changes."""
 
     def __init__(self, *, closed: bool) -> None:
-        """Create the barrier, blocking reads if the shard is between two recovery points."""
+        """Create the read barrier, already closed if replicated changes are partly applied."""
         self.closed = closed
-        """Whether reads must wait."""
+        """Whether the shard's reads must wait until replicated changes are fully applied."""
         self._until = trio.current_time() + CLOSED_S_MAX if closed else 0.0
         self._opened = trio.Event()
 
     async def wait(self, leader: BarrierOwner) -> None:
-        """Wait until the shard's reads are no longer blocked."""
+        """Wait until the metadata shard's reads are no longer blocked."""
         while self.closed:
             with trio.move_on_after(POLL_S):
                 await self._opened.wait()
@@ -69,6 +71,6 @@ class ReadBarrier:
             await leader.recalls.clear(NO_SESSION, inos[at : at + INOS_AT_ONCE])
 
     def open(self) -> None:
-        """Unblock reads."""
+        """Let the metadata shard's reads proceed again after replicated changes are applied."""
         self.closed = False
         self._opened.set()

@@ -26,7 +26,7 @@ STEP_RECORDS = 128
 Each blocks the node for 47 us.
 """
 RECORDS_MIN = 4
-"""The minimum record deletion budget per unlinked inode in one Raft log entry.
+"""The minimum number of metadata records that a Raft entry may delete per unlinked inode.
 
 Most files have fewer records.
 """
@@ -38,13 +38,13 @@ GATHER_S = 0.1
 
 
 def reclaims(inos: Sequence[int]) -> list[commands.Reclaim]:
-    """Return the commands that reclaim these orphans, at least partly, in one Raft log entry."""
+    """Build the commands that delete as much of these unlinked inodes as one Raft entry may."""
     budget = max(RECORDS_MIN, STEP_RECORDS // max(1, len(inos)))
     return [commands.Reclaim(ino=ino, budget=budget) for ino in inos]
 
 
 async def reap(leader: ShardLeader) -> None:
-    """Delete unlinked, closed inodes for as long as this node leads the shard."""
+    """Delete unlinked, closed inodes for as long as this node leads the metadata shard."""
     await trio.sleep_until(leader.recalls.term_over_at)
     untracked: set[int] = set()
     rescan_at = trio.current_time() + RESCAN_S
@@ -70,7 +70,9 @@ def _due_at(leader: ShardLeader) -> float:
 
 
 def _rescan(leader: ShardLeader, before: set[int]) -> set[int]:
-    """Find untracked unlinked inodes, left by requests cancelled after being proposed.
+    """Find the unlinked inodes that are missing from the leader's in-memory deletion queue.
+
+    Requests that are cancelled after being proposed leave them behind.
 
     Only those also seen in the previous scan (`before`) are adopted, because a new one may not be
     pinned yet.

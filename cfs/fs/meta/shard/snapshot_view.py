@@ -11,13 +11,16 @@ from cfs.core.meta import history, read
 from cfs.fs.meta.replicas.host import Group
 
 LAYOUT_BYTES_MAX = 1 << 20
-"""Limit on the extent and inline bytes of a layout reply, also for live files."""
+"""The maximum bytes of extents and inline data in one reply with a file's extent map.
+
+It applies to snapshots and live files alike.
+"""
 ENTRIES_MAX = 1024
-"""Limit on the entries of a readdir reply, also for live directories."""
+"""The maximum number of entries in a readdir reply, for snapshots and live directories alike."""
 
 
 def state_of(group: Group, epoch: int) -> Reader:
-    """Return the records of a snapshot, or the live records for epoch 0."""
+    """Return a reader of a shard's metadata in a snapshot or, for epoch 0, its current state."""
     return history.snapshot_view(group.state, epoch) if epoch else group.state
 
 

@@ -1,4 +1,4 @@
-"""Lists, purges and expires the trash of a shard."""
+"""Lists, purges and expires the trash of a metadata shard."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ POLL_S = 5.0
 
 
 def page(leader: ShardLeader, request: ListTrash) -> Any:
-    """Return one page of the shard's trash."""
+    """Return one page of the metadata shard's trash."""
     limit = min(max(1, request.limit), PAGE_MAX)
     after = keys.trashed(request.stamp, request.ino) if request.stamp else b""
 
@@ -58,7 +58,7 @@ async def set_retention(leader: ShardLeader, command: commands.SetTrash) -> resu
 
 
 async def expire(leader: ShardLeader, clock: WallClock) -> None:
-    """Delete expired trash for as long as this node leads the shard."""
+    """Delete expired trash for as long as this node leads the metadata shard."""
 
     async def step() -> None:
         while before_ns := is_due(leader.group.state, clock.time_ns()):

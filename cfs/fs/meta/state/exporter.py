@@ -37,7 +37,10 @@ IDLE_S = 120.0
 HELD_S = 30.0
 POLL_S = 10.0
 FREE_BYTES_MIN = 1 << 30
-"""Disk space that spooling leaves free, because the log needs it more than a backup."""
+"""The disk space to leave free for the write-ahead log when spooling a metadata export.
+
+The log needs it more than a backup.
+"""
 
 
 class Exporter:
@@ -128,7 +131,10 @@ class Exporter:
     async def _export_to_site(
         self, context: Context, request: ExportState, payload: Any
     ) -> tuple[ExportStateReply, bytes]:
-        """Export the replicated records of a marked recovery point to another site."""
+        """Serve the peer site's request for a shard's metadata as of a recovery point.
+
+        Only the replicated records of a marked recovery point are exported.
+        """
         stream = self._streams.get(request.token)
         if not (request.mark and request.group) or (stream is not None and not stream.shared):
             raise Refused("another site may read only recovery points that were marked for it")
@@ -158,7 +164,10 @@ class Exporter:
     async def _open_recovery_point(
         self, group: Group, request: ExportState
     ) -> tuple[recovery_point.Outgoing, bool]:
-        """Open the stream of a recovery point; also return whether it is a full copy."""
+        """Start exporting a shard's metadata as of a site replication recovery point.
+
+        Returns the stream and whether it is a full copy.
+        """
         tracker = group.state.tracker
         before = None if tracker is None or tracker.latest != request.mark else tracker.before
         if tracker is None or before is None:
@@ -190,9 +199,9 @@ class _Stream:
         self.shared = isinstance(out, recovery_point.Outgoing)
         self.began_at = self.used_at = trio.current_time()
         self.sequence = 0
-        """The sequence number of the next export piece."""
+        """The sequence number of the next piece of the metadata export stream."""
         self.last = b""
-        """The previous export piece, kept in case the caller retries."""
+        """The last piece of exported metadata that was sent, kept in case the caller retries."""
         self.turn = trio.Lock()
         self.ended = False
         self._out: Outgoing | recovery_point.Outgoing | None = out
@@ -200,11 +209,11 @@ class _Stream:
 
     @property
     def holds_view(self) -> bool:
-        """Whether the export stream still holds an LMDB view."""
+        """Whether the metadata export still holds an LMDB read transaction open."""
         return self._out is not None
 
     def next_piece(self) -> bytes:
-        """Return the next piece of the export; empty at the end."""
+        """Return the next piece of the metadata export stream; empty at the end."""
         piece = self._copy.take() if self._copy is not None else b""
         if not piece and self._out is not None:
             piece = self._out.next_piece()
@@ -213,7 +222,10 @@ class _Stream:
         return piece
 
     def copy_piece(self) -> None:
-        """Spool one more export piece, releasing the view at the end. Raises NoSpace, OSError."""
+        """Copy the next piece of a metadata export from LMDB to a temporary file.
+
+        The LMDB view is released at the end. Raises NoSpace, OSError.
+        """
         if self._out is None:
             return
         self._copy = self._copy or _Spool()
@@ -225,7 +237,7 @@ class _Stream:
             self._out = None
 
     def close(self) -> None:
-        """Release the export stream's view and spool file."""
+        """Release the metadata export's LMDB read transaction and temporary file."""
         self.ended = True
         out, self._out = self._out, None
         copy, self._copy = self._copy, None
@@ -236,7 +248,7 @@ class _Stream:
 
 
 class _Spool:
-    """A FIFO of compressed pieces in an unnamed temporary file."""
+    """A FIFO queue of compressed pieces of a metadata export, in an unnamed temporary file."""
 
     def __init__(self) -> None:
         self._file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - closed by `close`
@@ -258,7 +270,7 @@ class _Spool:
         self._written += len(packed)
 
     def take(self) -> bytes:
-        """Remove and return the oldest piece in the spool file; empty if there is none."""
+        """Dequeue the oldest piece of exported metadata from the spool file; empty if none."""
         if not self._sizes:
             return b""
         size = self._sizes.popleft()
@@ -267,5 +279,5 @@ class _Spool:
         return zstandard.ZstdDecompressor().decompress(self._file.read(size))
 
     def close(self) -> None:
-        """Close and delete the spool file."""
+        """Close and delete the temporary file that buffers a metadata export."""
         self._file.close()

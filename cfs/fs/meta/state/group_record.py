@@ -64,6 +64,6 @@ def encode_group(record: GroupRecord) -> bytes:
 
 
 def decode_group(data: bytes) -> GroupRecord:
-    """Decode a Raft group's header record. Raises Newer for an unknown feature level."""
+    """Decode a Raft group's header record. Raises Newer for an unknown cluster feature level."""
     levels.require_supported(_decode_head(data)[0], _FORMAT.name)
     return _decode_group(data)

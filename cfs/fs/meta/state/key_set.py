@@ -12,7 +12,10 @@ from collections.abc import Iterator
 import zstandard
 
 RUN_KEYS = 8192
-"""Keys per compressed run; compressing one blocks the event loop for 4 ms."""
+"""The number of keys that a compact key set compresses together as one sorted run.
+
+Compressing one run blocks the event loop for 4 ms.
+"""
 
 
 class CompactKeySet:
@@ -26,11 +29,14 @@ class CompactKeySet:
         self._packed = 0
 
     def __len__(self) -> int:
-        """Return the number of keys; a key in several compressed runs counts once for each."""
+        """Return the size of the compressed key set, which may count a key more than once.
+
+        A key in several compressed runs counts once for each.
+        """
         return self._packed + len(self._latest)
 
     def add(self, key: bytes) -> None:
-        """Add a key to the set."""
+        """Add a metadata key to the compressed key set."""
         self._latest.add(key)
         if len(self._latest) >= RUN_KEYS:
             joined = b"".join(len(k).to_bytes(2, "big") + k for k in sorted(self._latest))
@@ -39,21 +45,21 @@ class CompactKeySet:
             self._latest.clear()
 
     def add_all(self, others: CompactKeySet) -> None:
-        """Add all keys of another set."""
+        """Add all metadata keys of another compressed key set to this one."""
         self._runs += others._runs
         self._packed += others._packed
         for key in others._latest:
             self.add(key)
 
     def copy(self) -> CompactKeySet:
-        """Return a copy of the set, for use in another thread."""
+        """Return a copy of the compressed key set, for use in another thread."""
         same = CompactKeySet()
         same._latest, same._runs = set(self._latest), list(self._runs)
         same._packed = self._packed
         return same
 
     def __iter__(self) -> Iterator[bytes]:
-        """Yield the distinct keys in sorted order."""
+        """Yield the distinct keys of the compressed key set in sorted order."""
         last = None
         for key in heapq.merge(sorted(self._latest), *map(_keys_of, self._runs)):
             if key != last:

@@ -28,13 +28,13 @@ class Layer:
         self._unsorted: list[bytes] = []
 
     def put(self, key: bytes, value: bytes | None) -> None:
-        """Set `key`, or mark it as deleted if `value` is None."""
+        """Set a key in the in-memory write buffer, or mark it as deleted if `value` is None."""
         if key not in self.values:
             self._unsorted.append(key)
         self.values[key] = value
 
     def put_all(self, changes: Changes) -> None:
-        """Apply several changes to the layer."""
+        """Apply several puts and deletes to the in-memory key-value write buffer."""
         values = self.values
         self._unsorted += [key for key in changes if key not in values]
         values.update(changes)
@@ -100,7 +100,7 @@ def _over(
     upper: Iterator[_Tagged], lower: Iterator[tuple[bytes, bytes]] | Iterator[_Tagged], *,
     reverse: bool,
 ) -> Iterator[_Tagged]:  # fmt: skip
-    """Merge two sorted iterators; for equal keys the upper one wins."""
+    """Merge two sorted key-value iterators; for equal keys, the upper layer's value wins."""
     high = next(upper, None)
     low: _Tagged | None = next(lower, None)
     while high is not None and low is not None:

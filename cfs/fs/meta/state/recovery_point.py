@@ -1,4 +1,4 @@
-"""Reads a shard's records at a recovery point, in full or as a delta, for another site.
+"""Reads a metadata shard's records at a recovery point, in full or as a delta, for another site.
 
 An LMDB view is opened soon after the mark, and changes in between are undone with the tracker's old
 values. Pieces use the format of `snapshot`, with one byte before each value: 1, or 0 without a
@@ -25,7 +25,10 @@ class Outgoing:
     def __init__(
         self, store: ViewableStore, group: int, before: Changes, keys: Iterable[bytes] | None
     ) -> None:
-        """Open an LMDB view for the export; `keys` lists the keys to send in order, None all."""
+        """Open an LMDB read transaction from which to export metadata to the peer site.
+
+        `keys` lists the keys to send, in order; None sends all.
+        """
         self._view = store.view()
         data = self._view.get(meta_key(group))
         assert data is not None
@@ -47,7 +50,7 @@ class Outgoing:
         return piece_of(records)
 
     def close(self) -> None:
-        """Release the LMDB view."""
+        """Release the LMDB read transaction from which the metadata is exported."""
         self._view.close()
 
     def _some(self, keys: Iterable[bytes]) -> Iterator[tuple[bytes, bytes | None]]:

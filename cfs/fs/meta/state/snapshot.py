@@ -1,4 +1,6 @@
-"""Raft snapshots: a group's whole state, read in pieces, then staged and installed.
+"""Reading a Raft snapshot from LMDB in pieces, and staging and installing it at the receiver.
+
+A snapshot is a Raft group's whole state.
 
 The sender reads an LMDB view (`Outgoing`); the receiver fills a slot that no group uses
 (`Incoming`) and compares the digest; the host then points the group to that slot in one
@@ -44,7 +46,7 @@ _DIGEST_MASK = (1 << 128) - 1
 
 
 class Header(msgspec.Struct, frozen=True, array_like=True):
-    """A snapshot's feature level, log position and digest."""
+    """The header of a Raft snapshot: cluster feature level, log position and state digest."""
 
     level: int
     """The Raft group's feature level.
@@ -60,7 +62,7 @@ _encode_header = msgspec.msgpack.Encoder().encode
 
 
 def read_header(data: bytes) -> Header:
-    """Read a snapshot's header. Raises Malformed."""
+    """Decode the header of a Raft snapshot. Raises Malformed."""
     try:
         return _decode_header(data)
     except UNREADABLE as error:
@@ -68,7 +70,7 @@ def read_header(data: bytes) -> Header:
 
 
 def records_of(piece: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the records of a snapshot piece. Raises Malformed."""
+    """Yield the key-value pairs in one piece of a Raft snapshot stream. Raises Malformed."""
     offset = 0
     while offset < len(piece):
         start = offset + _LENGTHS.size
@@ -82,14 +84,17 @@ def records_of(piece: bytes) -> Iterator[tuple[bytes, bytes]]:
 
 
 def piece_of(records: Sequence[tuple[bytes, bytes]]) -> bytes:
-    """Encode records as a snapshot piece."""
+    """Encode key-value pairs as one piece of a Raft snapshot stream."""
     return b"".join(
         part for key, value in records for part in (_LENGTHS.pack(len(key), len(value)), key, value)
     )
 
 
 class Outgoing:
-    """Reads a snapshot from an LMDB view. Raises Unavailable if the map grows meanwhile."""
+    """Reads a Raft snapshot, piece by piece, from an LMDB read transaction.
+
+    Raises Unavailable if the map grows meanwhile.
+    """
 
     def __init__(self, store: ViewableStore, group: int) -> None:
         self._view = store.view()
@@ -101,7 +106,7 @@ class Outgoing:
         self._records: Iterator[tuple[bytes, bytes]] = self._view.scan(*slot_range(record.slot))
 
     def next_piece(self) -> bytes:
-        """Return the next snapshot piece; empty at the end."""
+        """Return the next piece of the outgoing Raft snapshot; empty at the end."""
         parts: list[bytes] = []
         size = 0
         for key, value in self._records:
@@ -112,7 +117,7 @@ class Outgoing:
         return b"".join(parts)
 
     def close(self) -> None:
-        """Release the LMDB view."""
+        """Release the LMDB read transaction of the outgoing Raft snapshot."""
         self._view.close()
 
 
@@ -148,7 +153,7 @@ class Incoming:
         self._sum = self._sum + total & _DIGEST_MASK
 
     def record(self) -> GroupRecord:
-        """Return the Raft group header record whose write activates the received snapshot.
+        """Return the LMDB header that, once written, activates the received Raft snapshot.
 
         Raises Corrupt on a bad digest.
         """

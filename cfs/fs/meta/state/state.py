@@ -108,7 +108,10 @@ class State:
         return slot
 
     def damaged(self, error: Exception) -> Unavailable:
-        """Stop the node over damaged state; return an error that sends the caller elsewhere."""
+        """Stop the node because its metadata is corrupt; return an error that causes a retry.
+
+        The error sends the caller to another node.
+        """
         self.on_damage(_advised(error))
         return Unavailable(f"the state of this metadata node is damaged, it stops: {error}")
 
@@ -184,10 +187,10 @@ class GroupState:
         """The Raft group's feature level as of the last applied log entry."""
         self._digest = int.from_bytes(record.digest, "little")
         self.flushed = SnapshotMeta(index=record.applied, term=record.term, config=record.config)
-        """The log position of the state in LMDB."""
+        """The Raft log position up to which the applied state has been flushed to LMDB."""
         self.dirty = False
         self.recent: deque[tuple[int, int]] = deque(maxlen=RECENT_MAX)
-        """Digests at recent applied indexes, so replicas can compare at a common index."""
+        """State digests at recently applied Raft indexes, for comparing replicas at one index."""
         self.tracker: Tracker | None = None
         self._active = Layer()
         self._active_bytes = 0
@@ -233,7 +236,7 @@ class GroupState:
         return value
 
     def age_clean(self) -> None:
-        """Rotate the record cache's generations, dropping the older one."""
+        """Age the two-generation cache of LMDB records, dropping the older generation."""
         self._clean_old, self._clean = self._clean, {}
 
     def scan(
@@ -246,7 +249,7 @@ class GroupState:
         return merged(layers, self._below(start, end, reverse), start, end, reverse=reverse)
 
     def transaction(self) -> Transaction:
-        """Start a transaction for one command."""
+        """Start a key-value transaction in which to apply one Raft command."""
         return Transaction(self)
 
     def raise_level(self, level: int) -> None:
@@ -254,12 +257,12 @@ class GroupState:
         self.level = max(self.level, levels.require_supported(level, f"Raft group {self.group}"))
 
     def mark(self, number: int) -> None:
-        """Mark a numbered recovery point and track changes from here on."""
+        """Mark a site replication recovery point, and track the keys that change after it."""
         self.tracker = self.tracker or Tracker()
         self.tracker.mark(number)
 
     def advance(self, index: int, term: int, config: Config | None = None) -> None:
-        """Note that everything up to `index` is applied."""
+        """Record that all Raft log entries up to `index` have been applied."""
         assert index == self.applied + 1, (index, self.applied)
         self.applied = index
         self.term = term
@@ -326,7 +329,7 @@ class GroupState:
         self.flushed = SnapshotMeta(index=record.applied, term=record.term, config=record.config)
 
     def undo_flush(self) -> int:
-        """Merge a failed flush's changes back into the write buffer.
+        """Return the changes of a failed LMDB flush to the in-memory write buffer.
 
         Returns the bytes that are dirty again.
         """
@@ -340,7 +343,10 @@ class GroupState:
         return dirty_bytes
 
     def replace(self, record: GroupRecord) -> None:
-        """Switch to a durably installed snapshot, discarding overlays and caches."""
+        """Switch the replica to an installed Raft snapshot, dropping write buffers and caches.
+
+        The snapshot is already durable.
+        """
         assert self._flushing is None
         self._active = Layer()
         self._active_bytes = 0

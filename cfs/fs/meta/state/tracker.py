@@ -23,18 +23,21 @@ MARKS_MAX = 64
 
 
 class Tracker:
-    """Tracks one Raft group's changed keys between recovery points."""
+    """Tracks one Raft group's changed keys between replication recovery points."""
 
     def __init__(self) -> None:
         self._changed: dict[int, CompactKeySet] = {}
         """For each recovery point, the keys that changed between it and the next one."""
         self._open: CompactKeySet | None = None
         self.before: Changes | None = None
-        """Old values of the records changed since the latest recovery point; None if not needed."""
+        """Each changed metadata record's value at the latest site replication recovery point.
+
+        It is None if the values are not needed.
+        """
         self.latest = 0
 
     def mark(self, number: int) -> None:
-        """Start tracking changed keys from a new, numbered recovery point.
+        """Start tracking changed keys from a new, numbered replication recovery point.
 
         A number that is retried, because some shard failed, moves to here.
         """
@@ -52,7 +55,7 @@ class Tracker:
         self.latest = number
 
     def changed(self, key: bytes, old: bytes | None) -> None:
-        """Record that `key` changed from the value `old`."""
+        """Record a changed metadata key and its old value, for incremental site replication."""
         if self._open is None or key[0] not in SHARED:
             return
         self._open.add(key)

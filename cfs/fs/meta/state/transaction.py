@@ -13,7 +13,7 @@ from cfs.core.kv import Reader
 from cfs.fs.meta.state.overlay import Changes, Layer, merged
 
 _INSERT_MAX = 32
-"""With more new keys than this, the key list is re-sorted instead of inserted into."""
+"""The number of new keys above which a transaction re-sorts its key list instead of inserting."""
 
 
 class Base(Reader, Protocol):
@@ -26,7 +26,10 @@ class Base(Reader, Protocol):
 
 
 class Transaction:
-    """A write buffer for one command, which reads its own changes and applies them on commit."""
+    """A key-value transaction for one Raft command: buffers writes and lets reads see them.
+
+    The changes are applied on commit.
+    """
 
     __slots__ = ("_base", "_changes", "_sorted")
 
@@ -34,7 +37,7 @@ class Transaction:
         self._base = base
         self._changes: Changes = {}
         self._sorted: list[bytes] = []
-        """The changed keys in sorted order, as of the last scan."""
+        """The keys that this transaction changed, sorted as of its last range scan."""
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, including this transaction's changes, or None."""
@@ -80,7 +83,10 @@ class Transaction:
                 yield key, changed
 
     def _inside(self, start: bytes, end: bytes) -> list[bytes]:
-        """Return the changed keys in `[start, end)` in order, by binary search."""
+        """Return the keys in `[start, end)` that this transaction changed, in sorted order.
+
+        They are found by binary search.
+        """
         ordered = self._sorted
         new = len(self._changes) - len(ordered)
         if new > _INSERT_MAX:
@@ -92,10 +98,10 @@ class Transaction:
 
     @property
     def changes(self) -> Changes:
-        """The buffered changes; None marks a deleted key."""
+        """The transaction's uncommitted key-value changes; None marks a deleted key."""
         return self._changes
 
     def commit(self) -> None:
-        """Apply the buffered changes to the state."""
+        """Apply the transaction's buffered key-value changes to the Raft replica's state."""
         if self._changes:
             self._base.fold(self._changes)

@@ -50,7 +50,7 @@ _LOG = structlog.get_logger()
 SPREAD_XATTR = b"user.cfs.spread"
 STEP_S = 30.0
 RESOLVE_AFTER_S = 2.0
-"""How long a request waits on a transaction's lock before resolving it."""
+"""How long a request waits on a cross-shard transaction's lock before resolving it."""
 
 
 class Transactions:
@@ -170,7 +170,10 @@ class Transactions:
     async def _finish_parts(
         self, txid: bytes, prepared: dict[int, int]
     ) -> dict[tuple[int, int], Attr | None]:
-        """Commit a transaction in its prepared shards; return the attributes by (shard, step)."""
+        """Commit a cross-shard transaction in every shard that prepared it.
+
+        Returns the attributes by (shard, step).
+        """
         attrs: dict[tuple[int, int], Attr | None] = {}
         for shard, token in prepared.items():
             finish = commands.TxnFinish(txid=txid, commit=True, token=token)
@@ -182,7 +185,10 @@ class Transactions:
     async def _abort(
         self, leader: ShardLeader, txid: bytes, prepared: dict[int, int], cause: BaseException
     ) -> None:
-        """Abort a transaction in its prepared shards; unreachable ones resolve it later."""
+        """Abort a cross-shard transaction in every reachable shard that prepared it.
+
+        Unreachable shards resolve it later.
+        """
         _LOG.debug("transaction_abort", txid=txid.hex(), cause=str(cause))
         if not prepared:
             return
@@ -270,7 +276,9 @@ class Transactions:
 
 
 class _NamespaceReader:
-    """The coordinator's view of the namespace: local reads from state, remote ones by RPC.
+    """Reads directory entries and inodes from any shard to plan a cross-shard transaction.
+
+    Local reads come from the coordinator's state, remote ones by RPC.
 
     The requesting session keeps its leases, as it does in the coordinator's own shard. It has
     nothing queued, and a recall would wait in its kernel for this very request.
@@ -282,7 +290,7 @@ class _NamespaceReader:
         self._session = session
         self._seen: dict[tuple[int, bytes], int] = {}
         self._parents: dict[int, int] = {}
-        """The parent of each directory whose attributes were read."""
+        """The parent of each directory read while planning the cross-shard transaction."""
 
     async def lookup(self, parent: int, name: bytes) -> Entry | None:
         entry = await self._read_entry(parent, name)
@@ -290,7 +298,10 @@ class _NamespaceReader:
         return entry
 
     async def changed(self) -> bool:
-        """Return whether any entry or directory parent read for the plan has since changed."""
+        """Return whether the metadata read to plan a cross-shard transaction has changed since.
+
+        It rereads every directory entry and directory parent.
+        """
         try:
             for (parent, name), ino in self._seen.items():
                 entry = await self._read_entry(parent, name)
@@ -337,7 +348,7 @@ class _NamespaceReader:
         return attr
 
     def _check_free(self, target: int | tuple[int, bytes]) -> None:
-        """Raise Locked where a transaction may have changed a name or an inode.
+        """Raise Locked if an unfinished transaction may have changed a directory entry or inode.
 
         Other shards wait, too.
         """
@@ -347,13 +358,13 @@ class _NamespaceReader:
 
 
 def _is_impossible(op: Any, error: FsError) -> bool:
-    """Return whether `op` can never fail with this error: EEXIST for a plain rename."""
+    """Return whether an error is invalid for an operation, as EEXIST is for a plain rename."""
     plain = isinstance(op, meta.Rename) and not op.flags & NOREPLACE
     return plain and error.errno == errno.EEXIST
 
 
 def _replan(error: CfsError) -> CfsError:
-    """Convert a shard's Unavailable error into a request to plan the transaction again.
+    """Convert a metadata shard's Unavailable error into a request to plan the transaction again.
 
     Here Unavailable means a stale plan; the result is `PlanAgain`.
     """
@@ -363,7 +374,10 @@ def _replan(error: CfsError) -> CfsError:
 
 
 def _fill_new_ino(txn_plan: Plan, prepared: results.Prepared) -> int:
-    """Insert a new inode's number into the transaction's directory entry; return it, or 0."""
+    """Point a cross-shard create's planned directory entry at the newly allocated inode.
+
+    Returns the inode number, or 0.
+    """
     new: int = next((i for i in prepared.inos if i), 0)
     if not new:
         return 0

@@ -1,4 +1,4 @@
-"""Calls from one meta node to whichever node leads a Raft group, this one included.
+"""Calls from one metadata node to whichever node leads a Raft group, this one included.
 
 Used where the metadata service itself needs another shard: transactions across shards, collection,
 totals. A local leader is called directly, without a connection.
@@ -41,7 +41,7 @@ class Leaders:
         self._leaders = leaders.Leaders(self.call_node, self._voters, attempt_s=CALL_S)
 
     def serve(self, handlers: Mapping[str, Handler]) -> None:
-        """Register more handlers to call directly when this node is the leader."""
+        """Register RPC handlers to call in-process when this node is the target Raft leader."""
         self._handlers |= handlers
 
     async def call(self, group: int, method: str, request: Any, *, timeout_s: float) -> Any:
@@ -56,7 +56,7 @@ class Leaders:
     async def command(
         self, group: int, command: commands.Command, *, timeout_s: float
     ) -> results.Result:
-        """Apply a command on the leader of `group`; a `Failed` result is raised."""
+        """Have a metadata shard's leader apply a command; return its result or raise its error."""
         request = Internal(group=group, command=commands.encode_command(command))
         reply = await self.call(group, "meta.internal", request, timeout_s=timeout_s)
         assert isinstance(reply, InternalReply)
@@ -66,7 +66,7 @@ class Leaders:
         return result
 
     async def call_node(self, node: int, method: str, request: Any, timeout_s: float) -> Any:
-        """Call one node once, whether it leads or not."""
+        """Send one RPC to a given node, without retries, whether or not it is a Raft leader."""
         if node != self._node:
             reply, _ = await self._pool.call(node, method, request, timeout_s=timeout_s)
             return reply

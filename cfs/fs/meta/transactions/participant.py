@@ -69,7 +69,7 @@ async def mark(leader: ShardLeader, command: commands.MarkTree) -> results.Resul
 
 
 async def decide(leader: ShardLeader, command: commands.TxnDecide) -> results.Result:
-    """Decide a transaction; an abort request first waits for an active coordinator."""
+    """Decide a cross-shard transaction; an abort request first waits for an active coordinator."""
     if not command.commit:
         driver = leader.driving.get(command.txid)
         if driver is not None:
@@ -90,7 +90,9 @@ async def decide(leader: ShardLeader, command: commands.TxnDecide) -> results.Re
 
 
 def in_doubt(leader: ShardLeader, inos: Iterable[int], but: bytes = b"") -> Locked | None:
-    """Return the lock of any unfinished transaction on these inodes, ignoring transaction `but`.
+    """Return a `Locked` error if another cross-shard transaction holds any of these inodes.
+
+    Only unfinished transactions count, and transaction `but` is ignored.
 
     Needed before removing a directory: entries moved out of it stay in the state until that
     transaction finishes, and a replica checks for emptiness before it checks for locks.
@@ -149,7 +151,7 @@ async def _propose(leader: ShardLeader, command: commands.Command) -> results.Re
 
 
 async def wait_unlocked(leader: ShardLeader, txid: bytes, timeout_s: float) -> bool:
-    """Wait until this shard's part of `txid` is finished; return False on timeout."""
+    """Wait until a cross-shard transaction ends in this shard; return False on timeout."""
     event = leader.unlocked.setdefault(txid, trio.Event())
     with trio.move_on_after(timeout_s):
         await event.wait()

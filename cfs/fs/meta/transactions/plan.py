@@ -51,7 +51,7 @@ class Plan:
     order: list[tuple[int, int]] = field(default_factory=list)
 
     def add(self, ino: int, step: Step, *, answers: bool = True) -> tuple[int, int]:
-        """Add a transaction step for the shard that owns inode `ino`."""
+        """Add a transaction step for the metadata shard that owns inode `ino`."""
         return self.add_in(shard_of(Ino(ino)), step, answers=answers)
 
     def add_in(self, shard: int, step: Step, *, answers: bool = True) -> tuple[int, int]:
@@ -65,7 +65,7 @@ class Plan:
 
 
 def home_of_directory(parent: int, name: bytes, shard_count: int, *, spread: bool) -> int:
-    """Choose the shard of a new directory's inode.
+    """Choose the metadata shard of a new directory's inode.
 
     Directories follow their parent; those at the top, and in a directory marked `cfs.spread`, are
     spread over all shards by a hash of parent and name.
@@ -129,7 +129,10 @@ async def _check_move(space: Namespace, op: meta.Rename, moved: int, replaced: i
 
 
 async def _trees(space: Namespace, op: meta.Rename, moved: int) -> tuple[int, int]:
-    """Return the quota trees of a rename's destination and inode (-1: any). Raises EXDEV."""
+    """Return the ids of the directory quotas covering a rename's destination and moved inode.
+
+    -1 stands for any quota tree. Raises EXDEV.
+    """
     if op.parent == op.new_parent:
         return -1, -1
     old, new = await space.attr(op.parent), await space.attr(op.new_parent)
@@ -276,7 +279,9 @@ async def _plan_exchange(space: Namespace, op: meta.Rename) -> Plan:
 
 
 async def ancestry(space: Namespace, directory: int, moved: int) -> list[tuple[int, int]]:
-    """List `(ino, parent)` from `directory` up to the root. EINVAL if `moved` is among them.
+    """List a rename's destination directory and its ancestors; raise EINVAL on a cycle.
+
+    Each is `(ino, parent)`, up to the root. There is a cycle if `moved` is among them.
 
     Raises ENOENT for a removed ancestor, whose parent field is stale.
     """
