@@ -43,7 +43,10 @@ SNAPSHOT_TIMEOUT_S = 120.0
 
 
 def find_identity(directory: AnyPath | None) -> Path:
-    """Return the client directory that `directory` is or contains; None searches for one."""
+    """Return the directory that holds the client's credentials for the cluster.
+
+    That is `directory` or one inside it. With None, the default locations are searched.
+    """
     if directory is None:
         return discovery.find((*discovery.CLIENTS, Role.ADMIN))[0].absolute()
     return discovery.client_in(Path(os.fsdecode(directory)).expanduser().absolute())
@@ -51,7 +54,10 @@ def find_identity(directory: AnyPath | None) -> Path:
 
 @asynccontextmanager
 async def connect_async(directory: AnyPath | None = None) -> AsyncIterator[AsyncClient]:
-    """Connect to a cluster for the duration of an `async with` block; see `connect`."""
+    """Connect to a cluster for the duration of an `async with` block.
+
+    See `connect`.
+    """
     node = ClientNode(find_identity(directory))
     failure: Exception | None = None
     async with trio.open_nursery() as nursery:
@@ -74,7 +80,7 @@ class AsyncClient:
 
     def __init__(self, node: ClientNode) -> None:
         self.files = node.files
-        """The inode-level interface of this connection."""
+        """This connection's low-level file system API, which takes inode numbers, not paths."""
         self._process = node.process
         self._uid, self._gid = os.geteuid(), os.getegid()
         self._caller = Caller(self._uid, self._gid, tuple(os.getgroups())) if self._uid else None

@@ -169,5 +169,5 @@ class _SharedClient(Client):
 
 @functools.cache
 def shared_client(directory: Path) -> Client:
-    """Return the client that unpickled copies and fsspec share within one process."""
+    """Return the process-wide cluster connection that fsspec and unpickled clients share."""
     return _SharedClient(Connection(directory))

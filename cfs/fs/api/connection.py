@@ -130,7 +130,7 @@ class Connection:
         self._finalize()
 
     def abandon(self) -> None:
-        """Drop the parent's client in a forked child, without running any of its finalizers."""
+        """In a forked child, drop the inherited cluster connection without running finalizers."""
         _INHERITED.append(self._thread)
         self._lock = threading.Lock()
         self._thread = None

@@ -98,7 +98,7 @@ class RawFile(io.RawIOBase):
         return self._thread.call(operation)
 
     def _reopen(self) -> None:
-        """Open the same inode in the session of this forked process."""
+        """Reopen a file inherited across fork(2), using the child's own cluster connection."""
         if self.writable():
             message = "the parent process opened this file for writing; open it again"
             raise OSError(errno.EBADF, message, self.name)

@@ -23,13 +23,13 @@ from cfs.fs.client.paths import LINKS_MAX
 
 @dataclass(frozen=True, slots=True)
 class Location:
-    """The last component of a resolved path."""
+    """The result of path resolution: the parent directories, final name and its attributes."""
 
     ancestors: list[int]
-    """The inodes of the directories from the root down to the parent."""
+    """The inode numbers of a resolved path's ancestor directories, starting at the root."""
     name: bytes
     attr: Attr | None
-    """The attributes of the entry, or None if the parent has no entry of this name."""
+    """The attributes of the file that a path resolves to; None if it does not exist."""
     wants_directory: bool
     """The path ends in a slash, so it can only name a directory."""
 
@@ -96,7 +96,10 @@ def _components(path: bytes) -> list[bytes]:
 async def _step(
     files: Files, ancestors: list[int], name: bytes, caller: Caller | None
 ) -> Attr | None:
-    """Look up a name in the innermost directory of `ancestors`; `..` pops that directory."""
+    """Resolve one path component in the directory that path resolution has reached.
+
+    That directory is the last of `ancestors`; `..` pops it.
+    """
     if name in DOTS:
         access.check(await files.getattr(ancestors[-1]), caller, os.X_OK)
         if name == b".." and len(ancestors) > 1:

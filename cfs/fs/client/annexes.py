@@ -48,7 +48,7 @@ class Listings(Protocol):
 
 
 class Annexes:
-    """Operations on annexes, the hidden subdirectories that hold gateway state."""
+    """Client operations on the hidden subdirectories (annexes) that hold S3 gateway state."""
 
     names: Entries
     directories: Listings
@@ -73,7 +73,10 @@ class Annexes:
             raise FsError(errno.ENOENT)
 
     async def make(self, parent: int) -> Attr:
-        """Create a directory's hidden subdirectory for S3 state. Raises as `MakeAnnex`."""
+        """Create the hidden subdirectory that holds the S3 gateway's state for a directory.
+
+        Raises as `MakeAnnex`.
+        """
         check_not_snapshot(parent)
         client, op = self._client, MakeAnnex(parent=parent)
         with client.fences.request() as token:
@@ -87,12 +90,15 @@ class Annexes:
         return annex
 
     async def set_exempt(self, ino: int, *, exempt: bool) -> None:
-        """Stop or resume counting a file against quotas. Raises as `SetExempt`."""
+        """Stop or resume counting a file against quotas.
+
+        Raises as `SetExempt`.
+        """
         client, op = self._client, SetExempt(ino=ino, exempt=exempt)
         await client.session.mutate(shard_of(Ino(ino)), op, deadline=client.deadline())
 
     async def remove(self, ino: int, caller: Caller | None) -> bool:
-        """Remove the hidden S3 subdirectory of an otherwise empty directory.
+        """Remove the hidden S3 state subdirectory of an otherwise empty directory.
 
         Return whether one was removed.
 

@@ -63,7 +63,10 @@ class Attributes:
         return await self.change(op)
 
     async def change(self, op: meta.SetAttr) -> Attr:
-        """Apply an attribute change that is given as a `SetAttr` operation; see `setattr`."""
+        """Apply an attribute change that is given as a `SetAttr` operation.
+
+        See `setattr`.
+        """
         check_not_snapshot(op.ino)
         client, ino = self.client, op.ino
         attributes.check_values(op)  # an operation that cannot be encoded must not be queued
@@ -328,7 +331,10 @@ class Attributes:
     async def setxattr(
         self, ino: int, name: bytes, value: bytes, flags: int = 0, *, caller: Caller | None = None
     ) -> None:
-        """Set an extended attribute; `flags`: 1 CREATE, 2 REPLACE. Raises EEXIST, ENODATA..."""
+        """Create or replace an extended attribute of an inode.
+
+        `flags`: 1 CREATE, 2 REPLACE. Raises EEXIST, ENODATA...
+        """
         check_space(name)
         if name == lists.ACCESS and not flags and self._set_as_mode(ino, value, caller):
             return

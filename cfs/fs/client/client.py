@@ -238,7 +238,10 @@ class Client:
         return file is not None and file.opens > 0
 
     def lost(self, inos: Iterable[int]) -> None:
-        """Invalidate inodes whose leases were lost, and register the open ones as open again."""
+        """Invalidate the cached inodes whose leases were lost.
+
+        Open ones are registered with their shards again.
+        """
         assert self.nursery is not None
         for ino in inos:
             self.cache.forget(ino)
@@ -283,7 +286,7 @@ class Client:
             LOG.warning("pin_lost", ino=ino, error=str(error))
 
     async def pin(self, ino: int, deadline: float) -> None:
-        """Register an inode as open with its shard, retrying until that is certain.
+        """Register an inode as open with its metadata shard, retrying until that is certain.
 
         Raises ENOENT.
         """

@@ -34,7 +34,7 @@ from cfs.net.tasks import try_start
 
 BACKOFF_S = 0.02
 BACKOFF_S_MAX = 0.3
-"""Maximum backoff before reacquiring a lease that was recalled before the write could start."""
+"""Maximum delay before a write requests its file's lease again after losing it to a recall."""
 EARLIER_PAGES_S = 5.0
 """How long out-of-order pages of an append-only file wait for the preceding pages."""
 _APPEND = os.O_APPEND
@@ -108,7 +108,10 @@ class Contents:
         return self.handles.open(file, flags)
 
     def _needs_pin(self, file: File, attr: Attr) -> bool:
-        """Return whether an open file could be freed without this client getting a lease recall."""
+        """Return whether an open file must be registered with its shard to survive an unlink.
+
+        That is so if it could be freed without this client getting a lease recall.
+        """
         client, inode = self.client, file.inode
         leased = client.cache.leased(inode) and inode.recall is None
         safe = leased and attr.nlink > 0 and not client.unlinked.is_expected(file.ino)

@@ -67,7 +67,10 @@ async def describe(files: Files, inos: Iterable[int], name: bytes) -> dict[int, 
 
 
 def _is_local(files: Files, ino: int, name: bytes) -> bool:
-    """Return whether a file has local state, or its attributes and xattr are cached."""
+    """Return whether a file's attributes and an xattr should come from the client's own state.
+
+    That is so if the file has local state, or if both are cached.
+    """
     client = files.client
     inode = client.inodes.get(ino)
     if inode is None:

@@ -216,7 +216,10 @@ class Directories:
         self, directory: Directory, cookie: int, reply: meta.ReadDirReply, *, leased: bool,
         token: int,
     ) -> None:  # fmt: skip
-        """Track a listing's progress under one lease, and mark the cache complete at the end."""
+        """Track a directory listing; at its end, mark the directory as fully cached.
+
+        The whole listing must have been read under one lease.
+        """
         inode = self.client.inodes.get(directory.ino)
         if inode is None or not leased:
             directory.epoch = -1

@@ -1,4 +1,4 @@
-"""Looks up, copies and removes directory entries with a user's credentials, for `tree_copy`.
+"""Looks up, copies and removes files with a user's credentials, for clone and restore jobs.
 
 Changes that need root are attempted, and skipped if refused, so other users own their copies.
 """
@@ -56,7 +56,7 @@ def _state(attr: Attr) -> tuple[object, ...]:
 
 
 class EntryCopier:
-    """Copy and removal operations on `Files` with one caller's credentials."""
+    """Copies and removes files and directories with one user's credentials."""
 
     def __init__(self, files: Files, caller: Caller | None) -> None:
         self._files = files
@@ -95,7 +95,10 @@ class EntryCopier:
             await self._files.release(handle)
 
     async def _punch_holes(self, from_: int, to: int, size: int) -> None:
-        """Punch the holes of one file into another: short ranges are copied as bytes."""
+        """Recreate a sparse file's holes in its copy.
+
+        This is needed because short ranges are copied as bytes.
+        """
         data = 0
         while (hole := await self._seek(from_, data, os.SEEK_HOLE, size)) < size:
             data = await self._seek(from_, hole, os.SEEK_DATA, size)
@@ -161,7 +164,7 @@ class EntryCopier:
 
     @asynccontextmanager
     async def naming(self, directory: int, name: bytes = b"") -> AsyncIterator[None]:
-        """Add the path to errors about write-protected inodes that are raised inside the block."""
+        """Add the file's path to any write-protection error raised inside a `with` block."""
         try:
             yield
         except FsError as error:
@@ -177,7 +180,7 @@ class EntryCopier:
         return {name: await files.getxattr(ino, name, caller=caller) for name in sorted(names)}
 
     async def original(self, wanted: Attr) -> Attr | None:
-        """Return a snapshot file's live inode if only its links have changed since."""
+        """Return a snapshot file's current inode if at most its hard links have changed since."""
         if wanted.ino < SNAPSHOT_BIT:
             return None
         now = await self.attr(live_ino(wanted.ino, self._files.client.router.site()))
@@ -186,7 +189,7 @@ class EntryCopier:
         return now if await self.xattrs(now.ino) == await self.xattrs(wanted.ino) else None
 
     async def _try(self, change: Awaitable[object]) -> None:
-        """Attempt a privileged change, ignoring a refusal when acting for an unprivileged user."""
+        """Attempt an inode change that needs root, ignoring a refusal for an ordinary user."""
         try:
             await change
         except FsError as error:

@@ -138,7 +138,7 @@ class Files:
         return client.session.trust_left_s(inode.shard)
 
     def lease_epoch(self, ino: int) -> int | None:
-        """Return an id of the continuous lease held on an inode, or None without a lease."""
+        """Return a number that stays constant while an inode's lease is held; None if not held."""
         if ino >= SNAPSHOT_BIT:
             return self._snapshots.lease(ino)
         inode = self.client.inodes.get(ino)
@@ -412,7 +412,10 @@ class Files:
     async def setxattr(
         self, ino: int, name: bytes, value: bytes, flags: int = 0, *, caller: Caller | None = None
     ) -> None:
-        """Set an extended attribute; `flags`: 1 CREATE, 2 REPLACE. Raises EEXIST, ENODATA..."""
+        """Create or replace an extended attribute of an inode.
+
+        `flags`: 1 CREATE, 2 REPLACE. Raises EEXIST, ENODATA...
+        """
         await self.attributes.setxattr(ino, name, value, flags, caller=caller)
 
     async def removexattr(self, ino: int, name: bytes, *, caller: Caller | None = None) -> None:
@@ -628,7 +631,10 @@ class Files:
         self, ino: int, owner: int, start: int, end: int, kind: int, pid: int = 0, *,
         flock: bool = False,
     ) -> tuple[int, int, int, int] | None:  # fmt: skip
-        """Return a conflicting lock as `(start, end, kind, pid)`, or None; pid 0 is remote."""
+        """Return a file lock that conflicts with the requested one, or None, like F_GETLK.
+
+        The result is `(start, end, kind, pid)`; pid 0 is a remote holder.
+        """
         return await self._locks.getlk(ino, owner, start, end, kind, pid, flock=flock)
 
     def holds_locks(self, ino: int, owner: int | None = None) -> bool:

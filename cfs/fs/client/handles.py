@@ -31,7 +31,7 @@ class Handle(msgspec.Struct):
 
 
 class Directory(msgspec.Struct):
-    """An open directory, and how far it has been listed under one lease."""
+    """An open directory handle, and how far it has been read without losing the lease."""
 
     ino: int
     epoch: int = -1

@@ -60,7 +60,7 @@ class ClientState(msgspec.Struct, frozen=True, array_like=True):
 
     session: int
     numbering: dict[int, int]
-    """The next operation sequence number in each shard."""
+    """The next operation sequence number in each metadata shard."""
     files: tuple[OpenFileState, ...]
     directories: tuple[tuple[int, int], ...]
     """Open directories as (handle, inode) pairs."""
@@ -68,7 +68,10 @@ class ClientState(msgspec.Struct, frozen=True, array_like=True):
     next_handle: int
     next_ticket: int
     losses: tuple[int, ...] = ()
-    """Inodes whose acknowledged changes were lost; see `Ownership.losses`."""
+    """Inodes with changes that were acknowledged to the application and then lost.
+
+    See `Ownership.losses`.
+    """
 
 
 class Handover:

@@ -1,4 +1,4 @@
-"""All limits of the client, each with its reason."""
+"""The file system client's size, concurrency and time limits, each with its rationale."""
 
 from __future__ import annotations
 
@@ -27,16 +27,22 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     delegated: int = 4_096
     """Maximum WRITE leases retained on non-regular inodes; each is a record in the shard."""
     delegate_entries: int = 4_096
-    """Largest directory, in entries, that is listed and leased exclusively without heavy use."""
+    """Largest directory, in entries, that is cached and leased exclusively even if little used."""
     delegate_pause_s: float = 2.0
     """Initial backoff before a recalled directory lease is requested again; doubles on repeats."""
     delegate_pause_max_s: float = 64.0
     inos: int = 1_024
-    """Inode numbers reserved at once in a shard."""
+    """Inode numbers reserved at once in a metadata shard."""
     in_flight: int = 8
-    """Maximum concurrent metadata requests per send queue while some wait for a lease recall."""
+    """Maximum concurrent requests from one of the client's send queues to a metadata shard.
+
+    Requests overlap while some wait for a lease recall.
+    """
     stall_s: float = 0.03
-    """A metadata request this old is assumed to wait for a lease recall, and may be overtaken."""
+    """Seconds without a reply after which later metadata requests may overtake a request.
+
+    It is then assumed to wait for a lease recall.
+    """
     inodes: int = 16_384
     """Maximum cached inodes; each takes about 6 KB and a lease that the shard must track."""
     entries: int = 163_840
@@ -45,7 +51,9 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     `rm -r` and `find` read 100,000 entries of a directory before they act on any.
     """
     entries_unfolded: int = 8_192
-    """Number of a large leased directory's newest entries cached in full, not in a Bloom filter.
+    """Number of a large leased directory's newest entries that the client keeps cached.
+
+    Older names are remembered only in a Bloom filter.
 
     Must exceed `2 * queue_ops`, because each queued operation can touch two entries.
     """
@@ -67,11 +75,14 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     flush_age_s: float = 0.5
     """Dirty bytes older than this are flushed by the timer."""
     flushes: int = 16
-    """Maximum concurrent flushes of files too large to embed in the metadata; see `flushes_of`."""
+    """Maximum concurrent flushes of files too large to embed in the metadata.
+
+    See `flushes_of`.
+    """
     inline: int = 16_384
     """Files up to this size are stored inline in the Raft entry."""
     inline_awaited: int = 65_536
-    """Maximum dirty bytes embedded in a metadata commit that a caller awaits, for any file size.
+    """Maximum dirty bytes, of a file of any size, stored in the metadata when a caller waits.
 
     This applies to fsync and to namespace operations that must not survive without the data.
     Writing a segment takes three times as long.
@@ -91,10 +102,10 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     space_age_s: float = 1.0
     """Age at which the cached free-space statistics are refreshed."""
     space_margin: int = 32 * MIB
-    """Free space held back to cover other clients' writes between two refreshes."""
+    """Safety margin on the cluster's free space, for other clients' writes since the last query."""
 
     def flushes_of(self, size: int) -> int:
-        """Return the flush concurrency limit that applies to a file of `size` bytes.
+        """Return how many files of a given size may be flushed concurrently.
 
         Small files share requests, so their limit is one full batch.
         """

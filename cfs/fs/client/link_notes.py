@@ -32,7 +32,10 @@ class RemovedLink(NamedTuple):
     ino: int
     parent: int
     removed_ns: int
-    """Removal time of the hard link; 0 means the time at which its record entered the trash."""
+    """When a hard link listed in the trash was removed, in nanoseconds.
+
+    0 means the time at which its record entered the trash.
+    """
     name: bytes
 
     def target(self) -> bytes:
@@ -41,7 +44,7 @@ class RemovedLink(NamedTuple):
 
 
 def temporary_name(session: int, now_ns: int) -> bytes:
-    """Return the temporary file name for a new trash record of a removed hard link."""
+    """Return a temporary name for the placeholder that lists a removed hard link in the trash."""
     return b".cfs-removed-link-%x-%x" % (session, now_ns)
 
 

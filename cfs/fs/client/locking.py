@@ -119,7 +119,10 @@ class Locking:
         self, ino: int, owner: int, start: int, end: int, kind: int, pid: int = 0, *,
         flock: bool = False,
     ) -> tuple[int, int, int, int] | None:  # fmt: skip
-        """Return a conflicting lock as `(start, end, kind, pid)`, or None; pid 0 is remote."""
+        """Return a file lock that conflicts with the requested one, or None, like F_GETLK.
+
+        The result is `(start, end, kind, pid)`; pid 0 is a remote holder.
+        """
         del pid
         if ino >= SNAPSHOT_BIT:
             return None
@@ -160,7 +163,10 @@ class Locking:
         )
 
     def drop_locks(self, ino: int, owner: int | None = None) -> bool:
-        """Release the locks of `owner` or of closed handles; False if that needs the shard."""
+        """Release file locks locally; return False if that needs a request to the metadata shard.
+
+        These are the locks of `owner` or, with None, those of closed handles.
+        """
         if not self.holds_locks(ino, owner):
             return True
         if not self.client.locks.is_local(ino):
@@ -170,7 +176,7 @@ class Locking:
         return True
 
     async def drop(self, ino: int, owner: int) -> None:
-        """Release the POSIX locks of `owner`, waiting for the shard if need be."""
+        """Release the POSIX locks of `owner`, waiting for the metadata shard if need be."""
         if not self.drop_locks(ino, owner):
             await self._unlock(ino, owner, 0, OFFSET_MAX, flock=False)
 
@@ -198,7 +204,10 @@ class Locking:
     # --- locking
 
     async def _take(self, op: Lock, record: OwnerLocks, *, wait: bool) -> bool:
-        """Request a lock; on a conflict return False with `wait`, else raise EAGAIN."""
+        """Request a file lock from the metadata shard, and return whether it was granted.
+
+        A conflict returns False with `wait`, and raises EAGAIN without it.
+        """
         deadline = self.client.deadline()
         pause_s = PAUSE_MIN_S
         while True:

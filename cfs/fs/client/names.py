@@ -106,7 +106,10 @@ class Names:
         return self._lookup_cached(parent, name)
 
     def _lookup_cached(self, parent: int, name: bytes) -> Attr | None:
-        """Find a name in the cache. Raises ENOENT."""
+        """Look up a directory entry in the client's cache; None on a miss.
+
+        Raises ENOENT.
+        """
         cache = self.client.cache
         cached = cache.name(parent, name)
         if cached is None:
@@ -251,7 +254,10 @@ class Names:
             self.client.access_times.note(inode, inode.attr, inode.attr.mtime_ns)
 
     def store_attr(self, attr: Attr, modes: int, token: int) -> None:
-        """Cache attributes and a granted READ lease; `acquire` and `create` handle WRITE."""
+        """Cache an inode's attributes and any READ lease granted with them.
+
+        `acquire` and `create` handle WRITE leases.
+        """
         self.client.cache.store_attr(attr, modes & Lease.READ, token)
 
     # --- creating
@@ -333,7 +339,7 @@ class Names:
         return created
 
     def created(self, attr: Attr, *, opened: bool) -> File:
-        """Initialize and return the state of a file created only in the cache so far."""
+        """Set up the write state of a new file whose creation has not reached its shard yet."""
         file = self.client.ownership.file(attr.ino)
         file.begin(attr)
         file.opens += opened
@@ -456,7 +462,7 @@ class Names:
         return self.client.session.keeps_removed(parent)
 
     async def _linked(self, parent: int, name: bytes) -> int:
-        """Return the inode behind a name if it is a file that has other names, else 0."""
+        """Return a directory entry's inode number if the file has other hard links, else 0."""
         try:
             attr = await self.lookup(parent, name)
         except FsError:
@@ -464,7 +470,10 @@ class Names:
         return attr.ino if attr.nlink > 1 and not stat.S_ISDIR(attr.mode) else 0
 
     async def note_removed_link(self, directory: int, link: link_notes.RemovedLink) -> None:
-        """Record a removed hard link in the trash, using `directory`; see `link_notes`."""
+        """Add a trash entry for a removed hard link, via a temporary file in `directory`.
+
+        See `link_notes`.
+        """
         client = self.client
         note = link_notes.temporary_name(client.session.id, client.clock.time_ns())
         op = meta.Unlink(parent=directory, name=note)
@@ -500,7 +509,7 @@ class Names:
     async def _emptied(
         self, error: FsError, parent: int, name: bytes, caller: Caller | None
     ) -> bool:
-        """Remove a directory's hidden S3 subdirectory if it alone caused `error`.
+        """Remove a directory's hidden S3 state if only that made its removal fail as not empty.
 
         Return whether it did.
         """
@@ -535,7 +544,10 @@ class Names:
         return None if name == ANNEX else self._unless_not_empty(self.client.local.try_rmdir, op)
 
     def _unless_not_empty(self, attempt: Callable[[_Op], bool | None], op: _Op) -> bool | None:
-        """Attempt a removal; return None on ENOTEMPTY, which a hidden S3 directory may cause."""
+        """Attempt an operation that removes a directory; None if hidden S3 state may block it.
+
+        That is the case on ENOTEMPTY.
+        """
         try:
             return attempt(op)
         except FsError as error:
@@ -656,7 +668,7 @@ class Names:
     async def _drop_entry(
         self, parent: int, name: bytes, send: Callable[..., Awaitable[_T]], *, conditional: bool
     ) -> _T:
-        """Send an unlink or rename so that it removes only the inode that was prepared for it.
+        """Send an unlink or rename that takes effect only if the name has the expected inode.
 
         A concurrent create or rename can put an open, unpinned file under the name first. The shard
         then answers ESTALE, and that file is prepared in turn. An operation that is `conditional`
@@ -676,7 +688,7 @@ class Names:
 
     @contextlib.asynccontextmanager
     async def _unlinking(self, parent: int, name: bytes) -> AsyncIterator[int | None]:
-        """Prepare the inode behind a name that the shard is about to remove; yield its number.
+        """Protect a file's open handles and dirty data during an unlink; yield its inode number.
 
         It is pinned if it is open here, or opened before the block ends. If it stays, under other
         names or in the trash, its dirty data is committed first.

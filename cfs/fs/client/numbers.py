@@ -45,7 +45,7 @@ def snapshot_ino(slot: int, ino: int) -> int:
 
 
 def slot_of_epoch(epoch: int) -> int:
-    """Return the value that identifies a snapshot within inode numbers, given its epoch."""
+    """Convert a snapshot's sequence number (epoch) to the id embedded in its inode numbers."""
     return epoch % SLOTS + (SLOTS if is_local(epoch) else 0)
 
 
@@ -67,6 +67,9 @@ def live_ino(number: int, site: int) -> int:
 
 
 def identity(number: int) -> tuple[int, int]:
-    """Return (shard, serial), which identifies an inode across snapshots and the live tree."""
+    """Return an id of an inode that is the same in all snapshots and the live file system.
+
+    The id is (shard, serial).
+    """
     ino = live_ino(number, 0) if number >= SNAPSHOT_BIT else number
     return shard_of(Ino(ino)), serial_of(Ino(ino))

@@ -29,7 +29,10 @@ class MapView(Protocol):
 
 
 class Uploads(Protocol):
-    """Turns bytes into durable extents: `cfs.fs.data.uploader.Uploader`."""
+    """The interface for writing file data durably to the storage nodes.
+
+    `cfs.fs.data.uploader.Uploader` implements it.
+    """
 
     async def write(
         self, runs: Sequence[Run], *, avoid: Collection[bytes] = ()
@@ -38,7 +41,10 @@ class Uploads(Protocol):
         ...
 
     async def stream(self, feed: Feed, *, avoid: Collection[bytes] = ()) -> None:
-        """Store the data from `feed`, reporting extents as they become durable. Raises NoSpace."""
+        """Upload a stream of file data, reporting its extents as they become durable.
+
+        Raises NoSpace.
+        """
         ...
 
     def inline(self, offset: int, data: Any) -> Extent:
@@ -71,7 +77,7 @@ class Fetches(Protocol):
 
 
 class Kernel(Protocol):
-    """A gateway's kernel cache, which is invalidated before a lease is released."""
+    """The interface for invalidating a mount's kernel cache before a lease is released."""
 
     async def invalidate(self, ino: int) -> None:
         """Drop the kernel's cached attributes and data of `ino`."""
@@ -87,22 +93,25 @@ class Kernel(Protocol):
 
 
 class Holder(MutationObserver, Protocol):
-    """The owner of the caches, which the session notifies of lease changes."""
+    """The interface through which a client's metadata session reports lease changes to caches."""
 
     def held(self, shard: int) -> list[Held]:
-        """List the leases held in a shard."""
+        """List the leases held in a metadata shard."""
         ...
 
     def lost(self, inos: Iterable[int]) -> None:
-        """Drop the state cached under the lost leases on `inos`, except open-file references."""
+        """Drop the cached state of inodes whose leases were lost; open files stay open."""
         ...
 
     def expired(self, shard: int) -> None:
-        """Drop all state cached from a shard; open files must be registered again."""
+        """Drop all state cached from a metadata shard after the client's session there expired.
+
+        Open files must be registered again.
+        """
         ...
 
     async def reopened(self, shard: int) -> None:
-        """Register open files again, now that the shard's expired session has been reopened."""
+        """Register open files with a metadata shard again after an expired session is reopened."""
         ...
 
     def pinned(self, ino: int) -> bool:

@@ -40,7 +40,10 @@ from cfs.fs.client.snapshots import Snapshots
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 0x01, 0x02, 0x10
 """The `fallocate` mode flags, from `linux/falloc.h`."""
 COPY_BYTES_MAX = 256 << 20
-"""Maximum bytes per copy by reference; quartered if the extents overflow one log entry."""
+"""Maximum bytes that one metadata operation clones between files.
+
+The size is quartered if the extents overflow one log entry.
+"""
 COPY_PIECE = 1 << 20
 COPY_SLOW_MAX = 16 << 20
 """Maximum bytes that one call copies by reading and writing, to limit its duration."""
@@ -203,7 +206,10 @@ class Ranges:
     async def _copyable(
         self, source: Handle, start: int, target: Handle, to: int, length: int
     ) -> int:
-        """Return `length` clamped to the source's size. Raises as `copy_file_range`."""
+        """Validate a `copy_file_range` request; return its length clamped to the source's size.
+
+        Raises as `copy_file_range`.
+        """
         size = await self._size(source.file.ino)
         await self._size(target.file.ino)
         length = min(length, size - start)
@@ -221,7 +227,10 @@ class Ranges:
         return attr.size
 
     async def _share(self, source: File, start: int, file: File, to: int, length: int) -> int:
-        """Copy by reference within a shard; return the byte count, which may be short."""
+        """Clone a byte range between files of one metadata shard; return the bytes cloned.
+
+        The count may be short.
+        """
         client = self.client
         done, piece = 0, COPY_BYTES_MAX
         while length - done > client.limits.copied:
@@ -263,7 +272,7 @@ class Ranges:
     async def _share_remote(
         self, source: File, start: int, file: File, to: int, length: int
     ) -> int:
-        """Copy by reference from a snapshot or another shard; return the byte count."""
+        """Clone a file's byte range from a snapshot or another shard; return the bytes cloned."""
         done = 0
         while length - done > self.client.limits.copied:
             shared = await self._share_remote_once(

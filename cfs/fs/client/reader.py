@@ -23,7 +23,10 @@ from cfs.fs.client.snapshots import Snapshots
 FETCH_PAUSE_S = 0.2
 """Delay between read attempts while too few storage nodes are available."""
 STREAM_BYTES_MIN = 128 << 10
-"""Nearby reads of this size count as sequential: kernel readahead completes out of order."""
+"""Smallest read that counts as sequential even if it arrives slightly out of order.
+
+Kernel readahead completes out of order.
+"""
 SNAPSHOT_READAHEAD_BYTES = 8 << 20
 """Readahead window for sequential reads of a file in a snapshot."""
 
@@ -132,7 +135,7 @@ class Reader:
     async def layout(
         self, file: File, offset: int, length: int, lease: int, stop: int | None = None
     ) -> tuple[list[Extent], Attr]:
-        """Fetch a file's extents, attributes and leases from its shard."""
+        """Fetch a file's extents, attributes and leases from its metadata shard."""
         client = self.client
         tiles: list[Extent] = []
         at = offset
@@ -242,7 +245,10 @@ class Reader:
 
 
 class _Span:
-    """The range, file size and dirty data of one read, captured when it takes effect."""
+    """A consistent view for one file read: its byte range, the file size and the dirty data.
+
+    It is captured when the read takes effect.
+    """
 
     __slots__ = ("offset", "pieces", "size", "stop", "stored")
 
@@ -257,11 +263,11 @@ class _Span:
         # the layout may predate a truncate that is in progress
         committed_end = stop if file.cut_to is None else min(stop, file.cut_to)
         self.stored = _fetch_end(tiles, offset, stop, self.pieces, committed_end) - offset
-        """Number of committed bytes to fetch."""
+        """Number of bytes that a file read must fetch from stored, rather than dirty, data."""
 
 
 def _cached_tiles(file: File, attr: Attr, offset: int, stop: int) -> list[Extent] | None:
-    """Return the cached committed extents of a range, or None on a cache miss."""
+    """Return the cached extents of a file's byte range, or None on a cache miss."""
     end = min(stop, attr.size)
     return file.cached_tiles(offset, end) if end > offset else []
 
@@ -269,7 +275,7 @@ def _cached_tiles(file: File, attr: Attr, offset: int, stop: int) -> list[Extent
 def _fetch_end(
     tiles: list[Extent], offset: int, stop: int, pieces: Pieces, committed_end: int
 ) -> int:
-    """Return the offset up to which committed data must be fetched for a read."""
+    """Return the offset up to which a file read needs stored, rather than dirty, data."""
     if len(pieces) == 1 and len(pieces[0][1]) == stop - offset:
         return offset
     last = tiles[-1] if tiles else None
@@ -277,7 +283,7 @@ def _fetch_end(
 
 
 def _joined(data: bytes, offset: int, stop: int, pieces: Pieces) -> bytes:
-    """Assemble `[offset, stop)` from zero-padded committed data and uncommitted pieces."""
+    """Build a file read's result by overlaying dirty data on zero-padded stored data."""
     if len(pieces) == 1 and len(pieces[0][1]) == stop - offset:
         return pieces[0][1]
     out = bytearray(data)

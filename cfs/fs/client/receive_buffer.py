@@ -21,7 +21,7 @@ ZERO_COPY_BYTES_MIN = 64 << 10
 
 @dataclass(frozen=True, slots=True)
 class SlabSlice:
-    """Bytes `[start, stop)` of a receive buffer, owned by the holder of this object."""
+    """An exclusively owned slice of the buffer into which write requests are received."""
 
     slab: memoryview
     start: int
@@ -31,12 +31,12 @@ class SlabSlice:
         return self.stop - self.start
 
     def first(self, count: int) -> SlabSlice:
-        """Return the first `count` bytes of the slice."""
+        """Return the first `count` bytes of this slice of a receive buffer."""
         return SlabSlice(self.slab, self.start, self.start + count)
 
     @property
     def view(self) -> memoryview:
-        """The slice as a memoryview."""
+        """This slice of a receive buffer as a memoryview."""
         return self.slab[self.start : self.stop]
 
 
@@ -54,7 +54,10 @@ class ReceiveBuffer:
         self.free_area = self._slab[:request_bytes]
 
     def keep(self, count: int) -> SlabSlice | None:
-        """Take ownership of the first `count` received bytes; None if they must be copied."""
+        """Keep a write's data in the receive buffer for zero-copy use; None if it must be copied.
+
+        The caller takes ownership of the first `count` received bytes.
+        """
         if count < ZERO_COPY_BYTES_MIN:
             return None
         slab, start = self._slab, self._at

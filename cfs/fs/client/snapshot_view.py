@@ -34,7 +34,10 @@ DEPTH_MAX = 4096
 
 
 class SnapshotFile:
-    """An open file in a snapshot; stands in for the state object of a live file."""
+    """The client's state for an open file in a snapshot.
+
+    It stands in for the state object of a live file.
+    """
 
     error = None
     error_count = 0
@@ -79,7 +82,10 @@ class SnapshotView:
         return reply.snapshots
 
     async def epoch(self, number: int) -> int:
-        """Return the epoch of the snapshot that an inode number belongs to. Raises ESTALE."""
+        """Return the sequence number (epoch) of the snapshot that contains an inode.
+
+        Raises ESTALE.
+        """
         slot = slot_of(number)
         if slot not in self._epochs:
             await self.snapshots()
@@ -169,7 +175,10 @@ class SnapshotView:
         return [t for t in file.tiles if t.offset < stop and t.offset + t.length > offset]
 
     async def _tiles(self, number: int, offset: int, stop: int) -> tuple[list[Extent], int]:
-        """Fetch extents covering at least `[offset, stop)`; return them and their end offset."""
+        """Fetch a snapshot file's extents for a byte range; return them and their end offset.
+
+        They cover at least `[offset, stop)`.
+        """
         end = offset + max(stop - offset, LAYOUT_BYTES)
         tiles: list[Extent] = []
         at = offset
@@ -182,7 +191,10 @@ class SnapshotView:
         return tiles, at
 
     async def layout(self, number: int, request: meta.Layout) -> meta.LayoutReply:
-        """Request a snapshot file's extents, filling in the shard, inode and snapshot."""
+        """Request the extents of a file in a snapshot from its metadata shard.
+
+        The request's shard, inode and snapshot are filled in here.
+        """
         reply: meta.LayoutReply = await self._call("meta.layout", number, request)
         return reply
 
@@ -220,7 +232,7 @@ class SnapshotView:
         return page
 
     async def _directory_in(self, snapdir: int, snapshot: Snapshot) -> Attr | None:
-        """Return a snapshot's version of the parent of `.snapshots`, if the snapshot has it."""
+        """Return the directory that `DIR/.snapshots/NAME` shows, if that snapshot contains DIR."""
         ino = live_ino(snapdir, self._site())
         if ino == ROOT_INO and snapshot.path == "/" and snapshot.name.startswith(FAILBACK_PREFIX):
             ino = snapshot.scope

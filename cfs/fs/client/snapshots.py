@@ -32,7 +32,9 @@ KERNEL_CACHE_S = 86_400.0
 
 
 class LiveNames(Protocol):
-    """The interface for reading live attributes and recording removed hard links in the trash.
+    """The operations on the live file system that the snapshot and trash views need.
+
+    They read attributes and record removed hard links in the trash.
 
     `Names` implements it.
     """
@@ -52,7 +54,7 @@ class Snapshots:
     """Snapshots and the trash, as this client sees them."""
 
     names: LiveNames
-    """The live namespace, which contains the `.snapshots` entries."""
+    """Access to the live file system, whose directories contain the `.snapshots` entries."""
     directories: LiveDirectories
 
     def __init__(self, client: Client) -> None:
@@ -78,7 +80,10 @@ class Snapshots:
         return KERNEL_CACHE_S if slot_of(ino) else 0.0
 
     def lease(self, ino: int) -> int | None:
-        """Return a constant lease generation for snapshot inodes; None for `.snapshots` itself."""
+        """Return a constant cache generation for inodes in snapshots, which never change.
+
+        It is None for `.snapshots` itself.
+        """
         return 0 if slot_of(ino) else None
 
     # --- names and attributes
@@ -151,7 +156,7 @@ class Snapshots:
         return attr.ino, False
 
     async def run_command(self, op: meta.SetXattr) -> None:
-        """Run a trash command that was issued by setting an extended attribute."""
+        """Run a command on the trash (deleted files) that was sent as a setxattr(2) call."""
         access.may_set_xattr(self.trash.attr(), op)
         if op.name != trash.NOTE:
             await self.trash.run_command(op.name, op.value)

@@ -52,7 +52,7 @@ It is encoded as snapshot slot 0 with no directory.
 """
 PAGE = 1024
 MERGED = 256
-"""Trash entries buffered per shard while the shards' listings are merged."""
+"""Trash entries buffered per shard while the metadata shards' listings are merged."""
 PAGES_PER_CALL = 16
 """Maximum batches of trash entries scanned per call, to bound a selective query's duration."""
 REPLY_BYTES_MAX = 60_000
@@ -74,7 +74,7 @@ PATHS_MAX = 100_000
 WALKS_MAX = 4
 
 _Location = tuple[int, bytes]
-"""Parent and name of a removed directory."""
+"""The former parent inode and name of a directory in the trash."""
 
 
 class Trash:
@@ -88,7 +88,9 @@ class Trash:
         below: Callable[[int], AsyncIterator[Listed]],
         removed: Callable[[float], Awaitable[None]],
     ) -> None:
-        """Create the view of the trash; `below` yields the subdirectories of a directory.
+        """Create the client's view of the trash, which holds deleted files.
+
+        `below` yields the subdirectories of a directory.
 
         `removed` waits, up to a deadline, for this client's queued removals to reach the shards.
         """
@@ -102,7 +104,10 @@ class Trash:
         """Parent and name of the directories in the trash."""
         self._paths: dict[int, bytes] = {int(ROOT_INO): b"/"}
         self._last_xattr = b"", b"", 0.0
-        """The last xattr returned, its value and its expiry time; see `SMALL_BYTES`."""
+        """A short-lived cache of the trash directory's last read xattr: name, value and expiry.
+
+        See `SMALL_BYTES`.
+        """
 
     def attr(self) -> Attr:
         """Return the attributes of the trash directory."""
@@ -312,7 +317,7 @@ class Trash:
 
 
 class _Entries:
-    """Iterates over one shard's trash, oldest first."""
+    """Iterates over one metadata shard's trash, oldest first."""
 
     def __init__(
         self, fetch: Callable[[int, int, int, int], Awaitable[ListTrashReply]], shard: int
@@ -335,7 +340,7 @@ class _Entries:
 
 
 class _Walk:
-    """A listing that merges the trash of all shards in order of removal time.
+    """A listing that merges the trash of all metadata shards in order of removal time.
 
     The last page is retained, because the reader may ask again for entries that did not fit its
     buffer.
@@ -350,10 +355,10 @@ class _Walk:
         self._next: list[TrashEntry | None] | None = None
         self._ready: deque[Listed] = deque()
         self._count = 0
-        """Number of trash entries produced so far."""
+        """Number of entries that this listing of the trash has produced so far."""
 
     def can_resume(self, at: int) -> bool:
-        """Return whether this listing can resume after its first `at` entries."""
+        """Return whether this listing of the trash can continue from a given entry position."""
         return at > 0 and self._count - len(self._ready) <= at <= self._count
 
     async def page(self, at: int, limit: int) -> list[Listed]:

@@ -49,27 +49,33 @@ from cfs.net.tasks import run_all
 PARTIAL = b".cfs-taking-over-"
 """Name prefix of the temporary files and directories of a tree copy."""
 CONCURRENCY = 8
-"""Number of files copied concurrently; each needs several round trips to its shard."""
+"""Number of files copied concurrently; each needs several round trips to its metadata shard."""
 DEPTH_MAX = 2000
 NAMES_MAX = 100_000
-"""Maximum source names held for comparing directories; the rest are looked up singly."""
+"""Maximum names of a source directory that a tree copy holds in memory to compare with its target.
+
+The rest are looked up singly.
+"""
 RECORD_BYTES = 4096
 DATA_PER_METADATA_BYTE = 512
-"""File bytes per byte of metadata, for throttling: about 128 bytes per 64 KiB chunk."""
+"""Estimated ratio of file data to its metadata, used to rate-limit clone and restore jobs.
+
+A 64 KiB chunk has about 128 bytes of metadata.
+"""
 FREED_S = 5.0
-"""How long a restore waits for a quota to notice that files were removed."""
+"""How long a snapshot restore waits for the files that it deleted to free their quota."""
 FREED_POLL_S = 0.5
 _BEING_REMOVED = stat.S_ISVTX
-"""Mode bit that marks a temporary hard-link directory as being emptied."""
+"""Mode bit set while a tree copy empties the temporary directory that tracks its hard links."""
 _CLEAN, _FILES, _DIRECTORIES = range(3)
 _ONLY_PASS, _FIRST_PASS, _LAST_PASS = range(3)
 
 RestoreQuota = Callable[[int, int], Awaitable[None]]
-"""Callback that moves a removed directory's quota to its replacement, given both inodes."""
+"""Callback that transfers a deleted directory's quota to the restored one, given both inodes."""
 
 
 class DirectoryFrame(msgspec.Struct, array_like=True):
-    """A directory being copied: its phase, and the readdir position reached in the source."""
+    """A tree copy's progress in one directory: its phase and readdir position in the source."""
 
     source: int
     target: int
@@ -78,7 +84,10 @@ class DirectoryFrame(msgspec.Struct, array_like=True):
     project: int = 0
     """The id of the directory quota that covers the copy's target."""
     links: int = 0
-    """The temporary directory that tracks copied hard links, if a directory quota starts here."""
+    """The temporary directory that tracks the hard links copied within one directory quota.
+
+    It is set only in the directory where the quota starts.
+    """
     in_annex: bool = False
 
 
@@ -104,7 +113,10 @@ class Cursor(msgspec.Struct, array_like=True):
     stack: list[DirectoryFrame] = []
     done: CopyProgress = msgspec.field(default_factory=CopyProgress)
     links: int = 0
-    """The temporary directory with a link to each hard-linked file; 0 until created."""
+    """The temporary directory in which a tree copy tracks hard-linked files; 0 until created.
+
+    It holds a link to each of them.
+    """
     passes: int = _ONLY_PASS
 
 
@@ -116,7 +128,9 @@ class TreeCopy:
         pace: Callable[[int], Awaitable[None]], working: Callable[[int], bool] = lambda _: False,
         never_in_place: bool = False, restore_quota: RestoreQuota | None = None,
     ) -> None:  # fmt: skip
-        """Prepare a copy; `mark` identifies the job and attempt in temporary names.
+        """Prepare to clone or restore a directory tree.
+
+        `mark` identifies the job and attempt in temporary names.
 
         `working` returns whether another job still needs its temporary files. With
         `never_in_place`, files are never changed in place and get a name only when complete (see
@@ -134,14 +148,17 @@ class TreeCopy:
         self._restore_quota = restore_quota
         self._temporary_count = 0
         self._unlisted: dict[int, int] = {}
-        """Copies of hard-linked files that could not be linked into a tracking directory."""
+        """The hard-linked files that a tree copy tracks only in memory, with their copies.
+
+        They could not be linked into a tracking directory.
+        """
         self._unvisited: list[list[Listed]] = []
-        """For each directory on the stack, the listed subdirectories still to be visited."""
+        """The subdirectories that a tree copy has listed but not yet visited, for each depth."""
         self.cursor = Cursor()
 
     @property
     def _caller(self) -> Caller | None:
-        """The credentials for the directory that is being copied."""
+        """The user credentials with which a tree copy accesses its current directory."""
         stack = self.cursor.stack
         return None if stack and stack[-1].in_annex else self._user
 
@@ -150,12 +167,12 @@ class TreeCopy:
         return EntryCopier(self._files, self._caller)
 
     async def _owns(self, frame: DirectoryFrame) -> bool:
-        """Return whether the job may copy or remove a directory's hidden S3 subdirectory."""
+        """Return whether the job may copy or remove a directory's hidden S3 state subdirectory."""
         both = await self._files.getattr(frame.source), await self._files.getattr(frame.target)
         return all(map(self._entries.owns, both))
 
     async def begin(self, source: int, parent: int, name: bytes) -> None:
-        """Start a tree copy at the source's root; a single file is copied at once.
+        """Start copying a directory tree; if the source is a single file, copy it at once.
 
         Raises ENOENT, Refused.
         """
@@ -208,7 +225,10 @@ class TreeCopy:
         return attr is not None and attr.nlink > 0 and not attr.mode & _BEING_REMOVED
 
     async def _within_quota(self, change: Callable[[], Awaitable[None]]) -> None:
-        """Apply a change, deferring or retrying it if a quota refuses it. Raises EDQUOT."""
+        """Make one change of a tree copy, deferring or retrying it if it exceeds a quota.
+
+        Raises EDQUOT.
+        """
         cursor, until = self.cursor, trio.current_time() + FREED_S
         while True:
             try:
@@ -224,7 +244,10 @@ class TreeCopy:
                 return
 
     def _plan_second_pass(self) -> None:
-        """Schedule a second copy pass by putting the root at the bottom of the directory stack."""
+        """Schedule a second pass of a tree copy over the whole directory tree.
+
+        The root is put at the bottom of the directory stack.
+        """
         if self.cursor.passes == _ONLY_PASS:
             self.cursor.passes = _FIRST_PASS
             top = self.cursor.stack[0]
@@ -285,7 +308,10 @@ class TreeCopy:
         self._unvisited.append([])
 
     async def _clean(self, frame: DirectoryFrame, *, everything: bool) -> None:
-        """Remove stale temporary files and, with `everything`, entries not in the source."""
+        """Remove stale temporary files from a target directory of a tree copy.
+
+        With `everything`, entries that are not in the source are removed too.
+        """
         wanted: set[bytes] | None = None
         cookie = 0
         while page := await self._entries.page(frame.target, cookie):
@@ -391,7 +417,10 @@ class TreeCopy:
             await self._flag(wanted.ino, directory)
 
     async def _remove_links_directory(self, parent: int, links: int) -> None:
-        """Remove a temporary hard-link directory, and set the chattr flags of its files."""
+        """Remove the temporary directory in which a tree copy tracked hard-linked files.
+
+        This also sets the chattr flags of those files.
+        """
         entries, name = self._entries, await self._entries.name_in(parent, links)
         if name is None:
             return
@@ -487,7 +516,10 @@ class TreeCopy:
         await self._remember(wanted, existing.ino)
 
     async def create_copy(self, wanted: Attr, parent: int, name: bytes) -> None:
-        """Copy a file under a temporary name and rename it. A refused copy leaves nothing."""
+        """Copy a file under a temporary name, then rename it into place.
+
+        A refused copy leaves nothing behind.
+        """
         files, entries, caller = self._files, self._entries, self._caller
         partial = self._temporary_name()
         owner, handle = caller or Caller(), None
@@ -535,7 +567,9 @@ class TreeCopy:
     async def _link_again(
         self, wanted: Attr, parent: int, name: bytes, existing: Attr | None
     ) -> bool:
-        """Hard-link to a file's earlier copy or its unchanged original.
+        """Preserve a hard link in a tree copy by linking to an existing inode.
+
+        That is the file's earlier copy or its unchanged original.
 
         Return whether that succeeded.
         """
@@ -586,7 +620,10 @@ class TreeCopy:
                 raise
 
     def _quota_root(self) -> DirectoryFrame:
-        """Return the topmost directory being copied that is under the current directory quota."""
+        """Return the root of the directory quota in which a tree copy is currently working.
+
+        This is the topmost directory being copied that is under that quota.
+        """
         stack = self.cursor.stack
         return next(frame for frame in stack if frame.project == stack[-1].project)
 

@@ -24,7 +24,7 @@ class Budget:
         return True
 
     async def take(self, count: int) -> None:
-        """Acquire bytes from the budget, waiting in FIFO order."""
+        """Reserve part of the limit on bytes in flight, waiting in FIFO order."""
         if self.take_now(count):
             return
         entry = (min(count, self._total), trio.Event())

@@ -28,7 +28,7 @@ from cfs.net.tasks import open_tasks
 RECENT_MAX = 16384
 """Maximum cached references to chunks that this process wrote; about 6 MiB."""
 RECENT_S = 2.0
-"""How long a reference to a just-written chunk is used without querying the index.
+"""How long writes deduplicate against a just-written chunk without querying the dedupe index.
 
 This covers the time until it is published. A longer time would hide that the index has stopped
 offering a segment, as it does `collector.GRACE_S` before a collection round.
@@ -58,7 +58,10 @@ class Dedupe:
     async def find(
         self, chunk_ids: Sequence[bytes], avoid: Collection[bytes] = ()
     ) -> dict[bytes, ChunkRef]:
-        """Return references to the chunks already stored, ignoring segments in `avoid`."""
+        """Return the locations of those chunks that are already stored, for deduplication.
+
+        Segments in `avoid` are ignored.
+        """
         hits: dict[bytes, ChunkRef] = {}
         queries: dict[int, list[bytes]] = {}
         self.lookups += len(chunk_ids)
@@ -176,5 +179,8 @@ class Dedupe:
 
 
 def _without_proof(ref: ChunkRef) -> ChunkRef:
-    """Return a verified chunk reference without its authentication tag, which shards omit."""
+    """Strip the authentication tag from a verified entry of the dedupe index.
+
+    Shards do not store the tag.
+    """
     return msgspec.structs.replace(ref, proof=b"") if ref.proof else ref

@@ -33,7 +33,10 @@ RANGES_IN_FLIGHT = 16
 _OFFLOAD_BYTES = 256 << 10
 """Decrypting up to this much (one maximal chunk, 0.15 ms) is cheaper than using a thread."""
 _OFFLOAD_BYTES_FEW_CORES = 4 << 20
-"""The thread offload threshold with one or two cores; makes streams a sixth faster there."""
+"""Bytes above which decryption moves to a worker thread on hosts with one or two cores.
+
+This makes streams a sixth faster there.
+"""
 
 
 @dataclass(slots=True)
@@ -144,7 +147,10 @@ class Fetcher:
     def _split_cached(
         self, extents: Sequence[Extent]
     ) -> tuple[dict[bytes, bytes], dict[bytes, Extent]]:
-        """Return the plaintext of cached and inline chunks, and the extents still to fetch."""
+        """Split a read's extents into data available locally and chunks to fetch from storage.
+
+        The former is the plaintext of cached and inline chunks.
+        """
         plains: dict[bytes, bytes] = {}
         wanted: dict[bytes, Extent] = {}
         for extent in extents:
@@ -179,7 +185,7 @@ class Fetcher:
                 del wanted[chunk_id]
 
     async def _fetch(self, extents: Sequence[Extent]) -> dict[bytes, bytes]:
-        """Fetch chunks that no other task is fetching."""
+        """Fetch chunks from the storage nodes; no other task may already be fetching them."""
         flights = {extent.chunk_id: _Flight(trio.Event()) for extent in extents}
         self._flights.update(flights)
         self.cache_misses += len(flights)
@@ -275,7 +281,7 @@ class Fetcher:
 
 @dataclass(slots=True)
 class _Span:
-    """One range of a segment, and the chunks wanted from it."""
+    """A byte range to read from a stored data segment, and the wanted chunks within it."""
 
     segment: Segment
     at: int
@@ -284,7 +290,7 @@ class _Span:
 
 
 def _spans(extents: Sequence[Extent]) -> list[_Span]:
-    """Join chunks that are close in a segment into ranges."""
+    """Coalesce the reads of chunks that lie close together in a stored data segment."""
     spans: list[_Span] = []
     for extent in sorted(extents, key=lambda e: (e.segment, e.at)):
         end = extent.at + extent.stored

@@ -42,7 +42,10 @@ _Args = TypeVarTuple("_Args")
 _PREPARING_MAX = 3
 """Maximum batches of one write that are encrypted concurrently."""
 _OFFLOAD_BYTES = 32 << 10
-"""Chunking and encrypting up to this much (about 60 us) is cheaper than using a thread."""
+"""Largest write, in bytes, that is chunked and encrypted without a worker thread.
+
+It takes about 60 us, which is cheaper than using a thread.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -122,7 +125,10 @@ class Flow:
     async def write(
         self, cipher: ChunkCipher, source: Source, cuts: list[Cut] | deque[Cut]
     ) -> None:
-        """Store the source's chunks durably, appending them to `cuts` in order. Raises NoSpace."""
+        """Split incoming file data into chunks and store them durably.
+
+        The chunks are appended to `cuts` in order. Raises NoSpace.
+        """
         try:
             async with open_tasks() as self._nursery:
                 while pieces := await source.take():
@@ -146,7 +152,9 @@ class Flow:
         sealed: Sequence[EncryptedChunk],
         accept: Callable[[ChunkRef], bool] = lambda _ref: True,
     ) -> None:
-        """Store encrypted chunks, reusing already stored duplicates that `accept` allows.
+        """Store encrypted chunks, deduplicating them against chunks that are already stored.
+
+        Only duplicates that `accept` allows are reused.
 
         Raises NoSpace.
         """
@@ -175,7 +183,10 @@ class Flow:
         self._settled = lambda: None
 
     def _raise(self) -> None:
-        """Raise and clear the stored error; see `cfs.net.tasks` on reference cycles."""
+        """Raise the error that failed this upload, if any, and drop the reference to it.
+
+        See `cfs.net.tasks` on reference cycles.
+        """
         if self._error is not None:
             failures, self._error = [self._error], None
             raise failures.pop()
@@ -189,7 +200,7 @@ class Flow:
         return fresh
 
     async def _acquire(self, count: int) -> None:
-        """Reserve part of the in-flight byte limit, sending buffered data before any wait.
+        """Reserve part of the limit on upload bytes in flight; send buffered data before waiting.
 
         Other uploads may need the bytes that this one holds.
         """
@@ -273,7 +284,7 @@ class Flow:
 
 @dataclass(slots=True)
 class _Batch:
-    """Chunks waiting to be packed into a segment, and the byte budget that they hold."""
+    """Chunks waiting to be uploaded together, and their share of the limit on bytes in flight."""
 
     cuts: list[Cut]
     held: int

@@ -1,4 +1,4 @@
-"""Reads byte ranges of segments, reconstructing them from other fragments if necessary.
+"""Reads byte ranges of data segments, reconstructing them from other fragments if necessary.
 
 A healthy read goes to the one node whose data fragment holds the range. If that node is down,
 slower than `HEDGE_S`, or has no intact fragment, the range is reconstructed from `k` other
@@ -40,7 +40,7 @@ ANY = -1
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """A segment's id, erasure-coding profile and length, as recorded in an extent."""
+    """A data segment's id, erasure-coding profile and length, as recorded in an extent."""
 
     segment_id: bytes
     profile: Profile
@@ -49,7 +49,7 @@ class Segment:
 
 @dataclass(frozen=True, slots=True)
 class _Range:
-    """A byte range at the same offset in each fragment of a segment."""
+    """A byte range at the same offset in each fragment of a data segment."""
 
     segment: Segment
     offset: int
@@ -58,17 +58,17 @@ class _Range:
 
 @dataclass(slots=True)
 class ReadCounters:
-    """Statistics of segment reads."""
+    """Statistics of data segment reads."""
 
     reads: int = 0
     bytes_read: int = 0
     degraded: int = 0
-    """Ranges that were reconstructed, or read from another replica, after a failure."""
+    """Number of degraded reads: reconstructed, or served by another replica, after a failure."""
     hedged: int = 0
     corrupt_fragments: int = 0
     """Fragment reads that failed a storage node's checksum."""
     auth_failures: int = 0
-    """Chunks that failed authentication on the first attempt."""
+    """Number of chunks whose authenticated decryption failed on the first read."""
 
 
 class Fragments:
@@ -88,7 +88,7 @@ class Fragments:
         self.counters = counters
 
     async def read(self, segment: Segment, at: int, length: int) -> Buffer:
-        """Return bytes `[at, at + length)` of a segment.
+        """Return bytes `[at, at + length)` of a data segment.
 
         Raises Unavailable if nodes did not respond (retry later), and Corrupt or NotFound if all
         responded but too few fragments are intact.
@@ -116,7 +116,7 @@ class Fragments:
     async def alternatives(
         self, segment: Segment, at: int, length: int
     ) -> AsyncIterator[Callable[[], bytes]]:
-        """Yield a byte range as decoded from each other set of erasure-coded fragments.
+        """Yield alternative reconstructions of a corrupt range from different fragment subsets.
 
         The likeliest set comes first.
 
@@ -189,7 +189,10 @@ class Fragments:
     async def _columns(
         self, span: _Range, indexes: Sequence[int], need: int | None, failed: list[CfsError]
     ) -> dict[int, Buffer]:
-        """Read the same range from `need` fragments, or from all if `need` is None."""
+        """Read the same byte range from several erasure-coded fragments of a data segment.
+
+        `need` is their number; None reads all of them.
+        """
         columns: dict[int, Buffer] = {}
         members = self._nodes.members(span.segment.segment_id)
 
@@ -275,7 +278,7 @@ def _assemble(
 
 
 def _only_absent(failed: Sequence[CfsError]) -> bool:
-    """Return whether all errors only say that a node has no replica."""
+    """Return whether every failed read failed only because its storage node has no replica."""
     return all(isinstance(error, NotFound) for error in failed)
 
 

@@ -24,7 +24,7 @@ _SERVING = frozenset({NodeState.IN, NodeState.DRAINING})
 
 
 class Nodes:
-    """A view of the cluster map with this process's own observations."""
+    """The storage nodes' availability, from the cluster map and this process's recent RPCs."""
 
     def __init__(self, cluster_map: Callable[[], ClusterMap]) -> None:
         self._source = cluster_map
@@ -48,7 +48,10 @@ class Nodes:
         return current
 
     def members(self, segment: bytes) -> tuple[int, ...]:
-        """Return a segment's placement group members in fragment order; () without groups."""
+        """Return the storage nodes assigned to a data segment, in fragment order.
+
+        The result is empty if there are no placement groups.
+        """
         placement = self.map.placement
         if not placement:
             return ()

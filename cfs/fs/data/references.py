@@ -29,7 +29,7 @@ from cfs.net.ports import Threads
 from cfs.net.tasks import open_tasks
 
 READ_S = 5.0
-"""Timeout for reading the chunks of one dedupe query whose references are not authenticated.
+"""Timeout for reading chunks back to verify the unauthenticated results of a dedupe index query.
 
 These are up to 8 MiB, or 1,024 small chunks.
 """
@@ -53,10 +53,13 @@ class References:
         self._threads = threads
         self._cipher = cipher
         self.read = 0
-        """Number of chunks read back because their dedupe index entry was not authenticated."""
+        """Number of chunks read from storage to verify an unauthenticated dedupe index entry."""
 
     async def verify(self, refs: Collection[ChunkRef]) -> tuple[list[ChunkRef], Sequence[ChunkRef]]:
-        """Return the valid chunk references, and those to republish with an authentication tag."""
+        """Verify chunk locations returned by the dedupe index.
+
+        Returns the valid references, and those to republish with an authentication tag.
+        """
         confirmed = await self._tables.confirmed(refs)
         cipher = self._cipher()
         if cipher is None:

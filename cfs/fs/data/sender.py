@@ -1,4 +1,4 @@
-"""Stores one segment: chooses its id, encoding and nodes, and handles node failures.
+"""Stores one data segment: chooses its id, encoding and nodes, and handles node failures.
 
 A segment is erasure-coded across all members of its placement group. If it is tiny, or no group
 tried has all members live and with free space, it is stored as `m + 1` replicas on the first live
@@ -45,7 +45,7 @@ PUT_TIMEOUT_S = 5.0
 FAILURE_GRACE_S = 0.2
 """After one fragment write fails, how long the others may take to finish or fail."""
 TRIALS = 32
-"""Number of segment ids tried to find a placement group whose members are all live."""
+"""Number of data segment ids tried to find a placement group whose members are all live."""
 PUT_RETRY_S = 0.1
 """Delay before the single retry on an unavailable node, which may have been briefly busy."""
 LOG_INTERVAL_S = 60.0
@@ -53,7 +53,7 @@ LOG_INTERVAL_S = 60.0
 _RETRY_S_MIN = 0.05
 _RETRY_S_MAX = 1.0
 _OFFLOAD_BYTES = 256 << 10
-"""Encoding a segment up to this size (about 70 us) is cheaper than using a thread."""
+"""Encoding a data segment up to this size (about 70 us) is cheaper than using a thread."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,7 @@ class _Plan:
 
 @dataclass(frozen=True, slots=True)
 class _Encoded:
-    """A segment encoded into fragments with one erasure-coding profile."""
+    """A data segment encoded into fragments with one erasure-coding profile."""
 
     length: int
     rows: list[container.Row]
@@ -77,7 +77,7 @@ class _Encoded:
 
 @dataclass(slots=True)
 class SendCounters:
-    """Statistics of segment writes."""
+    """Statistics of data segment writes."""
 
     segments: int = 0
     replicated: int = 0
@@ -110,7 +110,7 @@ class Sender:
     async def send(
         self, chunks: Sequence[EncryptedChunk], *, repair: bool = False
     ) -> list[ChunkRef]:
-        """Store the chunks durably as one segment, and return their references in order.
+        """Store the chunks durably as one data segment, and return their references in order.
 
         Raises NoSpace. A cancelled send leaves fragments that nothing refers to.
         """
@@ -160,7 +160,10 @@ class Sender:
         ]
 
     def _plan(self, segment_length: int) -> _Plan | None:
-        """Choose a segment id and its nodes, or return None to wait. Raises NoSpace."""
+        """Choose the id and storage nodes of a new data segment; None if the write must wait.
+
+        Raises NoSpace.
+        """
         nodes = self._nodes
         if not nodes.map.placement:
             return None
@@ -177,7 +180,7 @@ class Sender:
         return None
 
     def _find(self, segment_length: int, is_usable: Callable[[int], bool]) -> _Plan | None:
-        """Choose a segment id whose placement group has enough usable nodes."""
+        """Choose a data segment id whose placement group has enough usable nodes."""
         nodes = self._nodes
         profile = nodes.map.profile
         copies = profile.parity + 1

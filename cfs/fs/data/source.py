@@ -1,4 +1,4 @@
-"""Splits the input of a write into pieces for the chunking thread.
+"""Splits written file data into slices for the thread that does content-defined chunking.
 
 `Runs` holds data that is fully available. A `Stream` receives consecutive parts of a file from its
 `Feed`. The tail of a piece after its last chunk boundary is put back and prepended to the next
@@ -17,7 +17,10 @@ from cfs.core.api.meta import Extent
 from cfs.fs.data.fragment_client import Buffer
 
 PIECE_BYTES_MIN = 1 << 20
-"""Minimum size of a slice passed to the chunker: four maximal chunks, so it has a boundary."""
+"""Minimum bytes passed to the content-defined chunker at once.
+
+This is four maximal chunks, so every slice has a boundary.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +45,10 @@ class Part:
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """A slice of data to be chunked; with `last`, its tail also becomes a chunk."""
+    """A slice of file data for the content-defined chunker.
+
+    With `last`, its tail also becomes a chunk.
+    """
 
     run: int
     offset: int
@@ -55,11 +61,11 @@ class Feed(Protocol):
 
     @property
     def offset(self) -> int:
-        """The file offset at which the stream starts."""
+        """The file offset at which a streaming upload starts."""
         ...
 
     async def next(self) -> Part | None:
-        """Return the next buffer to upload, or None at the end.
+        """Return the next buffer of file data for a streaming upload, or None at the end.
 
         It must not change until durable.
         """
@@ -67,7 +73,7 @@ class Feed(Protocol):
 
     @property
     def whole(self) -> bool:
-        """Whether the data after the stream's last chunk boundary is stored too.
+        """Whether a streaming upload also stores the incomplete chunk at its end.
 
         If not, the feed keeps that tail and sends it again with more data.
         """
@@ -89,7 +95,10 @@ class Source(Protocol):
         ...
 
     def put_back(self, count: int) -> None:
-        """Take back the bytes after the last chunk boundary, unless their range ended there."""
+        """Keep the bytes after the last chunk boundary for the chunker's next batch.
+
+        Nothing is kept if their byte range has ended.
+        """
         ...
 
 
@@ -127,7 +136,10 @@ class Runs:
         return pieces
 
     def put_back(self, count: int) -> None:
-        """Rewind to the last chunk boundary, unless the byte range being chunked has ended."""
+        """Keep the bytes after the last chunk boundary for the chunker's next batch.
+
+        Nothing is kept if their byte range has ended.
+        """
         if self._ended_inside:
             self._at -= count
 
@@ -144,12 +156,15 @@ class Stream:
         self._fed = True
         self._ended = False
         self._end = Part(memoryview(b""), 0, 0)
-        """The part of the last input buffer that was last passed to the chunker."""
+        """The buffer slice at the end of the content-defined chunker's most recent input."""
         self._joined: memoryview | None = None
-        """The data last passed to the chunker, if it was joined from several buffers."""
+        """The chunker's most recent input, if it was concatenated from several buffers."""
 
     async def take(self) -> list[Piece]:
-        """Wait for a batch of data and return it as one piece; empty at the end."""
+        """Wait for a streaming upload's next batch of data to chunk; empty at the end.
+
+        The batch is returned as one piece.
+        """
         while self._fed and self._size < self._batch_bytes:
             part = await self._feed.next()
             if part is None:
@@ -166,7 +181,7 @@ class Stream:
         return [piece]
 
     def put_back(self, count: int) -> None:
-        """Prepend the bytes after the last chunk boundary to the buffered input."""
+        """Return the bytes after the last chunk boundary to the front of the chunker's input."""
         if not count:
             return
         end = self._end
@@ -193,7 +208,7 @@ class Stream:
             self._parts.append(part)
 
     def _next_piece(self) -> memoryview:
-        """Remove and return the next slice to chunk from the buffered input."""
+        """Dequeue the next slice of buffered file data for the content-defined chunker."""
         front = self._parts[0]
         size = front.stop - front.start
         self._joined = None

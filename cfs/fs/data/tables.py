@@ -24,11 +24,11 @@ from cfs.fs.data.nodes import Nodes
 from cfs.net.tasks import open_tasks
 
 CACHED_MAX = 1024
-"""Maximum cached chunk tables of segments, at one hash per chunk: a few MiB."""
+"""Maximum cached chunk tables of data segments, at one hash per chunk: a few MiB."""
 HEAD_BYTES = 4096
-"""Size of the first read of a segment, enough for a table of 78 chunks."""
+"""Bytes first read from a data segment to get its table of chunks; enough for 78 chunks."""
 READ_TIMEOUT_S = 0.5
-"""Timeout for reading chunk tables of segments: twice that of a dedupe index query."""
+"""Timeout for reading chunk tables of data segments: twice that of a dedupe index query."""
 CONCURRENCY = 16
 
 
@@ -41,7 +41,7 @@ class Tables:
         self._cache: OrderedDict[tuple[bytes, int, int, int], frozenset[int]] = OrderedDict()
 
     async def confirmed(self, refs: Collection[ChunkRef]) -> list[ChunkRef]:
-        """Return the chunk references that are listed in the chunk tables of their segments."""
+        """Return the chunk locations that the stored data segments' own chunk tables confirm."""
         unknown = {_cache_key(ref): ref for ref in refs if _cache_key(ref) not in self._cache}
         if unknown:
             limiter = trio.CapacityLimiter(CONCURRENCY)
@@ -70,7 +70,7 @@ class Tables:
                 return
 
     async def _head(self, node: int, ref: ChunkRef) -> Buffer:
-        """Read a segment from its beginning to the end of its chunk table."""
+        """Read a data segment from its beginning to the end of its chunk table."""
         if (
             ref.data < 1
             or ref.parity < 0

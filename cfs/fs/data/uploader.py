@@ -110,7 +110,7 @@ class Uploader:
         return extents
 
     async def stream(self, feed: Feed, *, avoid: Collection[bytes] = ()) -> None:
-        """Store all data from `feed`, reporting extents as they become durable.
+        """Upload a stream of file data, reporting its extents as they become durable.
 
         Otherwise as `write`.
         """

@@ -21,11 +21,17 @@ from cfs.core.errors import CfsError
 from cfs.fs.data.source import Run
 
 SMALL_BYTES_MAX = 512 << 10
-"""Writes up to this size are batched; larger ones justify their own segment."""
+"""Largest write, in bytes, that is combined with other writes into one upload.
+
+Larger ones justify their own segment.
+"""
 ROUND_BYTES_MAX = 2 << 20
-"""Maximum plaintext in one batch of writes: about one segment."""
+"""Maximum plaintext in one batch of writes: about one data segment."""
 ROUNDS_MAX = 2
-"""Maximum concurrent batches: one is prepared while the disks sync another."""
+"""Maximum concurrent uploads of batched small writes.
+
+One batch is prepared while the disks sync another.
+"""
 
 Write = Callable[[Sequence[Run]], Awaitable[list[list[Extent]]]]
 
@@ -60,7 +66,9 @@ class WriteBatcher:
     """Batches the small writes of one chunk uploader."""
 
     def __init__(self, write: Write) -> None:
-        """Create a write batcher whose `write` callback stores a batch durably.
+        """Create a batcher that combines small writes into one upload.
+
+        The `write` callback stores a batch durably.
 
         Its error is raised to every writer in the batch.
         """
@@ -126,7 +134,7 @@ class WriteBatcher:
                 writer.wakeup = trio.Event()
 
     async def _leave(self, writer: _Writer) -> None:
-        """Detach a writer from its batch, making sure that its buffers are no longer read."""
+        """Remove a write from its batched upload, ensuring that its buffers are no longer read."""
         if writer.completed:
             writer.round = None  # the round refers to all its writers
             return

@@ -72,7 +72,7 @@ class FileCertificate:
 
 
 class ClusterCertificate:
-    """A certificate that the cluster's CA issues for this service's host names."""
+    """An HTTPS server certificate that the cluster's own CA issues for given host names."""
 
     def __init__(
         self,

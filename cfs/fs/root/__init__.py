@@ -1,4 +1,4 @@
-"""The root group's services: cluster map, membership, enrolment, status and jobs.
+"""Services of the cluster-control (root) Raft group: map, membership, enrolment, status and jobs.
 
 server      assembles this package for one metadata node; read this first
 leadership  runs the root leader's workers for one term at a time

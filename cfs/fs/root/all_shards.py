@@ -1,4 +1,7 @@
-"""Calls all shards concurrently. The first failure is raised after all calls have finished."""
+"""Sends a command to all metadata shards concurrently.
+
+The first failure is raised after all calls have finished.
+"""
 
 from __future__ import annotations
 
@@ -16,24 +19,27 @@ CONCURRENCY = 64
 
 
 class AllShards:
-    """Runs commands on all shards of this cluster; `count` returns their number."""
+    """Runs commands on all metadata shards of this cluster.
+
+    `count` returns their number.
+    """
 
     def __init__(self, shards: Shards, count: Callable[[], int]) -> None:
         self._shards = shards
         self._count = count
 
     async def each(self, act: Callable[[ShardId], Awaitable[Any]]) -> None:
-        """Run `act` for every shard concurrently."""
+        """Run a function concurrently for every metadata shard."""
         await run_all(act, map(ShardId, range(self._count())), at_once=CONCURRENCY)
 
     async def command(self, command: shard_commands.Command, *, timeout_s: float) -> None:
-        """Apply a command on every shard."""
+        """Apply a command on every metadata shard."""
         await self.each(
             lambda shard: self._shards.command(group_of(shard), command, timeout_s=timeout_s)
         )
 
     async def repeat(self, command: shard_commands.Command, *, timeout_s: float) -> None:
-        """Repeat an incremental command on every shard until no work is left."""
+        """Repeat a command that works in batches on every metadata shard until all are done."""
 
         async def act(shard: ShardId) -> None:
             await repeat(self._shards, group_of(shard), command, timeout_s=timeout_s)
@@ -43,7 +49,9 @@ class AllShards:
     async def scan(
         self, step: Callable[[bytes], shard_commands.Command], *, timeout_s: float
     ) -> int:
-        """Run a scan to its end in every shard; `step` makes the command for a cursor.
+        """Run a paginated scan command to completion in every metadata shard.
+
+        `step` makes the command for a cursor.
 
         Return the number of records that were changed.
         """
@@ -63,7 +71,7 @@ class AllShards:
         return changed
 
     async def stage(self, epoch: int, stage: Stage, *, timeout_s: float) -> None:
-        """Run one stage of the snapshot protocol on every shard."""
+        """Run one stage of the snapshot protocol on every metadata shard."""
         await self.each(
             lambda shard: self._shards.call(
                 group_of(shard), "meta.snapshot", RunStage(shard=shard, epoch=epoch, stage=stage),
@@ -75,7 +83,7 @@ class AllShards:
 async def repeat(
     shards: Shards, group: int, command: shard_commands.Command, *, timeout_s: float
 ) -> None:
-    """Repeat an incremental command on one shard until no work is left."""
+    """Repeat a command that works in batches on one metadata shard until no work is left."""
     left = True
     while left:
         result = await shards.command(group, command, timeout_s=timeout_s)

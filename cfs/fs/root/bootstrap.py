@@ -45,7 +45,10 @@ class PrimarySite(msgspec.Struct, frozen=True, kw_only=True):
     shard_count: int
     volume_key: bytes
     link: dict[str, bytes]
-    """This cluster's identity at the primary; see `cfs.fs.node.site_link`."""
+    """The credentials with which this cluster connects to the primary site.
+
+    See `cfs.fs.node.site_link`.
+    """
     cuts: int = 0
     """The primary's chunking seed, so that both sites deduplicate data identically."""
 

@@ -1,4 +1,4 @@
-"""Runs the root leader's background workers, one leadership term at a time.
+"""Runs the root Raft leader's background workers, one leadership term at a time.
 
 They handle failure detection, placement, garbage collection, compaction, jobs, snapshots and
 quotas.
@@ -42,7 +42,7 @@ RETRY_S = 0.2
 
 
 class RootLeadership:
-    """Runs the root leader's workers whenever this node leads the root group."""
+    """Runs the cluster-wide background workers whenever this node leads the root Raft group."""
 
     def __init__(
         self,
@@ -82,7 +82,7 @@ class RootLeadership:
         self._worker = worker
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the workers during each term in which this node leads, until cancelled."""
+        """Run the cluster-wide workers whenever this node is root Raft leader, until cancelled."""
         task_status.started()
         while True:
             term = await self._replica.until_leader()

@@ -40,7 +40,7 @@ CREATES_AT_ONCE = 8
 CHANGES_AT_ONCE = 8
 """Maximum number of concurrent membership changes; each may stream a snapshot."""
 LAG_MAX = 256
-"""Entries a learner may be behind and still count as caught up."""
+"""Number of log entries by which a Raft learner may lag and still count as caught up."""
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True):
@@ -112,7 +112,10 @@ class Members:
                 await trio.sleep(PERIOD_S)
 
     async def hand_over(self) -> None:
-        """Stop reconciling, and transfer each leadership to a running, caught-up voter."""
+        """Before shutdown, transfer this node's Raft leaderships to running, caught-up voters.
+
+        Membership is no longer reconciled afterwards.
+        """
         self._leaving = True
         async with trio.open_nursery() as nursery:
             for number, group in list(self._host.groups.items()):
@@ -152,7 +155,10 @@ class Members:
                     return
 
     async def _remove_left(self) -> None:
-        """Delete replicas that neither the map nor the group's membership assigns to this node."""
+        """Delete this node's replicas of the Raft groups that it no longer belongs to.
+
+        A replica stays if the cluster map or the group's membership assigns it to this node.
+        """
         wanted = {
             g.group for g in self._view.map.groups if self._me in g.voters or self._me in g.learners
         }

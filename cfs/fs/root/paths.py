@@ -24,18 +24,23 @@ CALL_TIMEOUT_S = 5.0
 CONCURRENCY = 16
 DEPTH_MAX = 256
 PAGES_MAX = 250
-"""The most result pages per shard in a search for inodes' names: a million directory entries."""
+"""Maximum pages of directory entries scanned per metadata shard to find the paths of inodes.
+
+That is a million directory entries.
+"""
 
 
 class Paths:
-    """Resolves paths and inode numbers by querying the shards."""
+    """Resolves paths and inode numbers by querying the metadata shards."""
 
     def __init__(self, *, view: ClusterView, shards: Shards) -> None:
         self._view = view
         self._shards = shards
 
     async def resolve(self, path: str, *, top: int = ROOT_INO, snapshot: int = 0) -> int:
-        """Return the inode at a path below `top`, in `snapshot` or (if 0) in the live tree.
+        """Resolve a path to an inode number, in a snapshot or in the live file system.
+
+        The path is relative to `top`. A `snapshot` of 0 selects the live file system.
 
         Raises NotFound.
         """
@@ -100,7 +105,7 @@ class Paths:
         return paths
 
     async def at_risk(self, segment: bytes, limit: int) -> list[int]:
-        """Return the inodes of files that refer to a segment."""
+        """Return the inodes of files that refer to a data segment."""
         inos: list[int] = []
         for shard in range(self._view.map.shard_count):
             query = queries.Referrers(segment=segment, limit=limit - len(inos))

@@ -1,4 +1,4 @@
-"""The interfaces that this package needs from the Raft host.
+"""The interfaces through which the cluster-control services use this node's Raft replicas.
 
 `cfs.fs.meta.replicas.host` implements them. They declare only the members that this package uses,
 so that tests can supply small fakes.
@@ -96,7 +96,10 @@ class Group(Protocol):
 
     @property
     def level(self) -> int:
-        """The feature level, which limits the commands allowed; see `cfs.core.levels`."""
+        """The Raft group's feature level: the format version that limits the commands allowed.
+
+        See `cfs.core.levels`.
+        """
         ...
 
     async def raise_level(self, level: int) -> None:
@@ -108,7 +111,10 @@ class Group(Protocol):
         ...
 
     async def read_barrier(self) -> int:
-        """Return the applied index once `state` is linearizable. Raises NotLeader, Unavailable."""
+        """Wait until reads of this Raft replica are linearizable; return the applied log index.
+
+        Raises NotLeader, Unavailable.
+        """
         ...
 
     async def change_config(self, voters: tuple[int, ...], learners: tuple[int, ...]) -> None:

@@ -1,4 +1,4 @@
-"""The root leader's worker that divides quotas among shards and monitors soft limits.
+"""The root Raft leader's worker that divides quotas among shards and monitors soft limits.
 
 A limit takes effect while every shard is frozen, as for a snapshot. At that point no client has
 dirty data, and a client that starts writing again learns of the limit with its lease. From then on
@@ -42,7 +42,7 @@ POLL_S = 1.0
 CALL_TIMEOUT_S = 8.0
 SHARDS_AT_ONCE = 64
 FREEZE_ID_BASE = 1 << 40
-"""The first id used when freezing shards for a quota change.
+"""The lowest id for an operation that pauses writes in all metadata shards to change a quota.
 
 It is above every snapshot epoch, so they never collide.
 """
@@ -77,7 +77,7 @@ class Quotas:
     # --- enforcement
 
     async def enforce(self, record: QuotaRecord) -> QuotaRecord:
-        """Start enforcing a quota's limits in all shards.
+        """Start enforcing a quota's limits in all metadata shards.
 
         The quota must be in the LIMITING phase. Raises Retryable.
         """
@@ -98,14 +98,14 @@ class Quotas:
         return await self.put(record, phase=QuotaPhase.ACTIVE)
 
     async def lift(self, domain: Domain) -> None:
-        """Remove the quota limits of a tree, user or group from all shards."""
+        """Remove the quota limits of a tree, user or group from all metadata shards."""
         async with self._sharing:
             version = get_counters(self._replica.state).quota_version
             cap = Cap(domain=domain, bytes=UNLIMITED, inodes=UNLIMITED)
             await self._set(domain, [cap] * self._count, version=version)
 
     async def grant_capacity(self, request: RequestQuota) -> bool:
-        """Move quota to a shard that needs more; return whether its whole request was met."""
+        """Increase a metadata shard's share of a quota; True if it got all that it requested."""
         granted = True
         for want in request.wants:
             async with self._sharing:
@@ -134,7 +134,7 @@ class Quotas:
         )
 
     async def renew(self, record: QuotaRecord) -> None:
-        """Redistribute a quota among the shards, for example after its limits change."""
+        """Redistribute a quota among the metadata shards, for example after its limits change."""
         async with self._sharing:
             await self._share(record, -1, None)
 
@@ -240,7 +240,7 @@ class Quotas:
         return [rows[shard] for shard in range(self._count)]
 
     async def _raise_term(self, error: Refused, term: int) -> None:
-        """Raise the fencing term of quota commands above any that shards kept through a restore.
+        """Raise the fencing token of quota commands above any that shards restored from a backup.
 
         A successful proposal proves that no later leader exists.
         """
@@ -259,7 +259,7 @@ class Quotas:
         return [answers[shard] for shard in range(self._count)]
 
     async def query(self, shard: int, query: queries.Query, kind: type[Any]) -> Any:
-        """Run a read-only query on a shard and decode the reply."""
+        """Run a read-only query on a metadata shard and decode the reply."""
         group = group_of(ShardId(shard))
         request = Internal(group=group, command=queries.encode(query), read=True)
         reply = await self._shards.call(group, "meta.internal", request, timeout_s=CALL_TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""This node's replica of the root group: proposals, reads and the applied cluster map.
+"""Access to this node's replica of the root Raft group: proposals, reads and the cluster map.
 
 With more than five metadata nodes, a node may hold no replica. Then every use raises NotLeader, and
 the view fetches maps from other nodes.
@@ -29,7 +29,7 @@ POLL_S = 0.2
 
 
 class RootReplica:
-    """Access to this node's replica of the root group."""
+    """Access to this node's replica of the root Raft group."""
 
     def __init__(
         self, host: Host, view: ClusterView, *, now_ms: Callable[[], int] = lambda: 0
@@ -52,13 +52,13 @@ class RootReplica:
 
     @property
     def leads(self) -> bool:
-        """Whether this node leads the root group and is ready to serve."""
+        """Whether this node leads the root Raft group and is ready to handle requests."""
         group = self.group
         return group is not None and group.is_leader and group.ready
 
     @property
     def leader(self) -> int | None:
-        """The root leader's node id, as far as this node knows."""
+        """The root Raft leader's node id, as far as this node knows."""
         group = self.group
         leader = group.leader if group is not None else None
         return leader if leader is not None else self._view.root_leader
@@ -91,7 +91,10 @@ class RootReplica:
         return group.state
 
     async def read(self) -> Reader:
-        """Return the state after a read barrier. Raises NotLeader, Unavailable."""
+        """Return the root Raft group's key-value state for a linearizable read.
+
+        Raises NotLeader, Unavailable.
+        """
         group = self.require()
         await group.read_barrier()
         return group.state
@@ -112,11 +115,17 @@ class RootReplica:
         return result.unwrap()
 
     async def settle(self) -> None:
-        """Wait until every earlier proposal is applied or lost. Raises as `propose` does."""
+        """Wait until every earlier proposal to the root Raft group is applied or discarded.
+
+        Raises as `propose` does.
+        """
         await self.propose(commands.SetStates(changes=()))
 
     def cluster(self) -> ClusterRecord:
-        """Read the cluster record. Raises Unavailable before the cluster is created."""
+        """Return the cluster's stored description, such as its name.
+
+        Raises Unavailable before the cluster is created.
+        """
         record = records.get(self.state, ClusterRecord, records.CLUSTER_KEY)
         if record is None:
             raise Unavailable("the cluster is being created")
@@ -131,13 +140,13 @@ class RootReplica:
         return records.get_all(self.state, NodeRecord, records.NODE_PREFIX)
 
     def now_ms(self) -> int:
-        """Return the wall-clock time with which commands are stamped."""
+        """Return the wall-clock time in milliseconds, for timestamping Raft commands."""
         return self._now_ms()
 
     # --- the map
 
     def sync(self) -> None:
-        """Update this process's cached cluster map from the applied state, if that is newer.
+        """Refresh this process's cached cluster map if its local Raft replica has a newer one.
 
         Otherwise this costs one read.
         """
@@ -161,7 +170,7 @@ class RootReplica:
         await run_periodically(step, POLL_S)
 
     async def until_leader(self) -> int:
-        """Wait until this node leads and is ready; return the term."""
+        """Wait until this node leads the root Raft group and can serve; return the Raft term."""
         while not self.leads:  # noqa: ASYNC110 - polls fields of another object
             await trio.sleep(POLL_S / 2)
         group = self.group

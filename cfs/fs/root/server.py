@@ -1,4 +1,4 @@
-"""Assembles the root group's services on a metadata node into one object and handler table.
+"""Assembles a metadata node's cluster-control services and their table of RPC handlers.
 
 A metadata node starts in this order: `bootstrap.start_groups` (first node only), the Raft host, the
 pool, the RPC server with `handlers`, then `run`. Everything that outside callers need is an
@@ -88,11 +88,17 @@ WORKERS = (
 
 
 class Shards(status.Shards, sweep.Shards, Protocol):
-    """Calls to shard leaders: `cfs.fs.meta.transactions.leaders.Leaders`."""
+    """The interface for sending RPCs to the leaders of metadata shards.
+
+    `cfs.fs.meta.transactions.leaders.Leaders` implements it.
+    """
 
 
 class RootServer:
-    """The root service, leader workers and membership reconciler of one metadata node."""
+    """The cluster-control services of one metadata node.
+
+    These are the root service, the leader's workers and the Raft membership reconciler.
+    """
 
     def __init__(
         self,
@@ -116,7 +122,7 @@ class RootServer:
     ) -> None:
         node_id, name = member.node_id, member.name
         self.workers = {n: Worker(n, name) for n in WORKERS}
-        """The workers shown in the status while this node leads; callers may add more."""
+        """The background workers in `cfs status` while this node leads; callers may add more."""
         self.replica = RootReplica(host, view, now_ms=lambda: clock.time_ns() // 1_000_000)
         self.detector = Detector(limits)
         self.vault = Vault(home.master_key(), entropy)
@@ -125,7 +131,7 @@ class RootServer:
         self.jobs = Jobs(
             node=name, replica=self.replica, clock=clock, busy=self.detector.clients_queue
         )
-        """The job runner. Register kinds before `run`; see `cfs.fs.root.jobs.jobs`."""
+        """The runner of background jobs (`cfs.fs.root.jobs.jobs`); register job kinds first."""
         insight = self._build_checks(view, calls, shards, clock, scrub_days)
         fragments = Fragments(view=view, calls=calls, unreferred=sweep_of_shards.unreferred)
         mover = Mover(replica=self.replica, fragments=fragments)
@@ -228,7 +234,7 @@ class RootServer:
     def _build_checks(
         self, view: ClusterView, calls: Calls, shards: Shards, clock: WallClock, scrub_days: float
     ) -> Insight:
-        """Register scrub and fsck, and return the handler of read-only admin queries."""
+        """Register the scrub and fsck jobs, and return the handler of read-only admin queries."""
         replicas = Replicas(view=view, calls=calls)
         self._comparer = Comparer(
             replica=self.replica, view=view, replicas=replicas, clock=clock,
@@ -258,7 +264,7 @@ class RootServer:
         )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the root group's services until cancelled."""
+        """Run this metadata node's cluster-control services until cancelled."""
         async with trio.open_nursery() as nursery:
             if self._trees is not None:
                 self._trees.begin(nursery)

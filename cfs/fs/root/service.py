@@ -1,4 +1,6 @@
-"""Handles the `root.*` RPC methods; `server` adds those for jobs, quotas and the master key.
+"""Handles the cluster-control RPCs (`root.*`), such as cluster map queries and node enrolment.
+
+`server` adds those for jobs, quotas and the master key.
 
 Any metadata node serves `root.map` from its applied state. The other methods are served by the root
 leader, and other nodes raise NotLeader. Replies are linearizable: they depend only on reads after a
@@ -45,20 +47,23 @@ INTERIM_S = 300
 It is short because revocations miss it.
 """
 _WAITING_MAX = 100
-"""Maximum number of members remembered as waiting for `cfs node readmit`."""
+"""Maximum cluster members with unknown certificates that are remembered for `cfs node readmit`."""
 
 
 Number = Callable[[int, str, str], int]
-"""Derives a session number from a counter, a role and a name; see `SessionNumbers`."""
+"""Callback that derives a client session id from a counter and the client's role and name.
+
+See `SessionNumbers`.
+"""
 
 
 def plain_session_number(count: int, _role: str, _name: str) -> int:
-    """Return the counter as the session number, without binding it to a member."""
+    """Return a counter value as a client session id that is not tied to the client's identity."""
     return count
 
 
 class RootService:
-    """The handlers of the `root.*` RPC methods."""
+    """The handlers of the cluster-control RPCs (`root.*`)."""
 
     def __init__(
         self,
@@ -74,7 +79,7 @@ class RootService:
         number: Number = plain_session_number,
         session_key: bytes = b"",
     ) -> None:
-        """Build the handler table.
+        """Build the dispatch table of the cluster-control RPCs.
 
         `repairer` returns the storage node that is repairing a segment, or 0. `session_key` derives
         session numbers, and is sent to new metadata nodes.
@@ -181,7 +186,10 @@ class RootService:
         return self._enrolled(certificate, node_id, secrets, version)
 
     async def _admit(self, command: commands.Admit, *, again: bool) -> int:
-        """Admit a member under a free name. `again` marks a retry after a lost reply."""
+        """Add a node or client to the cluster, provided that its name is not taken.
+
+        `again` marks a retry after a lost reply.
+        """
         state = await self._replica.read()
         if again:
             admission.check_again(state, command.role, command.name)
@@ -239,7 +247,9 @@ class RootService:
         return root.WebCertificate(certificate=certificate)
 
     async def _issue_interim(self, peer: Any, csr: bytes, now_ms: int) -> root.EnrolReply:
-        """Issue a temporary certificate so that a peer can renew at a leader of an older release.
+        """Issue a short-lived certificate with which a peer can connect to renew its own.
+
+        It is needed at a leader of an older release.
 
         It is not recorded and expires in minutes. Raises Refused if the peer must not be renewed.
         """
@@ -252,7 +262,10 @@ class RootService:
         return self._enrolled(certificate, 0, {}, version)
 
     async def _readmit(self, request: api.Readmit, _by: str) -> api.Readmitted:
-        """Restore the record of a certificate that an older version has deleted."""
+        """Let a member rejoin whose certificate is missing from the cluster's list of issued ones.
+
+        This restores the record, which an older release has deleted.
+        """
         name, role = request.name, request.role
         subject = self._forgotten.pop((role, name), None)
         if subject is None:
@@ -272,7 +285,10 @@ class RootService:
         return max((n.node_id for n in nodes if (n.role, n.name) == (role, name)), default=0)
 
     async def _record(self, subject: Subject, node_id: int) -> None:
-        """Record a certificate, retaining expired ones for as long as their holders may return."""
+        """Add a certificate to the cluster's list of issued certificates.
+
+        Expired ones are retained for as long as their holders may return.
+        """
         await self._replica.propose(
             commands.IssueCertificate(
                 serial=subject.serial,

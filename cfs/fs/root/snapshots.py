@@ -1,4 +1,4 @@
-"""The root leader's worker that takes, schedules and deletes snapshots and sets up the trash.
+"""The root Raft leader's worker that takes, schedules and deletes snapshots and sets up the trash.
 
 To take a snapshot, the root group assigns an epoch and every shard is frozen
 (`cfs.fs.meta.shard.freezer`). Once all are frozen, nothing changes anywhere, and every shard marks
@@ -34,7 +34,7 @@ _LOG = structlog.get_logger()
 
 ATTEMPTS = 3
 STAGE_S = 20.0
-"""The timeout for one stage of taking a snapshot in a shard.
+"""The timeout for one stage of taking a snapshot in a metadata shard.
 
 It is longer than a shard's freeze, whose own error is clearer.
 """
@@ -43,13 +43,13 @@ DROP_S = 15.0
 POLL_S = 5.0
 RETRY_S = 1.0
 SWITCH_S = 60.0
-"""How long a local snapshot waits for a secondary to switch to a new recovery point."""
+"""How long taking a snapshot at a secondary site waits for replicated changes to be applied."""
 REMEMBER_ATTEMPTS = 20
 REMEMBER_PAUSE_S = 0.05
 
 
 class Snapshots:
-    """Takes, schedules and deletes snapshots on the root leader."""
+    """Takes, schedules and deletes snapshots on the root Raft leader."""
 
     def __init__(self, *, replica: RootReplica, shards: AllShards, worker: Worker) -> None:
         self._replica = replica
@@ -110,13 +110,13 @@ class Snapshots:
 
     @asynccontextmanager
     async def excluded(self) -> AsyncIterator[None]:
-        """Keep snapshots from being taken while a secondary switches its recovery point."""
+        """Block new snapshots while a secondary site makes replicated changes visible."""
         async with self._taking:
             yield
 
     @asynccontextmanager
     async def _at_recovery_point(self) -> AsyncIterator[None]:
-        """Hold the snapshot lock at a time when all shards show the same recovery point."""
+        """Hold the snapshot lock once a secondary site's shards all show the same point in time."""
         deadline = trio.current_time() + SWITCH_S
         while trio.current_time() < deadline:
             async with self._taking:
@@ -141,7 +141,7 @@ class Snapshots:
         self._wake.set()
 
     async def propagate_trash(self) -> None:
-        """Send the trash retention period to every shard, unless all have it already."""
+        """Send the trash retention period to every metadata shard, unless all have it already."""
         record = snapshots.trash(self._replica.state)
         if record.told:
             return
@@ -183,7 +183,10 @@ class Snapshots:
         await self._maintain(local=True)
 
     async def _maintain(self, *, local: bool) -> None:
-        """Clean up, expire and take either the site-local or the replicated snapshots."""
+        """Clean up unfinished snapshots, delete expired ones and take scheduled ones.
+
+        One call handles either the site-local or the replicated snapshots.
+        """
         state = self._replica.state
         for record in snapshots.read_snapshots(state, local=local):
             epoch = record.snapshot.epoch
@@ -229,7 +232,9 @@ class Snapshots:
             await self._thaw(epoch)
 
     async def mark_recovery_point(self, number: int) -> None:
-        """Mark a recovery point in all shards, blocking writers for a few milliseconds.
+        """Mark a consistent point in time in all metadata shards, for replication.
+
+        Writers are blocked for a few milliseconds.
 
         Raises Refused if a shard does not quiesce, or Retryable.
         """
@@ -251,11 +256,16 @@ class Snapshots:
                 await trio.sleep(REMEMBER_PAUSE_S * (attempt + 1))
 
     async def mark_while_frozen(self, number: int) -> None:
-        """Mark a recovery point while every shard is already frozen under this number."""
+        """Mark a consistent point for replication while all metadata shards already block writes.
+
+        They must be frozen under this `number`.
+        """
         await self._all.stage(number, Stage.REMEMBER, timeout_s=STAGE_S)
 
     async def while_frozen(self, epoch: int, act: Callable[[], Awaitable[None]]) -> None:
-        """Run `act` while every shard is frozen. `epoch` must not belong to a snapshot.
+        """Run a function while writes are blocked in every metadata shard.
+
+        `epoch` must not belong to a snapshot.
 
         Raises the errors of `act`, and Refused or Retryable if the shards do not quiesce.
         """

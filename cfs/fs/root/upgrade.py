@@ -27,7 +27,7 @@ POLL_S = 1.0
 HEARTBEAT_AGE_S_MAX = 3.0
 QUIET_MS = 86_400_000
 MOUNTS_MAX = 8
-"""Maximum number of outdated mounts that a metadata node names in a heartbeat."""
+"""Maximum number of mounts running an older release that a metadata node reports in a heartbeat."""
 
 
 def upgrade_status(level: int, nodes: Iterable[NodeStatus]) -> UpgradeProgress:
@@ -104,7 +104,7 @@ def obstacles(status: UpgradeProgress, *, shut_out: bool) -> tuple[str, ...]:
 
 
 class Upgrade:
-    """Handles the upgrade commands on the root leader."""
+    """Handles the upgrade commands on the root Raft leader."""
 
     def __init__(self, replica: RootReplica, nodes: Callable[[], Iterable[NodeStatus]]) -> None:
         self._replica = replica
@@ -119,7 +119,10 @@ class Upgrade:
         return upgrade_status(records.get_counters(self._replica.state).level, self._nodes())
 
     async def run(self) -> None:
-        """Raise the map's feature level if an earlier leader raised only the root group's."""
+        """Publish the new feature level in the cluster map if an interrupted upgrade did not.
+
+        An earlier leader may have raised only the root Raft group's level.
+        """
 
         async def step() -> None:
             group = self._replica.group

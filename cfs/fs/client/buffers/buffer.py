@@ -13,7 +13,7 @@ from cfs.fs.client.buffers.file import File
 
 SMALL_WRITER_BYTES = 256 << 10
 RESERVE_DIVISOR = 16
-"""Divisor of the dirty-data limit that gives the reserve for files with little dirty data."""
+"""One part in this many of the dirty-data limit is reserved for files with little dirty data."""
 
 
 class Buffer:

@@ -104,7 +104,10 @@ class Dirty:
         self._insert(offset, bytearray(data), None)
 
     def keep(self, offset: int, slab_slice: SlabSlice) -> None:
-        """Take ownership of a receive buffer slice as dirty data at `offset`, without copying."""
+        """Add written bytes to a file's dirty data, leaving them in their receive buffer.
+
+        This takes ownership of the slice, without copying.
+        """
         index = bisect_right(self._starts, offset) - 1
         if index == len(self._starts) - 1 and index >= 0:
             before = self._slices[index]
@@ -185,7 +188,10 @@ class Dirty:
         return index < len(self._starts) and self._starts[index] < offset + length
 
     def joined(self) -> list[tuple[int, bytes | Buffer]]:
-        """Return the dirty byte ranges without holes, merging adjacent runs with a single copy."""
+        """Return a file's buffered writes as contiguous byte ranges, omitting punched holes.
+
+        Adjacent runs are merged with a single copy.
+        """
         groups: list[tuple[int, list[Buffer]]] = []
         end = -1
         for start, run, slab_slice in zip(self._starts, self._runs, self._slices, strict=True):
@@ -225,7 +231,7 @@ class Dirty:
         return tail
 
     def take_over(self, newer: Dirty) -> None:
-        """Overlay the dirty ranges of `newer` on these without copying.
+        """Merge a file's newer dirty byte ranges over its older ones, without copying data.
 
         `newer` must not be used afterwards.
 

@@ -20,7 +20,7 @@ class FifoLock:
     def __init__(self) -> None:
         self.taken = False
         self.on_wanted: Callable[[], object] | None = None
-        """Called when a task starts waiting, so that a long-term holder can release early."""
+        """Callback that notifies the lock's holder of a waiter, so that it can release early."""
         self._lot: ParkingLot | None = None
 
     @property

@@ -36,13 +36,16 @@ TILES_MAX = 16_384
 GAP_TILES_MAX = 5_000
 """Number of extents that are guaranteed to fit into one reply to a file layout request."""
 RANDOM_READ_DIVISOR = 16
-"""Factor by which random reads prefetch fewer extents if a file has too many to cache."""
+"""Divisor of the extent prefetch size for random reads of a file with too many extents to cache."""
 _OFFSET = attrgetter("offset")
 _INLINE = ExtentKind.INLINE
 
 
 class Streaming(Protocol):
-    """A flush that also picks up data written while it runs; see `stream`."""
+    """The interface of a file flush that also uploads data written while it runs.
+
+    See `stream`.
+    """
 
     def wrote(self) -> None:
         """Notify the running flush that the file has more dirty data."""
@@ -94,7 +97,9 @@ class File:
         self.inode = inode
         self.opens = 0
         self.local_locks_epoch = -1
-        """The lease generation during which no other client has locks on the file.
+        """Identifies the lease under which this client may grant the file's locks locally.
+
+        It is the lease generation during which no other client has locks on the file.
 
         See `lock_table`.
         """
@@ -114,29 +119,40 @@ class File:
         """Time of the last local write; `mtime_ns` may have been set explicitly since."""
         self.base_version = 0
         self.base_size = 0
-        """The committed file size, valid under the WRITE lease; set with `base_version`."""
+        """The file's committed size, valid under the WRITE lease; set with `base_version`."""
         self.charged = 0
-        """The file size up to which quota is reserved under the WRITE lease; see `quotas`."""
+        """The size up to which the file may grow on quota reserved under its WRITE lease.
+
+        See `quotas`.
+        """
         self.protection: Protection | None = None
         """The file's retention and flags; they cannot change while the WRITE lease is held."""
         self.version = 0
         """The newest attribute version returned for a commit or resize by this client."""
         self.changes = 0
-        """Counts local commits and resizes, to detect replies that raced with one."""
+        """Counts this client's commits and resizes of the file, to detect outdated replies."""
         self.cut_to: int | None = None
         """Target size of a truncate in progress; committed data beyond it must not be read."""
         self.dirty_since = 0.0
         self.flush_after = 0.0
         self.flush_lock = FifoLock()
         self.commit_queued = False
-        """Whether the data being flushed has its commit queued, ahead of any new operation."""
+        """Whether the metadata commit of the file data being flushed is in the send queue.
+
+        It is then ahead of any new operation.
+        """
         self.stream: Streaming | None = None
         """The streaming flush in progress, if any."""
         self.journal: Journal | None = None
         self.synced_epoch = -1
-        """The lease generation of the last successful `fsync`; -1 after a failed commit."""
+        """Identifies the lease held at the file's last successful `fsync`.
+
+        The value is a lease generation, or -1 after a failed commit.
+        """
         self.unanswered_times: tuple[int | None, int | None] | None = None
-        """The mtime and ctime of an unacknowledged write that is alone in an fsync journal.
+        """The mtime and ctime of a journaled write that may or may not have become durable.
+
+        It is the only record in the file's fsync journal, and was not acknowledged.
 
         The leader may have replayed that record, which would explain the next data version.
         """
@@ -174,7 +190,7 @@ class File:
 
     @property
     def attrs_predictable(self) -> bool:
-        """Whether the locally computed attributes will still be correct after the next commit.
+        """Whether the client can predict a file's attributes after its dirty data is flushed.
 
         The allocated size cannot be predicted when data is overwritten.
         """
@@ -193,7 +209,7 @@ class File:
         self.local_locks_epoch = self.inode.epoch
 
     def take_write(self, attr: Attr) -> bool:
-        """Adopt a newly granted WRITE lease; return False if older dirty data is now lost."""
+        """Record a file's new WRITE lease; return False if its older dirty data is now lost."""
         times, self.unanswered_times = self.unanswered_times, None
         replayed = times == (attr.mtime_ns, attr.ctime_ns)
         own = self.base_version <= attr.data_version <= self.base_version + replayed
@@ -219,7 +235,7 @@ class File:
         self.error_count += 1
 
     def changed(self, attr: Attr) -> None:
-        """Record the reply to a commit or attribute change by this client."""
+        """Record a file's new attribute version after this client changed data or attributes."""
         self.changes += 1
         self.version = max(self.version, attr.version)
 
@@ -264,7 +280,9 @@ class File:
     # --- dirty bytes
 
     def write(self, offset: int, data: bytes | SlabSlice, now_ns: int) -> int:
-        """Buffer a write, copying all but receive buffer slices.
+        """Add a write to a file's dirty data.
+
+        The data is copied unless it is a slice of a receive buffer.
 
         Return the change in memory use.
         """
@@ -295,7 +313,7 @@ class File:
         return self.dirty.cost - before
 
     def resize(self, size: int) -> int:
-        """Apply a queued size change; return the change in memory use.
+        """Apply a queued truncate to a file's cached state; return the change in memory use.
 
         No data below `size` may be dirty. The cached extents are set to the state that the shard
         will have after the queued operation.
@@ -309,7 +327,7 @@ class File:
         return change
 
     def flush_more(self) -> int:
-        """Add the dirty data to the data being flushed; return the change in memory use."""
+        """Add a file's new dirty data to its running flush; return the change in memory use."""
         assert self.flushing is not None
         before = self.flushing.cost + self.dirty.cost
         self.flushing.take_over(self.dirty)
@@ -331,7 +349,7 @@ class File:
         return -before
 
     def overlay_pieces(self, offset: int, length: int) -> list[tuple[int, bytes]]:
-        """Copy the uncommitted bytes in a range, older ones first."""
+        """Return copies of a file's uncommitted writes within a byte range, older ones first."""
         pieces: list[tuple[int, bytes]] = []
         for layer in (self.flushing, self.dirty):
             if layer is None or not layer.overlaps(offset, length):
@@ -366,7 +384,9 @@ class File:
         return None if _lacks_bytes(tiles) else tiles
 
     def missing_range(self, offset: int, stop: int, ahead: int) -> tuple[int, int]:
-        """Return the `(offset, length)` whose extents must be fetched to read `[offset, stop)`.
+        """Return the file range whose extent list must be fetched to serve a read.
+
+        The read covers `[offset, stop)`, and the result is `(offset, length)`.
 
         The request adjoins the cached range, so random reads cache a whole file's layout in a few
         requests. If the gap is too large, the request covers only the area about to be read.
@@ -406,7 +426,7 @@ class File:
         self.tiles_epoch = self.inode.epoch
 
     def take_tiles(self, tiles: list[Extent], start: int, end: int, attr: Attr) -> None:
-        """Cache extents from a layout reply, unless it raced with a local commit or resize."""
+        """Cache a file's fetched extents, unless a local commit or resize raced with the fetch."""
         journal_open = self.journal is not None and self.journal.closing is None
         if not journal_open and (self.flushing is not None or self.flush_lock.taken):
             return
@@ -456,7 +476,10 @@ class File:
 
 
 def _lacks_bytes(tiles: list[Extent]) -> bool:
-    """Return whether an extent stored in the metadata was split and must be fetched again."""
+    """Return whether any inline extent lacks its data, which must then be fetched again.
+
+    That happens when the extent was split.
+    """
     return any(tile.kind is _INLINE and not tile.inline for tile in tiles)
 
 

@@ -1,4 +1,6 @@
-"""Client side of the journal for frequently synced files; see `cfs.fs.meta.journal`.
+"""Client side of the journal for frequently synced files.
+
+See `cfs.fs.meta.journal`.
 
 To the rest of the client a journal is one long flush that holds the file's `flush_lock`. Each
 `fsync` moves the dirty data to `flushing` and sends it as a record to the shard's replicas. One
@@ -28,11 +30,17 @@ AGE_S_MAX = 0.25
 It is below `Limits.flush_age_s`, so unsynced data is flushed within a second.
 """
 BYTES_MAX = 512 << 10
-"""Maximum data in a file's fsync journal; the closing commit carries all of it in one request."""
+"""Maximum bytes of data in the write-ahead journal of a frequently fsynced file.
+
+The commit that closes the journal carries all of it in one request.
+"""
 
 
 class Journal:
-    """The fsync journal of one file; `commit` queues the data of all its records."""
+    """The write-ahead journal that makes one file's small writes durable on fsync.
+
+    `commit` queues the data of all its records.
+    """
 
     def __init__(
         self, name: JournalId, *, at: int, router: Router, commit: Callable[[], PendingOp]
@@ -55,7 +63,10 @@ class Journal:
         self._commit = commit
         self._bytes = 0
         self._nodes: Sequence[int] = router.voters(self._group)
-        """Replicas that get the next journal write: all voters, later the fastest majority."""
+        """The metadata nodes that receive the next write to a file's fsync journal.
+
+        At first these are all voters, later the fastest majority.
+        """
         self._decided = trio.Event()
 
     async def add(self, commit: Commit) -> bool:
@@ -72,7 +83,10 @@ class Journal:
         return self.whole
 
     def close(self) -> PendingOp:
-        """Queue the commit that closes the fsync journal, unless already queued, and return it."""
+        """Close a file's fsync journal, and return the queued operation that commits its data.
+
+        The commit is queued only once.
+        """
         if self.closing is None:
             self.closing = self._commit()
             self.closed.set()
@@ -107,7 +121,9 @@ class Journal:
 
 
 def majority(acks: dict[int, RecordKept]) -> list[int]:
-    """Return a Raft majority, leader included, that acknowledged a journal write in one term.
+    """Return a quorum of metadata nodes that acknowledged a write to a file's fsync journal.
+
+    It includes the Raft leader, and all of its acknowledgements are from one term.
 
     The result is empty if there is no such majority yet.
     """

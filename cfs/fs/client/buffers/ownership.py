@@ -68,7 +68,10 @@ class Ownership:
         self.begun: Callable[[File], None] = lambda _file: None
         """Callback that receives each newly created per-file state object."""
         self.acquire_batch: Callable[[int, float], Awaitable[bool]]
-        """Callback that leases an inode and those likely to be used next; see `EntryLeases`."""
+        """Callback that acquires leases on an inode and on those likely to be used next.
+
+        See `EntryLeases`.
+        """
 
     def file(self, ino: int) -> File:
         """Return the client's file state of an inode, creating it if necessary."""
@@ -116,7 +119,10 @@ class Ownership:
         file.inode.pins -= 1
 
     def _release_oldest(self) -> None:
-        """Release the oldest idle WRITE leases, up to an eighth of the limit."""
+        """Release the WRITE leases of the files that have been idle longest.
+
+        At most an eighth of the limit on retained leases is released.
+        """
         idle = (f for f in self.files if f.idle and f.inode.pending is None)
         for file in list(islice(idle, self._limits.writable // 8)):
             self._leases.release(file.ino)
@@ -161,7 +167,7 @@ class Ownership:
                 return
 
     async def wait_for_return(self, inode: Inode, deadline: float) -> None:
-        """Wait until the shard has processed the return of a recalled WRITE lease.
+        """Wait until the metadata shard has processed the return of a recalled WRITE lease.
 
         The shard may process our reply to the recall late, and would then silently revoke a lease
         granted in between. It grants READ again only after it has processed the reply.

@@ -1,4 +1,4 @@
-"""Client-side quota enforcement: a file grows only into space reserved by its shard.
+"""Client-side quota enforcement: a file grows only into space reserved by its metadata shard.
 
 A write beyond a file's size is accepted only below the file's *charge*, a quota reservation
 (`cfs.core.api.quota.Charge`). EDQUOT is therefore reported by `write`, never by a later `fsync`. A
@@ -48,27 +48,36 @@ from cfs.net.periodic import run_periodically
 from cfs.net.tasks import open_tasks
 
 WINDOW = 4 << 20
-"""Quota reserved beyond the written size when plenty is available: one segment."""
+"""Bytes of quota reserved ahead of a growing file when plenty is available.
+
+This is the size of one segment.
+"""
 POLL_S = 0.3
 IDLE_POLLS = 2
-"""A clean file releases its unused quota reservation after this many polls without growth."""
+"""Periodic checks without growth after which a clean file gives up its unused reserved quota."""
 OPEN_IDLE_POLLS = 8
 RETRY_FOR_S = 1.0
-"""How long a refused reservation is retried, so that other clients can release theirs."""
+"""How long a refused quota reservation is retried, so that other clients can release theirs."""
 RETRY_PAUSE_S = 0.2
 FULL_S = 6.0
-"""How long after a first refusal quota reservations fail fast, once retries are used up."""
+"""How long an exhausted quota makes new space reservations fail without retries.
+
+It counts from the first refusal, and applies once the retries are used up.
+"""
 
 
 class _Reservation:
-    """A file with a quota reservation, as of the last poll."""
+    """Tracks the growth of a file with reserved quota, so that unused quota can be released.
+
+    The values are those of the last poll.
+    """
 
     __slots__ = ("file", "polls", "size", "wanted")
 
     def __init__(self, file: File, wanted: int = 0) -> None:
         self.file = file
         self.wanted = wanted
-        """End offset of a write that may be about to start; quota up to it stays reserved."""
+        """The end offset of an imminent write, up to which the file's quota stays reserved."""
         self.size = file.size
         self.polls = 0
 
@@ -84,7 +93,7 @@ class Quotas:
         self._cached_limits: dict[int, tuple[int, frozenset[Domain]]] = {}
         self._charged: dict[File, _Reservation] = {}
         self._refused: dict[tuple[Domain, ...], float] = {}
-        """Time of the first refused space reservation, for each set of applicable quotas."""
+        """When a space reservation first failed, by combination of user, group and tree quota."""
         self._timeout_s = 60.0
 
     def start(self, nursery: trio.Nursery) -> None:
@@ -117,7 +126,7 @@ class Quotas:
             state.limits = max(state.limits, reply.version)
 
     def _version(self, shard: int) -> int:
-        """Return the version of a shard's quota limits; 0 for no limits, -1 if unknown."""
+        """Return the version of a metadata shard's quota limits; 0 for no limits, -1 if unknown."""
         state = self._session.shard_state(shard)
         return -1 if state is None else state.limits
 
@@ -157,7 +166,10 @@ class Quotas:
         return attr is not None and self.limited(shard, *quota.domains(attr)) is False
 
     async def reserve(self, file: File, end: int, deadline: float, *, ahead: int = WINDOW) -> None:
-        """Reserve quota up to `end`, plus `ahead` bytes if available. Raises EDQUOT, ENOENT."""
+        """Reserve quota for a file to grow to `end`, plus `ahead` bytes if available.
+
+        Raises EDQUOT, ENOENT.
+        """
         await self.fetch_limits(file.inode.shard, deadline)
         attr = file.inode.attr
         owners = quota.domains(attr) if attr is not None else ()

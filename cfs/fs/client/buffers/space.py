@@ -29,7 +29,7 @@ from cfs.fs.client.limits import Limits
 from cfs.fs.client.shards.router import Router
 
 AMPLE = 4 << 30
-"""With this much free space, writes may use stale statistics while a refresh is in flight."""
+"""Cluster free space above which writes need not wait for a refresh of free-space statistics."""
 STALE_S = 3.0
 """Free-space statistics older than this never admit a write."""
 STORED_MAX = 1024
@@ -38,14 +38,14 @@ STORED_MAX = 1024
 Further flushes are merged into the last one.
 """
 BEAT_S = 0.5
-"""Allowance for the transit time of a storage node's heartbeat."""
+"""Seconds added to the age of free-space statistics for the heartbeat that carried them."""
 SETTLED_S = 3.0
-"""Time until free-space statistics reflect stored data.
+"""Seconds until newly stored data is reflected in the cluster's free-space statistics.
 
 They lag up to 1 s, and heartbeats 0.5 s.
 """
 UNKNOWN_RETRY_S = 0.25
-"""Poll interval while a new root leader has not yet received all storage heartbeats."""
+"""Poll interval while a new root Raft leader has not yet received all storage heartbeats."""
 INODES_MAX = 1 << 40
 """The inode limit reported by `statfs`; the real limit is disk space."""
 _SERVING = frozenset({NodeState.IN, NodeState.DRAINING})
@@ -60,14 +60,14 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True):
     inodes: int
     inodes_max: int = INODES_MAX
     available: int = 0
-    """The part of the free space that the cluster can actually store.
+    """The part of the cluster's free space, in bytes, that new data can actually use.
 
     Set by `Attributes.statfs`.
     """
     known: bool = True
     """Whether every storage node has reported; unknown free space is not treated as zero."""
     age_s: float = 0.0
-    """Age of the oldest node statistics when these totals were received."""
+    """Age in seconds of the oldest storage node report in the free-space totals, on receipt."""
 
 
 class Space:
@@ -80,7 +80,9 @@ class Space:
         limits: Limits,
         spare: Callable[[Iterable[int]], None] = lambda _nodes: None,
     ) -> None:
-        """Create the free-space tracker; `spare` is called with the nearly full storage nodes.
+        """Create the client's tracker of the cluster's free space.
+
+        `spare` is called with the nearly full storage nodes.
 
         See `Uploads.spare`.
         """
@@ -130,7 +132,7 @@ class Space:
         self._stored.append((trio.current_time(), count))
 
     def _forget_stored(self) -> None:
-        """Stop tracking flushed bytes that the cached free-space statistics already include."""
+        """Stop deducting flushed bytes from free space once the cluster statistics include them."""
         included_until = self._sampled_at - self._totals.age_s - BEAT_S
         while self._stored and self._stored[0][0] < included_until:
             self._stored_bytes -= self._stored.popleft()[1]
@@ -162,7 +164,10 @@ class Space:
         return admitted
 
     def _headroom(self) -> int:
-        """Return the bytes that may be buffered, if the statistics include all stored data."""
+        """Return the cluster's reported free space minus a margin and this client's dirty data.
+
+        That much may be buffered if the statistics include all stored data.
+        """
         margin = min(self._limits.space_margin, self._totals.capacity // 50)
         return self._totals.free - margin - self._buffer.used
 
@@ -255,7 +260,7 @@ class Space:
 
 
 def _node_free(store: StoreStat, sharing: Mapping[str, int]) -> float:
-    """Return a node's free bytes, splitting shared file systems evenly among their nodes."""
+    """Return a storage node's free bytes; nodes that share a disk each count an equal part."""
     if not store.disks:
         return store.free
     return sum(disk.free / sharing[disk.device] for disk in store.disks if disk.usable)

@@ -41,27 +41,38 @@ PAUSE_S = 0.01
 """A streaming upload ends when the writer is idle for this long, so its data is not held up."""
 COMMIT_BYTES = 16 << 20
 COMMIT_S = 0.1
-"""Uploaded extents are batched for up to this long, or `COMMIT_BYTES`, before a commit.
+"""How long a streaming flush collects uploaded extents before committing them to the metadata.
+
+It commits earlier once they reach `COMMIT_BYTES`.
 
 With one log entry per segment, the metadata nodes used a seventh of a stream's CPU time.
 """
 
 Commit = Callable[[list[Extent], Dirty], Awaitable[None]]
-"""Callback that commits extents and removes their data from the stream's buffer."""
+"""Callback that commits uploaded extents to a file's metadata and frees their dirty data."""
 
 
 class Stream:
-    """One streaming flush of a file; implements the uploader's `Feed`."""
+    """One flush that uploads a file's dirty data while the file is still being written.
+
+    It implements the uploader's `Feed`.
+    """
 
     def __init__(
         self, file: File, commit: Commit, charge: Callable[[int], None], until: int | None
     ) -> None:
-        """Set up a streaming flush; `charge` receives memory use changes as data is consumed."""
+        """Set up a flush that uploads a file while it is still being written.
+
+        `charge` receives memory use changes as data is consumed.
+        """
         assert file.flushing is None
         self.offset = file.dirty.start
         self.whole = until is not None
         self.taken = Dirty()
-        """Data that a streaming upload has consumed but not committed (the file's `flushing`)."""
+        """The file data that a streaming flush has passed to the uploader but not committed.
+
+        This is the file's `flushing`.
+        """
         self._file = file
         self._commit = commit
         self._charge = charge
@@ -78,7 +89,7 @@ class Stream:
         """
 
     async def run(self, uploads: Uploads, avoid: Sequence[bytes]) -> None:
-        """Upload and commit a file's streamed data, except a partial last chunk.
+        """Upload and commit a file's data as it is written, except an incomplete last chunk.
 
         Raises the first error.
         """
@@ -139,7 +150,9 @@ class Stream:
     # --- commits
 
     def _is_worth_a_commit(self) -> bool:
-        """Return whether the uncommitted uploads reach a size limit or a third of the dirty data.
+        """Return whether a streaming flush has uploaded enough extents to justify a commit.
+
+        They must reach `COMMIT_BYTES` or a third of the file's dirty data.
 
         Committing them may unblock the writer.
         """

@@ -22,7 +22,10 @@ class Unlinked:
 
     def __init__(self, cache: Cache, ownership: Ownership, writeback: Writeback) -> None:
         self.referenced: Callable[[int], bool] = lambda _ino: False
-        """Whether the kernel refers to an inode. A mount sets this, and calls `forgotten`."""
+        """Callback that returns whether the kernel still holds a reference to an inode.
+
+        A mount sets this, and calls `forgotten`.
+        """
         self._cache = cache
         self._ownership = ownership
         self._writeback = writeback
@@ -32,7 +35,7 @@ class Unlinked:
 
     @contextlib.contextmanager
     def expecting(self, ino: int) -> Iterator[None]:
-        """Mark an inode for as long as a request to its shard may remove its last name."""
+        """Mark an inode as possibly losing its last hard link while a request is in flight."""
         self._expected.append(ino)
         try:
             yield
@@ -44,7 +47,7 @@ class Unlinked:
         return ino in self._expected
 
     def removed(self, file: File) -> None:
-        """Note that a file's last name is gone."""
+        """Discard the dirty data of a fully unlinked file, unless the file is still in use."""
         if file.opens:
             return
         if file.dirty and self.referenced(file.ino):

@@ -92,7 +92,10 @@ class Writeback:
         self._kick = trio.Event()
         self._flushing: set[File] = set()
         self._due: deque[tuple[File, bool]] = deque()
-        """Files awaiting a flush task, each with whether its partial last chunk may stay dirty."""
+        """The queue of files that wait for a background flush.
+
+        Each comes with whether its partial last chunk may stay dirty.
+        """
         self._flushers = 0
 
     def start(self, nursery: trio.Nursery) -> None:
@@ -103,7 +106,7 @@ class Writeback:
     # --- dirty bytes
 
     def wrote(self, file: File, change: int) -> None:
-        """Note that `file` was written to and holds `change` more bytes."""
+        """Register a written file for write-back, and add `change` bytes to the dirty total."""
         self._buffer.add(change)
         if file not in self._unclean:
             file.dirty_since = trio.current_time()
@@ -114,7 +117,10 @@ class Writeback:
             self._kick.set()
 
     def cut(self, change: int) -> None:
-        """Account for discarded dirty data; `change` is the change in memory use."""
+        """Update the client's dirty-memory total after dirty data was discarded.
+
+        `change` is the change in memory use.
+        """
         self._buffer.add(change)
 
     async def sync(self, file: File, deadline: float) -> None:
@@ -132,7 +138,9 @@ class Writeback:
         self, file: File, deadline: float, *, synced: bool = False, hold_tail: bool = False,
         for_recall: bool = False, follow: PiggybackedSetAttr | None = None,
     ) -> None:  # fmt: skip
-        """Commit all data written before the call; `hold_tail` may leave a partial chunk.
+        """Upload and commit all data written to a file before the call.
+
+        With `hold_tail`, a partial last chunk may stay dirty.
 
         `follow` is sent directly after the commit of a small file, in the same round trip. Raises
         the commit's error; unless that is permanent, the data is dirty again. With `for_recall`, a
@@ -163,7 +171,7 @@ class Writeback:
                 await trio.sleep(RETRY_S)  # accepted data must be stored: wait for GC
 
     async def _acquire(self, file: File, deadline: float) -> None:
-        """Take the WRITE lease again for a flush; the data of a reclaimed inode is dropped."""
+        """Reacquire a file's WRITE lease to flush it; drop its dirty data if the file is gone."""
         try:
             await self._ownership.acquire(file, deadline)
         except FsError as error:
@@ -175,7 +183,10 @@ class Writeback:
         self, file: File, deadline: float, *, synced: bool = False, hold_tail: bool = False,
         follow: PiggybackedSetAttr | None = None,
     ) -> None:  # fmt: skip
-        """Flush with the flush lock already held; returns early if the WRITE lease is lost."""
+        """Flush a file's dirty data; the caller holds the file's flush lock.
+
+        Returns early if the WRITE lease is lost.
+        """
         avoid: tuple[bytes, ...] = ()
         while file.dirty and file.inode.modes & Lease.WRITE:
             try:
@@ -225,7 +236,10 @@ class Writeback:
     async def _stream(
         self, file: File, deadline: float, *, until: int | None, avoid: tuple[bytes, ...]
     ) -> None:
-        """Flush a file as a stream; without `until`, each commit gets a fresh deadline."""
+        """Flush a file's dirty data, including data that is written during the flush.
+
+        Without `until`, each commit gets a fresh deadline.
+        """
 
         async def commit(extents: list[Extent], taken: Dirty) -> None:
             op = _commit(file, extents)
@@ -287,7 +301,10 @@ class Writeback:
     async def _finish_queued_commit(
         self, file: File, lane: Lane, waiting: PendingOp, token: int
     ) -> None:
-        """Process the reply to the queued commit of flushed data, then release the flush lock."""
+        """Finish a file's flush when its queued metadata commit is answered.
+
+        The flush lock is released afterwards.
+        """
         try:
             _, result = await lane.result(waiting, deadline=math.inf)
             self._cache.store_change(result.attrs[0], token)
@@ -314,7 +331,10 @@ class Writeback:
         return taken
 
     def _put_back(self, file: File, error: BaseException) -> bool:
-        """Re-dirty or discard the data of a failed flush; return True if the lease was lost."""
+        """After a failed flush, mark the file's data as dirty again or discard it.
+
+        Returns True if the lease was lost.
+        """
         self._buffer.add(file.put_back())
         file.synced_epoch = -1
         if _is_stale(error):
@@ -395,7 +415,10 @@ class Writeback:
     # --- journals
 
     def _may_record(self, file: File) -> bool:
-        """Return whether dirty data fits an fsync journal write and awaits no earlier operation."""
+        """Return whether an fsync can use the file's write-ahead journal instead of a flush.
+
+        The dirty data must fit one journal write and await no earlier operation.
+        """
         lane = self._session.trusted_lane(file.inode.shard)
         return (
             file.synced_epoch == file.inode.epoch
@@ -406,7 +429,7 @@ class Writeback:
         )
 
     def _begin_journal(self, file: File) -> Journal | None:
-        """Open an fsync journal for a file if the first write to it can be sent immediately."""
+        """Open a file's write-ahead journal for fsync, if it can be written without waiting."""
         shard = self._session.shard_state(file.inode.shard)
         if shard is None or self._router.level() < levels.JOURNALS:
             return None
@@ -467,7 +490,7 @@ class Writeback:
         )
 
     def _replayed(self, file: File, journal: Journal) -> None:
-        """Handle a lease lost with an fsync journal open, which the shard leader has replayed."""
+        """Update a file whose fsync journal the metadata shard replayed after a lease loss."""
         assert file.flushing is not None
         if journal.durable_count:
             file.base_version = journal.name.data_version + 1

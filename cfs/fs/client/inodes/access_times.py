@@ -1,4 +1,4 @@
-"""Access times: updated locally at once, and sent to the shards later in batches.
+"""Access times: updated locally at once, and sent to the metadata shards later in batches.
 
 A read that updates the atime needs no operation of its own. An unsent atime is lost if the client
 is killed or the inode changes first.
@@ -20,13 +20,16 @@ from cfs.net.ports import WallClock
 
 SEND_INTERVAL_S = 10.0
 BATCH_MAX = 256
-"""Maximum atimes per message; applying them takes a shard a few milliseconds."""
+"""Maximum atimes per message; applying them takes a metadata shard a few milliseconds."""
 PENDING_MAX = 1 << 16
-"""Maximum unsent atimes, more than one interval produces; the oldest are dropped."""
+"""Maximum access time updates waiting to be sent; beyond it the oldest are dropped.
+
+This is more than one interval produces.
+"""
 
 
 class AccessTimes:
-    """Access times that have not been sent to the shards yet."""
+    """Access times that have not been sent to the metadata shards yet."""
 
     def __init__(self, router: Router, inodes: Inodes, clock: WallClock) -> None:
         self.enabled = True

@@ -118,7 +118,7 @@ class Cache:
     # --- filling the cache
 
     def store_attr(self, attr: Attr, modes: int, token: int) -> Inode | None:
-        """Cache attributes and granted lease modes; return None if the lease is already lost."""
+        """Cache an inode's attributes and granted lease; None if the lease is already lost."""
         ino = attr.ino
         if not self._fences.passes(token, ino):
             return None
@@ -156,7 +156,10 @@ class Cache:
             self._fences.close_ino(attr.ino)
 
     def change_name(self, parent: int, name: CachedEntry, token: int) -> None:
-        """Cache a directory entry changed by this client's mutation; see `store_change`."""
+        """Update a cached directory entry after this client changed it in the metadata shard.
+
+        See `store_change`.
+        """
         inode = self._inodes.get(parent)
         if inode is not None and inode.modes & _DATA and self._fences.passes(token, parent):
             self.store_name(parent, name, token)
@@ -244,7 +247,7 @@ class Cache:
         return touched.inos
 
     def store_entry(self, parent: int, entry: Entry, at: int, token: int) -> None:
-        """Cache a directory entry from a shard's reply."""
+        """Cache a directory entry from a metadata shard's reply."""
         name = CachedEntry(entry.name, entry.ino, entry.kind, entry.cookie, at)
         self.store_name(parent, name, token)
 
@@ -265,14 +268,17 @@ class Cache:
             self._clear(inode)
 
     def forget_shard(self, shard: int) -> list[Inode]:
-        """Drop the cached state of all inodes of a shard, and return those inodes."""
+        """Drop the cached state of all inodes of a metadata shard, and return those inodes."""
         inodes = [n for n in self._inodes.values() if n.shard == shard]
         for inode in inodes:
             self._clear(inode)
         return inodes
 
     def held(self, shard: int) -> list[Held]:
-        """Return the READ and WRITE leases in a shard, except on inodes not yet created there."""
+        """Return the READ and WRITE leases that this client holds in a metadata shard.
+
+        Inodes that are not yet created there are omitted.
+        """
         return [
             Held(n.ino, int(n.modes))
             for n in self._inodes.values()
@@ -354,7 +360,10 @@ class Cache:
 
 
 def _defer(inode: Inode, attr: Attr) -> None:
-    """Save a reply's attributes until the inode's queued operations finish; the newest wins."""
+    """Postpone caching an inode's fetched attributes until its queued operations finish.
+
+    The newest attributes win.
+    """
     if inode.newer is None or attr.version > inode.newer.version:
         inode.newer = attr
 

@@ -23,7 +23,7 @@ class DirectoryPrefetcher:
         self._walks = Walks(client.cache, directories=True)
 
     def opened(self, ino: int) -> None:
-        """Note that a directory is about to be listed."""
+        """Record that a directory was opened, and prefetch those likely to be listed next."""
         client = self._client
         inode = client.inodes.get(ino)
         if inode is None or inode.attr is None or client.nursery is None:

@@ -31,7 +31,10 @@ if TYPE_CHECKING:
 
 _WRITE = int(Lease.WRITE)
 UNREAD_NS = -(1 << 63)
-"""The local atime of an inode that this client has not read; below any settable time."""
+"""The sentinel access time of an inode that this client has not read.
+
+It is below any settable time.
+"""
 
 NO_BACKOFF = -math.inf, 0.0
 XATTR_CACHED_MAX = 4096
@@ -58,11 +61,14 @@ class Inode:
         self.atime_ns = UNREAD_NS
         """Time of the last local read, if later than the atime in the cached attributes."""
         self.modes = 0
-        """The lease modes held, as recorded by the shard; see `leases`."""
+        """Bit mask of this client's leases on the inode, as the metadata shard records them.
+
+        See `leases`.
+        """
         self.recall: trio.Event | None = None
         """An event that exists during a lease recall and is set once the recall is answered."""
         self.epoch = 0
-        """The lease generation, which changes whenever the cached inode is invalidated.
+        """A generation number that changes whenever the cached inode is invalidated.
 
         An unchanged value means one continuous lease.
         """
@@ -78,7 +84,7 @@ class Inode:
         self.newer: Attr | None = None
         """The newest attributes received while operations were queued; applied afterwards."""
         self.local_only = False
-        """Whether the inode was created locally and does not exist in its shard yet."""
+        """Whether the inode was created locally and does not exist in its metadata shard yet."""
         self.changing = 0
         """Number of in-flight mutations that may already have changed the inode."""
         self.barred = 0
@@ -86,17 +92,29 @@ class Inode:
         self.prefetch: trio.Event | None = None
         """An event that exists while the inode is prefetched and is set on success or failure."""
         self.locks: dict[Owner, OwnerLocks] | None = None
-        """Locks that local applications hold on the file, by owner; see `lock_table`."""
+        """Locks that local applications hold on the file, by owner.
+
+        See `lock_table`.
+        """
         self.uses = 0
-        """Number of directory changes or file locks since the last lease contention."""
+        """Counts the inode's directory changes or lock requests, to decide on a lease request.
+
+        It restarts after lease contention.
+        """
         self.backoff = NO_BACKOFF
-        """End time and length of the backoff after a lease recall; see `backoff`."""
+        """End time and length of the delay before the inode's recalled lease is requested again.
+
+        See `backoff`.
+        """
         self.parent = 0
         """A hint: the directory in which the inode was last looked up, or 0."""
         self.entries: dict[bytes, CachedEntry] = {}
         self.complete = False
         self.folded: NameFilter | None = None
-        """Bloom filter of a fully listed directory's evicted names; none has a queued operation."""
+        """Bloom filter of the names evicted from an otherwise fully cached directory.
+
+        None of them has a queued operation.
+        """
         self.listing: list[CachedEntry] | None = None
         """The directory's positive entries in cookie order."""
         self.taking: FifoLock | None = None
@@ -194,7 +212,7 @@ class OwnerLocks:
 
 
 class Stride:
-    """The access pattern used to batch lease requests for a directory's entries."""
+    """A directory's observed access order, used to request its children's leases in batches."""
 
     __slots__ = ("fetch_next", "guess", "last", "taken", "version")
 
@@ -202,14 +220,17 @@ class Stride:
         self.taken = taken
         self.last = first
         self.guess: CachedEntry | None = None
-        """The predicted next directory entry.
+        """The directory entry that the application is predicted to change next.
 
         Correct if removed or changed by the next lease request.
         """
         self.version = 0
-        """The predicted directory entry's attribute version when its lease was acquired."""
+        """The attribute version of an inode leased in advance, to detect whether it was used."""
         self.fetch_next = False
-        """Whether to fetch the next directory entries from the shard, after a misprediction."""
+        """Whether lease prefetching reads the next directory entries from the metadata shard.
+
+        This is tried after a misprediction.
+        """
 
 
 class Inodes(OrderedDict[int, Inode]):
@@ -219,7 +240,10 @@ class Inodes(OrderedDict[int, Inode]):
     """
 
     shrink: Callable[[], None]
-    """Callback that evicts unused inodes from the client's cache; see `Cache`."""
+    """Callback that evicts unused inodes from the client's cache.
+
+    See `Cache`.
+    """
 
     def __init__(self, count_max: int) -> None:
         super().__init__()

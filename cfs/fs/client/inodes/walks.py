@@ -17,7 +17,7 @@ SKIPPED_MAX = 8
 """Largest step between accessed directory entries that still counts as sequential."""
 DIRECTORIES_MAX = 16
 ENTRIES_MAX = 8_192
-"""Traversals are not tracked in directories with more entries than this."""
+"""Largest directory, in entries, in which sequential access is detected for prefetching."""
 
 
 class _Walk(msgspec.Struct):
@@ -73,7 +73,7 @@ class Walks:
         return names
 
     def _walk(self, parent: int) -> _Walk | None:
-        """Return the traversal state of a directory whose listing is cached."""
+        """Return the sequential-access tracker of a directory whose listing is cached."""
         inode = self._inodes.get(parent) if parent else None
         if inode is None or not inode.complete or len(inode.entries) > ENTRIES_MAX:
             return None

@@ -22,7 +22,9 @@ from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.shards.session import Session
 
 REACH = 512
-"""How many inode numbers on each side of a requested one are checked for xattr prefetch.
+"""Distance in inode numbers within which other inodes' xattr names are prefetched.
+
+This many numbers on each side of the requested inode are checked.
 
 Checking them takes a tenth of a request's cost.
 """
@@ -61,7 +63,7 @@ class XattrNames:
             inode.xattr_names = names
 
     def _uncached_nearby(self, inode: Inode) -> list[Inode]:
-        """Return leased inodes with nearby numbers whose xattr names are not cached."""
+        """Return the leased inodes, close by number, whose xattr names should be prefetched."""
         numbers = range(inode.ino - REACH, inode.ino + REACH + 1)
         near = (other for other in map(self._inodes.get, numbers) if other is not None)
         return [
@@ -83,7 +85,10 @@ def acl_xattr(attr: Attr, name: bytes) -> bytes:
 
 
 def stored_acl(attr: Attr, name: bytes) -> bytes:
-    """Return the part of an ACL that is stored in addition to the mode. Raises ENODATA."""
+    """Return an inode's access or default POSIX ACL as stored alongside its mode bits.
+
+    Raises ENODATA.
+    """
     stored = attr.acl if name == lists.ACCESS else attr.default_acl
     if not stored:
         raise FsError(errno.ENODATA)

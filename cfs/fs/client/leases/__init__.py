@@ -1,4 +1,4 @@
-"""Client leases, and the operations they allow without a round trip. Read `states` first.
+"""Client leases on inodes, and the operations they allow locally; read module `states` first.
 
 states         the lease state machine and the lock ordering
 fences         keeps replies that raced with a lease loss out of the cache

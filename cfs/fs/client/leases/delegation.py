@@ -40,7 +40,7 @@ from cfs.net.log import LOG
 FAILED_MAX = 65_536
 """Maximum number of directories with an unreported error."""
 ENTRIES_PER_USE = 128
-"""A large directory is listed and leased exclusively after one change per this many entries."""
+"""A large directory is cached and leased exclusively once its changes reach 1/N of its entries."""
 
 
 class Delegations:
@@ -51,9 +51,12 @@ class Delegations:
         ownership: Ownership, limits: Limits, invalidate_kernel: Callable[[int], None],
     ) -> None:  # fmt: skip
         self.failed: dict[int, FsError] = {}
-        """Errors for changes lost to session expiry, by directory; its next operation fails."""
+        """Errors for changes lost when the client's session expired, by directory.
+
+        The directory's next operation fails with the error.
+        """
         self.unsynced: dict[int, FsError] = {}
-        """The error of a single refused operation, by directory; only the next fsync reports it."""
+        """Errors of refused asynchronous operations, by directory, for the next fsync to report."""
         self._session = session
         self._leases = leases
         self._fences = fences
@@ -96,7 +99,10 @@ class Delegations:
         return inode
 
     def keep(self, ino: int) -> None:
-        """Track a WRITE lease on a non-regular inode, releasing the oldest above the limit."""
+        """Retain the WRITE lease on a directory or other non-regular inode for later use.
+
+        Above the limit, the oldest leases are released.
+        """
         self._retained[ino] = None
         if len(self._retained) <= self._limits.delegated:
             return
@@ -122,7 +128,7 @@ class Delegations:
     # --- acquiring
 
     async def directory(self, ino: int, deadline: float) -> Inode | None:
-        """Return a directory under an exclusive lease, trying to acquire one; None without it.
+        """Try to get a directory's exclusive lease; return its cached inode, or None on failure.
 
         The lease is not requested during a backoff, or for a large directory with few changes.
         """
@@ -187,7 +193,7 @@ class Delegations:
         return first
 
     async def reserve(self, shard: int, deadline: float) -> None:
-        """Reserve more inode numbers in a shard."""
+        """Reserve more inode numbers in a metadata shard."""
         async with self._reserving.setdefault(shard, trio.Lock()):
             first, stop = self._numbers.get(shard, (0, 0))
             if first < stop:
@@ -202,7 +208,7 @@ class Delegations:
     # --- callbacks from the queue
 
     def completed(self, inode: Inode, attr: Attr) -> None:
-        """Cache an inode's attributes after its last queued operation has completed."""
+        """Cache an inode's attributes after its last queued metadata operation has completed."""
         newer, inode.newer = inode.newer, None
         if not inode.modes:
             return
@@ -224,7 +230,7 @@ class Delegations:
                 self._ownership.settle(file)
 
     def lost(self, ino: int, error: FsError, *, expired: bool) -> None:
-        """Invalidate an inode after a queued operation failed, and record the error."""
+        """Invalidate an inode after a queued metadata operation failed, and record the error."""
         self._ownership.losses.add(ino)
         inode = self._inodes[ino]
         inode.newer = None

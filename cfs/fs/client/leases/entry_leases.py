@@ -31,13 +31,16 @@ BATCH_MAX = 256
 DIRECTORY_BATCH_MAX = 64
 """Maximum directory leases per request; lower because most are also listed."""
 MISPREDICTION_PENALTY = 4
-"""Number of leases acquired individually after mispredicting a directory's access order."""
+"""Leases requested singly, not in batches, after a directory's access order was mispredicted."""
 SEARCH_ENTRIES_MAX = 8_192
 """Largest directory, in entries, that is searched for an inode's name."""
 
 
 class EntryLeases:
-    """Acquires leases on directory entries in batches, on behalf of `Delegations`."""
+    """Acquires leases on a directory's children in batches, ahead of their use.
+
+    It works on behalf of `Delegations`.
+    """
 
     def __init__(
         self, *, session: Session, fences: Fences, cache: Cache, ownership: Ownership,
@@ -53,7 +56,7 @@ class EntryLeases:
         self._owned = owned
         self._keep = keep
         self._last_streak = 0
-        """The run of correct access-order predictions, carried over to the next directory."""
+        """How many leases were last prefetched correctly in a row; reused in the next directory."""
 
     async def take(self, parent: int, entry: CachedEntry, deadline: float) -> bool:
         """Acquire the WRITE leases on a directory entry and those likely to be used next.
@@ -94,7 +97,10 @@ class EntryLeases:
         return True
 
     async def acquire_batch(self, ino: int, deadline: float) -> bool:
-        """Lease an inode with a cached name together with its next siblings, as for `chmod -R`."""
+        """Acquire leases on an inode and its next siblings in one request, as for `chmod -R`.
+
+        The inode's name must be cached.
+        """
         inode = self._inodes.get(ino)
         if inode is None:
             return False
@@ -112,14 +118,17 @@ class EntryLeases:
         return [inode for inode in map(self._owned, directories) if inode is not None]
 
     def _later_in_batch(self, directory: Inode) -> list[Inode]:
-        """Return the still-leased directories that followed `directory` in one lease request."""
+        """Return the directories leased in the same batch after a given one, if still leased."""
         row = directory.lease_batch
         return self._held(row[row.index(directory.ino) + 1 :] if row else ())
 
     async def _predict(
         self, parent: int, stride: Stride, entry: CachedEntry, deadline: float
     ) -> tuple[int, ...]:
-        """Predict the next directory entries, changing strategy after a misprediction."""
+        """Predict which directory entries will be changed next, to lease them in advance.
+
+        The strategy changes after a misprediction.
+        """
         inode = self._inodes[parent]
         if self._mispredicted(stride, inode):
             stride.taken, stride.fetch_next = (
@@ -152,7 +161,7 @@ class EntryLeases:
         return tuple(dict.fromkeys(name.ino for name in selected[:count]))
 
     def _mispredicted(self, stride: Stride, parent: Inode) -> bool:
-        """Return whether the directory entry predicted to be used next is still untouched.
+        """Return whether the directory entry that was leased as the likely next one went unused.
 
         If so, the prediction was wrong.
         """
@@ -174,7 +183,7 @@ class EntryLeases:
     async def _names_after(
         self, inode: Inode, start: CachedEntry, deadline: float
     ) -> list[CachedEntry]:
-        """Fetch the directory entries that follow `start`.
+        """Fetch from the metadata shard the directory entries that follow a given entry.
 
         Few of a large directory's entries are cached.
         """
@@ -193,7 +202,7 @@ class EntryLeases:
     def _batchable(
         self, parent: Inode, names: Iterable[CachedEntry], like: CachedEntry
     ) -> list[CachedEntry]:
-        """Select the directory entries whose leases can be requested together with a given one's.
+        """Select the sibling directory entries whose leases can be requested in one batch.
 
         A batch holds only directories or no directories. `names` may be stale.
         """

@@ -1,4 +1,4 @@
-"""Fences keep replies that raced with a lease loss out of the cache.
+"""Prevents the client from caching a reply if the lease was lost while the request was in flight.
 
 Each request takes a token from an increasing counter. When an inode's lease is recalled or dropped,
 the inode's fence is raised to the newest token. When a shard's session is reopened, the shard's
@@ -44,7 +44,7 @@ class Fences:
             self.end(token)
 
     def end(self, token: int) -> None:
-        """Stop tracking a request once its reply has been processed or abandoned."""
+        """Stop checking a metadata request for a stale reply, once it is processed or abandoned."""
         del self._in_flight[token]
         if self._inos:
             if not self._in_flight:
@@ -54,16 +54,16 @@ class Fences:
                 self._inos = {i: t for i, t in self._inos.items() if t >= oldest}
 
     def close_ino(self, ino: int) -> None:
-        """Prevent caching of replies about `ino` to all requests made so far."""
+        """Make the replies to in-flight requests uncacheable for one inode."""
         if self._in_flight:
             self._inos[ino] = self._token
 
     def hold_ino(self, ino: int) -> None:
-        """Prevent caching of replies about `ino` while its lease release is in flight."""
+        """Prevent caching of replies about an inode while its lease is being released."""
         self._dropping.add(ino)
 
     def release_ino(self, ino: int) -> None:
-        """Allow caching of replies about an inode again.
+        """Allow replies about an inode to be cached again once its lease release has ended.
 
         Replies to requests made so far remain uncacheable.
         """
@@ -71,11 +71,14 @@ class Fences:
         self.close_ino(ino)
 
     def close_shard(self, shard: int) -> None:
-        """Prevent caching of replies from `shard` to all requests made so far."""
+        """Make the replies to all in-flight requests to one metadata shard uncacheable."""
         self._shards[shard] = self._token
 
     def passes(self, token: int, ino: int) -> bool:
-        """Return whether a reply about `ino` to the request with `token` may be cached."""
+        """Return whether a reply is cacheable: the inode lost no lease since the request began.
+
+        `token` identifies the request.
+        """
         return (
             token > self._inos.get(ino, 0)
             and token > self._shards.get(shard_of(Ino(ino)), 0)

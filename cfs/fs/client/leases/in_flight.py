@@ -30,11 +30,14 @@ class Touched(msgspec.Struct, frozen=True):
     names: tuple[tuple[int, bytes], ...] = ()
     """The changed directory entries, as (directory, name) pairs."""
     inos: tuple[int, ...] = ()
-    """Inodes whose attributes change."""
+    """The inodes whose attributes a metadata operation changes."""
     blocked: tuple[int, ...] = ()
-    """Inodes that the operation names or may delete; nothing may be queued on them."""
+    """The inodes on which nothing may be queued while a metadata operation is in flight.
+
+    These are the inodes that it names or may delete.
+    """
     ends: tuple[tuple[int, bytes], ...] = ()
-    """Directory entries whose inodes the operation may delete."""
+    """Directory entries whose inodes the metadata operation may delete."""
 
 
 class MutationObserver(Protocol):
@@ -44,7 +47,7 @@ class MutationObserver(Protocol):
     """
 
     def touched(self, op: Any) -> Touched:
-        """Return the directory entries and inodes that an operation changes."""
+        """Return the directory entries and inodes that a metadata operation changes."""
         ...
 
     async def before_mutation(self, inos: Sequence[int]) -> None:
@@ -59,13 +62,16 @@ class InFlight:
         self.names: dict[tuple[int, bytes], int] = {}
         self.ends: dict[tuple[int, bytes], int] = {}
         self.bars = 0
-        """Number of holds that keep new operations on inodes from being queued, over all inodes.
+        """Total count of the blocks that in-flight operations put on queueing inode changes.
 
         It is the sum of `Inode.barred`.
         """
         self._inodes = inodes
         self.resolve: Callable[[int, bytes], tuple[int, bool]] = _unknown
-        """Resolves a directory entry from the current cache; see `touched_by`."""
+        """Callback that looks up a directory entry in the client's cache.
+
+        See `touched_by`.
+        """
 
     def conflicts(self, inos: Sequence[int]) -> bool:
         """Return whether an in-flight mutation involves or may delete any of the inodes."""
@@ -81,7 +87,7 @@ class InFlight:
     async def send(
         self, lane: Lane, op: Any, touched: Touched, holder: MutationObserver, deadline: float
     ) -> tuple[int, meta.OpResult]:
-        """Send an operation and return its result, hiding affected cache state meanwhile.
+        """Send a metadata change and return its result, bypassing affected cache entries meanwhile.
 
         The state is served again on return, so the caller must apply the reply before its next
         await. Raises as `Lane.result`.
@@ -100,7 +106,7 @@ class InFlight:
                 waiting.on_reply = lambda _: self.end(touched)
 
     def begin(self, touched: Touched) -> None:
-        """Hide the cached state affected by an operation that is about to be sent."""
+        """Suspend cache hits for the inodes and names that a metadata operation will change."""
         for name in touched.names:
             self.names[name] = self.names.get(name, 0) + 1
         for ino in touched.inos:
@@ -111,7 +117,7 @@ class InFlight:
         self.ending(touched.ends)
 
     def end(self, touched: Touched) -> None:
-        """Make the cached state that an operation affects usable again, once answered or unsent."""
+        """Resume cache hits for the inodes and names of an answered or unsent metadata change."""
         _count_down(self.names, touched.names)
         for ino in touched.inos:
             inode = self._inodes[ino]
@@ -129,7 +135,7 @@ class InFlight:
             inode.barred += 1
 
     def end_bar(self, inos: Collection[int]) -> None:
-        """Allow operations on these inodes to be queued again."""
+        """Allow metadata changes to inodes to be queued again after a synchronous operation."""
         self.bars -= len(inos)
         for ino in inos:
             inode = self._inodes[ino]
@@ -137,7 +143,7 @@ class InFlight:
             inode.barred -= 1
 
     def ending(self, ends: Iterable[tuple[int, bytes]]) -> None:
-        """Mark directory entries whose inodes an in-flight operation may delete."""
+        """Mark directory entries whose inodes an in-flight metadata operation may delete."""
         for name in ends:
             self.ends[name] = self.ends.get(name, 0) + 1
 
@@ -147,7 +153,7 @@ class InFlight:
 
 
 def touched_by(op: Any, resolve: Callable[[int, bytes], tuple[int, bool]]) -> Touched:
-    """Return the directory entries and inodes that an operation changes.
+    """Return the directory entries and inodes that a metadata operation changes.
 
     `resolve` returns an entry's inode, or 0, and whether removing the entry may delete the inode,
     which is assumed for uncached entries.

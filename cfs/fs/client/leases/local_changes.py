@@ -46,7 +46,10 @@ from cfs.net.ports import WallClock
 
 SPREAD_XATTR = b"user.cfs.spread"
 XATTRS_MAX = 32
-"""With this many xattrs on an inode, changes go to the shard, which enforces the limits."""
+"""Number of xattrs on an inode from which the client sends xattr changes synchronously.
+
+The shard then enforces the limits.
+"""
 _HELD = Lease.READ | Lease.WRITE
 
 
@@ -396,7 +399,9 @@ class LocalChanges:
         return inode.attr
 
     def try_xattr(self, op: meta.SetXattr | meta.RemoveXattr) -> bool:
-        """Set or remove an xattr in the cache if all of the inode's are cached; True if done.
+        """Set or remove an xattr in the client's cache under a lease; return True if done.
+
+        All of the inode's xattrs must be cached.
 
         ACLs are not handled here. Raises as the operation.
         """
@@ -450,7 +455,7 @@ class LocalChanges:
     # --- preconditions for local operations
 
     def _ready(self, *entries: tuple[int, bytes]) -> Lane | None:
-        """Return the send queue for a cached change to directory entries; None if it must wait.
+        """Return the send queue if directory entries can be changed in the cache now, else None.
 
         Each entry is a (directory, name) pair.
         """
@@ -473,7 +478,10 @@ class LocalChanges:
         return lane if lane is not None and self._queue.admits(lane, parents) else None
 
     async def _prepare(self, parents: tuple[int, ...], deadline: float) -> bool:
-        """Acquire directory leases and wait for queue space; return whether a retry may succeed."""
+        """Acquire the leases and queue space needed to change directories in the client's cache.
+
+        Returns whether a retry may succeed.
+        """
         shard = -1
         for ino in parents:
             inode = await self._delegations.directory(ino, deadline)
@@ -489,7 +497,10 @@ class LocalChanges:
         return lane is not None
 
     def _held(self, ino: int, lane: Lane) -> Inode | None:
-        """Return an inode if it is in the send queue's shard and may be changed in the cache."""
+        """Return a cached inode if its lease lets this client change it without a round trip.
+
+        The inode must be in the shard of the send queue `lane`.
+        """
         inode = self._delegations.owned(ino)
         if inode is None or self._session.trusted_lane(inode.shard) is not lane:
             return None
@@ -498,7 +509,7 @@ class LocalChanges:
         return inode if self._queue.admits(lane, (ino,)) else None
 
     def _removable(self, ino: int, lane: Lane) -> Inode | None:
-        """Return the inode if it may be unlinked without waiting for its shard.
+        """Return the inode if it may be unlinked without waiting for its metadata shard.
 
         An open file must be pinned first.
         """
@@ -508,14 +519,17 @@ class LocalChanges:
         return self._held(ino, lane)
 
     def _queue_commit(self, ino: int, *, awaited: bool = True) -> bool:
-        """Queue a file's dirty data if it is small; return False if it must be flushed."""
+        """Queue a small file's dirty data as a metadata commit; False if it needs a full flush."""
         file = self._inodes.file(ino)
         if file is None or not file.unclean:
             return True
         return self._writeback.queue_commit(file, awaited=awaited)
 
     def _may_drop(self, ino: int) -> bool:
-        """Queue the dirty data of a file that outlives an unlink; False if it must be flushed."""
+        """Before an unlink, queue the commit of the file's dirty data if the file will survive.
+
+        Returns False if it must be flushed instead.
+        """
         return not ino or not self._survives_unlink(ino) or self._queue_commit(ino)
 
     def _survives_unlink(self, ino: int) -> bool:
@@ -523,7 +537,7 @@ class LocalChanges:
         return self._session.keeps_removed(ino) or self._inodes[ino].linked
 
     async def _flush(self, ino: int, deadline: float) -> None:
-        """Queue a file's dirty data, or flush it if it cannot be queued."""
+        """Queue a file's dirty data as a metadata commit if possible, or else flush it now."""
         if not self._queue_commit(ino):
             await self._writeback.flush(self._ownership.file(ino), deadline)
 

@@ -50,7 +50,7 @@ class LockTable:
         self, *, session: Session, fences: Fences, ownership: Ownership, limits: Limits
     ) -> None:
         self.expiries: Counter[int] = Counter()
-        """Number of session expiries per shard; each one loses the locks held there."""
+        """How often this client's session, and so its file locks, expired in each shard."""
         self._session = session
         self._fences = fences
         self._ownership = ownership
@@ -108,7 +108,7 @@ class LockTable:
         return None
 
     def take(self, ino: int, key: Owner, wanted: Range) -> OwnerLocks:
-        """Lock a byte range without contacting the shard; requires `is_local`.
+        """Lock a byte range without contacting the metadata shard; requires `is_local`.
 
         Raises EAGAIN, ENOLCK.
         """
@@ -125,7 +125,7 @@ class LockTable:
         return record
 
     def unlock(self, ino: int, key: Owner, start: int = 0, end: int = OFFSET_MAX) -> None:
-        """Unlock a byte range without contacting the shard; requires `is_local`."""
+        """Unlock a byte range without contacting the metadata shard; requires `is_local`."""
         record = self.of(ino).get(key)
         if record is not None:
             record.ranges = set_range(record.ranges, start, end, _NONE, 0)
@@ -134,7 +134,7 @@ class LockTable:
     # --- reporting to the shard
 
     def report(self, ino: int, lane: Lane) -> list[PendingOp]:
-        """Queue operations that bring the shard's record of a file's locks up to date."""
+        """Queue the operations that report a file's locally granted locks to its metadata shard."""
         waiting: list[PendingOp] = []
         for (flock, owner), record in list(self.of(ino).items()):
             if record.reported == record.ranges:
@@ -158,14 +158,17 @@ class LockTable:
             self._lose(ino)
 
     async def settle_all(self, deadline: float) -> None:
-        """Report all local locks to the shards and wait for the replies."""
+        """Report all local locks to the metadata shards and wait for the replies."""
         for ino in self.locked():
             await self.settle(ino, deadline)
 
     # --- enabling local locking
 
     def recalled(self, ino: int) -> None:
-        """Stop granting a file's locks in the client after a lease recall, and start a backoff."""
+        """Stop granting a file's locks locally, because the file's lease was recalled.
+
+        This also starts the lease backoff.
+        """
         file = self._inodes.file(ino)
         if file is None or file.local_locks_epoch != file.inode.epoch:
             return
@@ -213,7 +216,7 @@ class LockTable:
     # --- lost locks
 
     def expired(self, shard: int) -> None:
-        """Drop the locks in a shard whose session expired."""
+        """Drop the locks in a metadata shard whose session expired."""
         self.expiries[shard] += 1
         for ino in self.locked():
             if shard_of(Ino(ino)) == shard:

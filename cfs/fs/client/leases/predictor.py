@@ -16,7 +16,7 @@ from cfs.core.meta import keys
 from cfs.fs.client.inodes.name import UNKNOWN_COOKIE, CachedEntry
 
 NAMES_PER_MISS = 2_048
-"""Sorting this many names costs about as much as one request to the shard: 1.5 ms."""
+"""Number of directory entries that take as long to sort as one metadata request: 1.5 ms."""
 
 
 class EntryPredictor:
@@ -25,7 +25,7 @@ class EntryPredictor:
     __slots__ = ("_count", "_misses", "_orders")
 
     def __init__(self, names: list[CachedEntry], among: int = 0) -> None:
-        """Set up the prediction of a directory's access order from its `names`.
+        """Set up the prediction of the order in which a directory's entries will be accessed.
 
         `among` is the number of entries, negative ones included, scanned to find them.
         """
@@ -35,7 +35,7 @@ class EntryPredictor:
 
     @property
     def stale(self) -> bool:
-        """Whether enough access predictions have missed to justify sorting the directory again."""
+        """Whether a directory's access order was mispredicted often enough to sort it again."""
         return self._misses * NAMES_PER_MISS > self._count
 
     def after(self, last: CachedEntry, entry: CachedEntry, count: int) -> list[CachedEntry]:
@@ -52,7 +52,7 @@ class EntryPredictor:
         return names[first : first + count]
 
     def missed(self) -> None:
-        """Record that predicting a traversal's next directory entries produced nothing usable."""
+        """Count a failure to predict which directory entries will be accessed next."""
         self._misses += 1
 
 

@@ -41,18 +41,21 @@ from cfs.fs.client.shards.lane import Lane, PendingOp
 from cfs.net.log import LOG
 
 _UNORDERED = (Acquire, Release, ReserveInos)
-"""Operations with no visible effect, which need no ordering with the rest of the queue."""
+"""The metadata operations that may overtake queued ones, because they change nothing visible."""
 
 
 class QueueListener(Protocol):
-    """Updates the cache when queued operations complete or fail."""
+    """Updates the cache when queued metadata operations complete or fail."""
 
     def completed(self, inode: Inode, attr: Any) -> None:
-        """Cache an inode's attributes after its last queued operation has completed."""
+        """Cache an inode's attributes after its last queued metadata operation has completed."""
         ...
 
     def lost(self, ino: int, error: FsError, *, expired: bool) -> None:
-        """Invalidate an inode after a failed operation; `expired` if the session was lost."""
+        """Invalidate a cached inode after a queued metadata operation on it failed.
+
+        `expired` means that the session was lost.
+        """
         ...
 
 
@@ -67,14 +70,14 @@ class Queue:
         self._newest: PendingOp | None = None
         self._lane: Lane | None = None
         self.length = 0
-        """Number of queued operations."""
+        """Number of queued metadata operations."""
         self.lost_count = 0
         """Number of operations that failed after they were acknowledged to the application."""
 
     # --- queueing
 
     def admits(self, lane: Lane, inos: Iterable[int]) -> bool:
-        """Return whether an operation on `inos` may be queued now."""
+        """Return whether an asynchronous metadata change to these inodes may be queued now."""
         if self.length >= self._limits.queue_ops:
             return False
         if self.length and lane is not self._lane:
@@ -82,12 +85,15 @@ class Queue:
         return not self.in_flight.bars or not self.in_flight.conflicts(tuple(inos))
 
     async def wait_for_space(self, lane: Lane, deadline: float) -> None:
-        """Wait until the queue has space and holds no operations for another shard."""
+        """Wait until the metadata write-back queue can take an operation for a given shard.
+
+        It must have space and hold no operations for another shard.
+        """
         while self.length and (self.length >= self._limits.queue_ops or lane is not self._lane):
             await self._wait(self._newest, deadline)
 
     def put(self, lane: Lane, op: Any, inos: tuple[int, ...]) -> None:
-        """Queue an operation whose effect on `inos` the caller applies to the cache."""
+        """Queue a metadata operation to send later; the caller updates the cached inodes now."""
         waiting = lane.enqueue(op, chained=True, lazy=True, on_reply=self._on_reply)
         self._lane, self._newest = lane, waiting
         self.length += 1
@@ -133,11 +139,11 @@ class Queue:
     # --- waiting
 
     async def wait_for_inode(self, ino: int, deadline: float = math.inf) -> None:
-        """Wait for the inode's currently queued operations. Raises DeadlineExceeded."""
+        """Wait for the inode's currently queued metadata operations. Raises DeadlineExceeded."""
         await self._wait(self._pending(ino), deadline)
 
     async def settled(self, ino: int, deadline: float = math.inf) -> None:
-        """Wait until an inode has no queued operations. Raises DeadlineExceeded.
+        """Wait until an inode has no queued metadata operations. Raises DeadlineExceeded.
 
         The caller must block new operations, or this may never return; otherwise use
         `wait_for_inode`.
@@ -146,11 +152,11 @@ class Queue:
             await self._wait(waiting, deadline)
 
     async def drained(self, deadline: float = math.inf) -> None:
-        """Wait for all operations queued before the call."""
+        """Wait until all metadata operations queued before the call have completed."""
         await self._wait(self._newest, deadline)
 
     def concerns(self, ino: int) -> bool:
-        """Return whether an inode has queued operations."""
+        """Return whether an inode has queued metadata operations."""
         return self._pending(ino) is not None
 
     def _pending(self, ino: int) -> PendingOp | None:
@@ -169,7 +175,7 @@ class Queue:
     # --- synchronous requests
 
     async def before_read(self, request: Any, deadline: float) -> None:
-        """Wait for the queued operations on the inode that a read request refers to.
+        """Before reading an inode's metadata, wait for this client's queued changes to it.
 
         Operations queued later raise the fence, so a stale reply is not cached.
         """
@@ -181,7 +187,7 @@ class Queue:
 
     @contextlib.asynccontextmanager
     async def synchronous(self, op: Any, touched: Touched, deadline: float) -> AsyncIterator[None]:
-        """Order a synchronous operation after the queue, and block conflicting operations.
+        """Make a synchronous metadata operation wait for queued ones, and block conflicting ones.
 
         Nothing is queued meanwhile on the inodes that it names or may delete. Otherwise an
         acknowledged create in a directory that is being removed would be lost.
@@ -206,6 +212,6 @@ class Queue:
 
 
 def _clear_pending(inode: Inode) -> None:
-    """Mark an inode as having no queued operations."""
+    """Mark an inode as having no queued metadata operations."""
     inode.pending = None
     inode.pins -= 1

@@ -1,4 +1,4 @@
-"""Handles lease recalls from a shard leader.
+"""Handles lease recalls from a metadata shard leader.
 
 For each inode the client blocks new writes and queued operations, waits for the queue, commits
 dirty data, reports local locks, and drops its own and the kernel's cache. Then it replies, and the
@@ -52,7 +52,7 @@ class Recalls:
                     self._client.ownership.settle(inode.file)
 
     async def _finish(self, inode: Inode) -> None:
-        """Complete all work begun under an inode's leases, then invalidate the inode."""
+        """For a lease recall, finish all pending work on the inode and invalidate its cache."""
         client, ino = self._client, inode.ino
         await client.queue.settled(ino)
         file = inode.file

@@ -46,7 +46,10 @@ from cfs.fs.client.shards.session import Session
 from cfs.net.log import LOG
 
 RETURNED_MAX = 65_536
-"""Maximum recalled inodes tracked; a shard processes a recall reply within milliseconds."""
+"""Maximum number of returned leases tracked until their metadata shard has processed the return.
+
+A shard processes a recall reply within milliseconds.
+"""
 
 
 class State(enum.Enum):
@@ -84,7 +87,10 @@ NEXT: dict[State, dict[Step, State]] = {
         Step.LOST: State.RECALLED,
     },
 }
-"""The lease state transitions, as in the module docstring."""
+"""The transition table of the client's lease state machine.
+
+The module docstring describes it.
+"""
 
 
 def state_of(inode: Inode) -> State:
@@ -113,7 +119,7 @@ class Leases:
     # --- granted
 
     def granted(self, inode: Inode, modes: int) -> None:
-        """Note that the shard has granted a READ lease, a WRITE lease or both."""
+        """Note that the metadata shard has granted a READ lease, a WRITE lease or both."""
         if modes & ~inode.modes:
             before = state_of(inode)
             inode.modes |= modes
@@ -125,7 +131,10 @@ class Leases:
             waiting.remove(inode.ino)
 
     def created(self, inode: Inode) -> None:
-        """Record a locally created inode; its shard grants both leases when it creates it."""
+        """Record READ and WRITE leases on a new inode that exists only in this client's cache.
+
+        Its shard grants both when it creates the inode.
+        """
         inode.local_only = True
         inode.modes = int(Lease.READ | Lease.WRITE)
 
@@ -157,28 +166,31 @@ class Leases:
             self._returned.popitem(last=False)
 
     def is_returned(self, inode: Inode) -> bool:
-        """Return whether the shard may not yet have processed a lease's return."""
+        """Return whether this client gave back an inode's lease but the shard may not know yet."""
         return inode.ino in self._returned
 
     def return_confirmed(self, inode: Inode) -> None:
-        """Record that the shard has processed a lease's return."""
+        """Record that the metadata shard knows that this client gave back an inode's lease."""
         self._returned.pop(inode.ino, None)
 
     # --- lost or released
 
     def lost(self, inode: Inode) -> None:
-        """Clear an inode's lease modes, which invalidates its cache; see `Cache.forget`."""
+        """Mark all leases on an inode as lost, which invalidates its cached state.
+
+        See `Cache.forget`.
+        """
         before = state_of(inode)
         inode.modes = 0
         inode.epoch = next(self._inodes.epochs)
         assert state_of(inode) is NEXT[before][Step.LOST]
 
     def release(self, ino: int) -> None:
-        """Schedule a WRITE lease without uncommitted changes for release in the next batch."""
+        """Schedule the WRITE lease of an inode without uncommitted changes for batched release."""
         self._releases.setdefault(shard_of(Ino(ino)), []).append(ino)
 
     def send(self, nursery: trio.Nursery) -> None:
-        """Send the scheduled lease releases to the shards."""
+        """Send the scheduled lease releases to the metadata shards."""
         releases, self._releases = self._releases, {}
         for shard, inos in releases.items():
             nursery.start_soon(self._send, shard, tuple(inos))

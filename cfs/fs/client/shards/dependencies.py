@@ -1,4 +1,4 @@
-"""Decides which queued operations must not run after an earlier one has failed.
+"""Decides which queued metadata operations must not run after an earlier one has failed.
 
 Most dependencies need no rule here, because the shard checks them: a queued operation names the
 inodes that it expects, so it is refused if a name is missing, taken, or leads to another inode.
@@ -19,7 +19,7 @@ from cfs.core.meta.operations import OPERATIONS
 
 
 def depends_on(op: Any, failed: Any) -> bool:
-    """Return whether `op`, queued behind `failed`, is only correct if `failed` took effect."""
+    """Return whether a queued metadata operation depends on an earlier one that failed."""
     if isinstance(failed, meta.Create):
         return failed.ino in OPERATIONS[type(op)].about(op) or failed.ino == _unlinked(op)
     if _changes_data(failed):
@@ -31,7 +31,7 @@ def depends_on(op: Any, failed: Any) -> bool:
 
 
 def describe(op: Any) -> str:
-    """Describe an operation for the log, with its directory entries and inodes."""
+    """Describe a metadata operation for the log, with its directory entries and inodes."""
     row = OPERATIONS[type(op)]
     names = " -> ".join(f"{name!r} in directory {parent}" for parent, name in row.names(op))
     inode = f"inode {op.ino}" if getattr(op, "ino", 0) else ""
@@ -43,7 +43,7 @@ def _changes_data(op: Any) -> bool:
 
 
 def _unlinked(op: Any) -> int:
-    """Return the inode that loses a name through `op`, or 0."""
+    """Return the inode that an unlink, rmdir or rename operation unlinks, or 0."""
     if isinstance(op, meta.Unlink | meta.Rmdir):
         return op.ino
     return max(op.replaces, 0) if isinstance(op, meta.Rename) else 0

@@ -1,4 +1,4 @@
-"""Send queues (lanes) that number, batch and retry a session's mutations in one shard.
+"""Send queues (lanes) that number, batch and retry a session's mutations in one metadata shard.
 
 Each shard has two lanes, which share one sequence. The *names* lane carries operations that may
 wait for a recall from another client. The *data* lane carries commits and size changes of files
@@ -64,7 +64,7 @@ Send = Callable[[meta.Mutate], Awaitable[meta.MutateReply]]
 
 
 class SequenceNumbers:
-    """The mutation sequence numbers of one session in one shard."""
+    """The mutation sequence numbers of one session in one metadata shard."""
 
     __slots__ = ("_open", "held", "next")
 
@@ -80,19 +80,22 @@ class SequenceNumbers:
         return bool(self._open)
 
     def take(self, count: int) -> tuple[int, int]:
-        """Allocate `count` sequence numbers; return the first, and the lowest outstanding one."""
+        """Allocate sequence numbers for a batch of metadata operations.
+
+        Returns the first of them, and the lowest outstanding number.
+        """
         first = self.next
         self.next += count
         self._open[first] = None
         return first, next(iter(self._open))
 
     def completed(self, first: int) -> None:
-        """Mark the batch that starts at sequence number `first` as completed."""
+        """Mark a batch of metadata operations, given by its first sequence number, as completed."""
         del self._open[first]
 
 
 class PendingOp:
-    """A queued or in-flight operation and, once it completes, its result."""
+    """A queued or in-flight metadata operation and, once it completes, its result."""
 
     __slots__ = (
         "abandoned", "at", "chained", "done", "error", "inos", "on_reply", "op", "result", "size",
@@ -106,24 +109,27 @@ class PendingOp:
         self.chained = chained
         self.on_reply = on_reply
         self.inos: tuple[int, ...] = ()
-        """The inodes affected by a locally acknowledged operation; see `queue`."""
+        """The inodes changed by a metadata operation that was acknowledged before being sent.
+
+        See `queue`.
+        """
         self.done = trio.Event()
         self.abandoned = False
         self.withdrawn = False
-        """Whether the operation was removed from the send queue before it was sent."""
+        """Whether the metadata operation was removed from the send queue before it was sent."""
         self.unleased = False
         """Whether the session, and so the operation's leases, expired while it was pending."""
         self.at = 0
         self.result: meta.OpResult | None = None
         self.error: CfsError | None = None
-        """The operation's error if it failed without a result from its shard.
+        """The operation's error if it failed without a result from its metadata shard.
 
         It is set before `settle` when a dependency fails.
         """
         self.size = OPERATIONS[type(op)].weight(op)
 
     def settle(self) -> None:
-        """Mark the operation as completed and run its callback."""
+        """Mark the metadata operation as completed and run its callback."""
         self.done.set()
         if self.on_reply is not None:
             self.on_reply(self)
@@ -135,14 +141,14 @@ class PendingOp:
 
     @property
     def failure(self) -> CfsError | None:
-        """The error with which the operation failed, if any."""
+        """The error with which the metadata operation failed, if any."""
         if self.error is not None or self.result is None or self.result.error is None:
             return self.error
         return from_wire(self.result.error)
 
 
 class Lane:
-    """One ordered stream of mutations into a shard."""
+    """A client's ordered send queue of metadata changes for one shard."""
 
     def __init__(
         self,
@@ -180,7 +186,10 @@ class Lane:
         lazy: bool = False,
         on_reply: Callable[[PendingOp], None] | None = None,
     ) -> PendingOp:
-        """Queue an operation; get its result from `result` or through the `on_reply` callback."""
+        """Add a metadata operation to the send queue of its shard.
+
+        Get its result from `result` or through the `on_reply` callback.
+        """
         waiting = PendingOp(op, chained=chained, on_reply=on_reply)
         self._queue.append(waiting)
         if not lazy:
@@ -199,17 +208,17 @@ class Lane:
         return not any(w.chained or w.abandoned for w in chain(self._in_flight, self._queue))
 
     def session_expired(self) -> None:
-        """Note that the leases under which the waiting operations were issued are gone."""
+        """Mark all pending metadata operations as having lost their leases to session expiry."""
         for waiting in chain(self._in_flight, self._queue):
             waiting.unleased = True
 
     def hurry(self) -> None:
-        """Send the queued operations without waiting to fill a batch."""
+        """Send the queued metadata operations without waiting to fill a batch."""
         self._urgent = bool(self._queue)
         self._ready.set()
 
     async def result(self, waiting: PendingOp, *, deadline: float) -> tuple[int, meta.OpResult]:
-        """Wait until an operation is applied exactly once; return (applied index, result).
+        """Wait until a metadata operation is applied exactly once; return (applied index, result).
 
         Raises the operation's error, or DeadlineExceeded after `deadline`. After a timeout or
         cancellation, an operation that was still queued is not applied; otherwise its outcome is
@@ -233,7 +242,7 @@ class Lane:
         return waiting.at, waiting.result
 
     def resume(self) -> None:
-        """Send the operations that were queued while the session was suspended."""
+        """Send the metadata operations that were queued while the session was suspended."""
         self._pump()
 
     def _pump(self) -> None:
@@ -363,7 +372,7 @@ class Lane:
         return await self._send(request)
 
     def _fail(self, waiting: PendingOp, error: CfsError, behind: list[PendingOp]) -> None:
-        """Fail an operation with an error that leaves its outcome unknown."""
+        """Fail a metadata operation with an error that leaves its outcome unknown."""
         if waiting.error is None:
             waiting.error = error
             self._fail_dependents(waiting, behind)
@@ -391,7 +400,7 @@ class Lane:
 
 
 class PiggybackedSetAttr:
-    """An attribute change that may share a round trip with the file's commit."""
+    """An attribute change that may be sent in the same request as the commit of the file's data."""
 
     __slots__ = ("_lane", "_waiting", "op")
 
@@ -402,16 +411,19 @@ class PiggybackedSetAttr:
 
     @property
     def begun(self) -> bool:
-        """Whether the operation has been queued."""
+        """Whether the attribute change has been queued for its metadata shard."""
         return self._waiting is not None
 
     def begin(self, lane: Lane) -> None:
-        """Queue the operation, unless it is already queued."""
+        """Queue the attribute change for its metadata shard, unless it is already queued."""
         if self._waiting is None:
             self._lane, self._waiting = lane, lane.enqueue(self.op)
 
     async def result(self, deadline: float) -> tuple[int, meta.OpResult]:
-        """Wait for the operation's result, like `Lane.result`. Call after `begin`."""
+        """Wait for the metadata shard's reply to the queued attribute change.
+
+        Works like `Lane.result`. Call it after `begin`.
+        """
         assert self._lane is not None
         assert self._waiting is not None
         return await self._lane.result(self._waiting, deadline=deadline)

@@ -45,7 +45,10 @@ class Router:
         return self._view.map.shard_count
 
     def level(self) -> int:
-        """Return the cluster's feature level; see `cfs.core.levels`."""
+        """Return the cluster's feature level, which gates new formats during rolling upgrades.
+
+        See `cfs.core.levels`.
+        """
         return self._view.map.level
 
     def leader(self, group: int) -> int | None:
@@ -58,7 +61,10 @@ class Router:
         return reply
 
     def start_call(self, node: int, method: str, request: Any, on_reply: ReplyCallback) -> None:
-        """Start a call to a specific node, without retries or waiting; see `EagerCalls`."""
+        """Send an RPC to a specific node, without retrying or waiting for the reply.
+
+        See `EagerCalls`.
+        """
         self._calls.start_call(node, method, request, on_reply, timeout_s=self._limits.attempt_s)
 
     async def _call(self, node: int, method: str, request: Any, timeout_s: float) -> Any:
@@ -89,7 +95,7 @@ class Router:
 
 
 async def new_session(router: Router, name: str, *, deadline: float) -> int:
-    """Request a new, unique session id from the root group."""
+    """Request a new, unique client session id from the root Raft group."""
     reply = await router.call(
         ROOT_GROUP, "root.session", root.NewSession(client=name), deadline=deadline
     )

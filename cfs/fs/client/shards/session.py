@@ -1,4 +1,4 @@
-"""Opens, renews and reasserts the client's session with each shard.
+"""Opens, renews and reasserts the client's session with each metadata shard.
 
 A shard's leases are *trusted* until `term_ms` after the last acknowledged renewal was *sent*, by
 this process's monotonic clock. That is always before the leader revokes them. Afterwards every
@@ -36,13 +36,13 @@ from cfs.net.tasks import open_tasks
 
 CLOSE_TIMEOUT_S = 2.0
 ADOPTED_S = 3.0
-"""Lease term assumed for a session taken over from another process, until it is known."""
+"""Lease duration assumed after taking over another process's session, until a shard reports it."""
 DROPS_MAX = 4096
 """Maximum leases released in one renewal."""
 
 
 class Session:
-    """One client's session, in every shard it uses."""
+    """One client's session, in every metadata shard it uses."""
 
     def __init__(
         self, router: Router, fences: Fences, holder: Holder, queue: Queue, limits: Limits
@@ -83,16 +83,19 @@ class Session:
         return max(0.0, trio.current_time() - min(ends, default=math.inf))
 
     def keeps_removed(self, ino: int) -> bool:
-        """Return whether a removed inode goes to the trash; accurate while leases are valid."""
+        """Return whether an inode would go to the trash if deleted.
+
+        The answer is accurate while leases are valid.
+        """
         state = self._shards.get(shard_of(Ino(ino)))
         return state is not None and state.trash
 
     def shard_state(self, shard: int) -> ShardSession | None:
-        """Return the session state for a shard, if the shard is in use."""
+        """Return the session state for a metadata shard, if the shard is in use."""
         return self._shards.get(shard)
 
     def is_full(self, shard: int) -> bool:
-        """Return whether the shard's disks were full as of its last reply."""
+        """Return whether the metadata shard's disks were full as of its last reply."""
         state = self._shards.get(shard)
         return state is not None and state.full
 
@@ -102,7 +105,10 @@ class Session:
             raise FsError(errno.ENOSPC, f"the metadata disks of shard {shard} are full")
 
     async def ensure(self, shard: int, deadline: float) -> ShardSession:
-        """Open or renew the session until its leases are valid. Raises DeadlineExceeded."""
+        """Open or renew the client's session with a metadata shard until its leases are valid.
+
+        Raises DeadlineExceeded.
+        """
         state = self._shards.get(shard) or self._enter(shard)
         while trio.current_time() >= state.trust_until:
             with trio.move_on_at(deadline) as scope:
@@ -114,7 +120,10 @@ class Session:
     # --- handover between processes
 
     def hold(self) -> bool:
-        """Suspend mutations and renewals, or return False if replies are outstanding."""
+        """Suspend the client's metadata changes and lease renewals for a process handover.
+
+        Returns False instead if replies are outstanding.
+        """
         if any(numbers.open for numbers in self._numberings.values()):
             return False
         self._stopped = True
@@ -123,7 +132,10 @@ class Session:
         return True
 
     def resume(self) -> None:
-        """Resume a suspended session; the cache is valid again after the next renewal."""
+        """Resume the client's suspended session with the metadata shards.
+
+        The cache is valid again after the next renewal.
+        """
         self._stopped = False
         for shard, numbers in self._numberings.items():
             numbers.held = False
@@ -133,7 +145,7 @@ class Session:
         self.renew_now()
 
     def numbering(self) -> dict[int, int]:
-        """Return the next operation sequence number for each shard in use."""
+        """Return the next operation sequence number for each metadata shard in use."""
         return {shard: numbers.next for shard, numbers in self._numberings.items()}
 
     def adopt(self, numbering: dict[int, int]) -> None:
@@ -152,7 +164,7 @@ class Session:
         return await self._call(shard, method, request, deadline)
 
     async def mutate(self, shard: int, op: Any, *, deadline: float) -> tuple[int, meta.OpResult]:
-        """Apply an operation exactly once, after all queued ones.
+        """Apply a metadata operation in its shard exactly once, after all queued operations.
 
         Return (applied index, result).
         """
@@ -193,13 +205,13 @@ class Session:
             state.deferred_drops[ino] = state.trust_until
 
     def drop_pin(self, ino: int) -> None:
-        """Release the shard's open-file reference on an inode with the next session renewal."""
+        """Notify the shard, with the next lease renewal, that a file is no longer open here."""
         state = self._shards.get(shard_of(Ino(ino)))
         if state is not None:
             state.drops[ino] = state.drops.get(ino, 0) | Lease.OPEN
 
     def keep(self, ino: int, modes: int) -> None:
-        """Cancel an unsent lease release because the modes were granted again."""
+        """Cancel the unsent release of an inode's lease because that lease was granted again."""
         state = self._shards.get(shard_of(Ino(ino)))
         if state is None:
             return
@@ -297,7 +309,7 @@ class Session:
         return [Held(ino, modes) for ino, modes in held.items()]
 
     def _pins_in_use(self, state: ShardSession) -> list[int]:
-        """Return the open-file references of closed files that queued operations still need.
+        """Return the closed files whose inodes must be kept alive for queued metadata operations.
 
         See `queue`.
         """
@@ -415,7 +427,7 @@ class Session:
         return drops
 
     def _undo_drops(self, drops: list[Held]) -> None:
-        """Reschedule the release of open-file references after a failed session renewal.
+        """After a failed lease renewal, queue its notifications of closed files again.
 
         A leftover READ only costs a recall.
         """

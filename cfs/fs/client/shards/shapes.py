@@ -1,4 +1,4 @@
-"""Validates that a shard's result matches the operation that was sent.
+"""Validates that a metadata shard's result matches the operation that was sent.
 
 Callers rely on the attribute order that `meta.OpResult` specifies, with the changed inode first. A
 result that violates it fails its own operation and no other.
@@ -14,7 +14,7 @@ from cfs.core.meta.operations import OPERATIONS
 
 
 def checked(op: Any, result: meta.OpResult, shard: int) -> meta.OpResult:
-    """Return the result unchanged, or an error result if it does not match the operation."""
+    """Return a metadata shard's reply, or an error if its fields do not fit the operation sent."""
     if result.error is not None or fits(op, result, shard):
         return result
     name = type(op).__name__
@@ -23,5 +23,5 @@ def checked(op: Any, result: meta.OpResult, shard: int) -> meta.OpResult:
 
 
 def fits(op: Any, result: meta.OpResult, shard: int) -> bool:
-    """Return whether a successful result has the fields that the operation requires."""
+    """Return whether a successful result has the fields that the metadata operation requires."""
     return OPERATIONS[type(op)].is_answer(op, result, shard)

@@ -10,7 +10,7 @@ from cfs.fs.client.shards.lane import Lane
 
 
 class ShardSession:
-    """The state of the client's session in one shard."""
+    """The state of the client's session in one metadata shard."""
 
     __slots__ = (
         "at", "data", "deferred_drops", "drops", "full", "limits", "names", "opened", "opening",
@@ -23,15 +23,21 @@ class ShardSession:
         self.names = names
         self.term_s = 0.0
         self.opened = 0
-        """Identifies this opening of the session; see `OpenSessionReply.opened`."""
+        """An id that changes whenever the client's session with this shard is reopened.
+
+        See `OpenSessionReply.opened`.
+        """
         self.at = 0
-        """A log index of the shard at which all completed operations had been applied."""
+        """A Raft log index of the shard that covers all of this client's completed operations."""
         self.limits = -1
-        """The last seen version of the shard's quota limits; see `quotas`."""
+        """The version of the metadata shard's quota limits that this client saw last.
+
+        See `quotas`.
+        """
         self.trash = False
-        """Whether the trash is enabled, as of the reply that last extended the leases."""
+        """Whether deleted files go to the trash, as of the last lease renewal."""
         self.full = False
-        """Whether the shard's disks were full as of its last reply."""
+        """Whether the metadata shard's disks were full as of its last reply."""
         self.trust_until = -math.inf
         self.opening = trio.Lock()
         self.drops: dict[int, int] = {}

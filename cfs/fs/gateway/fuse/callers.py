@@ -1,4 +1,6 @@
-"""The credentials behind a FUSE request; `permissions` decides when they are needed.
+"""Determines the credentials of the process that made a FUSE request.
+
+`permissions` decides when they are needed.
 
 A request carries a uid, a gid and a thread id. Supplementary groups are read from /proc and cached
 for a second. On a connection that allows idmapped mounts, only requests that create an inode carry
@@ -117,7 +119,7 @@ class Callers:
         self._cache: dict[_Key, tuple[float, Caller]] = {}
 
     def of(self, uid: int, gid: int, pid: int) -> Caller | None:
-        """Return the credentials to check for a request, or None for root."""
+        """Return the credentials to check for a FUSE request, or None for root."""
         if uid == NO_ID:
             thread = read_thread(pid)
             if thread is None:

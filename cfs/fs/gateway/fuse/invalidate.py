@@ -54,11 +54,11 @@ class _Pending:
         self.releasable = trio.Event()
         """Event set once kernel cache invalidation allows the inode's lease to be released."""
         self.attributes_dropped = False
-        """The kernel's cached attributes have been invalidated."""
+        """Whether the kernel's cached attributes of the inode have been invalidated yet."""
 
 
 class _Drop:
-    """An in-flight invalidation of a file's zero-padded last page."""
+    """An in-flight invalidation of the cached page that the kernel zero-padded at end of file."""
 
     __slots__ = ("done", "end")
 
@@ -91,7 +91,7 @@ class Invalidator:
         self._stopped = False
         self._pending: dict[int, _Pending] = {}
         self._drops: set[trio.Event] = set()
-        """In-flight invalidations of attributes only."""
+        """Completion events of in-flight invalidations of the kernel's attribute cache."""
         self._writes: dict[int, int] = {}
         self._nursery: trio.Nursery | None = None
 
@@ -206,7 +206,7 @@ class Invalidator:
             await drop.done.wait()
 
     def _begin_padding_drop(self, ino: int) -> _Drop:
-        """Record the start of invalidating a file's zero-padded last page.
+        """Record that the kernel's zero-padded page at the end of a file is being invalidated.
 
         Later pages are tracked separately.
         """

@@ -40,7 +40,7 @@ class Inodes:
         self.ends: dict[int, int] = {}
         """The offset from which a cached page may hold zero padding, by inode."""
         self._readers: dict[int, int] = {}
-        """The only thread that read a file's zero-padded last page, by inode.
+        """By inode: the only thread that read the file's end-of-file page into the page cache.
 
         0 if several or unknown.
         """
@@ -83,7 +83,10 @@ class Inodes:
                 self.sticky.discard(ino)
 
     def reported(self, attr: Attr, *, set_here: bool = False) -> None:
-        """Record attributes reported to the kernel; `set_here` marks a reply to SETATTR."""
+        """Record the inode attributes that a FUSE reply passes to the kernel.
+
+        `set_here` marks a reply to SETATTR.
+        """
         ino, owner = attr.ino, attr.uid << 32 | attr.gid
         before = self._owners.get(ino, 0)
         if before != owner:
@@ -116,7 +119,7 @@ class Inodes:
             self.ends.pop(ino, None)
 
     def dropped_by(self, ino: int, writer: int) -> bool:
-        """Return whether a thread's direct write has already invalidated the zero-padded page.
+        """Return whether a thread's direct write has evicted the cached page at end of file.
 
         The kernel drops the page before sending the write. Other threads may have read it again
         since, but the writer cannot have.

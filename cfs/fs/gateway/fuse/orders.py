@@ -1,4 +1,4 @@
-"""Control requests ("orders") that `cfs` commands send to a mount.
+"""Requests that `cfs` commands send to a mount daemon, such as to clone or restore files.
 
 A request runs with the credentials of the user who sent it. The kernel binding receives it by
 ioctl(2) (`cfs.fs.gateway.fuse.kernel.controls`) and replies in the same buffer. pyfuse3 has no
@@ -38,11 +38,11 @@ class ControlRequest(msgspec.Struct, frozen=True, kw_only=True):
     sync: bool = False
     job: int = 0
     action: str = ""
-    """The job action: pause, resume, cancel or rate. Empty only queries progress."""
+    """The action on a background job: pause, resume, cancel or rate; empty queries progress."""
     source: bytes = b""
     """The source path, relative to the mount's root and without symlinks."""
     name: bytes = b""
-    """The target's name in the directory; empty means the directory itself."""
+    """The name of a clone or restore target in its directory; empty for the directory itself."""
     path: str = ""
     restore: bool = False
     remove: bool = False
@@ -52,7 +52,7 @@ class ControlRequest(msgspec.Struct, frozen=True, kw_only=True):
 async def execute(
     files: Files, root: int, directory: int, caller: Caller | None, order: bytes
 ) -> bytes:
-    """Execute a control request and return the encoded reply, which includes any error."""
+    """Execute a `cfs` command's request to a mount, and return the encoded result or error."""
     try:
         reply = await _execute(files, root, directory, caller, msgspec.msgpack.decode(order))
     except (CfsError, *UNREADABLE) as error:
@@ -92,7 +92,10 @@ async def _execute(
 async def _copy_from_trash(
     files: Files, attr: Attr, directory: int, name: bytes, caller: Caller | None
 ) -> dict[str, Any]:
-    """Copy a file out of the trash directly; a job per file would be much slower."""
+    """Restore a deleted file from the trash directly, without starting a background job.
+
+    A job per file would be much slower.
+    """
     from cfs.fs.client.tree_copy import copy_file  # noqa: PLC0415 - as `Files` above
 
     await copy_file(files, attr, directory, name, caller)

@@ -37,7 +37,7 @@ Name = tuple[int, bytes]
 
 
 class Origin(Protocol):
-    """The credentials in the header of a request."""
+    """The credentials in the header of a FUSE request."""
 
     @property
     def uid(self) -> int: ...
@@ -55,21 +55,23 @@ class Permissions:
         self._inodes = inodes
         self.callers = callers
         self.kernel_strips_group_id = False
-        """The kernel removes set-group-id from a new file whose creator is not in its group."""
+        """Whether the kernel clears setgid on a new file whose creator is not in its group."""
 
     def caller(self, origin: Origin) -> Caller | None:
-        """Return the credentials to recheck after a valid kernel check: None without root squash.
+        """Return the credentials for rechecking a FUSE request that the kernel has permitted.
+
+        After a valid kernel check, they are None unless root is squashed.
 
         The kernel's check is valid if it used current attributes.
         """
         return self.credentials(origin) if self.callers.squash else None
 
     def credentials(self, origin: Origin) -> Caller | None:
-        """Return the user and groups behind a request, without capabilities; None: root."""
+        """Return the user and groups behind a FUSE request, without capabilities; None: root."""
         return self.callers.of(origin.uid, origin.gid, origin.pid)
 
     def has_capability(self, origin: Origin, capability: Capability) -> bool:
-        """Return whether a request's caller has a capability in the host's user namespace.
+        """Return whether a FUSE request's caller has a capability in the host's user namespace.
 
         True also where nothing is known of the caller: the kernel's own check has to do then.
         """
@@ -96,7 +98,10 @@ class Permissions:
     async def create_file(
         self, origin: Origin, name: Name, mode: int, flags: int, umask: int
     ) -> tuple[int, Attr]:
-        """Create and open a file, as `Files.create_file` does."""
+        """Create and open a file on behalf of the user who made a FUSE request.
+
+        Works like `Files.create_file`.
+        """
         create, creator = self._files.create_file, self.creator(origin, mode)
         if creator["caller"] is None:
             try:
@@ -121,7 +126,9 @@ class Permissions:
         self, origin: Origin, ino: int, change: Callable[[Caller | None], Awaitable[_T]], *,
         mode: int | None = None, uid: int | None = None, gid: int | None = None,
     ) -> _T:  # fmt: skip
-        """Run an owner-only inode change, passing it the credentials that must be checked.
+        """Make an inode change reserved for the owner, such as chmod, for a FUSE request's user.
+
+        `change` receives the credentials that must be checked.
 
         `mode`, `uid` and `gid` are the values that it sets. The change is made in the name of the
         owner that the kernel knew, so the shard refuses it if a chown gets there first.
@@ -146,7 +153,7 @@ class Permissions:
         return self._inodes.has_owner(attr) and not (grants and attr.ino in self._inodes.reowned)
 
     async def drop_group_id(self, origin: Origin, ino: int) -> None:
-        """Clear a setgid file's set-id bits before a change by a user who may not keep them.
+        """Clear a setgid file's set-id bits before a user not entitled to setgid modifies it.
 
         Concerns only files that their group cannot execute: others lose the bit in any case.
         """
@@ -201,7 +208,9 @@ class Permissions:
         self, origin: Origin, ino: int, name: bytes,
         change: Callable[[Caller | None], Awaitable[None]], *, drops_group_id: bool | None = False,
     ) -> None:  # fmt: skip
-        """Run a change of an extended attribute, passing it the credentials that must be checked.
+        """Change an extended attribute with the permissions of a FUSE request's user.
+
+        `change` receives the credentials that must be checked.
 
         `drops_group_id`: the kernel says that a new access ACL clears set-group-id; None: this
         kernel does not tell.

@@ -21,7 +21,7 @@ _IMMUTABLE = 0x10
 
 
 def seal(directory: str) -> None:
-    """Make an empty directory on which nothing is mounted immutable.
+    """Make an empty, unmounted mount point immutable, so that nothing is written beneath it.
 
     A file system without the attribute, or a missing CAP_LINUX_IMMUTABLE, is logged as a warning:
     a mount without the protection is better than none.

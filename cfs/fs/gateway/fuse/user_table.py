@@ -58,7 +58,7 @@ def forget(mountpoint: str) -> None:
 
 
 def client_of(mountpoint: str) -> Path | None:
-    """Return the client directory last recorded in utab for a mount point, if any."""
+    """Return a mount's credentials directory as last recorded in /run/mount/utab, if any."""
     for line in reversed(_lines(mountpoint)):
         if match := _CLIENT.search(line):
             return Path(os.fsdecode(unquote_to_bytes(match[1])))

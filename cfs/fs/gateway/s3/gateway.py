@@ -188,7 +188,7 @@ class Gateway:
     async def _cors_headers(
         self, request: Request, bucket: str, method: str, headers: Iterable[str] = ()
     ) -> dict[str, str]:
-        """Return the CORS response headers for a request; empty if no rule allows it."""
+        """Return the CORS response headers for an S3 request; empty if no rule allows it."""
         origin = request.headers.get("origin")
         if not origin or not bucket:
             return {}

@@ -24,7 +24,10 @@ _TOPICS = {
     "Objects": "Object",
     "Buckets": "Bucket",
 }
-"""The manual's topics for S3 operations, each with a name pattern; the first match wins."""
+"""The headings that group S3 operations in the manual, each with a pattern of operation names.
+
+The first match wins.
+"""
 
 
 def tables() -> str:

@@ -1,4 +1,4 @@
-"""The root leader's worker that compares metadata replicas on a schedule.
+"""The root Raft leader's worker that compares metadata replicas on a schedule.
 
 Every `PASS_S`, the replicas of all groups report their digests at a common applied index, so a
 diverged replica is found within an hour. The groups also take turns reading their entire on-disk
@@ -63,7 +63,10 @@ class Comparer:
         )
 
     async def poll(self) -> None:
-        """Compare all Raft groups once, including the on-disk state of those that are due."""
+        """Check once that the replicas within each Raft group are identical.
+
+        The on-disk state is included for the groups that are due.
+        """
         groups = self._view.map.groups
         due = self._due(len(groups))
         logs: set[int] = set()

@@ -1,4 +1,4 @@
-"""The `fsck` job, which checks the consistency of the namespace across all shards.
+"""The `fsck` job, which checks the consistency of the namespace across all metadata shards.
 
     spec    `repair`
     result  `findings`, `mended`, `inodes`, `names`
@@ -49,7 +49,10 @@ RETRY_TIMEOUT_S = 120.0
 """How long a query is retried, so that a leaderless shard does not abort hours of scanning."""
 
 Miscounted = Callable[[int], Awaitable[str | None]]
-"""Describes the errors in a shard's quota usage; see `QuotaCommands.miscounted`."""
+"""Callback that describes the errors in a metadata shard's quota usage counters.
+
+See `QuotaCommands.miscounted`.
+"""
 
 
 class Fault(msgspec.Struct, frozen=True):
@@ -72,7 +75,7 @@ class Scan(msgspec.Struct):
 
 
 class FsckJob:
-    """Runs fsck on the root leader."""
+    """Runs fsck on the root Raft leader."""
 
     def __init__(
         self, *, replica: RootReplica, view: ClusterView, shards: Shards, paths: Paths,
@@ -324,7 +327,7 @@ def _dangling_fault(row: check.EntryRow) -> Fault:
 
 
 def _check_inode(row: check.InodeRow, links: Links, allocated: int) -> Iterator[Fault]:
-    """Yield the faults of one inode."""
+    """Yield the inconsistencies that fsck finds in one inode."""
     if row.problem:
         yield Fault(row.ino, "extents", row.problem)
     elif stat.S_ISREG(row.mode) and row.held != allocated:

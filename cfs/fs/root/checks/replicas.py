@@ -24,7 +24,7 @@ from cfs.net.tasks import open_tasks
 _LOG = structlog.get_logger()
 
 CALL_TIMEOUT_S = 300.0
-"""Timeout of a digest call, which may read a replica's entire state."""
+"""Timeout for getting a digest of a metadata replica, which may read its entire state."""
 POLL_S = 0.2
 POLLS_MAX = 25
 REBUILT_S = 120.0

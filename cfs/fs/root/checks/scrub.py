@@ -42,7 +42,7 @@ from cfs.net.tasks import run_all
 _LOG = structlog.get_logger()
 
 RATE = 100 << 20
-"""Default rate limit in bytes per second, for all nodes together."""
+"""The default scrub rate limit in bytes per second, for all storage nodes together."""
 STEP_BYTES = 16 << 20
 VERIFY_S = 60.0
 ATTEMPTS = 5
@@ -58,7 +58,7 @@ class ScrubCursor(msgspec.Struct, array_like=True, kw_only=True):
 
     stage: str = "rest"
     nodes: dict[int, tuple[bytes, int, bool]] = {}
-    """For each node: the last verified fragment, and whether the node is finished."""
+    """Scrub progress by storage node: the last verified fragment, and whether it is finished."""
     after: bytes = b""
     group: int = 0
     skipped: list[str] = []
@@ -83,7 +83,7 @@ class ScrubSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ScrubJob:
-    """Runs scrubs on the root leader."""
+    """Runs scrubs on the root Raft leader."""
 
     def __init__(
         self,
@@ -109,7 +109,10 @@ class ScrubJob:
         )
 
     async def run(self, job: Job, context: JobContext) -> dict[str, Any]:
-        """Run the scrub from its saved cursor; see `JobKind.run`."""
+        """Run the scrub job, resuming from its last checkpoint.
+
+        See `JobKind.run`.
+        """
         spec = _spec(job.spec)
         progress = (
             msgspec.msgpack.decode(job.cursor, type=ScrubCursor) if job.cursor else ScrubCursor()
@@ -261,7 +264,7 @@ class ScrubJob:
     async def _note(
         self, new_findings: list[Finding], progress: ScrubCursor, context: JobContext
     ) -> None:
-        """Count scrub findings and record them in the root group."""
+        """Count the problems that a scrub found, and store them in the root Raft group."""
         _count(new_findings, progress, context)
         for at in range(0, len(new_findings), findings.BATCH_MAX):
             batch = tuple(new_findings[at : at + findings.BATCH_MAX])
@@ -304,7 +307,10 @@ class ScrubJob:
     async def _mark_intact(
         self, spec: ScrubSpec, progress: ScrubCursor, context: JobContext
     ) -> None:
-        """Mark fully repaired nodes as intact, unless they lost more data during the scrub."""
+        """Clear the data-loss mark of storage nodes that a scrub has fully repaired.
+
+        Nodes that lost more data during the scrub keep it.
+        """
         if not spec.repair or progress.repaired != context.findings:
             return
         now = self._lacking(list(progress.disks))

@@ -1,4 +1,4 @@
-"""Walks all segments and has each verified by a storage node that holds one of its fragments.
+"""Walks all data segments and has each verified by a storage node that holds one of its fragments.
 
 Three kinds of sorted streams are merged: each storage node's fragments, each storage node's dedupe
 entries, and the segments that each shard's extents refer to. A step reads one page of every stream
@@ -52,7 +52,7 @@ class Step(msgspec.Struct, kw_only=True):
 
 
 class _Segment(msgspec.Struct, kw_only=True):
-    """The fragments, extents and dedupe entries listed for one segment."""
+    """The fragments, extents and dedupe entries listed for one data segment."""
 
     data: int = 0
     parity: int = 0
@@ -61,7 +61,7 @@ class _Segment(msgspec.Struct, kw_only=True):
     extents: dict[Chunk, None] = {}
     entries: dict[Chunk, None] = {}
     counts: list[tuple[int, int, int]] = []
-    """Wrong reference counts, as (shard, recorded count, actual count)."""
+    """A data segment's wrong reference counts, as (shard, recorded count, actual count)."""
 
     def lacks_some(self) -> bool:
         """Return whether the segment is in use but no storage node listed some of its fragments."""
@@ -73,7 +73,7 @@ class _Segment(msgspec.Struct, kw_only=True):
 
 
 class Stripes:
-    """Verifies the stripes of all segments in batches, keeping no state between steps."""
+    """Verifies the stripes of all data segments in batches, keeping no state between steps."""
 
     def __init__(self, *, view: ClusterView, calls: Calls, shards: Shards, sweep: Sweep) -> None:
         self._repairers: dict[bytes, int] = {}
@@ -83,7 +83,7 @@ class Stripes:
         self._sweep = sweep
 
     async def step(self, after: bytes, *, repair: bool) -> Step:
-        """Verify the next batch of segments after the cursor `after`.
+        """Verify the next batch of data segments after the cursor `after`.
 
         Raises a shard leader's error.
         """
@@ -105,11 +105,11 @@ class Stripes:
         return step
 
     def repairer(self, segment: bytes) -> int:
-        """Return the storage node that is currently repairing a segment, or 0."""
+        """Return the storage node that is currently repairing a data segment, or 0."""
         return self._repairers.get(segment, 0)
 
     async def of_tree(self, ino: int, *, repair: bool) -> AsyncIterator[Step]:
-        """Verify the segments of one file, or of every file below a directory."""
+        """Verify the data segments of one file, or of every file below a directory."""
         async for segments in self._files(ino):
             step = Step(after=b"", end=False)
             for segment in segments:
@@ -161,7 +161,10 @@ class Stripes:
                 bounds.append(rows[-1].segment)
 
     async def _relist(self, segments: list[bytes], chosen: dict[bytes, _Segment]) -> None:
-        """List the holders of segments again; they may have been written or moved meanwhile."""
+        """Ask the storage nodes again which fragments of some data segments they hold.
+
+        The segments may have been written or moved meanwhile.
+        """
         for segment in segments:
             chosen[segment].holders = []
 
@@ -178,7 +181,7 @@ class Stripes:
         state.holders += [(node, i.index) for i in reply.fragments if i.segment == segment]
 
     async def _files(self, ino: int) -> AsyncIterator[dict[bytes, _Segment]]:
-        """Yield the segments of each file at or below an inode."""
+        """Yield the data segments of each file at or below an inode."""
         attr = (await self._meta(ino, "meta.getattr", meta.GetAttr)).attr
         pending = [ino]
         if not stat.S_ISDIR(attr.mode):
@@ -263,7 +266,10 @@ class Stripes:
                 suspects.setdefault(finding.segment, []).append(finding)
 
     async def _drop_entries(self, segment: bytes, step: Step, *, repair: bool) -> None:
-        """Recheck a segment without fragments and, with `repair`, drop its dedupe entries."""
+        """Confirm that no storage node holds a data segment that the dedupe index refers to.
+
+        With `repair`, its dedupe entries are dropped.
+        """
         for node in self._serving():
             state = _Segment()
             await self._holders_of(node, segment, state)

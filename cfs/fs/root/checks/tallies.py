@@ -23,7 +23,7 @@ RUN = 50_000
 Each takes about 200 bytes, and a run sorts in about 20 ms.
 """
 BLOCK = 200
-"""The number of per-inode link counts read from a sorted run at a time."""
+"""Number of inode link counts that fsck's external merge sort reads from a run at a time."""
 _RECORD = struct.Struct("<QIIII")
 
 

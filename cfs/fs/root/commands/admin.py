@@ -1,4 +1,4 @@
-"""Executes administrative commands on the root leader (`root.admin`).
+"""Executes administrative commands on the root Raft leader (`root.admin`).
 
 `cfs.core.api.admin` defines their requests and replies. This module implements the commands for
 tokens, nodes, certificates and garbage collection. Other modules supply theirs as a `Table`.
@@ -36,11 +36,14 @@ _SETTABLE = (NodeState.IN, NodeState.DRAINING, NodeState.OUT)
 Run = Callable[[Any, str], Awaitable[msgspec.Struct]]
 """A command handler: takes the request and the administrator's name, returns the reply."""
 Table = Mapping[type[admin.Request[Any]], Run]
-"""Command handlers by request type. A test checks each against its command's definition."""
+"""The handlers of administrative commands, by request type.
+
+A test checks each against its command's definition.
+"""
 
 
 class AdminCommands:
-    """Dispatches administrative commands on the root leader."""
+    """Dispatches administrative commands on the root Raft leader."""
 
     def __init__(
         self,
@@ -52,7 +55,10 @@ class AdminCommands:
         collect: Callable[[], None],
         others: Table | None = None,
     ) -> None:
-        """Build the command table; `others` holds the commands of other modules."""
+        """Build the dispatch table of administrative commands.
+
+        `others` holds the commands of other modules.
+        """
         self._replica = replica
         self._vault = vault
         self._clock = clock
@@ -81,7 +87,9 @@ class AdminCommands:
         self.table[request] = run
 
     async def run(self, command: str, arguments: dict[str, Any], *, by: str = "") -> dict[str, Any]:
-        """Run a command by name for the administrator `by`; return the reply in wire form.
+        """Run an administrative command by name, and return its reply in wire format.
+
+        `by` is the administrator.
 
         Raises Malformed for an unknown command or argument.
         """
@@ -92,7 +100,7 @@ class AdminCommands:
         return admin.plain(await self.answer(read_request(row, arguments), by=by))
 
     async def answer(self, request: admin.Request[admin.A], *, by: str = "") -> admin.A:
-        """Execute a command after a read barrier."""
+        """Execute an administrative command against up-to-date (linearizable) cluster state."""
         primary = sites.follows(await self._replica.read())
         if primary and isinstance(request, PRIMARY_ONLY):
             name = self._replica.cluster().name

@@ -43,7 +43,7 @@ class _Segment(msgspec.Struct, kw_only=True):
     bytes_here: int = 0
     extents: int = 0
     held: dict[int, list[int]] = {}
-    """The nodes that hold each fragment index."""
+    """The storage nodes that hold each fragment of a data segment, by fragment index."""
 
 
 class Explainer:
@@ -56,7 +56,7 @@ class Explainer:
         self._paths = paths
 
     async def explain(self, ino: int, snapshot: int = 0) -> Explained:
-        """Describe an inode, either live or as it is in `snapshot`."""
+        """Report where a live or snapshot file's data and metadata are stored (`cfs explain`)."""
         shard = shard_of(Ino(ino))
         attr = await self._paths.attributes(ino, snapshot)
         group = next(g for g in self._view.map.groups if g.group == group_of(shard))

@@ -21,11 +21,11 @@ SNAPSHOTS_DIR = SNAPSHOTS.decode()
 EVENTS_MAX = 1000
 FILES_PER_SEGMENT = 20
 SEGMENTS_AT_ONCE = 16
-"""Number of segments whose files are looked up concurrently."""
+"""Number of data segments whose files are looked up concurrently."""
 
 
 class Insight:
-    """Handles read-only administrative queries on the root leader."""
+    """Handles read-only administrative queries on the root Raft leader."""
 
     def __init__(
         self, *, replica: RootReplica, paths: Paths, explainer: Explainer, usage: ClusterUsage

@@ -53,7 +53,7 @@ class JobCommands:
 
 
 async def control(jobs: Jobs, number: int, action: str, rate: int | None) -> None:
-    """Pause, resume, cancel or rate-limit a job. Raises Malformed, NotFound, Refused."""
+    """Pause, resume, cancel or rate-limit a background job. Raises Malformed, NotFound, Refused."""
     if action not in _STATE_OF:
         raise Malformed(f"{action!r} is not a job action: use {', '.join(_STATE_OF)}")
     if (action == "rate") != (rate is not None):

@@ -20,7 +20,7 @@ from cfs.fs.root.replica import RootReplica
 
 
 class NodeCommands:
-    """Handles the node, profile and settings commands on the root leader."""
+    """Handles the node, profile and settings commands on the root Raft leader."""
 
     def __init__(
         self, replica: RootReplica, redundancy: Redundancy, plans: Plans, jobs: Jobs

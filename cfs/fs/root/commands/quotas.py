@@ -41,7 +41,7 @@ TRIES = 3
 
 
 class QuotaCommands:
-    """Handles the quota commands on the root leader."""
+    """Handles the quota commands on the root Raft leader."""
 
     def __init__(
         self, *, replica: RootReplica, view: ClusterView, jobs: Jobs, paths: Paths, worker: Quotas
@@ -61,7 +61,7 @@ class QuotaCommands:
             "root.room": self._request_capacity,
             "root.quota": self._quota_of,
         }
-        """RPC methods that shard leaders and clients call."""
+        """The handlers of the quota RPCs that metadata shard leaders and clients call."""
 
     async def _set(self, request: admin.QuotaSet, by: str) -> admin.QuotaJob:
         domain = _domain(request)
@@ -134,7 +134,7 @@ class QuotaCommands:
                 )
 
     async def restore_above(self, directory: int) -> None:
-        """Restore the quota of a directory or of an ancestor, which may have been recreated."""
+        """Reapply a deleted directory's quota if it was recreated at or above a given directory."""
         if not (await self._paths.attributes(directory)).project:
             path = await self._paths.path_of(directory) + "/"
             old = await self._of_removed(lambda record: path.startswith(record.name + "/"))
@@ -173,7 +173,7 @@ class QuotaCommands:
         return await self._jobs.start("quota", spec, started_by=by)
 
     async def _check_not_nested(self, top: int) -> None:
-        """Raise Refused if a tree quota on `top` would nest with another tree quota."""
+        """Raise Refused if a new directory quota would contain, or lie within, an existing one."""
         mine = await self._ancestors(top)
         for other in quotas.read_all(self._replica.state):
             if not quotas.is_tree(other):
@@ -238,7 +238,7 @@ class QuotaCommands:
         return admin.QuotaCounts(wrong=tuple(wrong), inodes=inodes)
 
     async def check_shard(self, shard: int) -> tuple[list[admin.Miscount], int]:
-        """Recount a shard's usage; return the wrong counters and the number of inodes.
+        """Recount a metadata shard's usage; return the wrong counters and the number of inodes.
 
         The count is repeated if clients change the shard meanwhile. After `TRIES` attempts the
         shard is reported as busy.

@@ -40,7 +40,7 @@ _BUCKET = re.compile(r"[A-Za-z0-9._-]{1,255}")
 
 
 class S3Commands:
-    """Handles the S3 access commands on the root leader."""
+    """Handles the S3 access commands on the root Raft leader."""
 
     def __init__(
         self, *, replica: RootReplica, vault: Vault, clock: WallClock, entropy: Entropy
@@ -160,7 +160,10 @@ class S3Commands:
         return admin.S3Defaults(private=request.private)
 
     async def _change(self, change: Callable[[Access], Access], *, missing: str = "") -> None:
-        """Update the S3 access table. Raises NotFound with `missing` if nothing changes."""
+        """Update the cluster's table of S3 access keys and bucket definitions.
+
+        Raises NotFound with `missing` if nothing changes.
+        """
         async with self._changing, self._vault.changing:
             before = read_access(self._vault, await self._replica.read())
             after = change(before)

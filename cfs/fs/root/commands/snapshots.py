@@ -12,7 +12,7 @@ from cfs.fs.root.snapshots import Snapshots
 
 
 class SnapshotCommands:
-    """Handles the snapshot and trash commands on the root leader."""
+    """Handles the snapshot and trash commands on the root Raft leader."""
 
     def __init__(self, replica: RootReplica, worker: Snapshots) -> None:
         self._replica = replica

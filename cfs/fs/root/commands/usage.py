@@ -27,7 +27,10 @@ class ClusterUsage:
         self._paths = paths
 
     async def gather(self) -> Usage:
-        """Return the busiest rows of each dimension, with rates per second."""
+        """Collect all nodes' request statistics, and return the top sources of load.
+
+        These are the busiest rows of each dimension, with rates per second.
+        """
         replies: dict[str, UsageReply] = {}
         silent: list[str] = []
 

@@ -158,7 +158,10 @@ def probe_errors(nodes: Iterable[NodeStatus]) -> dict[int, dict[int, str]]:
 
 
 def unreachable_ids(errors: Mapping[int, Mapping[int, str]]) -> set[int]:
-    """Return the nodes that at least `REPORTS` other nodes cannot reach."""
+    """Return the nodes that enough other nodes have reported as unreachable.
+
+    The threshold is `REPORTS`.
+    """
     return {node_id for node_id, by in errors.items() if len(by) >= REPORTS}
 
 

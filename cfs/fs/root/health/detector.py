@@ -25,7 +25,7 @@ from cfs.core.root.records import NodeRecord
 from cfs.fs.root.health.lag import Progress
 
 QUEUE_BYTES_BUSY = 4 << 20
-"""Queued bytes (about one segment) above which a node's disks are slowing clients down."""
+"""Queued bytes (about one data segment) above which a node's disks are slowing clients down."""
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,7 +36,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     grace_s: float = 600.0
     share_max: float = 0.34
     stall_s: float = 1.0
-    """A longer gap between two polls means that this process was stalled."""
+    """The gap between failure detector runs above which this process counts as having stalled."""
 
 
 class Beat(msgspec.Struct):
@@ -53,7 +53,7 @@ def used_of(disk: DiskStat) -> float:
 
 
 class Detector:
-    """Heartbeats seen by this leader, and the state changes they call for."""
+    """The failure detector: tracks node heartbeats and derives node state changes from them."""
 
     def __init__(self, limits: Limits | None = None) -> None:
         self._limits = limits or Limits()
@@ -64,7 +64,7 @@ class Detector:
         self.progress = Progress()
 
     def configure(self, *, grace_s: float, share_max: float) -> None:
-        """Apply the administrator's settings for marking nodes out."""
+        """Set after how long, and up to what share, down nodes are taken out of data placement."""
         self._limits = msgspec.structs.replace(self._limits, grace_s=grace_s, share_max=share_max)
 
     def clients_queue(self) -> bool:
@@ -94,7 +94,7 @@ class Detector:
         return sum(store.sealed_bytes for store in stores if store is not None)
 
     def begin(self, now: float) -> None:
-        """Reset the detector for a leadership term that starts at `now`."""
+        """Reset the node failure detector when this node becomes the root Raft leader."""
         self._since = self._polled_at = now
         self._missing.clear()
         self.beats.clear()

@@ -21,11 +21,14 @@ class Severity(enum.StrEnum):
     """How urgently a problem needs an operator."""
 
     CRITICAL = "critical"
-    """Act immediately: something is unavailable, or the next failure loses data."""
+    """The severity for immediate action: something is unavailable, or a failure would lose data."""
     WARNING = "warning"
-    """An operator should act the same day."""
+    """The severity of a cluster problem that an operator should handle the same day."""
     INFO = "info"
-    """A severity that needs no paging: the problem resolves automatically or may be intentional."""
+    """The severity of a cluster problem that resolves automatically or may be intentional.
+
+    It needs no paging.
+    """
 
 
 class Kind(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,7 +39,7 @@ class Kind(msgspec.Struct, frozen=True, kw_only=True):
     fact: str
     action: str
     after_s: int = MINUTE_S
-    """How long the problem must last before its alert fires."""
+    """Seconds for which a cluster problem must last before its alert fires."""
 
 
 class Problem(str):

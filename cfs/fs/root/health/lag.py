@@ -37,7 +37,7 @@ class Lag(msgspec.Struct, frozen=True, kw_only=True):
     """The lagging and stuck replicas of one node."""
 
     late: dict[int, int] = {}
-    """The number of overdue log entries, by Raft group."""
+    """The number of Raft log entries for which a node's replica is overdue, by Raft group."""
     stuck: tuple[int, ...] = ()
     """The Raft groups that the node leads and that are not committing entries."""
 

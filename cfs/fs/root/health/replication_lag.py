@@ -50,7 +50,10 @@ class Replication(msgspec.Struct, frozen=True, kw_only=True):
     full: bool
     trouble: str
     evicted: bool
-    """Whether this secondary site deleted data of its current recovery point to free space."""
+    """Whether this secondary site made its replica incomplete by deleting data to free space.
+
+    The data belonged to its current recovery point.
+    """
 
     @property
     def secondary(self) -> str:
@@ -64,7 +67,10 @@ class Replication(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def assess(kv: Reader, name: str, now_ms: int, observed: Observed) -> Replication | None:
-    """Return the replication state from records and observations; None for a single site."""
+    """Return the status of replication between the sites; None for a single site.
+
+    It is derived from stored records and observations.
+    """
     site = read_site(kv)
     if site is None:
         return None

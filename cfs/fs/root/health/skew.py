@@ -22,7 +22,10 @@ It exceeds the maximum heartbeat delay (2 s) with a margin for busy machines, an
 skew that misleads `make`, snapshot schedules and people who compare logs.
 """
 SILENT_MS = 10_000
-"""Older heartbeats are ignored, because the clock may have been corrected since."""
+"""Maximum age of a heartbeat that is used to measure a node's clock skew.
+
+After that, the clock may have been corrected.
+"""
 
 
 def ahead_ms(beats: Mapping[int, Beat], now: float, node_id: int) -> int:
@@ -36,7 +39,7 @@ def ahead_ms(beats: Mapping[int, Beat], now: float, node_id: int) -> int:
 
 
 class MedianCappedClock:
-    """A node's clock, capped at the cluster median so that nothing expires early."""
+    """A wall clock that never runs ahead of the median of all nodes, so nothing expires early."""
 
     def __init__(self, clock: WallClock, ahead_ms: Callable[[], int]) -> None:
         self._clock = clock

@@ -37,7 +37,10 @@ CONCURRENT_CALLS = 16
 
 
 class Shards(Protocol):
-    """Calls to shard leaders: `cfs.fs.meta.transactions.leaders.Leaders`."""
+    """The interface for sending RPCs to the leaders of metadata shards.
+
+    `cfs.fs.meta.transactions.leaders.Leaders` implements it.
+    """
 
     async def call(self, group: int, method: str, request: Any, *, timeout_s: float) -> Any:
         """Call the leader of a Raft group; raises DeadlineExceeded when there is none."""
@@ -45,7 +48,7 @@ class Shards(Protocol):
 
 
 class StatusBuilder:
-    """Builds the cluster status report (`root.Status`) on the root leader."""
+    """Builds the cluster status report (`root.Status`) on the root Raft leader."""
 
     def __init__(
         self,

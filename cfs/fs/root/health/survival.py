@@ -28,13 +28,13 @@ _VOTING = ("leader", "follower", "candidate")
 
 
 class Absence(msgspec.Struct, frozen=True, kw_only=True):
-    """A storage node whose fragments may be unavailable, and the remedy."""
+    """A storage node whose data may be unavailable, with advice for the operator."""
 
     name: str
     advice: str
     """The remedy shown to operators, with `{}` for the names of the nodes it applies to."""
     gone: bool = False
-    """True if the node is entirely unreadable; False if only some fragments may be missing."""
+    """True if all of a storage node's data is unavailable; False if only some may be missing."""
 
 
 def absences(
@@ -81,7 +81,10 @@ def spares(cluster_map: ClusterMap, absent: Iterable[int]) -> list[int]:
 
 
 def data_survives(cluster_map: ClusterMap, absent: Iterable[int]) -> int | None:
-    """Return how many more arbitrary storage nodes may fail; None without placement groups."""
+    """Return how many more storage nodes can fail, in the worst case, with all data readable.
+
+    Returns None if there are no placement groups.
+    """
     return min(spares(cluster_map, absent), default=None)
 
 

@@ -41,34 +41,43 @@ from cfs.core.root.records import JobRecord
 from cfs.fs.root.jobs.pace import Pace
 
 Job = JobRecord
-"""The record passed to a job's `run`: its spec, and its last saved cursor and progress."""
+"""The stored state of a background job: its parameters, last checkpoint and progress.
+
+It is passed to the job's `run`.
+"""
 
 
 class JobContext:
-    """The progress report and rate limiter of a running job."""
+    """The progress report and rate limiter of a running background job."""
 
     def __init__(self, job: Job, pace: Pace) -> None:
         self.number = job.number
         self.done = job.done
         self.total = job.total
-        """The total amount of work; 0 while it is unknown."""
+        """The background job's total amount of work; 0 while it is unknown."""
         self.findings = job.findings
         self.message = job.message
         """A short phrase that describes the job's current activity."""
         self.last_error = job.last_error
-        """The error shown to operators. Set it for failures that do not stop the job."""
+        """The background job's last error, as shown to operators.
+
+        Set it for failures that do not stop the job.
+        """
         self.cursor = job.cursor
         self._in_bytes = job.unit == "bytes"
         self._pace = pace
 
     def advance(self, count: int, *, cursor: bytes | None = None) -> None:
-        """Count work as done. All work before `cursor`, the resume point, must be durable."""
+        """Add to a background job's progress, and optionally set the point at which it resumes.
+
+        All work before `cursor`, the resume point, must be durable.
+        """
         self.done += count
         if cursor is not None:
             self.cursor = cursor
 
     def moved(self, bytes_count: int) -> None:
-        """Count copied bytes as progress, if this job's unit is bytes."""
+        """Add copied bytes to a background job's progress, if it measures progress in bytes."""
         if self._in_bytes:
             self.done += bytes_count
 
@@ -93,7 +102,7 @@ class JobKind(msgspec.Struct, frozen=True, kw_only=True):
     unit: str = "bytes"
     """The unit of the job's progress, such as bytes, segments or placement groups."""
     rate: int | Callable[[], int] = 0
-    """The default rate limit in bytes per second; 0 means unlimited."""
+    """The default rate limit of this kind of background job in bytes per second; 0 is unlimited."""
     key: Callable[[dict[str, Any]], str] = _no_key
     check: Callable[[dict[str, Any]], None] = _any_spec
-    """Validates a job spec, raising Malformed or Refused."""
+    """Validates a background job spec, raising Malformed or Refused."""

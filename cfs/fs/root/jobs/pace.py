@@ -9,13 +9,19 @@ import trio
 BURST_S = 0.5
 """The burst size, in seconds of unused rate that can accumulate."""
 SLICE_S = 0.25
-"""The longest delay before a rate change takes effect."""
+"""The longest delay before a change to a background job's rate limit takes effect."""
 YIELDING = 0.1
-"""Fraction of its rate that a job keeps while clients queue; above 0 so that it finishes."""
+"""Fraction of its rate limit that a background job gets while clients wait for disks.
+
+It is above 0 so that the job finishes.
+"""
 
 
 class Pace:
-    """A token bucket. `rate()` returns bytes per second, or 0 for no limit."""
+    """A token bucket that limits the throughput of background work.
+
+    `rate()` returns bytes per second, or 0 for no limit.
+    """
 
     def __init__(self, rate: Callable[[], int], busy: Callable[[], bool]) -> None:
         self._rate = rate
@@ -24,7 +30,10 @@ class Pace:
         self._at = trio.current_time()
 
     async def spend(self, count: int) -> None:
-        """Wait until `count` bytes may be moved. An overdraft delays the next call."""
+        """Wait until the rate limit allows transferring `count` bytes.
+
+        An overdraft delays the next call.
+        """
         await trio.lowlevel.checkpoint()
         while True:
             rate = self.allowed()
@@ -40,5 +49,5 @@ class Pace:
             await trio.sleep(min(SLICE_S, -self._left / rate))
 
     def allowed(self) -> float:
-        """Return the current effective rate in bytes per second."""
+        """Return the current rate limit in bytes per second, reduced while clients are waiting."""
         return self._rate() * (YIELDING if self._busy() else 1.0)

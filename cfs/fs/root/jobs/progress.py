@@ -1,4 +1,4 @@
-"""Formats a job's progress for the status and for commands."""
+"""Formats a background job's progress for the status and for commands."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ _UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 
 
 def progress_text(job: Job) -> str:
-    """Format a job's progress as one phrase."""
+    """Format a background job's progress as one phrase."""
     unit, result = job.unit, job.result
     parts = [amount(job.done, unit)]
     if job.total:

@@ -28,7 +28,7 @@ from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.segments.sweep import Shards
 
 MARK_S = 60.0
-"""The timeout for assigning one batch of directory entries to a quota tree.
+"""The timeout for tagging one batch of files as belonging to a new directory quota.
 
 It includes recalling the directory's leases.
 """
@@ -37,7 +37,7 @@ DEPTH_MAX = 2000
 
 
 class _Frame(msgspec.Struct, array_like=True):
-    """A directory on the walk's stack, and the last entry visited in it."""
+    """The quota job's position in one directory while it walks a directory tree."""
 
     ino: int
     hash58: int = 0
@@ -45,7 +45,7 @@ class _Frame(msgspec.Struct, array_like=True):
 
 
 class QuotaJob:
-    """Runs the quota job on the root leader."""
+    """Runs the quota job on the root Raft leader."""
 
     def __init__(self, *, replica: RootReplica, shards: Shards, worker: Quotas) -> None:
         self._replica = replica

@@ -27,13 +27,16 @@ _LOG = structlog.get_logger()
 
 HELD_S = 600
 RETRY_S = 60
-"""The delay before retrying a job that skipped some placement groups.
+"""The delay before retrying a background job that skipped some placement groups.
 
 A placement change retries a repair sooner.
 """
 STARTED_BY = "cluster"
 STABLE_S = 5.0
-"""Delay before re-encoding, since clients avoid a recently missing node for some seconds."""
+"""How long all nodes must be up before data is re-encoded to the current erasure profile.
+
+Clients avoid a recently missing node for some seconds.
+"""
 FRESH_S = 2.0
 """Maximum age of a heartbeat whose list of disks is trusted."""
 
@@ -62,17 +65,17 @@ class RepairScheduler:
         self._clock = clock
         self._missing: dict[int, float] = {}
         self._left: dict[int, int] = {}
-        """The placement epoch at the end of each repair job that skipped some placement groups."""
+        """For each repair job that skipped placement groups, the placement version at its end."""
         self._stable_since = 0.0
 
     def begin(self) -> None:
-        """Reset the scheduler for a new leadership term."""
+        """Reset the repair job scheduler when this node becomes the root Raft leader."""
         self._missing.clear()
         self._left.clear()
         self._stable_since = trio.current_time()
 
     async def poll(self) -> None:
-        """Start the jobs that are due."""
+        """Start the automatic repair, cleanup and re-encoding jobs that are due."""
         nodes = [r for r in self._replica.nodes() if r.node.role == Role.STORAGE]
         out = {r.node.node_id for r in nodes if r.node.state == NodeState.OUT}
         if out and any(not out.isdisjoint(r.members) for r in self._mover.lists()):
@@ -106,7 +109,10 @@ class RepairScheduler:
             await self.start("reencode" if self._replica.degraded() else "shorten", {})
 
     async def _check_disks(self, record: NodeRecord) -> None:
-        """Record new disks; repair lost fragments, and disks missing for the grace period."""
+        """Track a storage node's disks, and start a repair if it has lost data.
+
+        New disks are recorded. A missing disk is repaired after the grace period.
+        """
         node = record.node
         now = trio.current_time()
         stats = self.store_of(node.node_id)
@@ -136,7 +142,7 @@ class RepairScheduler:
         return beat.heartbeat.store
 
     def moving(self) -> bool:
-        """Return whether any job is moving data between nodes."""
+        """Return whether any background job is moving data between nodes."""
         return any(self._jobs.active(kind) for kind in ("repair", "drain", "rebalance", "shorten"))
 
     async def start(self, kind: str, spec: dict[str, Any], *, rate: int | None = None) -> None:
@@ -154,7 +160,7 @@ class RepairScheduler:
             _LOG.info("job_not_started", kind=kind, error=str(error))
 
     def _delays_next(self, job: JobRecord) -> bool:
-        """Return whether a finished job still delays the next job of its kind."""
+        """Return whether a background job ended too recently to restart it automatically."""
         age_s = (self._clock.time_ns() // 1_000_000 - job.updated_ms) / 1000
         if job.state == JobState.CANCELLED:
             return age_s < HELD_S

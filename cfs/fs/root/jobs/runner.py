@@ -1,4 +1,4 @@
-"""Runs the jobs recorded in the root group while this node is its leader.
+"""Runs the cluster's background jobs while this node leads the root Raft group.
 
 This module decides which jobs run (those recorded as running), owns their tasks and saves their
 progress. Progress is kept in memory. It is proposed every `SAVE_S` if it has changed, and when the
@@ -35,11 +35,11 @@ LAST_SAVE_S = 2.0
 RETRY_S_MIN = 0.5
 RETRY_S_MAX = 30.0
 SPEED_S = 5.0
-"""The averaging window of the displayed speed."""
+"""Seconds over which a background job's displayed speed is averaged."""
 
 
 class _Running:
-    """The in-memory state of a running job."""
+    """The in-memory state of a running background job."""
 
     def __init__(self, record: JobRecord, busy: Callable[[], bool]) -> None:
         self.rate = record.rate
@@ -90,7 +90,7 @@ class Jobs:
     async def start(
         self, kind_name: str, spec: dict[str, Any], *, started_by: str, rate: int | None = None
     ) -> int:
-        """Record a job durably, start it immediately and return its number.
+        """Store a new background job durably, start it immediately and return its id.
 
         Raises Malformed for an unknown kind, any error of the kind's `check`, and Refused while a
         job with the same key is unfinished.
@@ -118,7 +118,7 @@ class Jobs:
         return number
 
     async def control(self, number: int, *, state: str = "", rate: int | None = None) -> JobRecord:
-        """Pause, resume or cancel a job, or set its rate; return its record."""
+        """Pause, resume or cancel a background job, or set its rate; return its record."""
         await self._replica.propose(
             commands.ControlJob(number=number, now_ms=self._now_ms(), state=state, rate=rate)
         )
@@ -140,7 +140,7 @@ class Jobs:
         return [self._described(record) for record in jobs.read_jobs(self._replica.state)]
 
     def worker_states(self) -> list[WorkerStatus]:
-        """Return a worker status for each unfinished job."""
+        """Return a worker status for each unfinished background job."""
         return [
             WorkerStatus(
                 name=f"{job.kind} (job {job.id})",
@@ -191,7 +191,7 @@ class Jobs:
                 nursery.start_soon(self._supervise, record, running)
 
     async def _supervise(self, record: JobRecord, running: _Running) -> None:
-        """Run one job until it ends or is interrupted; never raises anything but Cancelled."""
+        """Run one background job until it ends or is interrupted; raises only Cancelled."""
         try:
             with running.scope:
                 async with trio.open_nursery() as nursery:

@@ -42,17 +42,26 @@ _LOG = structlog.get_logger()
 
 KINDS = ("clone", "restore")
 RATE = 8 << 20
-"""Default rate in metadata bytes per second: about 2,000 files, more than a client creates."""
+"""The default rate limit of clone and restore jobs, in bytes of metadata per second.
+
+That is about 2,000 files, more than a client creates.
+"""
 CHECKPOINT_S = 1.0
-"""Interval between checkpoints, which sync the copy and advance the cursor."""
+"""Interval at which a clone or restore job syncs its copy and saves its resume point."""
 CLOSE_TIMEOUT_S = 10.0
 
 Connect = Callable[[trio.Nursery], Awaitable[Files]]
-"""Creates a client whose tasks run in a nursery: `cfs.fs.node.client_node.connect`."""
+"""Callback that creates a file system client whose tasks run in a given trio nursery.
+
+`cfs.fs.node.client_node.connect` implements it.
+"""
 
 
 class FormerQuotas(Protocol):
-    """Moves the quotas of removed directories to restored ones: `cfs.fs.root.commands.quotas`."""
+    """The interface for transferring the quotas of deleted directories to restored ones.
+
+    `cfs.fs.root.commands.quotas` implements it.
+    """
 
     async def restore(self, former: int, directory: int, *, anywhere: bool) -> None: ...
 
@@ -100,7 +109,7 @@ class TreeJobs:
         self._nursery = nursery
 
     def reads(self, epoch: int) -> int:
-        """Return the number of a job that is reading a snapshot, or 0."""
+        """Return the number of a background job that is reading a snapshot, or 0."""
         active = [job for kind in KINDS for job in self._jobs.active(kind)]
         return next(
             (

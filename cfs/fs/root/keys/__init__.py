@@ -1,4 +1,4 @@
-"""The root group's wrapped secrets, and certificate admission.
+"""Stores the cluster's keys encrypted under the master key, and decides who gets certificates.
 
 vault      wraps and unwraps the CA key and the volume keys
 master     rotates the master key

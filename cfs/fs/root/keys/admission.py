@@ -1,4 +1,6 @@
-"""Decides from the root group's records which members may renew and which names are taken.
+"""Decides which cluster members may renew their certificates, and which member names are taken.
+
+The decisions rest on the root Raft group's records.
 
 A certificate stays on record for `KEPT_MS` after it expires, because its holder may return until
 then: a revoked certificate must be recognised, and a lost one must be revocable. (The command
@@ -24,7 +26,7 @@ from cfs.net.certificates import AUTHORITY_VALID_S, Subject
 from cfs.net.clocks import format_time
 
 KEPT_MS = AUTHORITY_VALID_S * 1000
-"""How long the records of expired certificates are kept: the lifetime of a CA.
+"""How long the cluster remembers expired member certificates: the lifetime of a CA.
 
 They take about 24 x 60 bytes per member and year.
 """
@@ -128,7 +130,7 @@ def claim_name(state: Reader, role: str, name: str, now_ms: int) -> tuple[int, .
 
 
 def check_again(state: Reader, role: str, name: str) -> None:
-    """Raise Refused if a cluster member that repeats its enrolment has been revoked since."""
+    """Raise Refused if a member retries joining the cluster after its certificates were revoked."""
     held = [c for c in certificates(state) if (c.role, c.name) == (role, name)]
     if held and all(c.revoked for c in held):
         raise Refused(f"{role} {name} was revoked together with its token: create a new token")

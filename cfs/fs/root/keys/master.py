@@ -51,7 +51,7 @@ _OFFLINE = (NodeState.DOWN, NodeState.OUT)
 
 
 def wrapped_secrets(kv: Reader) -> dict[str, bytes]:
-    """Return the root group's wrapped secrets by name."""
+    """Return the cluster's secrets that are encrypted under the master key, by name."""
     return {
         name: blob for name, blob in records.read_secrets(kv).items() if blob and name not in PLAIN
     }
@@ -156,7 +156,7 @@ class MasterKey:
     async def _exchange_keys(
         self, _context: Context, request: MasterKeys, _payload: Any
     ) -> MasterKeys:
-        """Store the offered next master key, and return this node's master keys."""
+        """During master key rotation, store the new key from a peer and return this node's keys."""
         for key in request.keys:
             if len(key) != MASTER_KEY_BYTES:
                 raise Malformed(f"a master key has {MASTER_KEY_BYTES} bytes, not {len(key)}")
@@ -216,7 +216,10 @@ class MasterKey:
         return [n for n in self._others() if n.state not in _OFFLINE]
 
     async def _distribute(self, key: bytes) -> None:
-        """Store the key on every running metadata node. Raises Unavailable, Refused."""
+        """Store the new master key on every running metadata node.
+
+        Raises Unavailable, Refused.
+        """
         nodes = self._up()
         for node in nodes:
             try:

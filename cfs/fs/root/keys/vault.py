@@ -1,4 +1,4 @@
-"""Wraps and unwraps the root group's secrets, such as the CA key and the volume keys.
+"""Wraps and unwraps the root Raft group's secrets, such as the CA key and the volume keys.
 
 Every metadata node has the master key; the root group's log and state hold only wrapped secrets.
 The CA secret is a msgpack array [key, certificate, other trusted certificates], each in PEM.
@@ -38,7 +38,7 @@ class Vault:
         self.next_key = b""
         """The next master key during a rotation; otherwise empty."""
         self.state: Callable[[], Reader | None] = lambda: None
-        """Returns the root group's applied state on this node."""
+        """Callback that returns this node's copy of the root Raft group's key-value state."""
         self.changing = trio.Lock()
         """The lock held during a read-modify-write of a secret."""
         self._entropy = entropy
@@ -57,7 +57,10 @@ class Vault:
         return self._open(read_secret(state, records.SECRET_CA_NEXT), _NEXT_PURPOSE)
 
     def wrap_authority(self, authority: Authority, *, following: bool = False) -> bytes:
-        """Wrap a CA for the root group; with `next_key`, as the next CA of a rotation."""
+        """Encrypt a CA's key and certificate under the master key, for storage.
+
+        With `following`, it is wrapped as the next CA of a rotation.
+        """
         packed = msgspec.msgpack.encode([authority.key, authority.certificate, authority.others])
         return self._wrap(packed, _NEXT_PURPOSE if following else _AUTHORITY_PURPOSE)
 
@@ -77,7 +80,7 @@ class Vault:
         return self._wrap(self._entropy.random_bytes(VOLUME_KEY_BYTES), _volume_purpose(version))
 
     def wrap_named(self, name: str, secret: bytes) -> bytes:
-        """Wrap a named secret for storage in the root group."""
+        """Encrypt a named secret under the master key, for storage in the root Raft group."""
         return self._wrap(secret, _named_purpose(name))
 
     def unwrap_named(self, state: Reader, name: str) -> bytes:

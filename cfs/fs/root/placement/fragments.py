@@ -1,4 +1,4 @@
-"""Lists, fetches, verifies and drops the fragments of placement groups, for the root leader.
+"""Lists, fetches, verifies and drops the fragments of placement groups, for the root Raft leader.
 
 This module calls storage nodes and makes no placement decisions. One batch of groups is in memory
 at a time, and the caller keeps it small.
@@ -47,7 +47,7 @@ TARGETS_AT_ONCE = 4
 SEGMENTS_PER_QUERY = 4096
 
 Listing = dict[int, dict[bytes, Copies]]
-"""The stored copies of fragments, by placement group and then by segment."""
+"""The locations of erasure-coded fragments, by placement group and then by data segment."""
 Wanted = tuple[int, Fetch]
 """A placement group and one of its fragments that a node must fetch."""
 
@@ -80,7 +80,9 @@ class Fragments:
         return self._view.name_of(node_id) or f"node {node_id}"
 
     async def listing(self, parties: Mapping[int, Iterable[int]]) -> Listing:
-        """List the fragments of placement groups on the nodes given for each group (`parties`).
+        """List the fragments that given storage nodes hold for each of some placement groups.
+
+        `parties` gives the nodes for each group.
 
         Nodes that are not expected to respond are skipped. Raises Unavailable if another node
         fails.
@@ -178,7 +180,7 @@ class Fragments:
                     _LOG.error("segment_lost", segment=segment.hex())
 
     async def _is_lost(self, segment: bytes) -> bool:
-        """Return whether too few fragments of a segment remain on all running nodes."""
+        """Return whether too few fragments of a data segment remain on all running nodes."""
         before = (int.from_bytes(segment, "big") - 1).to_bytes(len(segment), "big")
         request = ListFragments(after=before, after_index=65535, limit=16)
         held: set[int] = set()
@@ -244,7 +246,10 @@ class Fragments:
     async def _verify_and_drop(
         self, context: JobContext, node: int, owner: int, rows: Sequence[tuple[Wanted, Held]]
     ) -> int:
-        """Delete fragments on `node` whose copies on `owner` verify; return how many remain."""
+        """Delete a node's misplaced fragments after verifying the copies on their proper node.
+
+        That node is `owner`. Returns how many remain.
+        """
         await context.pace(sum(row.length for _, row in rows))
         answers = await self._fetch_page(owner, [wanted for wanted, _ in rows])
         proofs = []

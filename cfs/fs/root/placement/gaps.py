@@ -24,29 +24,29 @@ from cfs.net.tasks import run_all
 PAGE = 1000
 CALL_TIMEOUT_S = 10.0
 WRITTEN_S = 10
-"""The time within which a successful write stores all fragments of a segment."""
+"""The time within which a successful write stores all fragments of a data segment."""
 _SERVING = (NodeState.IN, NodeState.DRAINING)
 
 
 class Listed(msgspec.Struct, frozen=True, kw_only=True):
-    """The cursor and the incomplete segments of one search step."""
+    """One batch of results from the search for data segments with missing fragments."""
 
     after: bytes
-    """The last segment examined."""
+    """The id of the data segment after which the search for missing fragments continues."""
     end: bool
     gaps: tuple[bytes, ...] = ()
-    """Segments that lack fragments, in order."""
+    """The sorted ids of the data segments that are missing erasure-coded fragments."""
 
 
 class Gaps:
-    """Searches for missing fragments page by page, keeping no state between steps."""
+    """Searches the storage nodes for missing erasure-coded fragments, in stateless batches."""
 
     def __init__(self, *, view: ClusterView, calls: Calls) -> None:
         self._view = view
         self._calls = calls
 
     async def step(self, after: bytes, nodes: Collection[int]) -> Listed:
-        """Search the next batch of segments for missing fragments.
+        """Search the next batch of data segments for missing fragments.
 
         The batch follows `after`; with `nodes`, only gaps on those nodes are reported.
 

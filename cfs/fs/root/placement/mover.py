@@ -98,7 +98,7 @@ class Mover:
     async def complete(
         self, context: JobContext, node: int, groups: Iterable[int]
     ) -> dict[int, str]:
-        """Rebuild a member's missing fragments in these placement groups.
+        """Rebuild the fragments that a storage node is missing in the given placement groups.
 
         Returns errors by group.
         """
@@ -285,7 +285,7 @@ class Mover:
         position: int,
         source: int,
     ) -> list[Wanted] | str:
-        """Return the fragments that a member lacks, or the reason why they are unavailable."""
+        """Return the fragments that a placement group member must rebuild, or why it cannot."""
         wanted: list[Wanted] = []
         unrecoverable: list[bytes] = []
         answers = self._fragments.is_up(source)

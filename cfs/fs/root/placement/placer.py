@@ -24,7 +24,10 @@ _LOG = structlog.get_logger()
 
 
 class Placer:
-    """Plans and proposes placement changes; the state machine rejects stale plans."""
+    """Plans which nodes hold data and metadata, and proposes the changes through Raft.
+
+    The state machine rejects stale plans.
+    """
 
     def __init__(self, replica: RootReplica, worker: Worker, threads: Threads) -> None:
         self._replica = replica
@@ -33,7 +36,7 @@ class Placer:
         self._planned = 0
 
     def begin(self) -> None:
-        """Reset the placer for a new leadership term."""
+        """Reset the placement planner when this node becomes the root Raft leader."""
         self._planned = 0
 
     async def poll(self) -> None:
@@ -77,7 +80,10 @@ def plan_lists(
     cluster_map: ClusterMap,
     written: bool,  # noqa: FBT001 - `Threads.run` passes by position
 ) -> tuple[tuple[int, tuple[int, ...]], ...]:
-    """Return the placement groups whose members should change; `written`: data may exist."""
+    """Return the placement groups whose storage nodes should change.
+
+    `written` means that data may exist.
+    """
     storage = [n for n in cluster_map.nodes if n.role == Role.STORAGE]
     targets = [
         Target(node_id=n.node_id, domain=n.domain, weight=n.weight)

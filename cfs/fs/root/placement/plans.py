@@ -63,7 +63,7 @@ class Plans:
         )
 
     def basis(self) -> tuple[object, ...]:
-        """Return the node properties that plans depend on; a change invalidates a plan."""
+        """Return each node's failure domain, state and weight, to detect stale rebalance plans."""
         return tuple((r.node.domain, r.node.state, r.node.weight) for r in self._replica.nodes())
 
     def even(self) -> Moves:
@@ -72,13 +72,13 @@ class Plans:
         return planner.even(lists, self._targets(NodeState.DOWN), self._slots(lists), len(lists))
 
     async def rebalance(self, changed: Node | None = None) -> Plan:
-        """Plan a complete rebalance, optionally as if one node were `changed`."""
+        """Plan a complete data rebalance, optionally with a hypothetical change to one node."""
         lists = self._lists()
         targets = self._targets(NodeState.DOWN, changed=changed)
         return await self._threads.run(_full_plan, lists, targets, self._slots(lists))
 
     async def replicas(self, changed: Node) -> int:
-        """Count the metadata replicas that would move if a node were `changed`."""
+        """Count the metadata replicas that a hypothetical change to one node would move."""
         cluster_map = read_map(self._replica.state)
         assert cluster_map is not None
         nodes = tuple(changed if n.node_id == changed.node_id else n for n in cluster_map.nodes)

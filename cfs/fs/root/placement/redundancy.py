@@ -37,10 +37,13 @@ from cfs.net.ports import Threads
 
 BATCH_BYTES = 256 << 20
 BATCH_GROUPS = 128
-"""Maximum placement groups per batch, which limits the work repeated after a failure."""
+"""Maximum placement groups moved or repaired per batch, to limit work redone after a failure."""
 WAIT_S = 0.5
 DOWN_WAIT_S = 60.0
-"""How long a drain waits for a down node, which may only have been marked down under load."""
+"""How long the job that drains a node waits for a down node to come back.
+
+The node may only have been marked down under load.
+"""
 
 REPLACE_ADVICE = (
     ": start it, or add a replacement node if there is none yet; its data is rebuilt "

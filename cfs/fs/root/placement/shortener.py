@@ -26,7 +26,7 @@ WAIT_S = 2.0
 
 
 class Shortener:
-    """Runs the `shorten` job, which removes surplus members from placement groups.
+    """Runs the job that shrinks placement groups to the width of the erasure profile (`shorten`).
 
     The caller registers `kind`; `free` is `Collector.free`.
     """

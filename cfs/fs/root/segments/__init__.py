@@ -1,4 +1,4 @@
-"""Maintenance of segments: garbage collection, compaction and rewriting.
+"""Maintenance of data segments: garbage collection, compaction and rewriting.
 
 collector    frees unreferenced segments in rounds
 sweep        finds candidates for garbage collection

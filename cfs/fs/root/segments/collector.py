@@ -1,4 +1,4 @@
-"""The garbage collector: frees unreferenced segments in rounds, run by the root leader.
+"""The garbage collector: frees unreferenced segments in rounds, run by the root Raft leader.
 
 A round's entire state is its record in the root group, from which a new leader resumes:
 
@@ -51,7 +51,7 @@ _LOG = structlog.get_logger()
 _R = TypeVar("_R")
 
 SEGMENTS_PER_ROUND = 512
-"""The number of segments per garbage collection round.
+"""The number of data segments per garbage collection round.
 
 That is 2 GB of data, and about 10 ms for a shard to apply one entry.
 """
@@ -90,7 +90,10 @@ class Collector:
         nearly_full: Callable[[], bool] = lambda: False,
         held: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Create the collector. `held` returns True while collection must be suspended."""
+        """Create the garbage collector of stored data segments.
+
+        `held` returns True while collection must be suspended.
+        """
         self._replica = replica
         self._view = view
         self._shards = shards
@@ -109,7 +112,7 @@ class Collector:
         self._wake.set()
 
     def free(self, segments: Iterable[bytes]) -> None:
-        """Queue segments for collection regardless of their age, if they are unreferenced.
+        """Queue data segments to be garbage-collected if unreferenced, regardless of their age.
 
         The queue is bounded, and a failed pass drops its entries, so a caller that waits for the
         segments must queue them again.
@@ -117,7 +120,10 @@ class Collector:
         self._queued.update(dict.fromkeys(islice(segments, QUEUED_MAX - len(self._queued))))
 
     async def run(self) -> None:
-        """Run collection passes until cancelled; a failed round resumes from its record."""
+        """Run garbage collection periodically until cancelled.
+
+        A failed round resumes from its record.
+        """
         passes, sweep_at = 0, 0.0
         while True:
             woken = self._wake.is_set()
@@ -143,7 +149,10 @@ class Collector:
             await self._sleep(pause_s)
 
     async def _sleep(self, pause_s: float) -> None:
-        """Sleep until woken or for `pause_s`; for at most `HURRY_S` if disks are nearly full."""
+        """Sleep between garbage collection passes, for less time if disks are nearly full.
+
+        It lasts until woken or for `pause_s`; with nearly full disks, at most `HURRY_S`.
+        """
         until = trio.current_time() + pause_s
         while not self._wake.is_set() and (left_s := until - trio.current_time()) > 0:
             with trio.move_on_after(min(left_s, HURRY_S)):
@@ -152,7 +161,10 @@ class Collector:
                 return
 
     async def collect(self, *, sweep: bool) -> None:
-        """Finish open garbage collection rounds, then run one or two more if there is garbage."""
+        """Run one garbage collection pass: finish interrupted work, then free new garbage.
+
+        Open rounds are finished first, followed by one or two more if there is garbage.
+        """
         for record in rounds.read_rounds(self._replica.state):
             await self._drive(record)
         if self._held():
@@ -194,7 +206,7 @@ class Collector:
         return list(candidates)
 
     async def _drive(self, record: RoundRecord) -> list[bytes]:
-        """Advance a garbage collection round as far as possible.
+        """Take one batch of data segments through the remaining phases of garbage collection.
 
         If it is withdrawn, return its unreferenced segments.
         """

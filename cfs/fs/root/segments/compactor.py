@@ -54,7 +54,7 @@ QUERY_TIME_SHARE = 0.03
 STILL_S = 60.0
 BRIEF_S = 10.0
 NEARLY_DEAD_RATIO = 8
-"""A segment is nearly dead, and cheap to compact, if at most one in this many bytes is live."""
+"""A data segment counts as cheap to compact if at most 1/N of its bytes are still referenced."""
 BATCH_BYTES = 4 << 20
 BATCH_SEGMENTS = 256
 """The limits of one compaction batch, in live bytes and in old segments.
@@ -68,14 +68,14 @@ Rechunking them requires starting a client.
 """
 THIN_FILES = 256
 SEGMENT_COST = 64 << 10
-"""Bytes charged to the rate limit per old segment, for switching its references."""
+"""Bytes charged to compaction's rate limit for updating the references to one data segment."""
 CANDIDATES_MAX = 16_384
 """The most compaction candidates tracked (about 4 MiB); the next scan finds any others."""
 TRIES_MAX = 5
 RETRY_S = 5.0
 UPGRADE_S = 60.0
 HURRY_S = 2.0
-"""Pause between batches while disks are nearly full, to let the collector free space."""
+"""Pause between compaction batches on nearly full disks, so garbage collection can free space."""
 
 
 class Sweeping(Protocol):
@@ -85,25 +85,28 @@ class Sweeping(Protocol):
     """
 
     async def withhold(self, segments: Iterable[bytes]) -> None:
-        """Remove these segments from the dedupe index."""
+        """Remove these data segments from the dedupe index."""
         ...
 
 
 @dataclass(slots=True)
 class _Candidate:
-    """A segment that is to be compacted unless it changes."""
+    """A data segment that will be compacted unless its amount of referenced data changes."""
 
     live: int
     cost: float
-    """The segment's raw size on disk, including redundancy."""
+    """The data segment's raw size on disk, including redundancy."""
     since: float
-    """When the segment became a compaction candidate or last changed."""
+    """When the data segment became a compaction candidate or last changed."""
     dead: int = 0
     nearly_dead: bool = False
     is_worth_it: bool = False
-    """Whether compacting this segment alone frees space, despite a small segment's overhead."""
+    """Whether compacting this data segment on its own would free space.
+
+    This accounts for a small segment's overhead.
+    """
     scan: int = 0
-    """The number of the last compaction scan that found the segment."""
+    """The number of the last compaction scan that found the data segment."""
     tries: int = 0
 
 
@@ -133,7 +136,7 @@ class Compactor:
         nearly_full: Callable[[], bool],
         held: Callable[[], bool],
     ) -> None:
-        """Create the compactor.
+        """Create the worker that compacts data segments which are mostly unreferenced.
 
         `busy` returns whether clients are waiting for disks, and `held` whether a job is relocating
         chunks. `free` is `Collector.free`.
@@ -213,7 +216,7 @@ class Compactor:
             )
 
     async def _step(self, pace: Pace) -> float:
-        """Scan for candidates and compact one batch of segments; return how long to sleep."""
+        """Scan for candidates and compact one batch of data segments; return how long to sleep."""
         pause_s = await self._scan_step()
         if self._held():
             return max(pause_s, RETRY_S)
@@ -253,7 +256,7 @@ class Compactor:
         return min((trio.current_time() - began) / QUERY_TIME_SHARE, PERIOD_S)
 
     def _track(self, usage: SegmentUsage) -> None:
-        """Track a segment as a compaction candidate if a third or more of its space is wasted.
+        """Track a data segment as a compaction candidate if a third or more of its space is wasted.
 
         Rewriting its live chunks must also free enough; otherwise the candidate is dropped.
         """
@@ -279,7 +282,7 @@ class Compactor:
         candidate.dead = max(0, usage.segment.length - usage.live)
 
     def _track_thin(self) -> None:
-        """Record which files waste space, and since when each has been unchanged."""
+        """Track the files that waste space in partly used chunks, and when each last changed."""
         now, before = trio.current_time(), self._thin
         self._thin = {}
         for ino, wasted in self._thin_seen.items():
@@ -320,7 +323,10 @@ class Compactor:
         return batch if self._frees(live, cost) else []
 
     def _frees(self, live: int, cost: float) -> bool:
-        """Return whether rewriting `live` bytes on their own takes less space than `cost`."""
+        """Return whether rewriting a data segment's referenced bytes on their own saves space.
+
+        `live` is their number, and `cost` the space that the segment takes now.
+        """
         profile = self._write_profile()
         if live <= REPLICATE_BYTES_MAX:
             profile = Profile(1, profile.parity)
@@ -381,7 +387,10 @@ class Compactor:
             self._back_off(name)
 
     def _back_off(self, name: bytes) -> None:
-        """Postpone compacting a segment, which may have a late reference or be unreadable."""
+        """Postpone the next attempt to compact a data segment.
+
+        It may have a late reference or be unreadable.
+        """
         candidate = self._candidates[name]
         candidate.tries = min(TRIES_MAX, candidate.tries + 1)
         candidate.since = trio.current_time()
@@ -403,7 +412,10 @@ def _backoff_s(wait_s: float, tries: int) -> float:
 
 
 def _is_gain(after: float, before: float) -> bool:
-    """Return whether compaction frees at least an eighth, which prevents endless rewriting."""
+    """Return whether compaction would free at least an eighth of the space used.
+
+    The threshold prevents endless rewriting.
+    """
     return 8 * after <= 7 * before
 
 

@@ -33,7 +33,7 @@ PIECE_BYTES = 4 << 20
 FILE_BYTES = 256 << 20
 """Maximum bytes rewritten in one file before moving on to the next file."""
 JOINED_BYTES = 64 << 10
-"""Two ranges are rewritten as one if the gap between them is at most this long."""
+"""Largest gap, in bytes, across which two file ranges are rewritten as one to reclaim space."""
 CALL_TIMEOUT_S = 10.0
 TRIES = 3
 """Attempts to rewrite a range when the lease is recalled between read and write."""
@@ -49,7 +49,10 @@ class Rechunker:
         shards: Shards,
         measure: Callable[[Iterable[bytes]], Awaitable[dict[bytes, SegmentUsage]]],
     ) -> None:
-        """`client` opens an internal client; `measure` returns the live chunks of segments."""
+        """Set up the rewriting of files that use only part of their stored chunks.
+
+        `client` opens an internal client; `measure` returns the live chunks of segments.
+        """
         self._client = client
         self._shards = shards
         self._look_at = measure
@@ -95,7 +98,10 @@ class Rechunker:
         return reply.extents, reply.end, reply.attr.size
 
     async def _thin(self, extents: Iterable[Extent]) -> set[tuple[bytes, int]]:
-        """Return the mostly unused chunks of these extents, as (segment, offset) pairs."""
+        """Return those chunks of a file's extents whose bytes are mostly unreferenced.
+
+        They are (segment, offset) pairs.
+        """
         segments = {e.segment for e in extents if e.kind is ExtentKind.CHUNK and e.length < e.raw}
         usages = await self._look_at(segments) if segments else {}
         return {
@@ -127,7 +133,10 @@ class Rechunker:
 
 
 def ranges(extents: Iterable[Extent], thin: set[tuple[bytes, int]]) -> list[tuple[int, int]]:
-    """Return the ranges to rewrite: extents of mostly unused chunks, and short gaps between."""
+    """Return the file ranges to rewrite so that mostly unreferenced chunks can be freed.
+
+    They are the extents of those chunks, and short gaps between them.
+    """
     result: list[tuple[int, int]] = []
     reached = -1
     for extent in extents:

@@ -48,11 +48,11 @@ from cfs.fs.root.segments.sweep import Shards
 from cfs.net.ports import Threads
 
 LEVEL = 2
-"""The feature level that introduced the shards' re-encryption commands."""
+"""The feature level that introduced the metadata shards' re-encryption commands."""
 CALL_TIMEOUT_S = 10.0
 COMMAND_S = 15.0
 QUERY_TIME_SHARE = 0.2
-"""Fraction of time that a shard spends scanning its extent pages."""
+"""Fraction of its time that a metadata shard may spend scanning extents for re-encryption."""
 PAUSE_S = 2.0
 """The pause between re-encryption passes, during which clients switch to the new key."""
 CACHED_MAX = 65_536
@@ -72,7 +72,7 @@ class _Work:
 
 
 class Reencryptor:
-    """Runs the re-encryption job on the root leader; the caller registers `kind`."""
+    """Runs the re-encryption job on the root Raft leader; the caller registers `kind`."""
 
     def __init__(
         self, *, replica: RootReplica, vault: Vault, shards: Shards, data: DataPath,
@@ -221,7 +221,7 @@ class Reencryptor:
 def _reencrypt_chunks(
     cipher: ChunkCipher, chunks: Iterable[EncryptedChunk]
 ) -> dict[bytes, EncryptedChunk]:
-    """Re-encrypt chunks with the current key and return them by their old ids.
+    """Re-encrypt chunks with the current key; return a map from old chunk id to new chunk.
 
     Chunks that fail to decrypt are omitted. Raises Newer.
     """

@@ -62,19 +62,22 @@ _T = TypeVar("_T")
 
 KIND = RELINK
 CHUNKS_MAX = 131_072
-"""Chunks searched for in one pass over all segment tables: 16 GiB of file data."""
+"""Maximum missing chunks searched for in one scan of the storage nodes after a metadata restore.
+
+That is 16 GiB of file data.
+"""
 REFERRED_PAGE = 64
-"""Number of referenced segments that a shard lists per query."""
+"""Page size for listing the data segments that a restored metadata shard refers to."""
 FRAGMENTS_PAGE = 500
 SINGLE_SEGMENT_PAGE = 4
-"""Page size for listing one segment; a node rarely holds even two of its fragments."""
+"""Page size for listing one data segment; a node rarely holds even two of its fragments."""
 ENTRIES_PAGE = 200
-"""Segments whose dedupe entries a node lists at once: some 6,000 entries."""
+"""Number of data segments per request when listing a node's dedupe index: some 6,000 entries."""
 TABLES_AT_ONCE = 16
 SWITCHES_AT_ONCE = 4
 CALL_TIMEOUT_S = 10.0
 RETURN_S = 10.0
-"""Time allowed for nodes that were out at backup time to send a heartbeat."""
+"""How long a metadata restore waits to hear from nodes that were out of service at backup time."""
 TRIES = 4
 REPORT_MS = 24 * 3_600_000
 """How long the status reports permanently lost data."""
@@ -141,13 +144,13 @@ def _unfinished(job: JobRecord) -> str:
 
 @dataclass(slots=True)
 class _Referred:
-    """A segment that shards refer to."""
+    """A data segment that the metadata restored from a backup refers to."""
 
     data: int = 1
-    """Number of fragments needed to read the segment."""
+    """Number of fragments needed to read the data segment."""
     shards: set[int] = field(default_factory=set)
     chunks: dict[bytes, None] = field(default_factory=dict)
-    """Ids of the referenced chunks that have not been located yet."""
+    """Ids of the chunks that restored metadata refers to and that have not been found yet."""
     held: set[int] = field(default_factory=set)
     """Indexes of the fragments that storage nodes have."""
 
@@ -182,7 +185,7 @@ class Relinker:
         self._index = data.uploader
         self._relocator = Relocator(shards=shards, data=data)
         self._refused: set[bytes] = set()
-        """Segments that a shard may not refer to any more."""
+        """Data segments being garbage-collected, to which metadata shards refuse new references."""
         self.kind = JobKind(
             name=KIND,
             run=self.run,
@@ -227,7 +230,7 @@ class Relinker:
                 context.advance(0, cursor=after)
 
     async def _clean_index(self, context: JobContext) -> None:
-        """Drop the dedupe entries of segments that have too few fragments left."""
+        """Drop the dedupe entries of data segments that have too few fragments left."""
         await self._wait_for_all(context)
         after, ended = b"", False
         while not ended:
@@ -258,7 +261,7 @@ class Relinker:
     # --- finding missing segments
 
     async def _scan_page(self, after: bytes) -> tuple[_Missing, bytes, bool]:
-        """Check the next batch of referenced segments for missing ones.
+        """Check the next batch of data segments that restored metadata refers to for missing ones.
 
         Returns the missing segments, the cursor and whether the scan is done.
 
@@ -296,7 +299,7 @@ class Relinker:
         self, after: bytes, bound: bytes, segments: _Missing, nodes: Iterable[int] | None = None,
         page: int = FRAGMENTS_PAGE,
     ) -> None:  # fmt: skip
-        """Record which fragments the storage nodes hold for a range of segment ids.
+        """Record which fragments the storage nodes hold for a range of data segment ids.
 
         The range is (`after`, `bound`], and only the given segments are updated.
         """
@@ -339,7 +342,7 @@ class Relinker:
     async def _locate_by_scan(
         self, context: JobContext, missing: _Missing
     ) -> dict[bytes, ChunkRef]:
-        """Find chunks in the tables of all segments that storage nodes have."""
+        """Locate missing chunks by reading the chunk table of every stored data segment."""
         wanted = {chunk for state in missing.values() for chunk in state.chunks}
         locations: dict[bytes, ChunkRef] = {}
         after = b""
@@ -370,7 +373,7 @@ class Relinker:
         self, context: JobContext, segments: Iterable[Segment], wanted: Collection[bytes],
         locations: dict[bytes, ChunkRef],
     ) -> None:  # fmt: skip
-        """Record the locations of wanted chunks in those segments that are readable."""
+        """Search the chunk tables of readable data segments for missing chunks; record the hits."""
 
         async def read(segment: Segment) -> None:
             name, profile = segment.segment_id, segment.profile
@@ -395,14 +398,14 @@ class Relinker:
         await run_all(read, segments, at_once=TABLES_AT_ONCE)
 
     async def _table(self, segment: Segment) -> Sequence[Row]:
-        """Read a segment's chunk table; empty if too few fragments remain."""
+        """Read a data segment's chunk table; empty if too few fragments remain."""
         try:
             return await _with_retries(lambda: self._relocator.table(segment))
         except (Corrupt, NotFound):
             return ()
 
     async def _is_readable(self, segment: Segment) -> bool:
-        """Return whether a segment has enough fragments, on its members or on other nodes."""
+        """Return whether a data segment has enough fragments, on its members or on other nodes."""
         name = segment.segment_id
         lists = self._view.map.placement
         members = set(lists[placement_group_of(SegmentId(name), len(lists))])
@@ -420,7 +423,7 @@ class Relinker:
     async def _relink(
         self, context: JobContext, missing: _Missing, locations: Mapping[bytes, ChunkRef]
     ) -> _Missing:
-        """Point the shards at the chunks' new locations; return the chunks still missing."""
+        """Update restored metadata with the chunks' new locations; return those still missing."""
         left: _Missing = {}
 
         async def switch(name: bytes) -> None:
@@ -492,7 +495,7 @@ class Relinker:
 
 
 async def _with_retries(call: Callable[[], Awaitable[_T]]) -> _T:
-    """Retry a call a few times, because a failure would restart a long pass."""
+    """Retry an RPC a few times, so that a transient failure does not restart a long scan."""
     for attempt in range(TRIES - 1):
         try:
             return await call()

@@ -1,4 +1,4 @@
-"""Copies chunks into new segments and switches every extent to the new location.
+"""Copies chunks into new data segments, and updates all file extents that refer to them.
 
 Segments are immutable. Re-encoding one (`rewriter`) or dropping its dead chunks (`compactor`) takes
 three steps, provided here: read the encrypted chunks, store them in new segments, and switch the
@@ -28,14 +28,14 @@ from cfs.net.tasks import run_all
 
 COMMAND_S = 15.0
 HEAD_BYTES = 16 << 10
-"""Size of the first read of a segment's chunk table; enough for 300 chunks."""
+"""Size of the first read of a data segment's chunk table; enough for 300 chunks."""
 
 
 class Reader(Protocol):
     """Reads segments; implemented by `cfs.fs.data.fragments.Fragments`."""
 
     async def read(self, segment: Segment, at: int, length: int) -> Any:
-        """Return a byte range of a segment."""
+        """Return a byte range of a data segment."""
         ...
 
 
@@ -57,12 +57,15 @@ class Packs(Protocol):
         ...
 
     def forget(self, segments: Iterable[bytes]) -> None:
-        """Exclude these segments from all later deduplication lookups."""
+        """Exclude these data segments from all later deduplication lookups."""
         ...
 
 
 class DataPath(NamedTuple):
-    """This process's segment reader and uploader; `ready` waits until it may write."""
+    """The components with which this process reads and writes data on the storage nodes.
+
+    `ready` waits until it may write.
+    """
 
     reader: Reader
     uploader: Packs
@@ -79,7 +82,7 @@ class Relocator:
     async def read(
         self, segment: Segment, wanted: Collection[int] | None = None
     ) -> list[EncryptedChunk]:
-        """Read all chunks of a segment, or those that start at the offsets `wanted`.
+        """Read all chunks of a data segment, or those that start at the offsets `wanted`.
 
         Raises Corrupt or NotFound when too few fragments are left, Unavailable.
         """
@@ -99,7 +102,7 @@ class Relocator:
         return chunks
 
     async def table(self, segment: Segment) -> list[Row]:
-        """Read a segment's chunk table. Raises the same errors as `read`."""
+        """Read a data segment's chunk table. Raises the same errors as `read`."""
         head = await self._reader.read(segment, 0, min(HEAD_BYTES, segment.length))
         length = container.table_length(head)
         if length > len(head):
@@ -120,7 +123,7 @@ class Relocator:
         self, chunks: Mapping[bytes, Sequence[EncryptedChunk]], refs: Iterable[ChunkRef],
         shards: Callable[[bytes], Iterable[int]],
     ) -> None:  # fmt: skip
-        """Switch the shards' references from the old segments to the chunks' new locations.
+        """Update the file extents in the metadata shards to the new locations of copied chunks.
 
         Raises a shard's error, or Unavailable if a new segment was collected meanwhile.
         """
@@ -136,7 +139,9 @@ class Relocator:
     async def refer(
         self, segment: bytes, refs: tuple[ChunkRef, ...], shards: Iterable[int]
     ) -> None:
-        """Switch the references to one segment's chunks to `refs`. Raises a shard's error.
+        """Update the file extents that refer to one data segment to its chunks' new locations.
+
+        Raises a shard's error.
 
         Condemned names the segments that a shard may not refer to.
         """
@@ -155,7 +160,7 @@ class Relocator:
 
 
 def _runs(rows: Iterable[Row]) -> list[list[Row]]:
-    """Group the rows of a segment's chunk table into runs of adjacent chunks."""
+    """Group the rows of a data segment's chunk table into runs of adjacent chunks."""
     runs: list[list[Row]] = []
     for row in rows:
         if not runs or runs[-1][-1].at + runs[-1][-1].stored != row.at:

@@ -39,7 +39,7 @@ _LOG = structlog.get_logger()
 
 GROUPS_AT_ONCE = 32
 BATCH_BYTES = 4 << 20
-"""The size up to which small segments are rewritten together."""
+"""Bytes of small data segments that are re-encoded together in one batch."""
 WAIT_S_MIN = 2.0
 WAIT_S_MAX = 30.0
 
@@ -51,7 +51,7 @@ class _Work:
     context: JobContext
     rewritten: int = 0
     unreadable: set[bytes] = field(default_factory=set)
-    """The segments with too few fragments left to read, which the job reports as problems."""
+    """The data segments with too few fragments left to read, which the job reports as problems."""
 
 
 class Rewriter:
@@ -83,7 +83,7 @@ class Rewriter:
         )
 
     async def run(self, job: Job, context: JobContext) -> dict[str, Any]:
-        """Rewrite every segment that does not match the current erasure profile."""
+        """Rewrite every data segment that does not match the current erasure profile."""
         await self._relocator.ready()
         self._require_members()
         degraded = self._replica.degraded()
@@ -151,7 +151,7 @@ class Rewriter:
         return old
 
     async def _rewrite(self, work: _Work, batch: list[Segment]) -> None:
-        """Write the chunks of segments again and switch every reference."""
+        """Re-encode data segments with the current erasure profile, and update all references."""
         chunks: dict[bytes, list[EncryptedChunk]] = {}
         for segment in batch:
             try:
@@ -182,12 +182,15 @@ class Rewriter:
 
 
 def profile_for(length: int, profile: Profile) -> Profile:
-    """Return the erasure profile that a segment of this length should use."""
+    """Return the erasure profile that a data segment of this length should use."""
     return Profile(1, profile.parity) if length <= REPLICATE_BYTES_MAX else profile
 
 
 def batches(segments: Iterable[Segment]) -> list[list[Segment]]:
-    """Split segments into batches of about `BATCH_BYTES`."""
+    """Group the data segments to re-encode into batches of limited total size.
+
+    The limit is about `BATCH_BYTES`.
+    """
     result: list[list[Segment]] = []
     size = BATCH_BYTES
     for segment in segments:

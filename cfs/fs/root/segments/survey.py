@@ -1,4 +1,4 @@
-"""Finds the live chunks of segments by merging the references of all shards.
+"""Finds the live chunks of data segments by merging the references of all metadata shards.
 
 Every shard lists its references in segment order (`cfs.core.meta.live`), one page at a time. A
 segment is evaluated once every shard is past it. The shard that is furthest behind is queried next,
@@ -27,19 +27,19 @@ CALL_TIMEOUT_S = 10.0
 
 @dataclass(slots=True)
 class SegmentUsage:
-    """The referenced chunks of one segment."""
+    """The referenced chunks of one data segment."""
 
     segment: Segment
     chunks: dict[int, int] = field(default_factory=dict)
-    """The encrypted size of each live chunk, by offset in the segment."""
+    """The encrypted size of each referenced chunk in a data segment, by offset."""
     needs: dict[int, int] = field(default_factory=dict)
-    """The bytes of each chunk that files actually use, by offset in the segment."""
+    """The bytes of each chunk that files actually use, by offset in the data segment."""
     shards: set[int] = field(default_factory=set)
     full: bool = False
-    """Whether a single shard uses enough of the segment to rule out compaction."""
+    """Whether one metadata shard alone refers to too much of a data segment to compact it."""
 
     def add(self, shard: int, part: Part) -> None:
-        """Add one shard's references to the segment."""
+        """Add one metadata shard's chunk references to the measured usage of a data segment."""
         self.shards.add(shard)
         numbers = iter(part.chunks)
         for at, stored, needed in zip(numbers, numbers, numbers, strict=True):
@@ -48,18 +48,21 @@ class SegmentUsage:
 
     @property
     def live(self) -> int:
-        """The encrypted size of a segment's live chunks, including their chunk table rows."""
+        """The encrypted size of a data segment's live chunks, including their chunk table rows."""
         return sum(self.chunks.values()) + ROW_BYTES * len(self.chunks)
 
     @property
     def needed(self) -> int:
-        """The size of the used parts of a segment's live chunks, including chunk table rows."""
+        """The bytes of a data segment that files actually use, including per-chunk overhead.
+
+        These are the used parts of its live chunks, and their chunk table rows.
+        """
         return sum(self.needs.values()) + ROW_BYTES * len(self.needs)
 
 
 @dataclass(slots=True)
 class _Stream:
-    """The scan position and buffered references of one shard."""
+    """A compaction scan's position in one metadata shard, and the chunk references read ahead."""
 
     after: bytes = b""
     ended: bool = False
@@ -68,7 +71,7 @@ class _Stream:
 
     @property
     def bound(self) -> bytes:
-        """The first segment whose references the shard may not have listed completely."""
+        """The lowest data segment id that a compaction scan has not finished in this shard."""
         return self.after[1 : 1 + SEGMENT_ID_BYTES]
 
 
@@ -79,15 +82,18 @@ class Survey:
         self._shards = shards
         self._streams = [_Stream() for _ in range(shard_count)]
         self.changes: dict[int, int] = {}
-        """Each shard's change counter at its first query."""
+        """Each metadata shard's modification counter when the compaction scan first queried it."""
 
     @property
     def ended(self) -> bool:
-        """Whether the scan has returned all its results."""
+        """Whether the scan for compaction candidates has returned all its results."""
         return all(stream.ended and not stream.parts for stream in self._streams)
 
     async def same(self, changes: Mapping[int, int]) -> bool:
-        """Return whether every shard's change counter still has the given value."""
+        """Return whether no metadata shard has changed since an earlier compaction scan.
+
+        `changes` holds the shards' change counters from that scan.
+        """
         for shard in range(len(self._streams)):
             previous = changes.get(shard, -1)
             if (await self._query(shard, Live(changes=previous))).changes != previous:
@@ -95,7 +101,9 @@ class Survey:
         return True
 
     async def step(self) -> tuple[list[SegmentUsage], list[Thin]]:
-        """Return the next underused segments, and files that use little of their chunks.
+        """Continue the compaction scan; return the next data segments and files that waste space.
+
+        The files are those that use little of their chunks.
 
         Raises a shard leader's error, after which the step can be retried.
         """
@@ -116,7 +124,7 @@ class Survey:
         return self._complete(), thin
 
     def _complete(self) -> list[SegmentUsage]:
-        """Remove and return the underused segments that every shard has finished listing."""
+        """Dequeue the underused data segments whose references all shards have now reported."""
         open_bounds = [s.bound for s in self._streams if not s.ended]
         usages: dict[bytes, SegmentUsage] = {}
         for shard, stream in enumerate(self._streams):
@@ -178,7 +186,7 @@ def _add(usages: dict[bytes, SegmentUsage], shard: int, parts: Iterable[Part]) -
 
 
 def _contains(joined: bytes, segment: bytes) -> bool:
-    """Return whether a segment is in a concatenation of sorted ids."""
+    """Binary-search a byte string of sorted, fixed-size segment ids for one id."""
     size = SEGMENT_ID_BYTES
     low, high = 0, len(joined) // size
     while low < high:

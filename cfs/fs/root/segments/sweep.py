@@ -1,4 +1,6 @@
-"""Finds candidates for garbage collection; the collector decides whether they are garbage.
+"""Finds data segments that may be unreferenced, as candidates for garbage collection.
+
+The collector decides whether they are garbage.
 
 There are two sources: segments that a shard recorded when it dropped their last extent (cheap,
 every pass), and fragments on storage nodes that no shard refers to (left by writers that died
@@ -34,18 +36,21 @@ _LOG = structlog.get_logger()
 AGE_MIN_S = 300
 PAGE = 1000
 LISTED_MAX = 16_384
-"""The number of segments checked for references in one garbage collection pass.
+"""The number of data segments checked for references in one garbage collection pass.
 
 That takes about 20 ms in each shard, and 2 MiB of memory here.
 """
 CALL_TIMEOUT_S = 5.0
 FORGET_S = 5.0
 CONCURRENT_QUERIES = 2
-"""Number of shards queried concurrently; low because their nodes also serve clients."""
+"""Number of metadata shards queried concurrently; low because their nodes also serve clients."""
 
 
 class Shards(Protocol):
-    """Calls to shard leaders: `cfs.fs.meta.transactions.leaders.Leaders`."""
+    """The interface for sending RPCs to the leaders of metadata shards.
+
+    `cfs.fs.meta.transactions.leaders.Leaders` implements it.
+    """
 
     async def call(self, group: int, method: str, request: Any, *, timeout_s: float) -> Any:
         """Call the leader of a Raft group."""
@@ -96,7 +101,7 @@ class Sweep:
         return bool(self._round or self._listed or self._unreferred)
 
     async def orphans(self, limit: int) -> list[bytes]:
-        """Continue the sweep of storage nodes; return up to `limit` unreferenced segments."""
+        """Continue scanning the storage nodes; return up to `limit` unreferenced data segments."""
         if len(self._unreferred) < limit:
             await self._list()
             while self._listed:
@@ -110,7 +115,10 @@ class Sweep:
         return result
 
     async def _list(self) -> None:
-        """List segments on the remaining storage nodes round-robin, up to `LISTED_MAX` in all."""
+        """List more data segments from the storage nodes, round-robin, for garbage collection.
+
+        At most `LISTED_MAX` are held in all.
+        """
         serving = [
             n.node_id
             for n in self._view.map.nodes
@@ -150,7 +158,10 @@ class Sweep:
                     nursery.start_soon(forget, node.node_id)
 
     async def _page(self, node: int) -> bool:
-        """List a storage node's next batch of fragments; return whether to continue with it."""
+        """List a storage node's next batch of fragments for garbage collection.
+
+        Returns whether to continue with this node.
+        """
         after, after_index = self._cursors.get(node, (b"", 0))
         request = store.ListFragments(
             after=after, after_index=after_index, limit=PAGE, age_min_s=AGE_MIN_S

@@ -1,4 +1,4 @@
-"""Copies chunks from the primary site and rewrites extent pages to their local locations.
+"""Copies chunks from the primary site, and points the replicated extents at the local copies.
 
 Ciphertext is copied unchanged, because both sites have the same volume keys. Chunks that the local
 dedupe index already has are not transferred. New segments use this site's erasure profile and
@@ -34,20 +34,25 @@ Records = list[tuple[bytes, bytes]]
 
 
 class Metered:
-    """Reads segments of the other site; `spend` counts the bytes, and waits for the rate limit."""
+    """Reads stored data from the remote site under the replication rate limit.
+
+    `spend` counts the bytes, and waits for the rate limit.
+    """
 
     def __init__(self, reader: Reader, spend: Callable[[int], Awaitable[None]]) -> None:
         self._reader = reader
         self._spend = spend
 
     async def read(self, segment: Segment, at: int, length: int) -> Any:
-        """Read a byte range of a segment under the rate limit."""
+        """Read a byte range of a data segment under the rate limit."""
         await self._spend(length)
         return await self._reader.read(segment, at, length)
 
 
 class Chunks:
-    """Copies the chunks of one replication pass; `records` and `carried` (bytes) count them.
+    """Copies file data chunks from the primary site during one replication pass.
+
+    `records` and `carried` (bytes) count them.
 
     The primary keeps collecting garbage, so chunks of a recovery point can disappear before they
     are copied. In that case their page has changed, and it arrives with the next recovery point.
@@ -59,13 +64,16 @@ class Chunks:
         self._refs: dict[bytes, ChunkRef] = {}
         self._gone: set[bytes] = set()
         self.unreadable: set[bytes] = set()
-        """Keys of extent map pages replicated despite lost chunks, which stay unreadable here."""
+        """Keys of the extent lists that were replicated although the primary has lost their data.
+
+        Those chunks stay unreadable here.
+        """
         self.lacking: set[bytes] = set()
-        """Keys of extent map pages not replicated because some of their chunks no longer exist."""
+        """Keys of the extent lists that replication skipped because their data no longer exists."""
         self.carried = self.records = 0
 
     async def settle(self, records: Records) -> Records:
-        """Copy the chunks that replicated metadata refers to, and repoint it at the local copies.
+        """Copy the chunks of replicated extents to this site, and point the extents at the copies.
 
         The chunks are durable on return. Returns the updated records.
 
@@ -143,7 +151,7 @@ class Chunks:
             await self._store(batch)
 
     async def _fetch(self, extents: Sequence[Extent]) -> list[EncryptedChunk]:
-        """Read chunks of one segment at the other site."""
+        """Read chunks of one data segment at the other site."""
         first = extents[0]
         segment = Segment(first.segment, Profile(first.data, first.parity), first.segment_length)
         chunks = await self._remote.read(segment, {extent.at for extent in extents})

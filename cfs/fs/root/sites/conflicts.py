@@ -28,7 +28,7 @@ from cfs.net.tasks import run_all
 
 KEPT_MAX = 1000
 KEPT_BYTES_MAX = 256 << 10
-"""The limits of a conflict list, which must fit in one entry of the root group's log."""
+"""The size limits of the list of failback conflicts, which must fit in one Raft log entry."""
 AT_ONCE = 32
 
 Client = Callable[[], AbstractAsyncContextManager[Files]]
@@ -43,7 +43,7 @@ class Conflict(NamedTuple):
 
 
 class Conflicts:
-    """Stores and lists failback conflicts on the root leader."""
+    """Stores and lists failback conflicts on the root Raft leader."""
 
     def __init__(
         self, *, replica: RootReplica, resolve: Callable[[str], Awaitable[int]], client: Client
@@ -66,7 +66,7 @@ class Conflicts:
         return msgspec.msgpack.decode(blob, type=list[Conflict])
 
     async def keep(self, more: Sequence[Conflict]) -> None:
-        """Add conflicts to the list in the root group; durable on return."""
+        """Add failback conflicts to the list in the root Raft group; durable on return."""
         stored = self.known()
         present = set(stored)
         new = [conflict for conflict in dict.fromkeys(more) if conflict not in present]
@@ -83,7 +83,10 @@ class Conflicts:
             ]
 
     async def _list(self, request: admin.SiteConflicts, _by: str) -> admin.Conflicts:
-        """Return one page of conflicts. A cursor has the form FAILBACK/PAGE."""
+        """Return one page of the changes that failbacks could not merge.
+
+        A cursor has the form FAILBACK/PAGE.
+        """
         entries: list[Entry] = []
         if not request.cursor:
             earlier = [entry for entry in self.known() if not entry.beside.startswith(AREA + b"/")]
@@ -109,7 +112,7 @@ class Conflicts:
         )  # fmt: skip
 
     async def _open(self, stored: Sequence[Conflict]) -> list[Conflict]:
-        """Omit the failback conflicts whose saved other version has been moved or removed."""
+        """Return the unresolved failback conflicts: those whose conflict copy is still in place."""
         gone: set[Conflict] = set()
 
         async def check(conflict: Conflict) -> None:
@@ -128,7 +131,7 @@ class Conflicts:
 
 
 def bounded(conflicts: Sequence[Conflict]) -> list[Conflict]:
-    """Return as many leading failback conflicts as fit in one Raft log entry."""
+    """Truncate a list of failback conflicts so that it fits in one Raft log entry."""
     kept, size = [], 0
     for conflict in conflicts[:KEPT_MAX]:
         size += len(conflict.path) + len(conflict.beside)

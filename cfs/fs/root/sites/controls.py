@@ -1,4 +1,4 @@
-"""Implements `cfs site pause`, `resume` and `throttle` on the root leader of either site."""
+"""Implements `cfs site pause`, `resume` and `throttle` on the root Raft leader of either site."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ RATE_MIN = 16 << 10
 
 
 class Controls:
-    """The operator's controls over replication; `cfs.core.root.replication` stores them."""
+    """Handles the operator commands that pause, resume and throttle replication between sites.
+
+    `cfs.core.root.replication` stores the settings.
+    """
 
     def __init__(
         self, *, replica: RootReplica, follower: Follower,

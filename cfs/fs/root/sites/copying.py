@@ -103,7 +103,7 @@ async def set_permissions(files: Files, ino: int, wanted: Permissions) -> None:
 
 
 async def protect(files: Files, ino: int, wanted: Protection) -> None:
-    """Add the chattr attributes, retention and legal hold of `wanted` to an inode.
+    """Apply an original's chattr flags, retention period and legal hold to its copy.
 
     Copies get none automatically: a protected copy could be neither moved nor discarded.
     """
@@ -192,6 +192,9 @@ async def write_record(files: Files, parent: int, name: bytes, data: bytes) -> N
 
 
 async def read_record(files: Files, attr: Attr) -> bytes:
-    """Read a small, root-only failback state file written by `write_record`."""
+    """Read a small, root-only file in which a failback has saved its state.
+
+    `write_record` writes such files.
+    """
     async with opened(files, attr.ino) as handle:
         return bytes(await files.read(handle, 0, attr.size))

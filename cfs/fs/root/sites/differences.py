@@ -28,7 +28,7 @@ from cfs.fs.client.numbers import identity, snapshot_ino
 
 PIECE_BYTES = 4 << 20
 ANNEX_PART = b"\0annex"
-"""The path component that stands for a gateway's hidden state directory (annex).
+"""The placeholder name of the S3 gateway's hidden state directory in failback paths.
 
 It is used in paths and listings, because the real name contains a slash.
 """
@@ -112,7 +112,7 @@ class Tree:
             return None
 
     async def resolve(self, attr: Attr, _path: bytes) -> Attr:
-        """Return the inode that a directory entry stands for; subclasses resolve placeholders."""
+        """Return a file's attributes unchanged; subclasses follow placeholder symlinks here."""
         return attr
 
     async def walk(self, top: Attr, path: bytes) -> AsyncIterator[tuple[bytes, Attr]]:
@@ -163,7 +163,7 @@ def name_of(path: bytes) -> bytes:
 
 
 def real_name(part: bytes) -> bytes:
-    """Return the name that a component of a path has in its directory."""
+    """Convert a path component to its real file name, which differs for hidden S3 state."""
     return ANNEX if part == ANNEX_PART else part
 
 
@@ -231,7 +231,9 @@ async def equal(one: Tree, left: Attr | None, other: Tree, right: Attr | None, p
 async def changes(
     base: Tree, other: Tree, tops: Iterable[bytes], relevant: Callable[[bytes], bool]
 ) -> AsyncGenerator[Change, None]:
-    """Yield the changes from `base` to `other` at and below `tops`, parents first.
+    """Yield the differences between two versions of a directory tree, parents first.
+
+    These are the changes from `base` to `other`, at and below `tops`.
 
     A path that is not `relevant` is skipped with everything below it.
     """

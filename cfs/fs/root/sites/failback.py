@@ -1,4 +1,6 @@
-"""Returns the primary role to the site that was lost: the job `merge`, and `cfs failback`.
+"""Failback: merges the old primary site's unreplicated changes, then makes it primary again.
+
+This is the job `merge`, and `cfs failback`.
 
 The old primary keeps the changes that it accepted after the last common snapshot. The promoted site
 reads them as a client, merges them or sets them aside (`merging`, `settings`), and makes the old
@@ -52,7 +54,10 @@ from cfs.net.tasks import open_tasks
 
 KIND = "merge"
 PLAN_KIND = "merge-plan"
-"""The job kind of a dry run; separate so that an older leader cannot run it as a failback."""
+"""The name of the background job type for a failback dry run.
+
+It is separate so that an older leader cannot run it as a failback.
+"""
 POLL_S = 1.0
 TAKE_S = 120.0
 PEER_TIMEOUT_S = 6.0
@@ -69,20 +74,22 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def options(self) -> Options:
-        """The failback's merge options, converted for the merge planner (`merge_plan`)."""
+        """The operator's failback options in the form that the merge planner takes."""
         paths = frozenset(path.rstrip("/").encode() for path in self.independent)
         return Options(merge=not self.no_merge, independent=paths)
 
 
 class Failback:
-    """Runs the failback job and its dry run on the root leader."""
+    """Runs the failback job and its dry run on the root Raft leader."""
 
     def __init__(
         self, *, replica: RootReplica, connect: Connect, snapshots: Snapshots, jobs: Jobs,
         client: Client, site_state: SiteState, conflicts: Conflicts, settings: Settings,
         take_keys: Callable[[Link], Awaitable[object]],
     ) -> None:  # fmt: skip
-        """Set up failback; `take_keys` copies the other site's missing volume keys.
+        """Set up the job that returns the primary role to the original site after a failover.
+
+        `take_keys` copies the other site's missing volume keys.
 
         See `Follower.take_volume_keys`.
         """
@@ -239,7 +246,10 @@ class Failback:
     async def _poll_remote(
         self, link: Link, job: Job, number: int, context: JobContext
     ) -> FailbackProgress:
-        """Poll the other site's job `number`, or start one there if it is 0. Raises Refused."""
+        """Start a failback job at the remote site, or poll the one that is running there.
+
+        `number` is that job, or 0 to start one. Raises Refused.
+        """
         spec = msgspec.convert(job.spec, Spec)
         request = RequestFailback(
             job=number, dry_run=job.kind == PLAN_KIND, no_merge=spec.no_merge,

@@ -42,7 +42,10 @@ class Administer(Protocol):
     """Runs an administrative command."""
 
     async def __call__(self, request: admin.Request[admin.A]) -> admin.A:
-        """Run the command and return its reply. Raises CfsError."""
+        """Run an administrative command and return its reply.
+
+        Raises CfsError.
+        """
         ...
 
 
@@ -54,18 +57,20 @@ PEER_TIMEOUT_S = 6.0
 
 
 class Impossible(Refused):
-    """A failover that would lose data although both sites are reachable."""
+    """Raised when a failover would lose data although both sites are reachable."""
 
 
 class Failover:
-    """Handles failover and the site status, invite and forget commands on the root leader."""
+    """Handles failover and the site status, invite and forget commands on the root Raft leader."""
 
     def __init__(
         self, *, replica: RootReplica, follower: Follower, connect: Connect, site_state: SiteState,
         forget: Callable[[], Awaitable[None]], administer: Administer, conflicts: Conflicts,
         remember_settings: Callable[[int], Awaitable[None]],
     ) -> None:  # fmt: skip
-        """`forget` deletes the link to the other site; `administer` runs an admin command.
+        """Set up the handlers of failover and the other site administration commands.
+
+        `forget` deletes the link to the other site; `administer` runs an admin command.
 
         For `remember_settings`, see `Settings.remember`.
         """

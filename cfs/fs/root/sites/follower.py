@@ -1,4 +1,4 @@
-"""The secondary's side of replication: fetches recovery points and publishes each atomically.
+"""Replication at the secondary site: fetches the primary's changes and applies them atomically.
 
 In one pass, the primary marks a recovery point in all its shards. Each shard's changes since the
 previous point are transferred and, after their chunks are stored, staged in the same shard here.
@@ -77,7 +77,7 @@ POLL_S = 0.5
 WATCH_S = 2.0
 """How often a running replication pass asks the primary whether it is paused or throttled."""
 KEEP_OPEN_S = 30.0
-"""Interval of the keepalives that hold a record stream open while its data is copied."""
+"""Keepalive interval for the primary site's metadata stream while its file data is being copied."""
 FULL_RETRY_S = 5.0
 FULL_RETRY_S_MAX = 300.0
 """The maximum retry delay of replication at a secondary site that is out of space.
@@ -87,7 +87,10 @@ The delay doubles after each attempt; garbage is collected meanwhile.
 COMMAND_S = 30.0
 TRIES = 5
 RETRY_TIMEOUT_S = 100.0
-"""How long a replication step is retried; below the primary's timeout for an idle stream."""
+"""How long a failed step of replication between sites is retried.
+
+This is below the primary's timeout for an idle stream.
+"""
 T = TypeVar("T")
 
 
@@ -96,7 +99,7 @@ class Paused(Refused):
 
 
 class Follower:
-    """Replicates from the primary site; runs on the secondary's root leader."""
+    """Replicates from the primary site; runs on the secondary's root Raft leader."""
 
     def __init__(
         self, *, replica: RootReplica, shards: Shards, all_shards: AllShards, vault: Vault,
@@ -121,31 +124,37 @@ class Follower:
         self._worker = worker
         self._invite = invite
         self.busy = False
-        """Whether garbage collection must wait because copied data is not referenced yet."""
+        """Whether garbage collection must wait, as newly replicated data is not referenced yet."""
         self._pass_lock = trio.Lock()
         """The lock held during a replication pass or a failover."""
         self._pass = trio.CancelScope()
         self._base = 0, 0
-        """The failover count and recovery point on which received, unapplied updates are based."""
+        """The base version of the updates received from the primary site but not yet applied.
+
+        It consists of the failover count and the recovery point.
+        """
         self._staged: dict[int, int] = {}
         """The recovery point up to which each shard has received all updates from the primary."""
         self._lacking: dict[int, set[bytes]] = {}
-        """The keys of extent map pages whose data no longer existed at the primary, by shard."""
+        """Keys of the extent lists whose data the primary site had already deleted, by shard."""
 
         self._number = 0
-        """The number of the current replication pass."""
+        """The sequence number of the current pass of replication from the primary site."""
         self._unreadable: dict[int, set[bytes]] = {}
-        """The keys of extent map pages whose data the primary itself cannot read, by shard."""
+        """Keys of the extent lists whose data is unreadable even at the primary site, by shard."""
         self._retry_s = FULL_RETRY_S
         """The interval between replication attempts while this site is out of space."""
         self._woken = False
         self._deciding = trio.Lock()
-        """The lock that orders pausing replication against making a recovery point visible.
+        """The lock that keeps a replication pause from racing with applying received changes.
 
         It is held from the last pause check until the decision to publish is logged.
         """
         self._pace: Pace | None = None
-        """The replication rate limiter, kept across passes so that a burst is paid for later."""
+        """The rate limiter of replication between sites.
+
+        It is kept across passes so that a burst is paid for later.
+        """
         self._urgent = False
         """Whether the current replication pass is the final one of a failover."""
 
@@ -154,7 +163,7 @@ class Follower:
         self._woken = True
 
     async def settle(self) -> None:
-        """Wait until a replication pause takes effect, so no later recovery point is applied."""
+        """After a replication pause, wait until no more of the primary's changes can be applied."""
         async with self._deciding:
             pass
         site = self._site_state.record
@@ -164,7 +173,7 @@ class Follower:
                 site = self._site_state.record
 
     async def begin(self) -> None:
-        """Initialise the site record of a cluster that was created as a secondary."""
+        """Store the initial replication state of a cluster that was created as a secondary site."""
         state = self._replica.state
         while is_new(state):
             try:
@@ -281,7 +290,7 @@ class Follower:
     # --- out of space
 
     async def _wait_for_space(self) -> None:
-        """Report that this site is full, free what can be freed, and wait for the next attempt."""
+        """Report that the secondary site is full, try to free space, and wait before retrying."""
         observed = self._site_state.observed
         again = observed.full  # the first time, collecting garbage may be enough
         self._retry_s = min(2 * self._retry_s, FULL_RETRY_S_MAX) if again else FULL_RETRY_S
@@ -309,7 +318,10 @@ class Follower:
             await trio.sleep(FULL_RETRY_S)
 
     async def _evict(self, link: Link) -> bool:
-        """Release data that the primary has deleted, if allowed; return whether there was any."""
+        """Free space at a full secondary site by dropping data that the primary has deleted.
+
+        This happens only if allowed. Returns whether there was any such data.
+        """
         site = self._require_secondary()
         if not site.moment or not space.may_evict(self._replica):
             return False
@@ -357,7 +369,7 @@ class Follower:
                 ) from error
 
     async def _pause(self, began: float, *, failed: bool) -> None:
-        """Wait for the next pass, honouring changes of the replication period meanwhile."""
+        """Sleep until the next replication pass is due, even if its period changes meanwhile."""
         while True:
             period_s = RETRY_S if failed else read_settings(self._replica.state).site_period_s
             left_s = began + period_s - trio.current_time()
@@ -392,7 +404,9 @@ class Follower:
             await self.fetch_point(link, None)
 
     async def fetch_point(self, link: Link, given: RecoveryPoint | None) -> SiteRecord:
-        """Fetch and publish the next recovery point, or the `given` one. Needs the pass lock.
+        """Fetch the primary site's changes up to a recovery point, and make them visible here.
+
+        That is the next recovery point, or the `given` one. Needs the pass lock.
 
         A given recovery point is the last one of a primary that has stopped for a failover. Writers
         wait for it, so neither a pause nor the rate limit delays it.
@@ -432,7 +446,7 @@ class Follower:
         return published
 
     def _begin_pass(self) -> int:
-        """Return a new replication pass number, which fences earlier passes' shard commands.
+        """Return a new replication pass number, so that shards reject earlier passes' commands.
 
         See `mirror_commands`.
 
@@ -508,7 +522,7 @@ class Follower:
         return reply
 
     async def _wait_for_collector(self) -> None:
-        """Wait until garbage collection is not marking segments that replication might refer to."""
+        """Delay replication while garbage collection marks data that replication might reuse."""
         while any(  # noqa: ASYNC110 - the root group's state
             r.phase in (Phase.CONDEMNING, Phase.WITHDRAWING)
             for r in rounds.read_rounds(self._replica.state)
@@ -584,7 +598,7 @@ class Follower:
     async def _stage(
         self, group: int, records: Records, chunks: Chunks, *, reset: bool, whole: bool
     ) -> None:
-        """Copy the file data for a batch of replicated metadata, and store the batch as pending."""
+        """Store a batch of the primary site's metadata to apply later, after copying its data."""
         for _ in range(TRIES):
             settled = await self._with_retries(partial(chunks.settle, records))
             try:
@@ -626,7 +640,7 @@ class Follower:
     # --- publishing
 
     async def finish(self) -> SiteRecord:
-        """Make the completely received recovery point visible to clients, if there is one.
+        """Make a fully received set of the primary site's changes visible to clients, if any.
 
         After a failure, readers stay blocked until the next attempt, because the switch may be
         partial.

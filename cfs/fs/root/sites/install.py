@@ -70,9 +70,12 @@ class Step(msgspec.Struct, array_like=True):
 
     path: bytes
     ino: int
-    """The parent directory of the replaced file or, for a permission change, the inode itself."""
+    """The parent directory of a file that failback replaces.
+
+    For a permission change, it is the inode itself.
+    """
     permissions: tuple[Permissions, Permissions] | None = None
-    """The permissions before and after, if nothing else changes."""
+    """The old and new permissions, if failback changes only a file's permissions."""
     before: bytes = b""
     """The digest of the file or subtree that is being replaced; empty if there is none."""
     after: bytes = b""
@@ -86,7 +89,10 @@ class Step(msgspec.Struct, array_like=True):
 
     @property
     def temporary(self) -> bytes:
-        """The temporary file name that holds the new version before the swap, the old one after."""
+        """The temporary name that failback uses to swap a file with its replacement.
+
+        It holds the new version before the swap, and the old one after.
+        """
         return copying.temporary_name(self.name)
 
 
@@ -116,7 +122,7 @@ class Installer:
         self._adjusted: set[bytes] = set()
 
     def has_installed(self, path: bytes) -> bool:
-        """Return whether a path's change is in the live tree, from this or an earlier run."""
+        """Return whether failback has applied its change to a path, in this or an earlier run."""
         return path in self._adjusted or is_within(path, self._replaced)
 
     async def recover(self) -> None:
@@ -137,7 +143,7 @@ class Installer:
         self, wanted: Sequence[Change], *, base: Tree, source: Tree, watched: Watched,
         reuse: copying.Reuse | None = None,
     ) -> str:  # fmt: skip
-        """Replace live paths with versions from another tree, unless they changed since planning.
+        """Replace files with the versions that failback chose, unless they were modified since.
 
         The `wanted` paths get their `source` versions if they still match `base`.
 
@@ -268,14 +274,14 @@ class Installer:
         await self._files.sync()
 
     async def _exchange(self, step: Step, *, incoming: bool, outgoing: bool) -> None:
-        """Rename a new file version into place, the live one out of it, or exchange the two."""
+        """Add, remove or replace a file for failback with one atomic rename."""
         source, target = (step.temporary, step.name) if incoming else (step.name, step.temporary)
         flags = RENAME_EXCHANGE if incoming and outgoing else RENAME_NOREPLACE
         if incoming or outgoing:
             await self._files.rename(step.ino, source, step.ino, target, flags)
 
     async def _shift(self, ino: int, old: Permissions, new: Permissions) -> None:
-        """Change permissions from `old` to `new`, except those that a user has changed since."""
+        """Apply a failback's permission change, except to fields that a user has changed since."""
         now = await self._live.permissions(await self._files.getattr(ino))
 
         def pick(present: _T, before: _T, after: _T) -> _T:
@@ -294,7 +300,10 @@ class Installer:
         await copying.set_permissions(self._files, ino, wanted)
 
     async def _verify(self, steps: list[Step], base: Tree, watched: Watched) -> None:
-        """Raise _Obstacle if an application modified files while failback was replacing them."""
+        """Raise an error if an application modified files while failback was replacing them.
+
+        The error is _Obstacle.
+        """
         adopted = False
         for step in _swaps(steps):
             if await self._fingerprint(step, step.temporary) != step.before:
@@ -317,7 +326,7 @@ class Installer:
                     raise _Obstacle(_changed(change.path))
 
     async def _is_swapped(self, steps: list[Step]) -> bool:
-        """Return whether all new file versions are in place and the old ones are unmodified."""
+        """Return whether failback replaced all files of a set, with the old versions unmodified."""
         for step in steps:
             if step.permissions is not None:
                 attr = await self._entries.attr(step.ino)
@@ -328,7 +337,7 @@ class Installer:
         return True
 
     async def _undo(self, steps: list[Step]) -> None:
-        """Swap the replaced files back, except where an application modified the new version."""
+        """Roll back failback's file replacements, except where the new file has been modified."""
         for step in reversed(steps):
             try:
                 if step.permissions is not None:
@@ -383,7 +392,10 @@ class Installer:
             await copying.remove(files, step.ino, doomed)
 
     async def _rescue(self, step: Step, temporary: bytes) -> None:
-        """Rename a temporary file that must be kept to its old name, or a visible variant of it."""
+        """Rename a temporary failback file whose contents must not be lost to a visible name.
+
+        That is its old name, or a variant of it.
+        """
         name, number = step.name, 0
         while await self._lookup(step, name) is not None:
             number += 1

@@ -16,7 +16,10 @@ from cfs.fs.root.segments import relocator
 
 
 class Incoming(Protocol):
-    """A stream of exported records from the other site; see `cfs.fs.meta.state.recovery_point`."""
+    """A stream of metadata that is being replicated from the remote site.
+
+    See `cfs.fs.meta.state.recovery_point`.
+    """
 
     @property
     def whole(self) -> bool:
@@ -24,7 +27,7 @@ class Incoming(Protocol):
         ...
 
     async def next(self) -> bytes | None:
-        """Return the next piece of the export stream, or None at its end.
+        """Return the next block of the remote site's metadata stream, or None at its end.
 
         A stream has at least one piece.
 
@@ -38,7 +41,10 @@ class Incoming(Protocol):
 
 
 class Link(Protocol):
-    """A connection to the other site, as one of its members with the role `site`."""
+    """An authenticated connection to the remote site's cluster, for replication.
+
+    This site acts as one of its members, with the role `site`.
+    """
 
     @property
     def map(self) -> ClusterMap:
@@ -51,7 +57,7 @@ class Link(Protocol):
         ...
 
     async def call(self, method: str, request: Any, *, timeout_s: float = 15.0) -> Any:
-        """Call the other site's root leader. Raises CfsError."""
+        """Call the other site's root Raft leader. Raises CfsError."""
         ...
 
     async def client(self, nursery: trio.Nursery) -> Files:
@@ -73,10 +79,10 @@ Connect = Callable[[], AbstractAsyncContextManager[Link]]
 
 
 class Links(Protocol):
-    """Manages a root leader's credentials for, and connections to, the other site."""
+    """Manages a root Raft leader's credentials for, and connections to, the other site."""
 
     async def enrol(self, replica: RootReplica, token: str) -> None:
-        """Enrol with the other site and store the credentials in the root group."""
+        """Obtain credentials from the remote site, and store them in the root Raft group."""
         ...
 
     def known(self, state: Reader) -> bool:

@@ -87,7 +87,7 @@ class Unit:
 
 @dataclass
 class _Directory:
-    """A directory in which or below which a site changed something."""
+    """A directory under which either site has changed something since the sites diverged."""
 
     owners: set[int]
     application: str
@@ -109,7 +109,7 @@ class Plan:
     directories: dict[bytes, _Directory] = field(default_factory=dict)
 
     def key_of(self, path: bytes) -> bytes:
-        """Return the key of the all-or-nothing merge unit that contains a path.
+        """Return the id of the set of changes, merged atomically by failback, that covers a path.
 
         This is the key before units are joined.
         """
@@ -139,7 +139,10 @@ class Plan:
         return key
 
     def application_at(self, path: bytes) -> bytes | None:
-        """Return the outermost known application directory that is or contains a path."""
+        """Return the outermost application data directory, such as a database's, around a path.
+
+        It may be the path itself.
+        """
         for prefix in (b"", *lineage(path)):
             directory = self.directories.get(prefix)
             if directory is not None and directory.application:
@@ -185,7 +188,7 @@ class _Survey:
         self.plan = plan
         self.root_names: set[bytes] = set()
         self.links: set[tuple[bytes, bytes, int]] = set()
-        """Path, target and owner of the symlinks that may connect separately merged subtrees."""
+        """The symlinks that may force failback to merge subtrees together: path, target, owner."""
 
     async def run(self) -> None:
         tops = [await tree.find(b"") for tree in self._trees]
@@ -213,7 +216,7 @@ class _Survey:
                     self.plan.directories[parent_of(path)].files_changed = True
 
     async def _compare(self, path: bytes, versions: list[Attr | None]) -> bool:
-        """Record how each site changed a path, and return whether either did."""
+        """Record how each site changed a path since the failover; return whether either did."""
         (common, old_primary, promoted), (base, there, here) = self._trees, versions
         plan, changed = self.plan, False
         plan.entry_count += there is not None
@@ -299,7 +302,7 @@ def _divide(
 
 
 def _join(plan: Plan, links: Iterable[tuple[bytes, bytes, int]]) -> _Joined:
-    """Combine the sets of failback changes that share an inode or that a symlink connects."""
+    """Group the changes that failback must merge together, as an inode or symlink joins them."""
     joined = _Joined()
     first: dict[tuple[int, int], bytes] = {}
     for change in (*plan.old_primary, *plan.promoted):
@@ -328,7 +331,7 @@ def _destinations(path: bytes, target: bytes) -> list[bytes]:
 
 
 def _owners_in_root(change: Change) -> list[int]:
-    """Return the owners of a changed file if it lies directly in the root directory."""
+    """Return a changed file's old and new owner for failback, if it lies directly in `/`."""
     if parent_of(change.path):
         return []
     return [a.uid for a in (change.old, change.new) if a is not None and not is_directory(a)]

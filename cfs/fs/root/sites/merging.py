@@ -53,7 +53,7 @@ from cfs.fs.root.sites.set_aside import (
 from cfs.net.tasks import run_all
 
 COPIED_ENTRIES_MAX = 5000
-"""The most files and directories for which failback copies the old primary's entire tree.
+"""Largest file system, in files and directories, that failback copies whole from the old primary.
 
 A copy of a larger one would cost an inode and quota for every unchanged file, so its unchanged
 parts are links into the last common snapshot.
@@ -66,9 +66,9 @@ class SnapshotAccess(NamedTuple):
 
     names: SnapshotNames
     find: Callable[[str], int]
-    """Returns the number (slot) by which clients address a named snapshot, or 0 if it is absent."""
+    """Callback that returns the id by which clients address a named snapshot; 0 if it is absent."""
     take: Callable[[str, int], Awaitable[int]]
-    """Takes a snapshot rooted at a directory; returns the number (slot) that clients use for it."""
+    """Callback that snapshots a directory and returns the id by which clients address it."""
 
 
 class Merging:
@@ -97,7 +97,10 @@ class Merging:
         """The local copies of hard-linked files, by their inode number at the old primary."""
 
     async def plan(self, options: Options, promoted: Tree | None = None) -> Plan:
-        """Decide what to merge, without changing anything. By default the live tree is compared."""
+        """Decide which of the old primary site's changes failback can merge; changes nothing.
+
+        By default the live tree is compared.
+        """
         self._note("comparing the trees of both sites")
         return await make_plan(
             common=self._common, old_primary=self._old_primary, promoted=promoted or self._live,
@@ -192,7 +195,7 @@ class Merging:
         self._took(1)
 
     async def _copy_file(self, wanted: Attr, parent: int, name: bytes) -> None:
-        """Create a file of the old primary here, sharing the data that is here already."""
+        """Copy a file from the old primary site, reusing the data that this site already has."""
         here = self._here
         if existing := self._linked.get(identity(wanted.ino)):
             await here.link(existing, parent, name)

@@ -1,4 +1,4 @@
-"""Assembles the root leader's components for replication between sites."""
+"""Assembles the root Raft leader's components for replication between sites."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from cfs.net.handlers import Handler
 
 
 class SiteReplication:
-    """The replication, failover and failback components of one root leader."""
+    """The components for cross-site replication, failover and failback on one metadata node."""
 
     def __init__(
         self, *, replica: RootReplica, shards: Shards, all_shards: AllShards,
@@ -41,7 +41,10 @@ class SiteReplication:
         jobs: Jobs, resolve: Callable[[str], Awaitable[int]], observed: Observed,
     ) -> None:  # fmt: skip
         self.admin: AdminCommands
-        """The admin command dispatcher, which creates invitations. Set it before starting."""
+        """The dispatcher of admin commands, used to create join tokens for another site.
+
+        Set it before starting.
+        """
 
         async def invite() -> str:
             return (await self.admin.answer(TokenCreate(role=Role.SITE.value))).token

@@ -47,7 +47,7 @@ KIND = "resolve"
 
 
 class Resolving:
-    """Runs the job that applies or discards unmerged failback changes, on the root leader."""
+    """Runs the job that applies or discards unmerged failback changes, on the root Raft leader."""
 
     def __init__(
         self, *, replica: RootReplica, snapshots: Snapshots, jobs: Jobs, client: Client
@@ -180,7 +180,10 @@ async def apply(
 
 
 async def _top(base: Tree, source: Tree, path: bytes) -> bytes:
-    """Return a path to restore, or its highest missing ancestor, which must be restored with it."""
+    """Return the root of the subtree to restore to resolve a failback conflict at a path.
+
+    That is the path, or its highest missing ancestor.
+    """
     if await source.find(path) is not None:
         for prefix in lineage(path):
             if not is_directory(await base.find(prefix)):
@@ -210,7 +213,7 @@ def _matches(entry: Entry, path: str) -> bool:
 
 
 def _parsed(path: str, entries: Sequence[Entry]) -> bytes:
-    """Convert a directory path given as text to its exact bytes, using a conflict below it."""
+    """Return the raw bytes of a typed directory path by matching it to failback conflict paths."""
     for entry in entries:
         for prefix in (b"", *lineage(entry.path)):
             if spelled(prefix).rstrip("/") == path.rstrip("/"):

@@ -59,7 +59,10 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     path: bytes
     """The changed path, or the name of a setting, such as `snapshot:NAME`."""
     change: str
-    """The kind of unmerged change: a path's `Change.kind`, or `SETTING` for a setting."""
+    """The kind of change that failback did not merge.
+
+    It is a path's `Change.kind`, or `SETTING` for a setting.
+    """
     reason: str
     application: bytes | None = None
     """The application data directory containing the path, whose changes apply only together."""
@@ -73,7 +76,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class SnapshotNames(NamedTuple):
-    """The names of the three snapshots of a failback."""
+    """The names of a failback's snapshots: the common base, the old primary and the new primary."""
 
     common: str
     old_primary: str
@@ -93,7 +96,9 @@ def snapshot_names(mark: str, promoted: str) -> SnapshotNames:
 
 
 def link_to_common(path: bytes, snapshot: str) -> bytes:
-    """Return the symlink target that points an unchanged path into the sites' common snapshot.
+    """Return a symlink target that leads to a path in the last snapshot that both sites share.
+
+    Such a link stands in for an unchanged path.
 
     The target is relative, as seen below `.snapshots`.
     """
@@ -113,7 +118,7 @@ class KeptTree(Tree):
         self._common_name = common_name
 
     async def resolve(self, attr: Attr, path: bytes) -> Attr:
-        """Resolve a placeholder symlink to the unchanged file in the last common snapshot."""
+        """Follow a symlink that stands in for an unchanged file in the sites' shared snapshot."""
         if not attr.target or attr.target != link_to_common(path, self._common_name):
             return attr
         original = None if self._common is None else await self._common.find(path)
@@ -222,7 +227,7 @@ class SetAside:
                 await copying.remove(self._files, parent.ino, name_of(entry.beside))
 
     async def tidy(self, common_name: str) -> None:
-        """Remove saved files that no unresolved conflict needs, and let users read their own."""
+        """Delete failback conflict copies that are no longer needed; let owners read the rest."""
         files, entries = self._files, await self.entries()
         own = await self._live.find(self.path)
         if own is None:
@@ -250,7 +255,7 @@ class SetAside:
         await files.setattr(own.ino, mode=0o755)
 
     async def remove_if_empty(self) -> None:
-        """Remove this failback's directory if all its conflicts are resolved, then sync.
+        """Remove a failback's directory of conflict copies once all are resolved, then sync.
 
         `AREA` is removed with the last such directory.
         """

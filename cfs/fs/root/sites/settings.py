@@ -36,17 +36,23 @@ Records = tuple[tuple[bytes, bytes], ...]
 
 
 class Baseline(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The replicated settings at the moment of a promotion."""
+    """The cluster settings saved at failover, so that failback can detect later changes."""
 
     term: int
-    """The failover count (site term) after the promotion; 0 if these settings are estimated."""
+    """The number of the failover at which the settings were saved; 0 if they are estimated.
+
+    This is the site term after the promotion.
+    """
     keys: tuple[str, ...]
     buckets: tuple[Bucket, ...]
     records: Records
 
 
 class Outcome(NamedTuple):
-    """The S3 access table after a failback, and what happens to each change of the old primary."""
+    """The result of merging both sites' settings at failback.
+
+    It holds the S3 access table, and what happens to each change of the old primary.
+    """
 
     access: Access
     carried: list[str]
@@ -54,7 +60,7 @@ class Outcome(NamedTuple):
 
 
 class Settings:
-    """Records, serves and reconciles replicated settings on either site's root leader."""
+    """Records, serves and reconciles replicated settings on either site's root Raft leader."""
 
     def __init__(self, *, replica: RootReplica, vault: Vault) -> None:
         self._replica = replica
@@ -72,7 +78,9 @@ class Settings:
     async def reconcile(
         self, link: Link, remote: Site, *, term: int, promoted_ms: int, merge: bool, commit: bool
     ) -> Outcome:
-        """Compare the settings of both sites and, with `commit`, store the resulting S3 access.
+        """Merge both sites' cluster settings at failback.
+
+        Only with `commit` is the resulting S3 access table stored.
 
         Without `merge`, only revocations are carried over.
         """
@@ -187,11 +195,14 @@ _COMMANDS = {
     "quota": ("quota set", "quota remove"),
     "trash": ("trash keep", "trash keep"),
 }
-"""The commands that set and that remove each kind of setting."""
+"""The `cfs` commands that set and remove each kind of setting, for failback conflict reports."""
 
 
 def _described(records: Records) -> dict[str, str]:
-    """Describe each setting by name, omitting the fields that change automatically."""
+    """Describe each cluster setting by name, so that failback can compare the two sites.
+
+    Fields that change automatically are omitted.
+    """
     state = MemoryStore()
     for key, value in records:
         state.put(key, value)
@@ -227,6 +238,9 @@ def _baseline(term: int, access: Access, records: Records) -> Baseline:
 
 
 def _estimate(ours: Access, records: Records, promoted_ms: int) -> Baseline:
-    """Estimate the settings at failover time, which an older release did not record."""
+    """Estimate what the cluster settings were at failover, if they were not saved then.
+
+    Older releases did not record them.
+    """
     earlier = tuple(key for key in ours.keys if key.created_ms <= promoted_ms)
     return _baseline(0, msgspec.structs.replace(ours, keys=earlier), records)

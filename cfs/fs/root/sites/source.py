@@ -33,14 +33,14 @@ WATCH_S = 2.0
 
 
 class Source:
-    """Handles the `site.*` RPC methods on the root leader."""
+    """Handles the `site.*` RPC methods on the root Raft leader."""
 
     def __init__(
         self, *, replica: RootReplica, shards: AllShards, snapshots: Snapshots,
         enrol: Callable[[str], Awaitable[None]], can_call: Callable[[Reader], bool],
         connect: Connect, site_state: SiteState,
     ) -> None:  # fmt: skip
-        """Build the handler table.
+        """Build the dispatch table of the RPCs that the remote replication site calls.
 
         `enrol` enrols this site with the other one by its invitation, and `can_call` returns
         whether that has been done.
@@ -56,7 +56,7 @@ class Source:
         self._shards_open = False
         """Whether every shard is known to accept writes, provided this site is the primary."""
         self.asked_at = 0.0
-        """Trio time of the secondary's last request; 0 if this leader has had none."""
+        """Monotonic time of the secondary site's last request to this node; 0 if there was none."""
         self.handlers: Mapping[str, Handler] = {
             "site.moment": self._mark_recovery_point,
             "site.state": self._state,
@@ -94,7 +94,7 @@ class Source:
         return self._described(number, now_ms)
 
     def _with_progress(self, current: SiteRecord | None, peer: str, published: int) -> SiteRecord:
-        """Return the site record updated with the secondary's current recovery point."""
+        """Return the primary site's replication state, updated with the secondary's progress."""
         current = current or SiteRecord(role=SiteRole.WRITES, peer=peer)
         since_ms = current.moment_ms if published == current.moment else published
         return msgspec.structs.replace(
@@ -196,12 +196,15 @@ class Source:
             await trio.sleep(WATCH_S)
 
     def _is_primary(self, term: int) -> bool:
-        """Return whether this site is still the primary of the given term."""
+        """Return whether this site is still the primary and its failover count is unchanged."""
         current = self._site_state.record
         return current is not None and (current.role, current.term) == (SiteRole.WRITES, term)
 
     async def _stop(self, term: int, remote: site.Site) -> None:
-        """Make this site read-only and mark it as diverged, keeping its unreplicated changes."""
+        """Demote a superseded primary site to read-only, keeping its unreplicated changes.
+
+        The site is marked as diverged.
+        """
 
         async def act() -> None:
             await self._shards.command(shard_commands.Follow(), timeout_s=COMMAND_S)
@@ -232,7 +235,7 @@ class Source:
     async def _follow_again(
         self, context: Context, request: site.BecomeSecondary, _payload: Any
     ) -> meta.Empty:
-        """Become a secondary of the site that has merged this site's diverged changes."""
+        """Make the old primary site a secondary once failback has merged its changes."""
         await self._replica.read()
         current = self._site_state.record
         if current is None or current.peer != context.peer.name or current.role == SiteRole.WRITES:

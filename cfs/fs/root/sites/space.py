@@ -40,7 +40,7 @@ async def stored_bytes(link: Link) -> int:
 
 
 def may_evict(replica: RootReplica) -> bool:
-    """Return whether this secondary may free data early that the primary has deleted.
+    """Return whether a full secondary site may drop deleted data before replicating the deletion.
 
     That depends on its feature level and local snapshots.
     """
@@ -51,7 +51,9 @@ def may_evict(replica: RootReplica) -> bool:
 async def evict(
     link: Link, shards: Shards, *, shard_count: int, mark: int, since: int, number: int
 ) -> int:
-    """Free the data that the primary deleted between two recovery points.
+    """At a full secondary site, free the data that the primary has deleted in the meantime.
+
+    The deletions are those between two recovery points.
 
     Returns how many extent pages lost their data.
 
@@ -75,7 +77,7 @@ async def evict(
 
 
 def _outline(piece: bytes) -> Records:
-    """Reduce exported metadata to inodes and the mere existence of each extent map page."""
+    """Strip replicated metadata down to inodes and empty extent lists, to find deleted data."""
     empty = pages.encode([], 0)
     return [
         (key, b"" if value == DELETED else empty if key.startswith(_PAGES) else value[1:])

@@ -1,4 +1,4 @@
-"""Owns the site record (this site's replication role) and keeps the shards in step with it.
+"""Stores whether this site is primary or secondary, and applies that role to the metadata shards.
 
 Every change is a compare-and-swap, so a caller that decided on a stale record is refused and must
 decide again.
@@ -37,21 +37,24 @@ COMMAND_S = 15.0
 
 
 class SiteState:
-    """Reads and changes this site's replication role on the root leader."""
+    """Reads and changes this site's replication role on the root Raft leader."""
 
     def __init__(
         self, *, replica: RootReplica, shards: AllShards, snapshots: Snapshots,
         observed: replication_lag.Observed | None = None,
         announce: Callable[[str], Awaitable[object]] | None = None,
     ) -> None:  # fmt: skip
-        """`announce` records a change of roles as an event."""
+        """Set up access to this site's replication role.
+
+        `announce` records a change of roles as an event.
+        """
         self.observed = observed or replication_lag.Observed()
         self._announce = announce
         self._replica = replica
         self._shards = shards
         self._snapshots = snapshots
         self.role_lock = trio.Lock()
-        """The lock held while the shards are made writable or read-only."""
+        """The lock held while the metadata shards are made writable or read-only."""
 
     @property
     def record(self) -> SiteRecord | None:
@@ -65,7 +68,7 @@ class SiteState:
         return replication_lag.assess(replica.state, name, replica.now_ms(), self.observed)
 
     def switching(self) -> AbstractAsyncContextManager[None]:
-        """Keep snapshots from being taken while the shards switch to a new recovery point."""
+        """Block new snapshots while a secondary site makes replicated changes visible."""
         return self._snapshots.excluded()
 
     async def change(self, was: SiteRecord | None, record: SiteRecord) -> SiteRecord:
@@ -86,7 +89,10 @@ class SiteState:
         return record
 
     async def promote(self, was: SiteRecord, term: int, *, alone: bool) -> SiteRecord:
-        """Promote this site to primary. `alone` means that the other site did not hand over."""
+        """Promote this site to primary.
+
+        `alone` means that the other site did not hand over.
+        """
         diverged = was.role == SiteRole.ASIDE  # its state is no recovery point of the other site
         record = msgspec.structs.replace(
             was, role=SiteRole.WRITES, term=term, showing=0, handed=0, common=0,
@@ -98,7 +104,7 @@ class SiteState:
         return await self.open()
 
     async def open(self) -> SiteRecord:
-        """Finish a promotion and make every shard of the primary writable; idempotent."""
+        """Finish a promotion and make every metadata shard of the primary writable; idempotent."""
         async with self.role_lock:
             site = self.record
             if site is None or site.role != SiteRole.WRITES:
@@ -118,7 +124,7 @@ class SiteState:
             return site
 
     async def _snapshot_common(self, site: SiteRecord) -> int:
-        """Keep the last common recovery point as a snapshot, and return its epoch."""
+        """At failover, snapshot the last state that both sites share; return the snapshot's id."""
         name = f"last-common-{site.term}"
         for snapshot in snapshots.ready(self._replica.state):
             if snapshot.name == name:

@@ -87,7 +87,7 @@ class Contents(Handlers):
         return opening if again else self._open_or_refuse(opening, ino, request.pid)
 
     async def _open_or_refuse(self, opening: PendingReply, ino: int, thread: int) -> bytes:
-        """Answer ESTALE for a file that is gone, so that the kernel looks its name up again."""
+        """Open a file; if it was deleted, reply ESTALE so that the kernel repeats the lookup."""
         try:
             return await opening
         except FsError as error:

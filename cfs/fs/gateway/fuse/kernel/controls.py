@@ -36,14 +36,17 @@ _OUT = Struct("=iIII")
 
 
 def pack(body: bytes) -> bytes:
-    """Encode a payload as the buffer of the ioctl for mount control requests. Raises Malformed."""
+    """Encode a message between a `cfs` command and a mount daemon as an ioctl buffer.
+
+    Raises Malformed.
+    """
     if len(body) > ORDER_BYTES_MAX:
         raise Malformed("these paths are too long; work from a directory nearer to them")
     return (_LENGTH.pack(len(body)) + body).ljust(BUFFER_BYTES, b"\0")
 
 
 def unpack(buffer: bytes) -> bytes:
-    """Return the payload in a buffer of the ioctl for mount control requests."""
+    """Extract a message between a `cfs` command and a mount daemon from its ioctl buffer."""
     (length,) = _LENGTH.unpack_from(buffer)
     return buffer[_LENGTH.size : _LENGTH.size + length]
 

@@ -56,7 +56,10 @@ class _Listing:
         return bool(entries)
 
     def seek(self, cookie: int, *, plus: bool) -> bool:
-        """Seek past a readdir cookie; return whether entries follow, with attributes if `plus`."""
+        """Seek past a readdir cookie in buffered directory entries; return whether more follow.
+
+        With `plus`, they must also have attributes.
+        """
         entries = self.entries
         if not cookie or not entries or (plus and self.plain):
             return False
@@ -79,7 +82,7 @@ class _Page:
         self.plus = plus
 
     def fits(self, name: bytes) -> bool:
-        """Reserve space for a directory entry; return False if the reply is full."""
+        """Reserve space for a directory entry; return False if the FUSE reply is full."""
         size = (DIRENT_SIZE + len(name) + 7) & ~7
         if self.plus:
             size += ENTRY_SIZE
@@ -95,7 +98,7 @@ class _Page:
         self.parts.append(message.dirent(ino, cookie, kind, name))
 
     def encode(self) -> bytes:
-        """Return the encoded body of the reply."""
+        """Return the encoded body of a FUSE READDIR or READDIRPLUS reply."""
         return b"".join(self.parts)
 
 
@@ -187,7 +190,7 @@ class Directories(Handlers):
         return page.encode()
 
     async def _list(self, handle: int, cookie: int, page: _Page) -> bytes:
-        """Fill a readdir reply with entries that must be fetched from the shard."""
+        """Fill a readdir reply with entries that must be fetched from the metadata shard."""
         listing = self._listing_of(handle)
         if cookie < COOKIE_PARENT:
             directory = await self.files.getattr(listing.ino)
@@ -207,7 +210,7 @@ class Directories(Handlers):
         return page.encode()
 
     def _add_dots(self, page: _Page, cookie: int, ino: int, parent: int) -> bool:
-        """Add `.` and `..` to a reply; return False if it is full.
+        """Add `.` and `..` to a FUSE reply; return False if it is full.
 
         The mount's root is its own parent.
         """
@@ -247,7 +250,7 @@ class Directories(Handlers):
             page.add(ino, listed.cookie, listed.kind, name, entry)
 
     def _add_buffered(self, page: _Page, listing: _Listing) -> bool:
-        """Add a handle's buffered directory entries to a reply; return False if it is full."""
+        """Add a handle's buffered directory entries to a FUSE reply; return False if it is full."""
         entries = listing.entries
         while listing.index < len(entries):
             listed = entries[listing.index]

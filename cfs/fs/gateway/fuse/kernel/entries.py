@@ -35,7 +35,7 @@ ENTRY_S = 1.0
 It limits how long a recall waits for a locked directory.
 """
 MARGIN_S = 0.1
-"""Margin on directory entry timeouts.
+"""Extra seconds for which the kernel is assumed to cache a directory entry beyond its timeout.
 
 The kernel counts in ticks, from when it applies the reply.
 """
@@ -47,7 +47,7 @@ NAMES_MAX = 65_536
 """Maximum number of tracked directory entries; further entries are not cached."""
 PAUSES_MAX = 16_384
 REFUSED_S = 60.0
-"""How long a directory entry stays uncached while the kernel's retry after ESTALE is awaited.
+"""How long a directory entry stays uncacheable after ESTALE, until the kernel retries the call.
 
 The caller may wait this long for the directory lock. If the entry were cached by then, the retry
 would wait with the lock held and delay other callers even more.
@@ -75,11 +75,11 @@ class Entries:
         self._raced: dict[int, dict[bytes, tuple[float, int]]] = {}
         """The time and thread of each directory entry's last revalidating LOOKUP, by directory."""
         self._changing: set[Name] = set()
-        """Directory entries that a shard is currently changing."""
+        """Directory entries that a metadata shard is currently changing."""
         self._refused: dict[Name, float] = {}
-        """Directory entries awaiting an ESTALE retry, each with the end of its uncached period."""
+        """Until when each directory entry stays uncacheable after its change failed with ESTALE."""
         self._refused_last: dict[int, tuple[frozenset[Name], float]] = {}
-        """Each thread's directory entries last refused with ESTALE, and its retry deadline."""
+        """By thread: the names whose change last failed with ESTALE, and the retry deadline."""
         self._pauses: dict[int, tuple[float, float]] = {}
 
     def grant_timeout(self, parent: int, name: bytes, left_s: float, *, raced: int | None) -> float:
@@ -148,7 +148,9 @@ class Entries:
         return bool(self._refused)
 
     def record_retry(self, names: Collection[Name], pid: int) -> None:
-        """Record a namespace change that needed no waiting, since it may be an ESTALE retry.
+        """Stop awaiting the kernel's retry after ESTALE for names that have now been changed.
+
+        This is called for namespace changes that needed no waiting.
 
         A retry completes immediately if its directory was delegated in the meantime.
         """
@@ -165,7 +167,7 @@ class Entries:
         return self._given.get(parent, {}).get(name, 0.0)
 
     def moved(self, parent: int, name: bytes, new_parent: int, new_name: bytes) -> float:
-        """Carry a directory entry's timeout across a rename; return the remaining seconds."""
+        """Transfer a renamed directory entry's kernel cache expiry; return the seconds left."""
         until = self._until(parent, name)
         left = until - trio.current_time()
         if left <= 0:
@@ -215,7 +217,7 @@ class Entries:
             del self._pauses[next(iter(self._pauses))]
 
     def _drop(self, parent: int, cached: dict[bytes, float]) -> None:
-        """Stop tracking directory entries, unless their timeout has been renewed."""
+        """Mark directory entries as gone from the kernel's cache, unless it cached them again."""
         names = self._given.get(parent)
         if names is None:
             return

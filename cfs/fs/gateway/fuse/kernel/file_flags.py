@@ -18,7 +18,7 @@ from cfs.core.errors import FsError
 
 
 class Layout(NamedTuple):
-    """The argument layout of one pair of get and set ioctls."""
+    """The argument format of a pair of ioctls that get and set chattr(1) flags."""
 
     body: Struct
     immutable: int
@@ -37,7 +37,7 @@ Both tables list the flags ioctl of 64-bit and 32-bit programs, then the fsxattr
 
 
 def encode(layout: Layout, protection: Protection) -> bytes:
-    """Encode an inode's flags as the reply to GETFLAGS or FSGETXATTR."""
+    """Encode an inode's flags as the FUSE reply to GETFLAGS or FSGETXATTR."""
     flags = layout.immutable * protection.immutable | layout.append_only * protection.append_only
     return _FLAGS.body.pack(flags).ljust(layout.body.size, b"\0")
 

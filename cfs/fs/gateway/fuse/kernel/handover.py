@@ -42,7 +42,9 @@ FORMAT = _FORMAT.version
 A successor with another version is refused.
 """
 IDMAP_FEATURE = "idmap"
-"""The handover feature name for serving idmapped mounts, whose requests may name no user.
+"""The capability that a new mount daemon must announce to take over an idmapped mount.
+
+Requests on such a mount may name no user.
 
 See `Init.ALLOW_IDMAP`.
 """
@@ -53,7 +55,7 @@ DRAIN_TIMEOUT_S = 90.0
 """Timeout for the old daemon to complete its requests and commit its changes."""
 _LENGTH = Struct("=I")
 _PEER = Struct("=3i")
-"""`struct ucred`: process, user, group."""
+"""The layout of a Unix socket peer's credentials (`struct ucred`): pid, uid and gid."""
 _T = TypeVar("_T")
 
 
@@ -99,7 +101,10 @@ class InheritedMount(msgspec.Struct, frozen=True):
     state: State
     device: int
     guard: int | None
-    """The pipe to the auto-unmount process of an older daemon: see `mountpoint`."""
+    """The pipe to the helper process that unmounts when an older release's mount daemon dies.
+
+    See `mountpoint`.
+    """
 
 
 class HandoverSocket:
@@ -108,7 +113,7 @@ class HandoverSocket:
     def __init__(self, directory: Path, leave: Callable[[Callable[[], None]], None]) -> None:
         self._directory = directory
         self._leave = leave
-        """Callback that runs its argument and then exits the process immediately.
+        """Callback that runs a final action and exits the old mount daemon after a handover.
 
         An orderly exit could hang: threads may be waiting for replies that the successor will send.
         """

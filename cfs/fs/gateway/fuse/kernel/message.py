@@ -117,7 +117,7 @@ def success_reply(unique: int, body: bytes) -> bytes:
 
 
 def reply_header(unique: int, size: int) -> bytes:
-    """Encode the header of a reply whose `size`-byte body is written separately."""
+    """Encode the header of a FUSE reply whose `size`-byte body is written separately."""
     return OUT.pack(16 + size, 0, unique)
 
 

@@ -43,7 +43,7 @@ from cfs.fs.gateway.fuse.known_inodes import Inodes
 _LOG = structlog.get_logger()
 
 SHUTDOWN_GRACE_S = 2.0
-"""Grace period for in-flight requests when the mount shuts down."""
+"""Grace period for in-flight FUSE requests when the mount shuts down."""
 WRITE_BACK_S = 20.0
 """Timeout for the kernel to write back dirty pages when a signal stops the mount."""
 
@@ -215,7 +215,7 @@ class MountTransfer:
         self._operations.replies.prefetcher.paused = False
 
     def resume(self, state: State) -> None:
-        """Resume the requests that the previous daemon read but did not answer."""
+        """Resume the FUSE requests that the previous daemon read but did not answer."""
         if state.unanswered is not None:
             self._session.unanswered = state.unanswered
         elif self._operations.flags & Init.HAS_RESEND:

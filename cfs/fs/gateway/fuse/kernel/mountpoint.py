@@ -50,7 +50,7 @@ class Mountpoint:
         self.device = device
         """The file descriptor of /dev/fuse."""
         self._beneath = {mount.device for mount in mount_table.stack(self.path)[:-1]}
-        """Device numbers of the dead mounts that this mount covers."""
+        """Device numbers of the disconnected FUSE mounts hidden beneath this mount."""
         if guard is not None:
             _dismiss(guard)
 
@@ -92,7 +92,7 @@ class Mountpoint:
 
 
 def _dismiss(guard: int) -> None:
-    """Stop an older daemon's auto-unmount process without triggering the unmount.
+    """Stop an older mount daemon's unmount-on-exit helper process without unmounting.
 
     Such a daemon hands over the pipe to that process. A newline on the pipe makes the process exit.
     """

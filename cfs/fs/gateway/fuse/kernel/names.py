@@ -77,7 +77,7 @@ class Names(Handlers):
         return self.entry(attr, parent, name, thread=thread)
 
     def _absent(self, parent: int, name: bytes, error: FsError) -> bytes:
-        """Return a cacheable negative entry, or raise `error` if it must not be cached."""
+        """Answer a failed FUSE LOOKUP with a negative entry if cacheable, else raise its error."""
         timeout_s = self.replies.entry_s(parent, name, 0)
         if not timeout_s:
             raise error

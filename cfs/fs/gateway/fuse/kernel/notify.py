@@ -85,5 +85,5 @@ class Notifier:
                 self.drop(ino, attributes_only=True)
 
     def resend(self) -> None:
-        """Make the kernel resend the requests that were read but not answered."""
+        """Make the kernel resend the FUSE requests that were read but not answered."""
         os.write(self._device, _framed(RESEND, b""))

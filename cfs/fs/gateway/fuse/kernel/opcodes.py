@@ -1,4 +1,4 @@
-"""Every request of the FUSE protocol and its layout: linux/fuse.h, 7.31 to 7.45.
+"""The opcodes and request layouts of FUSE protocol versions 7.31 to 7.45, from linux/fuse.h.
 
 A request is a header (`message`), the structure of its row, `names` strings that end in NUL, and
 data. Numbers are in the machine's own byte order, every structure is padded to eight bytes.

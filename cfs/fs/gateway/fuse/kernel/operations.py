@@ -65,7 +65,7 @@ class Operations:
         )
 
     def table(self) -> dict[int, Handler]:
-        """Return the handlers by opcode. Opcodes without a handler fail with ENOSYS."""
+        """Return the FUSE handlers by opcode. Opcodes without a handler fail with ENOSYS."""
         attributes, names, directories = self._attributes, self._names, self._directories
         contents, spans, controls = self._contents, self._spans, self._controls
         table: dict[int, Handler] = {

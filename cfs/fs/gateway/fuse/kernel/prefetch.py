@@ -33,11 +33,17 @@ SMALL_BYTES = 64 << 10
 READS = 3
 """Number of reads in a file region that triggers its prefetch."""
 READS_EACH = 1
-"""Average reads per file region before a file is prefetched: a tenth of a full read's cost."""
+"""Average random reads per fixed-size region at which a file is prefetched into the page cache.
+
+They cost a tenth of reading the whole file.
+"""
 CONCURRENCY = 2
-"""Concurrent prefetches: one region is fetched while another is passed to the kernel."""
+"""Number of file regions prefetched into the kernel's page cache concurrently.
+
+One is fetched while another is passed to the kernel.
+"""
 REGIONS_MAX = 4096
-"""Maximum number of file regions whose reads are counted."""
+"""Maximum number of file regions whose random reads are counted to decide on prefetching."""
 MEMORY_PART = 4
 """Files larger than physical memory divided by this number are not prefetched."""
 
@@ -49,7 +55,7 @@ class RegionPrefetcher:
         self._files = files
         self._invalidator = invalidator
         self._reads: Counter[tuple[int, int]] = Counter()
-        """Read counts, by inode and region."""
+        """The random read counts that trigger prefetching, by inode and file region."""
         self._reads_of: Counter[int] = Counter()
         self._filling: Counter[int] = Counter()
         """Number of in-flight prefetches, by inode."""
@@ -57,10 +63,13 @@ class RegionPrefetcher:
         self._slots = trio.Semaphore(CONCURRENCY)
         self._storing = trio.Lock()
         self._queued: dict[tuple[int, int], int] = {}
-        """Queued prefetches, newest last: the file handle to read, by inode and region."""
+        """The file regions queued for prefetching into the page cache, newest last.
+
+        Maps inode and region to the file handle to read.
+        """
         self._more = trio.Event()
         self.paused = False
-        """No new prefetch starts while this is set."""
+        """Whether new prefetches into the kernel's page cache are suspended."""
         self._size_max = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // MEMORY_PART
 
     def fetched(self, ino: int, fh: int, offset: int, size: int) -> None:
@@ -93,7 +102,10 @@ class RegionPrefetcher:
             await self._ended.wait()
 
     async def pause(self) -> None:
-        """Suspend prefetching until `paused` is cleared, and wait for in-flight prefetches."""
+        """Suspend prefetching into the kernel's page cache, and wait for in-flight prefetches.
+
+        Prefetching resumes when `paused` is cleared.
+        """
         self.paused = True
         self._queued.clear()
         for ino in list(self._filling):

@@ -1,4 +1,4 @@
-"""Makes the kernel's second attempt at an open(2) succeed.
+"""Makes the kernel's retry of an open(2) succeed after the first try raced with an unlink.
 
 An open is a LOOKUP followed by an OPEN or a CREATE, and the file can be removed in between. The
 answer is then ESTALE, at which the kernel resolves the path again, but only once: a second ESTALE
@@ -17,11 +17,11 @@ THREADS_MAX = 4096
 
 
 class Reopening:
-    """The threads whose open(2) the kernel is about to repeat."""
+    """Tracks the threads whose open(2) failed with ESTALE and will be retried by the kernel."""
 
     def __init__(self) -> None:
         self._refused: dict[int, tuple[int, float]] = {}
-        """The removed inode and retry deadline of each thread's open that failed with ESTALE.
+        """By thread: the deleted inode whose open failed with ESTALE, and the retry deadline.
 
         The inode is 0 for a CREATE.
         """

@@ -34,7 +34,7 @@ HandlerResult = bytes | PendingReply | None
 Handler = Callable[[Request], HandlerResult]
 
 REPLY_APPLIED_S = 0.5
-"""The time within which the kernel is assumed to apply a reply, even under load."""
+"""The time within which the kernel is assumed to apply a FUSE reply, even under load."""
 UNLEASED_MAX = 1024
 """Maximum number of inodes whose last uncacheable attribute reply is tracked."""
 DONE = b""
@@ -55,7 +55,7 @@ class Replies:
         self.permissions = Permissions(files, inodes, Callers())
         self.reopening = Reopening()
         self._unleased: dict[int, float] = {}
-        """The time of the last uncacheable attribute reply, by inode."""
+        """When each inode's attributes were last sent to the kernel as uncacheable."""
         self.root = 0
         """The root inode of a subdirectory mount; 0 if the whole file system is mounted."""
 
@@ -70,7 +70,7 @@ class Replies:
         return left_s
 
     def overtaken(self, ino: int, since: float) -> bool:
-        """Return whether the kernel may have applied another attribute reply after `since`."""
+        """Return whether another FUSE reply may have updated an inode's attributes since a time."""
         return self._unleased.get(ino, -math.inf) > since - REPLY_APPLIED_S
 
     def entry_s(self, parent: int, name: bytes, ino: int, *, raced: int | None = None) -> float:
@@ -93,7 +93,10 @@ class Replies:
         return message.entry(attr, self.entry_s(parent, name, ino, raced=raced), self.attr_s(ino))
 
     def sized_reply(self, attr: Attr, reply: Callable[[], bytes]) -> HandlerResult:
-        """Return a reply with a file size once the kernel's zero-padded last page is dropped."""
+        """Delay a FUSE reply with a file size until the kernel drops its stale end-of-file page.
+
+        That page is padded with zeroes.
+        """
         if self.invalidator.padding_hides(attr.ino, attr.size):
             return self._deferred_reply(attr, reply)
         return reply()
@@ -103,7 +106,10 @@ class Replies:
         return reply()
 
     def attributes(self, attr: Attr, *, set_here: bool = False) -> bytes:
-        """Encode an attribute reply; `set_here` marks a reply to SETATTR."""
+        """Encode a FUSE reply with an inode's attributes.
+
+        `set_here` marks a reply to SETATTR.
+        """
         self.inodes.reported(attr, set_here=set_here)
         return message.attributes(attr, self.attr_s(attr.ino))
 

@@ -1,4 +1,4 @@
-"""Forces the kernel to look up directory entries while a shard is changing them.
+"""Forces the kernel to look up directory entries while a metadata shard is changing them.
 
 A change takes effect, and is visible to other clients, before its reply arrives here. INVAL_ENTRY
 cannot invalidate the cached entry, because it needs the directory lock that the request holds.
@@ -66,7 +66,7 @@ def _revalidating(
         pid, creates = request.pid, request.opcode == Opcode.CREATE
 
         def retried(thread: int) -> bool:
-            """Return whether to fail a request with ESTALE, because the kernel will retry it.
+            """Return whether to fail a FUSE request with ESTALE, because the kernel will retry it.
 
             Called only if a true result leads to that refusal.
             """

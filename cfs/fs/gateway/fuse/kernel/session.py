@@ -39,12 +39,15 @@ PAGES_MAX = WRITE_BYTES_MAX // 4096
 BACKGROUND = 64
 """Maximum number of readahead and asynchronous requests that the kernel has in flight."""
 POLLS = 20
-"""Number of polls for the next request, about 1 µs each, before sleeping.
+"""How often /dev/fuse is busy-polled for a request before sleeping; each poll takes about 1 µs.
 
 Polling cuts the CPU time of a stat from 27 to 23 µs, and of a 4 KiB write from 25 to 12 µs.
 """
 BURST = 48
-"""Requests served before yielding to other tasks; each 32 KiB counts as one more."""
+"""Number of FUSE requests served before yielding to other tasks.
+
+Each 32 KiB counts as one more request.
+"""
 JOINED_BYTES_MAX = 1 << 14
 """Replies up to this size are copied after their header, which is cheaper than writev."""
 REQUESTS_MAX = 4096
@@ -229,7 +232,7 @@ class Session:
             self._nursery.start_soon(self._wait, opcode, request.unique, reply)
 
     async def _wait(self, opcode: int, unique: int, work: PendingReply) -> None:
-        """Await a blocked handler and send its reply."""
+        """Wait for a FUSE handler that could not finish at once, and send its reply."""
         scope = self._waiting[unique][1]
         try:
             with scope:
@@ -298,7 +301,7 @@ class Session:
         return None
 
     async def _cancel_if_killed(self, request: Request) -> None:
-        """Cancel a request once its caller is being killed; the kernel signals only once."""
+        """Cancel a FUSE request once its caller is being killed; the kernel signals only once."""
         while True:
             await trio.sleep(INTERRUPT_S)
             waiting = self._waiting.get(request.unique)

@@ -1,4 +1,4 @@
-"""Control requests from `cfs` commands to a pyfuse3 mount, sent as an extended attribute."""
+"""Receives requests from `cfs` commands on a pyfuse3 mount, through a special xattr."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cfs.fs.gateway.fuse.libfuse.handlers import FuseHandlers, translate_errors
 from cfs.fs.gateway.fuse.orders import ATTRIBUTE, execute
 
 REPLIES_MAX = 64
-"""Maximum number of mount control replies kept for their senders to read."""
+"""Maximum number of replies that a mount keeps for `cfs` commands to read."""
 _NAME = ATTRIBUTE.encode()
 
 
@@ -21,7 +21,7 @@ class ControlHandlers(FuseHandlers):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._replies: dict[tuple[int, int], bytes] = {}
-        """The last mount control reply, by uid and thread."""
+        """The mount's last reply to each `cfs` command, by the command's uid and thread."""
 
     @translate_errors
     async def setxattr(self, inode: int, name: bytes, value: bytes, ctx: Any) -> None:
@@ -40,7 +40,10 @@ class ControlHandlers(FuseHandlers):
 
     @translate_errors
     async def getxattr(self, inode: int, name: bytes, ctx: Any) -> bytes:
-        """Return this thread's last mount control reply, or an ordinary extended attribute."""
+        """Return an xattr; a special name returns the mount's last reply to a `cfs` command.
+
+        Replies are kept per thread.
+        """
         if name != _NAME:
             return await super().getxattr(inode, name, ctx)
         reply = self._replies.get((ctx.uid, ctx.pid))

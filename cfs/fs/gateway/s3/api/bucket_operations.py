@@ -178,7 +178,7 @@ class BucketOperations:
 
 
 def _implied(request: S3Request) -> tuple[str, ...]:
-    """Return the additional policy actions that a request's headers or form fields imply."""
+    """Return the additional policy actions that an S3 request's headers or form fields imply."""
     if request.action == "GetObjectAttributes":
         return ("GetObject",)
     if request.action != "PutObject":
@@ -217,7 +217,7 @@ def _object(
 
 
 def encoding_of(request: S3Request) -> Encode:
-    """Return the key encoder for a listing's `encoding-type`. Raises InvalidArgument."""
+    """Return the key encoder for an S3 listing's `encoding-type`. Raises InvalidArgument."""
     encoding = request.query.get("encoding-type", "")
     if encoding not in {"", "url"}:
         raise S3Error("InvalidArgument", f"encoding-type can only be url, not {encoding}")
@@ -227,7 +227,7 @@ def encoding_of(request: S3Request) -> Encode:
 
 
 def listing_options(request: S3Request, encode: Encode) -> list[tuple[str, Content]]:
-    """Return the Delimiter and EncodingType elements that a listing echoes."""
+    """Return the Delimiter and EncodingType elements that an S3 listing echoes."""
     delimiter = request.key_in("delimiter")
     elements: list[tuple[str, Content]] = [("Delimiter", encode(delimiter))] if delimiter else []
     return [*elements, ("EncodingType", "url")] if request.query.get("encoding-type") else elements

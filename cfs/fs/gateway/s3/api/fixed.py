@@ -44,7 +44,7 @@ class FixedResponses:
         self._buckets = buckets
 
     async def get(self, request: S3Request) -> Response:
-        """Authorize the request and return the constant response for its subresource."""
+        """Authorize and answer an S3 query for a bucket setting that is the same everywhere."""
         await self._buckets.open(request)
         subresource = next(
             subresource for subresource in SUBRESOURCES if subresource in request.query

@@ -30,7 +30,10 @@ class FormOperations:
         self, buckets: BucketOperations, writer: Writer, objects: ObjectOperations,
         authenticate: Callable[[Check], Awaitable[Signed | None]],
     ) -> None:  # fmt: skip
-        """Create the handler. `authenticate` checks a signature against the current keys."""
+        """Create the handler of S3 uploads from HTML forms.
+
+        `authenticate` checks a signature against the current keys.
+        """
         self._buckets = buckets
         self._writer = writer
         self._objects = objects

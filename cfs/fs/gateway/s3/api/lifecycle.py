@@ -112,7 +112,7 @@ def _date_ms(text: str) -> int:
 
 
 def rule_elements(rule: ExpiryRule) -> list[tuple[str, Content]]:
-    """Return the XML elements of a lifecycle rule, in the form that the client sent."""
+    """Return the XML elements of an S3 lifecycle rule, in the form that the client sent."""
     elements: list[tuple[str, Content]] = [
         ("ID", rule.id), ("Status", "Enabled" if rule.enabled else "Disabled"),
         ("Prefix", rule.prefix) if rule.old_form else ("Filter", _filter(rule)),

@@ -147,7 +147,7 @@ class LockOperations:
         await self._files.retention.clear(file.attr.ino, bypass_governance=True, caller=caller)
 
     async def _bypasses(self, request: S3Request) -> bool:
-        """Return whether a request bypasses governance retention. Raises AccessDenied."""
+        """Return whether an S3 request bypasses governance retention. Raises AccessDenied."""
         if request.headers.get("x-amz-bypass-governance-retention", "").lower() != "true":
             return False
         await self._buckets.open(replace(request, action=actions.BYPASS), writes=True)

@@ -156,7 +156,7 @@ _SELECTS = ("versionId", "partNumber")
 
 
 def checked(operation: str, request: Request, query: Mapping[str, str]) -> Request:
-    """Validate a request's headers and drop those irrelevant to its operation.
+    """Validate an S3 request's headers and drop those irrelevant to its operation.
 
     Raises S3Error.
     """

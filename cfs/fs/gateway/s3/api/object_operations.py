@@ -49,7 +49,7 @@ STORED_HEADERS = (
     "content-language",
     "expires",
 )
-"""HTTP headers that are stored with an object and returned on download."""
+"""HTTP headers that are stored with an S3 object and returned on download."""
 UNKNOWN_TYPE = "binary/octet-stream"
 _COMPRESSED = {
     "gzip": "application/gzip", "bzip2": "application/x-bzip2", "xz": "application/x-xz",
@@ -360,7 +360,7 @@ def _part(request: S3Request, metadata: ObjectMetadata, size: int) -> Span | Non
 
 
 def headers_with_metadata(request: S3Request) -> Mapping[str, str]:
-    """Return a request's headers plus the user metadata in its presigned URL."""
+    """Return an S3 request's headers plus the user metadata in its presigned URL."""
     if request.signed is None:
         return request.headers
     query = {name.lower(): value for name, value in request.query.items()}
@@ -399,7 +399,7 @@ def parse_metadata(headers: Mapping[str, str]) -> ObjectMetadata:
 def object_headers(
     request: S3Request, file: ObjectFile, metadata: ObjectMetadata
 ) -> dict[str, str]:
-    """Return the response headers that describe an object."""
+    """Return the response headers that describe an S3 object."""
     guessed, compression = mimetypes.guess_type(file.dentry.name.decode(errors="replace"))
     if compression:  # the guess describes the bytes after decompression
         guessed = _COMPRESSED.get(compression)
@@ -424,7 +424,7 @@ def object_headers(
 
 
 def version_header(metadata: ObjectMetadata) -> dict[str, str]:
-    """Return the `x-amz-version-id` header, if the object has a version id."""
+    """Return the `x-amz-version-id` header, if the S3 object has a version id."""
     return {"x-amz-version-id": metadata.id} if metadata.id else {}
 
 
@@ -436,7 +436,7 @@ def marker_header(metadata: ObjectMetadata | None) -> dict[str, str]:
 
 
 def checksum_headers(metadata: ObjectMetadata) -> dict[str, str]:
-    """Return an object's checksums as response headers."""
+    """Return an S3 object's checksums as response headers."""
     headers = {digests.PREFIX + name: value for name, value in metadata.checksum.items()}
     if headers:
         headers["x-amz-checksum-type"] = "COMPOSITE" if metadata.composite else "FULL_OBJECT"
@@ -444,12 +444,12 @@ def checksum_headers(metadata: ObjectMetadata) -> dict[str, str]:
 
 
 def sum_elements(metadata: ObjectMetadata) -> list[tuple[str, Content]]:
-    """Return the checksums of an object or part as XML elements."""
+    """Return the checksums of an S3 object or part as XML elements."""
     return [(f"Checksum{name.upper()}", value) for name, value in metadata.checksum.items()]
 
 
 def checksum_elements(metadata: ObjectMetadata) -> list[tuple[str, Content]]:
-    """Return an object's checksums and their checksum type as XML elements."""
+    """Return an S3 object's checksums and their checksum type as XML elements."""
     elements = sum_elements(metadata)
     if elements:
         elements.append(("ChecksumType", "COMPOSITE" if metadata.composite else "FULL_OBJECT"))

@@ -32,7 +32,10 @@ from cfs.net.http.message import Response
 
 Run = Callable[[S3Request], Awaitable[Response]]
 _Row = tuple[str, str, str, str, str, Run]
-"""A route: method, target, subresource, operation, policy action if different, handler."""
+"""One row of the table that routes HTTP requests to S3 operation handlers.
+
+Fields: method, target, subresource, operation, policy action if different, handler.
+"""
 _VERBS = {"GET": "Get", "HEAD": "Head", "PUT": "Put", "POST": "Post", "DELETE": "Delete"}
 COPIES = {"CopyObject", "UploadPartCopy"}
 SUBRESOURCES = {

@@ -27,7 +27,7 @@ CONCURRENCY = 16
 
 
 class Deletion(NamedTuple):
-    """An object or version to delete, with preconditions; an empty string matches anything."""
+    """An S3 object or version to delete, with preconditions; an empty string matches anything."""
 
     key: bytes
     version: str
@@ -94,7 +94,7 @@ class RemovalOperations:
     async def _delete(
         self, request: S3Request, bucket: Admitted, wanted: Deletion
     ) -> dict[str, str]:
-        """Delete an object or version; return the version id and delete marker headers."""
+        """Delete an S3 object or version; return the version id and delete marker headers."""
         key, version, *match = wanted
         condition = partial(self._check, wanted) if any(match) else None
         if version and condition is not None:
@@ -109,7 +109,7 @@ class RemovalOperations:
         return headers | ({"x-amz-delete-marker": "true"} if marker else {})
 
     async def _check(self, wanted: Deletion, file: ObjectFile) -> None:
-        """Raise PreconditionFailed unless an object meets the conditions of its deletion."""
+        """Raise PreconditionFailed unless an S3 object meets the conditions of its deletion."""
         metadata = await read_metadata(self._tree.files, file.attr)
         actual = metadata.etag, file.attr.mtime_ns, size_of(file.attr)
         check_removal(wanted.etag, wanted.modified, wanted.size, actual)

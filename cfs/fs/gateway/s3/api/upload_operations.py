@@ -142,7 +142,10 @@ class UploadOperations:
         wanted: list[RequestedPart],
         error: FsError | S3Error,
     ) -> ObjectMetadata:
-        """Return the object's metadata if the upload is already complete; else raise `error`."""
+        """Return the S3 object's metadata if its multipart upload was already completed.
+
+        Otherwise `error` is raised.
+        """
         if translated(error).name not in _GONE:
             raise error
         file = await self._objects.tree.lookup(bucket, request.key)
@@ -241,7 +244,7 @@ class UploadOperations:
         return bucket, await self._find_own(bucket, request)
 
     async def _find_own(self, bucket: Bucket, request: S3Request) -> Upload:
-        """Find the upload that a request adds to or completes. Raises AccessDenied."""
+        """Find the upload that an S3 request adds to or completes. Raises AccessDenied."""
         await self._objects.tree.check_writable(bucket, request.key)
         upload = await self._uploads.find(bucket, request.query["uploadId"], request.key)
         sponsored = request.user is None or request.user.uid != bucket.principal.uid
@@ -256,7 +259,7 @@ def _name(request: S3Request) -> str:
 
 
 def _following(uploads: list[Upload], marker: bytes, after: str) -> list[Upload]:
-    """Return the multipart uploads after a listing's key marker and upload id marker."""
+    """Return the multipart uploads after an S3 listing's key marker and upload id marker."""
     if not marker:
         return uploads
     ids = [upload.id for upload in uploads if upload.key == marker]

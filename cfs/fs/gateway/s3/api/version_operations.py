@@ -85,7 +85,10 @@ class VersionOperations:
     async def _expanded(
         self, bucket: Bucket, histories: list[_History], remaining: int
     ) -> list[Version | bytes]:
-        """Expand object keys into their versions, stopping once there are `remaining` results."""
+        """Load the versions of listed S3 keys until the listing's page is full.
+
+        The page has space for `remaining` results.
+        """
         await run_all(partial(self._load_names, bucket), histories)
         wanted: list[_History] = []
         count = 0
@@ -118,7 +121,7 @@ class VersionOperations:
             history.older += await self._versions.described(history.key, names)
 
     async def _rest_of(self, bucket: Bucket, key: bytes, after: str, limit: int) -> list[Version]:
-        """Return a key's versions after the version `after`, or all if that one was deleted."""
+        """Return an S3 key's versions after a listing marker; all if that version was deleted."""
         page = await self._lister.page(bucket, ListQuery(prefix=key, limit=1, versions=True))
         history = next((version for version in _histories(page) if version.key == key), None)
         if history is None:
@@ -147,7 +150,7 @@ class _History:
     older: list[Version] = field(default_factory=list)
 
     def all(self) -> list[Version]:
-        """Return the key's loaded versions, newest first."""
+        """Return the versions of an S3 key that a listing has read so far, newest first."""
         versions = list(self.older)
         if (entry := self.entry) is not None:
             versions.insert(

@@ -21,7 +21,10 @@ from cfs.net.periodic import run_periodically
 
 REFRESH_S = 5.0
 REFRESH_MIN_S = 0.5
-"""Minimum interval between refreshes, which any client can trigger with unknown keys."""
+"""Minimum interval between reloads of the S3 access keys.
+
+Any client can trigger a reload with an unknown key.
+"""
 Groups = Callable[[Key], Awaitable[tuple[int, ...] | None]]
 """Returns the current groups of an access key's user.
 
@@ -73,7 +76,7 @@ class AccessTable:
         )
 
     async def refresh(self) -> None:
-        """Fetch the S3 access keys and bucket definitions, unless it was just fetched.
+        """Reload the S3 access keys and bucket definitions, unless they were just loaded.
 
         Raises CfsError.
         """

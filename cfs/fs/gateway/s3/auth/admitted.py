@@ -1,4 +1,4 @@
-"""The result of `authorization`: a bucket and the access that one request has to it."""
+"""The result of authorizing an S3 request: its bucket and the access granted to it."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Admitted(Bucket):
     by_policy: bool = False
     """Whether the request runs with the credentials of the bucket policy's author."""
     guest: Caller | None = None
-    """The requester whose read permissions filter a listing that runs as another user."""
+    """The requester whose read permissions filter an S3 listing that runs as another user."""
     only: int = 0
     """The only inode that an S3 request is authorized for; 0 allows any.
 
@@ -45,6 +45,6 @@ class Admitted(Bucket):
         return not self.legacy and self.settings.ownership != ENFORCED
 
     def confirm(self, attr: Attr) -> None:
-        """Raise ENOENT, which restarts the request, if the object is not the authorized one."""
+        """Raise ENOENT, which restarts the request, if the S3 object is not the authorized one."""
         if self.only not in {0, attr.ino}:
             raise FsError(errno.ENOENT, "the object was replaced during the request")

@@ -60,14 +60,17 @@ class AccessRequest(NamedTuple):
     """The requester's access key; None for an anonymous request."""
     key: bytes
     action: str
-    """The policy action; empty if each key in the request body is authorized later."""
+    """The S3 bucket policy action that the request needs.
+
+    It is empty if each key in the request body is authorized later.
+    """
     values: Values
-    """Looks up the request's value for a policy condition key."""
+    """Looks up the S3 request's value for a policy condition key."""
     writes: bool = False
     version: str = ""
     """The requested object version id, if any."""
     implied: tuple[str, ...] = ()
-    """Additional policy actions that the request performs."""
+    """The bucket policy actions that an S3 request needs besides its main action."""
     expected_owner: str | None = None
 
     @property
@@ -81,7 +84,7 @@ class AccessRequest(NamedTuple):
 
     @property
     def actions(self) -> set[str]:
-        """All policy actions of the request; a Deny on any of them refuses it."""
+        """All bucket policy actions of an S3 request; a Deny on any of them refuses it."""
         plain = {self.action, *self.implied}
         return plain | {self._of_version(action) for action in plain}
 
@@ -138,7 +141,7 @@ class Authorization:
 
 
 class _Decision:
-    """Chooses the credentials of one request by a caller who is neither root nor the owner."""
+    """Decides which user an S3 request runs as if its sender is not root or the bucket owner."""
 
     def __init__(
         self,
@@ -160,7 +163,10 @@ class _Decision:
         self._uid = None if intent.user is None else intent.user.uid
 
     async def make(self) -> Admitted:
-        """Return the bucket with the credentials to use. Raises AccessDenied."""
+        """Authorize an S3 request; return its bucket and the credentials that it runs with.
+
+        Raises AccessDenied.
+        """
         bucket, intent = self._bucket, self._intent
         published = await self._is_published()
         may_try = intent.user is not None or published or self._verdict is Verdict.EVERYBODY
@@ -192,7 +198,7 @@ class _Decision:
     # --- the caller's own access
 
     async def _suffices(self) -> bool:
-        """Return whether the caller's own credentials allow the request."""
+        """Return whether the caller's own credentials allow the S3 request."""
         bucket, action = self._bucket, self._intent.action
         try:
             if action in actions.WRITES:
@@ -227,7 +233,7 @@ class _Decision:
             await self._tree.check_removable(self._bucket, self._intent.key, file)
 
     async def _file_system_decides(self) -> bool:
-        """Return whether the file system's own permission checks can decide the request."""
+        """Return whether POSIX permission checks alone can authorize an S3 request."""
         bucket, action = self._bucket, self._intent.action
         if action in _ON_OBJECT or not permits(bucket.attr, self._caller, SEARCH):
             return False
@@ -236,7 +242,7 @@ class _Decision:
         return not bucket.private and action != actions.BYPASS
 
     async def _is_ignored(self, attr: Attr) -> bool:
-        """Return whether access to an inode depends on a public grant that the bucket ignores."""
+        """Return whether access to a file rests on a public S3 ACL that the bucket ignores."""
         if self._bucket.has_acls and not self._bucket.settings.block.ignore_acls:
             return False
         public = grants.is_public(await grants.recorded(self._files, attr) or ())
@@ -269,7 +275,7 @@ class _Decision:
         return replace(bucket, only=file.attr.ino) if is_open else None
 
     async def _is_open(self, attr: Attr, want: int) -> bool:
-        """Return whether a public-access requester may use an inode, disregarding S3 ACLs.
+        """Return whether a file's POSIX permissions leave it accessible to public S3 requests.
 
         True if POSIX permissions allow the access, or if the permissions were set by an S3 ACL.
         """

@@ -1,4 +1,4 @@
-"""Reads the ACL that a request asks for: a canned one, grant headers, or a document."""
+"""Reads the ACL that an S3 request asks for: a canned one, grant headers, or a document."""
 
 from __future__ import annotations
 

@@ -40,7 +40,10 @@ ALL_USERS = "http://acs.amazonaws.com/groups/global/AllUsers"
 AUTHENTICATED = "http://acs.amazonaws.com/groups/global/AuthenticatedUsers"
 GROUPS = (ALL_USERS, AUTHENTICATED)
 TRIES = 4
-"""Attempts to set an ACL while concurrent requests overwrite one of its two xattrs."""
+"""Maximum attempts to store an S3 ACL while concurrent requests overwrite it.
+
+They may overwrite either of its two xattrs.
+"""
 
 
 class Grant(NamedTuple):

@@ -1,4 +1,6 @@
-"""Limits on guests: S3 requesters admitted only by an ACL, a public policy or a public bucket.
+"""Restricts S3 requesters (guests) whose access rests only on an ACL or on public access.
+
+Public access comes from a public policy or a public bucket.
 
 A guest borrows a sponsor's credentials to pass the permissions that S3 itself has set. Permissions
 set on a mount still apply, so `chmod` closes a file or a directory to guests.
@@ -18,14 +20,20 @@ from cfs.fs.gateway.s3.objects.walk import LAST
 
 
 async def may_reach(tree: Tree, bucket: Admitted, key: bytes, guest: Caller) -> bool:
-    """Return whether an S3 guest user may search every directory from a bucket to an object."""
+    """Return whether an S3 requester has search permission on all directories above an object.
+
+    Only directories within the bucket are checked.
+    """
     return all(
         permits(directory, guest, SEARCH) for directory in await _directories(tree, bucket, key)
     )
 
 
 async def may_write(tree: Tree, bucket: Admitted, key: bytes, guest: Caller) -> bool:
-    """Return whether an ACL or policy grantee may write a key's directory as the bucket's owner."""
+    """Return whether an S3 ACL or policy grant extends to writing in an object's directory.
+
+    The grantee then writes as the bucket's owner.
+    """
     directories = await _directories(tree, bucket, key)
     last = directories[-1] if directories else bucket.attr
     shared = last.uid == bucket.attr.uid or permits(last, guest, WRITE)
@@ -45,7 +53,7 @@ async def page(tree: Tree, lister: Lister, bucket: Admitted, query: ListQuery) -
     cache: dict[bytes, bytes] = {}
 
     async def closed(key: bytes) -> bytes:
-        """Return the prefix of the outermost unreadable directory above an object key.
+        """Return the prefix of the outermost unreadable directory above an S3 object key.
 
         Empty if none.
         """

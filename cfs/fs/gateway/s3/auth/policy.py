@@ -55,7 +55,7 @@ class Statement(NamedTuple):
     conditions: tuple[Condition, ...]
 
     def applies_to(self, names: Iterable[str], action: str, resource: str, values: Values) -> bool:
-        """Return whether the policy statement applies to a request."""
+        """Return whether the policy statement applies to an S3 request."""
         return (
             any(item in self.principals for item in names)
             and any(matches(item, action.lower()) for item in self.actions) != self.not_actions

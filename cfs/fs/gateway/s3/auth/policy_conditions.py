@@ -24,9 +24,9 @@ from cfs.fs.gateway.s3.protocol.request import S3Request
 from cfs.fs.gateway.s3.protocol.wildcards import matches
 
 Values = Callable[[str], str | None]
-"""Callback that returns a request's value for a condition key, or None if absent."""
+"""Callback that returns an S3 request's value for a condition key, or None if absent."""
 Holds = Callable[[str, str], bool]
-"""Compares a request's value with an operand of a policy condition."""
+"""Compares an S3 request's value with an operand of a policy condition."""
 
 _HEADERS = {"aws:referer": "referer", "aws:useragent": "user-agent"}
 _QUERY = {
@@ -43,7 +43,7 @@ _PREFIX_MIN = {4: 8, 6: 32}
 
 
 def value_of(request: S3Request, name: str) -> str | None:
-    """Return a request's value for a lower-case policy condition key."""
+    """Return an S3 request's value for a lower-case policy condition key."""
     if name == "s3:versionid":
         return request.query.get("versionId") or None
     if name in _QUERY:  # a parameter that the operation does not apply must not meet a condition
@@ -108,7 +108,7 @@ _NEGATED = {
 _KEY_OF_KIND = {
     "bool": "aws:securetransport", "ipaddress": "aws:sourceip", "numeric": "s3:max-keys",
 }  # fmt: skip
-"""The only condition key supported for each non-string operator type."""
+"""The one condition key that bucket policies support for each non-string operator type."""
 
 
 class Condition(NamedTuple):
@@ -121,7 +121,7 @@ class Condition(NamedTuple):
     negated: bool
     if_exists: bool
     operator: str
-    """The operator name in lower case, without negation or `IfExists`."""
+    """A bucket policy condition's operator in lower case, without negation or `IfExists`."""
 
     def check(self) -> None:
         """Refuse a bucket policy condition that no request could meet. Raises MalformedPolicy."""
@@ -146,7 +146,7 @@ class Condition(NamedTuple):
         raise S3Error("MalformedPolicy", f"the condition on {self.key} cannot hold: {problem}")
 
     def holds(self, values: Values) -> bool:
-        """Return whether a request satisfies the policy condition."""
+        """Return whether an S3 request satisfies the policy condition."""
         actual = values(self.key)
         if self.compare is None:
             return str(actual is None).lower() in map(str.lower, self.operands)

@@ -1,4 +1,6 @@
-"""Ties `cfs s3 bucket set --public` to one directory, so that it ends with the bucket.
+"""Keeps a deleted bucket's public access from passing to a new bucket of the same name.
+
+It ties `cfs s3 bucket set --public` to one directory.
 
 The cluster's table knows a bucket only by its name. The root directory therefore notes which
 directory was published; another directory that later gets the name is not public.

@@ -1,4 +1,4 @@
-"""Verifies AWS Signature Version 4, which authenticates a request and its contents.
+"""Verifies AWS Signature Version 4, which authenticates an S3 request and its contents.
 
 The signature is in the `Authorization` header or, for a presigned URL, in the query. It covers the
 method, the path, the query, the headers that it lists, and the body digest in
@@ -35,7 +35,7 @@ _GAPS = re.compile(" +")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Claim:
-    """The signature fields of a request, before verification."""
+    """The signature fields of an S3 request, before verification."""
 
     credential: str
     signed_headers: str

@@ -27,7 +27,7 @@ class Signed:
     signature: str = ""
     signing_key: bytes = b""
     stamp: str = ""
-    """The signing timestamp that the request states."""
+    """The signing timestamp that the S3 request states."""
     scope: str = ""
 
     def sign(self, kind: str, *lines: str) -> str:

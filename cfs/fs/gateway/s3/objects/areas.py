@@ -34,11 +34,14 @@ class Area(NamedTuple):
     dentry: DirEntry
     attr: Attr
     principal: Principal
-    """The identity used to read and modify the hidden S3 directory."""
+    """The user identity with which the S3 gateway accesses its hidden state directory."""
 
     @property
     def is_annex(self) -> bool:
-        """Whether this hidden S3 state is per directory, rather than in a bucket's legacy `.s3`."""
+        """Whether this S3 state directory serves one directory, rather than a whole bucket.
+
+        The latter is a bucket's legacy `.s3`.
+        """
         return self.dentry.name == ANNEX
 
 
@@ -50,7 +53,9 @@ class Areas:
         self._files = routes.files
 
     async def on(self, bucket: Bucket, route: Route) -> AsyncIterator[tuple[Area, bytes]]:
-        """Yield the hidden state directories on an object key's path, each with the relative key.
+        """Yield the S3 gateway's hidden state directories along an object key's path.
+
+        Each comes with the key.
 
         The key is relative to the directory that the hidden one belongs to.
 
@@ -66,7 +71,10 @@ class Areas:
                     yield annex, route.rest(depth)
 
     async def of(self, bucket: Bucket) -> AsyncIterator[Area]:
-        """Yield the hidden state directories at a bucket's top, the legacy `.s3` first."""
+        """Yield the S3 gateway's hidden state directories at the top level of a bucket.
+
+        The legacy `.s3` comes first.
+        """
         if (legacy := await self.legacy(bucket)) is not None:
             yield legacy
         if (annex := await self.annex(bucket.ino)) is not None:
@@ -78,7 +86,7 @@ class Areas:
         return None if attr is None else Area(DirEntry(directory, ANNEX), attr, GATEWAY)
 
     async def legacy(self, bucket: Bucket) -> Area | None:
-        """Return a bucket's legacy `.s3` directory, if it exists and the requester may use it."""
+        """Return a bucket's old-format state directory, `.s3`, if present and accessible."""
         attr = await self._routes.child(bucket.ino, keys.LEGACY_AREA)
         if attr is None or not stat.S_ISDIR(attr.mode):
             return None
@@ -99,13 +107,16 @@ class Areas:
             return True  # it was just removed, so it holds nothing
 
     async def home(self, bucket: Bucket, route: Route) -> tuple[Area, bytes]:
-        """Return the hidden directory for an object key's new state, and the key relative to it."""
+        """Return the hidden directory in which the S3 gateway stores new state for an object key.
+
+        The key relative to that directory is returned with it.
+        """
         if self._files.annexes.available:
             return await self.make(bucket, route.guard.ino), route.rest(len(route.dentries))
         return await self.make(bucket, bucket.ino), route.rest(0)
 
     async def make(self, bucket: Bucket, directory: int) -> Area:
-        """Return a directory's hidden S3 subdirectory, creating it if needed.
+        """Return a directory's hidden S3 state subdirectory, creating it if needed.
 
         Raises AccessDenied, ENOENT.
         """
@@ -134,12 +145,12 @@ class Areas:
             await self._files.setattr(area.attr.ino, mode=_MODE)
 
     async def find(self, area: Area, names: Sequence[bytes]) -> Attr | None:
-        """Return the attributes of the inode at a path within a hidden S3 directory, if any."""
+        """Stat a path within a hidden state directory of the S3 gateway; None if it is missing."""
         steps = await self._follow(area, names)
         return steps[-1][1] if len(steps) > len(names) else None
 
     async def directory(self, area: Area, names: Sequence[bytes]) -> int | None:
-        """Return the inode of the directory at a path within a hidden S3 directory, if any."""
+        """Return the inode of a subdirectory of the S3 gateway's hidden state, if it exists."""
         attr = await self.find(area, names)
         return attr.ino if attr is not None and stat.S_ISDIR(attr.mode) else None
 
@@ -154,7 +165,7 @@ class Areas:
         return steps
 
     async def enter(self, area: Area, names: Sequence[bytes]) -> int:
-        """Return a directory in a hidden S3 directory, creating it and its parents.
+        """Return a subdirectory of the S3 gateway's hidden state, creating it like `mkdir -p`.
 
         Raises ENOENT.
         """
@@ -171,7 +182,10 @@ class Areas:
         return parent
 
     async def clear(self, area: Area, names: Sequence[bytes]) -> None:
-        """Remove empty directories along a path in a hidden S3 directory, including that one."""
+        """Remove empty directories along a path in the S3 gateway's hidden state directory.
+
+        The state directory itself is removed too if it is empty.
+        """
         routes = self._routes
         for dentry, _ in reversed(await self._follow(area, names)):
             attr = await routes.child(*dentry)

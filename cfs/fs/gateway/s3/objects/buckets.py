@@ -67,7 +67,10 @@ class Buckets:
         return bucket
 
     async def open_as(self, name: str, access: s3.Access, principal: Principal) -> Bucket | None:
-        """Open a bucket, if it exists; no bucket policy applies. Raises EACCES."""
+        """Open an S3 bucket as a given user, ignoring its policy; None if it does not exist.
+
+        Raises EACCES.
+        """
         resolved = await self._resolve(_settings(access, name))
         if resolved is None:
             return None

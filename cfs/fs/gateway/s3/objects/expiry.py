@@ -41,7 +41,7 @@ _LOG = structlog.get_logger()
 
 
 class _NotExpired(Exception):
-    """Raised to skip an object that a lifecycle rule does not expire."""
+    """Raised to skip an S3 object that a lifecycle rule does not expire."""
 
 
 class Expiry:
@@ -108,7 +108,7 @@ class Expiry:
         return removed
 
     def _author(self, rule: ExpiryRule, directory: Attr) -> Principal:
-        """Return the user who set a lifecycle rule.
+        """Return the user who set an S3 lifecycle rule.
 
         For a rule of an earlier release, return the bucket's owner.
         """
@@ -157,7 +157,7 @@ class Expiry:
     async def _expire_versions(
         self, bucket: Bucket, key: bytes, rule: ExpiryRule, now_ms: int
     ) -> int:
-        """Delete a key's expired noncurrent versions; return how many were deleted.
+        """Delete an S3 key's expired noncurrent versions; return how many were deleted.
 
         A current delete marker is not a noncurrent version. It expires only when no other version
         remains.
@@ -210,13 +210,16 @@ class Expiry:
 
 @contextmanager
 def _skipping() -> Iterator[None]:
-    """Skip objects that are unexpired, already deleted, or protected from the rule's author."""
+    """Suppress the errors that make an S3 lifecycle rule skip an object.
+
+    Such an object is unexpired, already deleted, or protected from the rule's author.
+    """
     with suppress(_NotExpired), suppress_errno(errno.ENOENT, errno.EACCES, errno.EPERM):
         yield
 
 
 def _matches(attr: Attr, metadata: ObjectMetadata, rule: ExpiryRule) -> bool:
-    """Return whether an object or version matches a lifecycle rule's size and tag filters."""
+    """Return whether an S3 object or version matches a lifecycle rule's size and tag filters."""
     size = size_of(attr)
     if size <= rule.larger > 0 or size >= rule.smaller > 0 or (rule.not_empty and not size):
         return False

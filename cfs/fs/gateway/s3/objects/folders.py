@@ -25,7 +25,7 @@ _WITHOUT_FINGERPRINT = b"1"
 
 
 async def is_prefix(files: Files, ino: int) -> bool:
-    """Return whether a directory is only a key prefix, and not an object even when empty."""
+    """Return whether a directory is only a key prefix, and not an S3 object even when empty."""
     return FOLDER in await files.listxattr(ino)
 
 
@@ -49,7 +49,7 @@ async def mark_kept(files: Files, attr: Attr) -> None:
 
 
 async def mark_emptied(files: Files, attr: Attr) -> None:
-    """Keep a directory from becoming an object because S3 deleted its last file."""
+    """Mark a directory emptied by an S3 delete, so that it is not listed as a folder object."""
     if not await _is_marked(files, attr):
         await files.setxattr(attr.ino, FOLDER, _EMPTIED)
 

@@ -27,7 +27,7 @@ def first_mode(location: Location, existing: Attr | None) -> int:
 
 
 async def settle(files: Files, attr: Attr, location: Location, existing: Attr | None) -> None:
-    """Set the owner and permissions of a new object's file, which replaces any existing one."""
+    """Set the owner and permissions of a new S3 object's file, which replaces any existing one."""
     wanted = _wanted(attr, location, existing)
     if (wanted.uid, wanted.gid) != (attr.uid, attr.gid):
         await files.setattr(attr.ino, uid=wanted.uid, gid=wanted.gid)

@@ -23,7 +23,10 @@ from cfs.core.meta.entries import DOTS, NAME_BYTES_MAX, SNAPSHOTS
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 
 LEGACY_AREA = b".s3"
-"""The name of a bucket's single hidden directory below feature level 4."""
+"""The name of the per-bucket directory in which older releases keep the S3 gateway's state.
+
+It is used below feature level 4.
+"""
 KEYS = b"keys"
 UPLOADS = annex.UPLOADS
 NONCURRENT = b"versions"
@@ -32,9 +35,12 @@ KEY_BYTES_MAX = 1024
 MORE = b"+"
 """Prefix of a directory name that holds a non-final piece of a long object key."""
 END = b"="
-"""Prefix of the name that holds the final piece of an object key."""
+"""Prefix of the last file name when an S3 key is encoded as a path of one or more names."""
 PIECE = 240
-"""Characters of a percent-encoded key per file name, below the name length limit."""
+"""Characters per file name when a percent-encoded S3 key is split into path components.
+
+This is below the name length limit.
+"""
 _TO_KEY = {0xDC00 + byte: 0xEF00 + byte for byte in range(0x80, 0x100)}
 _TO_NAME = {shown: escaped for escaped, shown in _TO_KEY.items()}
 
@@ -45,7 +51,7 @@ def is_reserved(name: bytes) -> bool:
 
 
 def is_part(name: bytes) -> bool:
-    """Return whether a key component is usable as a file or directory name."""
+    """Return whether an S3 key component is usable as a file or directory name."""
     return (
         0 < len(name) <= NAME_BYTES_MAX
         and name not in DOTS
@@ -56,7 +62,7 @@ def is_part(name: bytes) -> bool:
 
 
 def parts_of(key: bytes) -> list[bytes]:
-    """Split a key at its slashes. Raises KeyTooLongError, InvalidArgument."""
+    """Split an S3 key at its slashes. Raises KeyTooLongError, InvalidArgument."""
     if not key:
         raise S3Error("InvalidArgument", "the request has no object key")
     if len(key) > KEY_BYTES_MAX:
@@ -72,7 +78,7 @@ def part_of(name: bytes) -> bytes:
 
 
 def name_of(part: bytes) -> bytes:
-    """Convert an object key component to its file name, restoring bytes that are not UTF-8."""
+    """Convert an S3 object key component to its file name, restoring bytes that are not UTF-8."""
     if part.isascii():
         return part
     text = part.decode("utf-8", "surrogateescape")
@@ -81,12 +87,18 @@ def name_of(part: bytes) -> bytes:
 
 
 def encode_hidden(rest: bytes) -> list[bytes]:
-    """Encode a relative key as a path below a hidden `keys` or `versions` directory."""
+    """Encode an S3 key as valid file names for the gateway's hidden state directory.
+
+    The key is relative, and the path lies below `keys` or `versions`.
+    """
     quoted = quote(rest, safe="").encode()
     pieces = [quoted[at : at + PIECE] for at in range(0, len(quoted) or 1, PIECE)]
     return [*(MORE + piece for piece in pieces[:-1]), END + pieces[-1]]
 
 
 def decode_hidden(names: list[bytes]) -> bytes:
-    """Decode a hidden path to a relative key; the inverse of `encode_hidden`."""
+    """Decode the file names of a path in the gateway's hidden state directory to an S3 key.
+
+    The key is relative. This is the inverse of `encode_hidden`.
+    """
     return unquote_to_bytes(b"".join(name[1:] for name in names))

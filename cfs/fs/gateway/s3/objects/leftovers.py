@@ -27,20 +27,22 @@ class Leftover(NamedTuple):
     dentry: DirEntry
     is_directory: bool
     caller: Caller | None
-    """The credentials used to remove the entry."""
+    """The credentials used to remove a leftover file when its S3 bucket is deleted."""
 
 
 class _Directory(NamedTuple):
     ino: int
     caller: Caller | None
     is_ours: bool
-    """The directory belongs to the gateway, so it is not an object even when empty."""
+    """Whether the directory is the S3 gateway's own, and so not a folder object when empty."""
 
 
 async def find(
     tree: Tree, bucket: Bucket, *, exclude: Container[int | None] = ()
 ) -> list[Leftover] | None:
-    """List a bucket's non-object entries, outermost first; None if it holds anything else.
+    """List the files and directories left in a bucket without S3 objects, outermost first.
+
+    Returns None if the bucket holds anything else.
 
     Directories in `exclude` are not entered. A directory that the requester may not list is not a
     leftover.

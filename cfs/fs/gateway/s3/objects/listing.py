@@ -31,7 +31,7 @@ CONCURRENCY = 64
 
 
 class Entry(NamedTuple):
-    """An object as a listing shows it."""
+    """An S3 object as a listing shows it."""
 
     key: bytes
     attr: Attr
@@ -39,19 +39,22 @@ class Entry(NamedTuple):
 
     @property
     def size(self) -> int:
-        """The object's size in bytes; 0 for a directory."""
+        """The S3 object's size in bytes; 0 for a directory."""
         return size_of(self.attr)
 
 
 class Page(NamedTuple):
-    """One page of an object listing."""
+    """One page of an S3 object listing."""
 
     entries: list[Entry]
     common: list[bytes]
     last: bytes
     """The key or common prefix after which the next page begins; empty: this is the last one."""
     with_history: tuple[bytes, ...] = ()
-    """Keys with noncurrent versions or delete markers, if `ListQuery.versions` is set."""
+    """In an S3 version listing, the keys that have noncurrent versions or delete markers.
+
+    Filled only if `ListQuery.versions` is set.
+    """
 
 
 class Lister:
@@ -63,7 +66,7 @@ class Lister:
         self._order = Order(tree.files)
 
     async def page(self, bucket: Bucket, query: ListQuery) -> Page:
-        """Return one page of an object listing. Raises AccessDenied."""
+        """Return one page of an S3 object listing. Raises AccessDenied."""
         if not query.limit:
             return Page([], [], b"")
         walk = Walk(self._tree, self._order, bucket, query)

@@ -136,7 +136,10 @@ def read_retention(mode: str, until: str, code: str) -> Retention:
 
 
 def read_mode(mode: str, code: str) -> RetentionMode:
-    """Read a retention mode. Raises S3Error with `code`."""
+    """Parse an S3 Object Lock retention mode: GOVERNANCE or COMPLIANCE.
+
+    Raises S3Error with `code`.
+    """
     if mode not in RetentionMode.__members__:
         raise S3Error(code, f"the retention mode must be GOVERNANCE or COMPLIANCE, not {mode}")
     return RetentionMode[mode]
@@ -154,7 +157,7 @@ def date_of(retention: Retention) -> str:
 
 
 def lock_headers(attr: Attr) -> dict[str, str]:
-    """Return the headers that describe an object's lock."""
+    """Return the headers that describe an S3 object's lock."""
     protection = attr.protection
     if protection is None:
         return {}

@@ -24,7 +24,10 @@ from cfs.fs.client.files import Files
 _FORMAT = Format("S3 object metadata", "unknown fields are ignored", levels=())
 XATTR = S3_METADATA_XATTR
 FOLDER = b"user.s3.folder"
-"""The extended attribute that marks a directory as only a key prefix; see `folders`."""
+"""The extended attribute that marks a directory as only an S3 key prefix.
+
+See `folders`.
+"""
 PARTS_MAX = 10_000
 _LENGTH_BYTES = 5
 """Bytes per packed big-endian part length; a part is at most 5 GiB."""
@@ -43,25 +46,31 @@ class ObjectMetadata(msgspec.Struct, kw_only=True, omit_defaults=True):
     """User metadata from `x-amz-meta-*` headers, without that prefix."""
     tags: dict[str, str] = {}
     checksum: dict[str, str] = {}
-    """The object's base64 checksums, by algorithm."""
+    """The S3 object's base64 checksums, by algorithm."""
     composite: bool = False
-    """The object's checksum is computed over its parts' checksums."""
+    """The S3 object's checksum is computed over its parts' checksums."""
     parts: list[int] = []
     """The length of each part of a multipart object."""
     part_sums: dict[str, list[str]] = {}
-    """The parts' checksums, by algorithm; omitted if the attribute would be too large."""
+    """The checksums of a multipart S3 object's parts, by algorithm.
+
+    They are omitted if the extended attribute would be too large.
+    """
     packed_parts: bytes = b""
     """The deflated part lengths, stored instead of the plain list when that would not fit."""
     id: str = ""
-    """The version id, in a versioned bucket; see `versions`."""
+    """The version id, in a versioned bucket.
+
+    See `versions`.
+    """
     deleted: bool = False
     """This version is a delete marker."""
     ino: int = 0
-    """The inode that the metadata describes; 0 in records from earlier releases."""
+    """The inode for which this S3 object metadata was written; 0 if by an older release."""
     key: int = 0
-    """The fingerprint of the object's original key; 0 in records from earlier releases."""
+    """A hash of the S3 key under which the object was stored; 0 if by an older release."""
     upload: str = ""
-    """The id of the multipart upload that created the object."""
+    """The id of the multipart upload that created the S3 object."""
 
     def of_part(self, number: int) -> ObjectMetadata:
         """Return the checksums of one part, counted from 1. A plain object has a single part."""
@@ -89,7 +98,7 @@ EMPTY = "d41d8cd98f00b204e9800998ecf8427e"
 
 
 def size_of(attr: Attr) -> int:
-    """Return an object's size in bytes; 0 for a directory."""
+    """Return an S3 object's size in bytes; 0 for a directory."""
     return 0 if stat.S_ISDIR(attr.mode) else attr.size
 
 
@@ -133,19 +142,19 @@ def _plain_etag(attr: Attr) -> str:
 
 
 def listed_metadata(attr: Attr, metadata: ObjectMetadata, caller: Caller | None) -> ObjectMetadata:
-    """Return an object's metadata for a listing, hiding digests if the caller cannot read it."""
+    """Return an S3 object's metadata for a listing, hiding digests if the caller cannot read it."""
     if caller is None or stat.S_ISDIR(attr.mode) or access.permits(attr, caller, access.READ):
         return metadata
     return concealed(attr, metadata)
 
 
 def concealed(attr: Attr, metadata: ObjectMetadata) -> ObjectMetadata:
-    """Return metadata that identifies a version but reveals nothing about its contents."""
+    """Return S3 metadata that identifies an object version but reveals nothing of its contents."""
     return ObjectMetadata(etag=_plain_etag(attr), id=metadata.id, deleted=metadata.deleted)
 
 
 def key_digest(bucket: str, key: bytes) -> int:
-    """Return a short fingerprint of a key, never 0."""
+    """Return a short fingerprint of an S3 key, never 0."""
     return zlib.crc32(key, zlib.crc32(bucket.encode() + b"/")) or 1
 
 

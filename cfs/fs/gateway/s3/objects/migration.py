@@ -26,7 +26,7 @@ _LOG = structlog.get_logger()
 
 
 class Migration:
-    """The background worker that splits each bucket's legacy `.s3` into per-directory state."""
+    """The worker that migrates S3 gateway state from per-bucket to per-directory storage."""
 
     def __init__(self, tree: Tree, buckets: Buckets, access: AccessTable) -> None:
         self._tree = tree
@@ -34,7 +34,10 @@ class Migration:
         self._access = access
 
     async def run(self) -> None:
-        """Convert legacy buckets periodically and on feature level changes, until cancelled."""
+        """Migrate buckets from the old layout of S3 gateway state, until cancelled.
+
+        It runs periodically and when the feature level changes.
+        """
         annexes = self._tree.files.annexes
         while True:
             available, due = annexes.available, trio.current_time() + REPEAT_S

@@ -1,4 +1,4 @@
-"""The owner and the permissions of an object that a request stores.
+"""The owner and the permissions of an S3 object that a request stores.
 
 The decision is made, and a forbidden ACL refused, before the body is read. It is applied to the new
 file before that holds any data or has its final name.
@@ -37,14 +37,14 @@ def check_grants(request: S3Request, bucket: Admitted, wanted: Grants, before: G
 
 @dataclass(frozen=True, slots=True)
 class NewObject:
-    """The owner and ACL that a request specifies for a new object."""
+    """The owner and ACL that an S3 request specifies for a new object."""
 
     files: Files
     bucket: Admitted
     uid: int
     gid: int
     wanted: Grants | None
-    """The requested ACL, or None if the request has none."""
+    """The requested ACL, or None if the S3 request has none."""
 
     @classmethod
     def of(
@@ -63,7 +63,7 @@ class NewObject:
         return cls(files, bucket, owner.uid, owner.gid, None if bucket.legacy else wanted)
 
     def at(self, destination: Destination) -> Destination:
-        """Arrange for a new object to get its owner and permissions when it is stored."""
+        """Arrange for a new S3 object to get its owner and permissions when it is stored."""
         return destination._replace(prepare=self._prepare)
 
     async def _prepare(self, attr: Attr, replaced: Attr | None) -> None:
@@ -83,7 +83,7 @@ class NewObject:
             raise busy()
 
     async def _default(self, attr: Attr, replaced: Attr | None) -> Grants | None:
-        """Return the ACL of an object whose request names none; None leaves it to POSIX."""
+        """Return the ACL of an S3 object whose request names none; None leaves it to POSIX."""
         if self.bucket.legacy:
             return None
         if replaced is not None:

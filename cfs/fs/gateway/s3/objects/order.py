@@ -46,14 +46,14 @@ class Window:
         self.first = first
         self.names = [name for name, _ in entries]
         self.inos = array("Q", [ino for _, ino in entries])
-        """The inode number of each name at the time of the scan."""
+        """The inode number of each name in a cached, sorted directory listing, when it was read."""
         self.version = version
         self.whole = whole
-        """The range of sorted names extends to the end of the directory."""
+        """Whether this cached part of a sorted directory listing reaches the directory's end."""
         self.read_at = trio.current_time()
 
     def covers(self, first: bytes) -> bool:
-        """Return whether this range of sorted names can serve a listing that starts at `first`."""
+        """Return whether this cached part of a sorted directory listing covers a start name."""
         return first >= self.first and (self.whole or first <= self.names[-1])
 
 
@@ -69,7 +69,9 @@ class Order:
     async def names(
         self, ino: int, first: bytes, *, continued: bool, quoted: bool = False
     ) -> tuple[Window, int, bool]:
-        """Return a directory's sorted names, the index of `first`, and whether they are current.
+        """Return a directory's names in S3 key order, for a listing that starts at `first`.
+
+        The index of `first`, and whether the names are current, are returned with them.
 
         Subdirectory names end with `/`, which determines their order. `quoted` means that the
         directory is the `keys` or `versions` of a hidden area.
@@ -126,7 +128,7 @@ class Order:
 
 
 def _plain(page: list[Listed]) -> Iterator[tuple[bytes, int]]:
-    """Yield the files and subdirectories of a visible directory, named as in object keys."""
+    """Yield an ordinary directory's files and subdirectories as S3 key components."""
     for entry in page:
         if keys.is_reserved(entry.name):
             continue
@@ -139,7 +141,9 @@ def _plain(page: list[Listed]) -> Iterator[tuple[bytes, int]]:
 def _quoted(
     page: list[Listed], pieces: bytes, todo: list[tuple[int, bytes]]
 ) -> Iterator[tuple[bytes, int]]:
-    """Yield the object keys stored in a hidden directory, queueing subdirectories of long keys.
+    """Yield the S3 keys encoded in the file names of a hidden gateway directory.
+
+    Long keys continue in subdirectories.
 
     These continuation directories are added to `todo`.
     """

@@ -32,7 +32,7 @@ _EXACT = re.compile(r"bytes=([0-9]{1,18})-([0-9]{1,18})")
 
 
 class Span(NamedTuple):
-    """The byte range `[start, stop)`."""
+    """The half-open byte range `[start, stop)` of an S3 object."""
 
     start: int
     stop: int
@@ -64,7 +64,7 @@ def parse_range(header: str | None, size: int) -> Span | None:
 
 
 def exact_range(text: str, size: int) -> Span:
-    """Parse `x-amz-copy-source-range`, which must lie entirely within the object."""
+    """Parse `x-amz-copy-source-range`, which must lie entirely within the S3 object."""
     match = _EXACT.fullmatch(text.strip())
     if match is None or int(match[2]) < int(match[1]):
         raise S3Error(
@@ -79,7 +79,7 @@ def exact_range(text: str, size: int) -> Span:
 
 
 async def read(files: Files, file: ObjectFile, principal: Principal, span: Span) -> Buffer | Pieces:
-    """Read a byte range of an object: as a buffer if it is small, otherwise as a stream."""
+    """Read a byte range of an S3 object: as a buffer if it is small, otherwise as a stream."""
     pieces = _pieces(files, file.attr, principal, span)
     await anext(pieces)  # opens the file; from here on the generator always closes it
     if span.stop - span.start > PIECE_BYTES:
@@ -91,7 +91,7 @@ async def read(files: Files, file: ObjectFile, principal: Principal, span: Span)
 async def checksum(
     files: Files, file: ObjectFile, principal: Principal, name: str, threads: Threads
 ) -> str:
-    """Read an object and return its base64 checksum. Raises InvalidRequest."""
+    """Read an S3 object and return its base64 checksum. Raises InvalidRequest."""
     digest, size = digests.make(name), size_of(file.attr)
     if size > SUMMED_BYTES_MAX:
         raise S3Error(
@@ -109,7 +109,10 @@ async def checksum(
 
 
 async def check_unchanged(files: Files, attr: Attr) -> None:
-    """Raise ENOENT, as for a replaced object, if a file's data changed after `attr` was read."""
+    """Raise ENOENT if an S3 object's file was modified since its attributes were read.
+
+    A replaced object raises the same error.
+    """
     if (await files.getattr(attr.ino)).data_version != attr.data_version:
         raise FsError(errno.ENOENT, "a program changed the file while it was read")
 

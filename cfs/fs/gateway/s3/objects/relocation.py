@@ -1,4 +1,4 @@
-"""Moves hidden object files to their proper location while requests continue.
+"""Moves S3 objects out of, or between, the gateway's hidden directories while requests continue.
 
 Two things leave a file in the wrong area. A key that was blocked by another object (`a/b` by the
 file `a`) can become a visible file once the blocker is deleted. And a bucket written below level 4
@@ -35,7 +35,7 @@ _LOG = structlog.get_logger()
 
 
 class Relocation:
-    """Moves object files out of, and between, the gateway's hidden directories."""
+    """Moves the files of S3 objects out of, and between, the gateway's hidden directories."""
 
     def __init__(self, tree: Tree) -> None:
         self._tree = tree
@@ -46,7 +46,10 @@ class Relocation:
     # --- keys that are no longer blocked
 
     async def unblock(self, bucket: Bucket, key: bytes) -> None:
-        """Move objects from hidden storage to their paths once a conflicting object is deleted."""
+        """Move S3 objects such as `a/b` to their real paths once the blocking file `a` is deleted.
+
+        Until then they are in hidden storage.
+        """
         if not self._files.annexes.available:
             return
         route = await self._tree.route(bucket, key)
@@ -63,7 +66,10 @@ class Relocation:
                     await self._make_visible(bucket, base + rest, annex, rest)
 
     async def _make_visible(self, bucket: Bucket, key: bytes, area: Area, rest: bytes) -> None:
-        """Move one object from hidden storage to its visible path, with its owner's credentials."""
+        """Move an S3 object from the gateway's hidden directory to the path that its key names.
+
+        The move uses its owner's credentials.
+        """
         source, attr = await self._entry(area, keys.KEYS, rest)
         if attr.uid != bucket.principal.uid:
             caller = Caller(attr.uid, attr.gid) if attr.uid else None
@@ -81,7 +87,9 @@ class Relocation:
     # --- `.s3`
 
     async def migrate(self, bucket: Bucket) -> bool:
-        """Move a bucket's legacy `.s3` state into per-directory storage; True if `.s3` is gone.
+        """Migrate a bucket's S3 gateway state from one `.s3` directory to per-directory storage.
+
+        Returns True if `.s3` is gone.
 
         `bucket` is open to root. A `.s3` that a user owns is moved with that user's credentials.
         """
@@ -139,7 +147,7 @@ class Relocation:
     async def _move(
         self, area: Area, section: bytes, rest: bytes, bucket: Bucket, route: Route
     ) -> None:
-        """Move an object or its versions into the hidden S3 state of its innermost directory.
+        """Move an S3 object or its versions to the hidden state directory nearest to its path.
 
         Names cannot move between quota trees, so it is the innermost one of the same tree.
         """
@@ -185,7 +193,10 @@ class Relocation:
                         await self._files.unlink(*source, ino=attr.ino)
 
     async def _entry(self, area: Area, section: bytes, rest: bytes) -> tuple[DirEntry, Attr]:
-        """Find a key's directory entry in a hidden S3 directory. Raises ENOENT."""
+        """Find the directory entry that stores an S3 key in the gateway's hidden state.
+
+        Raises ENOENT.
+        """
         *names, last = keys.encode_hidden(rest)
         parent = await self._areas.directory(area, [section, *names])
         if parent is None:
@@ -197,7 +208,10 @@ class Relocation:
     async def _relative_keys(
         self, area: Area, section: bytes, prefix: bytes
     ) -> AsyncIterator[bytes]:
-        """Yield the relative keys with a given prefix in one section of a hidden S3 directory."""
+        """Yield the S3 keys with a given prefix that a hidden gateway directory stores.
+
+        The keys are relative, and come from one `section` of it.
+        """
         ino, first = await self._areas.directory(area, [section]), prefix
         while ino is not None:
             try:

@@ -68,13 +68,13 @@ class Route(NamedTuple):
 
     parts: list[bytes]
     directories: list[Attr]
-    """The bucket's directory, then one for each leading part of the key."""
+    """The attributes of the existing directories on an S3 key's path, starting at the bucket."""
     dentries: list[DirEntry]
     """The directory entries of the path's directories below the bucket."""
 
     @property
     def guard(self) -> Attr:
-        """The innermost directory on an object key's path, whose permissions govern the object.
+        """The innermost directory on an S3 object key's path, whose permissions govern the object.
 
         They apply wherever the object is stored.
         """
@@ -82,11 +82,11 @@ class Route(NamedTuple):
 
     @property
     def is_complete(self) -> bool:
-        """Whether all parent directories of the object key exist."""
+        """Whether all parent directories of the S3 object key exist."""
         return len(self.directories) == len(self.parts)
 
     def rest(self, depth: int) -> bytes:
-        """Return the object key relative to the directory at `depth`."""
+        """Return an S3 object key without its first `depth` path components."""
         return b"/".join(self.parts[depth:])
 
     def check_addition(self, caller: Caller | None) -> None:
@@ -121,7 +121,7 @@ class Routes:
         self._unfinished = Unfinished(files, entropy or SystemEntropy())
 
     async def route(self, bucket: Bucket, key: bytes, *, make: bool = False) -> Route:
-        """Resolve an object key through its existing directories. Raises EACCES.
+        """Resolve an S3 object key through its existing directories. Raises EACCES.
 
         With `make`, create the missing directories as far as the key is a valid path. That raises
         ENOENT if a directory is concurrently removed with its last key.
@@ -151,7 +151,7 @@ class Routes:
     async def step(
         self, parent: int, part: bytes, principal: Principal
     ) -> tuple[bytes, Attr | None]:
-        """Look up one object key component.
+        """Look up one S3 object key component.
 
         Return its file name and, if it exists, its attributes.
         """
@@ -214,7 +214,10 @@ class Routes:
         )
 
     async def _make_marked(self, parent: int, name: bytes, principal: Principal, mode: int) -> Attr:
-        """Create a directory for a key prefix, marked first so it never appears as an object."""
+        """Create the directory for an S3 key prefix without it appearing as a folder object.
+
+        It is marked before it gets its name.
+        """
         async with self._unfinished.name(parent, is_directory=True) as unfinished:
             attr = await self._make(parent, unfinished, principal, mode)
             await folders.mark_made(self.files, attr)

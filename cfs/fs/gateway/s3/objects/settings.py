@@ -46,7 +46,10 @@ class ExpiryRule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     larger: int = 0
     """Match only objects larger than this many bytes."""
     not_empty: bool = False
-    """Whether a lifecycle rule matches only non-empty objects, which `larger` cannot express."""
+    """Whether an S3 lifecycle rule matches only objects larger than zero bytes.
+
+    `larger` cannot express this.
+    """
     smaller: int = 0
     """Match only objects smaller than this many bytes; 0 means no limit."""
     days: int = 0
@@ -64,7 +67,7 @@ class ExpiryRule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     old_form: bool = False
     """The lifecycle rule was sent with its Prefix outside a Filter, and is returned that way."""
     author: Caller | None = None
-    """The credentials of a lifecycle rule's author, used to apply it.
+    """The credentials of an S3 lifecycle rule's author, used to apply it.
 
     None from earlier releases.
     """
@@ -115,7 +118,7 @@ class Settings(msgspec.Struct, kw_only=True):
     versioning: str = ""
     """The versioning status: `Enabled`, `Suspended`, or empty if never configured."""
     swept_ms: int = 0
-    """When the lifecycle rules were last applied."""
+    """When the S3 bucket's lifecycle rules were last applied, in Unix milliseconds."""
 
 
 _DEFAULTS = Settings()

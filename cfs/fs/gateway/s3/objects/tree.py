@@ -36,36 +36,45 @@ from cfs.net.ports import Entropy, WallClock
 
 
 class Location(NamedTuple):
-    """The directory entry under which an object will be stored."""
+    """The directory entry under which an S3 object will be stored."""
 
     parent: int
     name: bytes
     owner: Principal
     """The owner of the new file."""
     caller: Caller | None
-    """The credentials used to modify the parent directory."""
+    """The credentials used to modify the directory that holds an S3 object's file."""
     keep: Callable[[Attr], Awaitable[None]] | None = None
     """Callback that preserves the replaced object as a version before it is unlinked."""
     route: Route | None = None
-    """The object key's resolved path; None for a part or delete marker, private to its owner."""
+    """The directories on the path of the S3 key that is being stored.
+
+    None for a part or a delete marker, which is private to its owner.
+    """
     occupied: bool = False
-    """Whether an object may be stored here only to replace a file; new files go elsewhere."""
+    """Whether this location may only be used to overwrite an existing S3 object's file.
+
+    New files go elsewhere.
+    """
 
 
 class Destination(NamedTuple):
-    """Callbacks that locate and set up a new object; called again after concurrent changes."""
+    """Callbacks that choose where a new S3 object's file goes, and that set the file up.
+
+    They are called again after concurrent changes.
+    """
 
     find: Callable[[], Awaitable[Location]]
-    """Callback that returns the object's location, creating its parent directories."""
+    """Callback that returns the S3 object's location, creating its parent directories."""
     near: Callable[[], Awaitable[Location]] | None = None
-    """Callback that returns an object's provisional location without creating directories.
+    """Callback that returns a new S3 object's tentative location, creating no directories.
 
     See `Tree.near`. None if `find` creates no visible directories.
     """
     clean_up: Callable[[], Awaitable[None]] | None = None
-    """Callback that removes the newly created directories if storing the object fails."""
+    """Callback that removes the newly created directories if storing the S3 object fails."""
     prepare: Callable[[Attr, Attr | None], Awaitable[None]] | None = None
-    """Callback that adjusts a new object's file before it is linked into place.
+    """Callback that adjusts a new S3 object's file before it is linked into place.
 
     Also receives the replaced one.
 
@@ -81,11 +90,11 @@ class ObjectFile(NamedTuple):
     dentry: DirEntry
     attr: Attr
     caller: Caller | None
-    """The credentials used to modify the file's parent directory."""
+    """The credentials used to modify the directory that holds an S3 object's file."""
     hidden: bool = False
-    """The object's file is stored in a hidden directory."""
+    """Whether the S3 object's file is in a hidden gateway directory, not at its key's path."""
     older: bool = False
-    """The file is a noncurrent version."""
+    """Whether the file holds a noncurrent version of an S3 object."""
 
 
 class Tree(Routes):
@@ -100,7 +109,7 @@ class Tree(Routes):
     # --- finding
 
     async def find(self, bucket: Bucket, key: bytes) -> ObjectFile:
-        """Find an object. Raises NoSuchKey, AccessDenied."""
+        """Find an S3 object. Raises NoSuchKey, AccessDenied."""
         file = await self.lookup(bucket, key)
         if file is None:
             text = key.decode("utf-8", "replace")
@@ -108,7 +117,7 @@ class Tree(Routes):
         return file
 
     async def lookup(self, bucket: Bucket, key: bytes) -> ObjectFile | None:
-        """Find an object; None when there is none. Raises AccessDenied.
+        """Find an S3 object; None when there is none. Raises AccessDenied.
 
         An empty directory may be an object, too (`folders`): of no bytes, its key ending with `/`.
         """
@@ -138,7 +147,7 @@ class Tree(Routes):
         return None
 
     async def _hidden(self, bucket: Bucket, route: Route) -> list[ObjectFile]:
-        """Find a key's files in hidden S3 state directories.
+        """Find the files that store an S3 key in the gateway's hidden state directories.
 
         Only races and renames leave more than one.
         """
@@ -156,7 +165,7 @@ class Tree(Routes):
     # --- creating
 
     async def check_writable(self, bucket: Bucket, key: bytes) -> Route:
-        """Check that the requester may create or delete an object key's object.
+        """Check that the requester may create or delete an S3 object key's object.
 
         Raises AccessDenied.
         """
@@ -165,7 +174,9 @@ class Tree(Routes):
         return route
 
     async def near(self, bucket: Bucket, key: bytes) -> Location:
-        """Return an existing object's location, or the directory that a new one inherits from.
+        """Return an S3 object's location or, if it is new, its nearest existing parent directory.
+
+        A new object inherits from that directory.
 
         In the second case the name is empty. Creates nothing. Raises AccessDenied, or ENOENT after
         a concurrent removal.
@@ -182,7 +193,7 @@ class Tree(Routes):
         return Location(route.guard.ino, b"", principal, principal.caller, route=route)
 
     async def prepare_location(self, bucket: Bucket, key: bytes) -> Location:
-        """Return the location for storing an object, creating its parent directories."""
+        """Return the location for storing an S3 object, creating its parent directories."""
         return await retry_on_enoent(partial(self._prepare_location, bucket, key))
 
     async def _prepare_location(self, bucket: Bucket, key: bytes) -> Location:
@@ -195,7 +206,7 @@ class Tree(Routes):
         )
 
     async def new_location(self, bucket: Bucket, route: Route) -> Location:
-        """Return the location for a new object. The caller has checked permissions."""
+        """Return the location for a new S3 object. The caller has checked permissions."""
         principal, parent, last = bucket.principal, route.guard.ino, route.parts[-1]
         if route.is_complete and keys.is_part(last):
             existing = await self.child(parent, last, principal)
@@ -209,7 +220,7 @@ class Tree(Routes):
     # --- removing
 
     async def check_removable(self, bucket: Bucket, key: bytes, file: ObjectFile) -> Route:
-        """Check that the requester may delete an object or version. Raises AccessDenied."""
+        """Check that the requester may delete an S3 object or version. Raises AccessDenied."""
         route, caller = await self.route(bucket, key), bucket.principal.caller
         if file.hidden:
             route.check_removal(file.attr, caller)
@@ -220,7 +231,7 @@ class Tree(Routes):
         return route
 
     async def remove_found(self, bucket: Bucket, key: bytes, file: ObjectFile) -> bool:
-        """Delete one specific file of an S3 object.
+        """Delete an S3 object, provided that it is still the file that was looked up earlier.
 
         Return False if it was already replaced or removed.
 
@@ -252,7 +263,7 @@ class Tree(Routes):
     async def clean_up(
         self, bucket: Bucket, key: bytes, *, deleted: bool = False, emptied: bool = False
     ) -> None:
-        """Remove the empty directories on an object key's path, both hidden and visible.
+        """Remove the empty directories on an S3 key's path, including the gateway's hidden ones.
 
         `deleted` means that the request deletes the key, so a directory that the key names is
         removed regardless of its creator. `emptied` means that a file was removed, which must not
@@ -299,5 +310,5 @@ class Tree(Routes):
 
 
 def _is_folder(route: Route) -> bool:
-    """Return whether an object key ends with `/` and names an existing directory."""
+    """Return whether an S3 object key ends with `/` and names an existing directory."""
     return route.is_complete and not route.parts[-1]

@@ -17,7 +17,7 @@ from cfs.fs.gateway.s3.objects import keys
 from cfs.net.ports import Entropy
 
 ABANDONED_NS = 60 * 10**9
-"""Age at which a temporary name counts as abandoned.
+"""Age at which a temporary file or directory of the S3 gateway counts as abandoned.
 
 A name is used for only a few operations, and never while a request body is being received.
 """

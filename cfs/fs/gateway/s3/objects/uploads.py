@@ -58,7 +58,7 @@ PART_BYTES_MIN = 5 << 20
 ID_CHARACTERS = 32
 QUICK_PARTS_MAX = 1000
 QUICK_BYTES_MAX = 16 << 30
-"""Largest multipart upload that completes in about ten seconds, given few enough parts.
+"""Largest S3 multipart upload, in bytes, whose parts can be joined in about ten seconds.
 
 `QUICK_PARTS_MAX` limits the parts.
 """
@@ -69,11 +69,11 @@ class Record(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The stored description of a multipart upload."""
 
     key: str
-    """The object key, percent-encoded."""
+    """The S3 object key, percent-encoded."""
     user: str
     metadata: ObjectMetadata = msgspec.field(name="notes")
     algorithm: str = ""
-    """The checksum algorithm for the upload's parts."""
+    """The checksum algorithm for the parts of an S3 multipart upload."""
     composite: bool = False
     uid: int | None = None
     """The uid of a multipart upload's initiator.
@@ -92,7 +92,7 @@ class Upload(NamedTuple):
 
     @property
     def key(self) -> bytes:
-        """The key of the object being uploaded."""
+        """The key of the S3 object being uploaded."""
         return unquote_to_bytes(self.record.key)
 
     def is_of(self, principal: Principal, user: str = "") -> bool:
@@ -217,7 +217,7 @@ class Uploads:
     # --- parts
 
     def destination(self, bucket: Bucket, upload: Upload, number: int) -> Destination:
-        """Return the destination for one part of an upload. Raises InvalidArgument."""
+        """Return the destination for one part of a multipart upload. Raises InvalidArgument."""
         if not 1 <= number <= PARTS_MAX:
             raise S3Error("InvalidArgument", f"the part number must be between 1 and {PARTS_MAX}")
 
@@ -230,7 +230,7 @@ class Uploads:
         return Destination(find)
 
     async def parts(self, upload: Upload) -> list[Part]:
-        """List an upload's stored parts by part number."""
+        """List a multipart upload's stored parts by part number."""
         parts: list[Part] = []
 
         async def read(entry: tuple[bytes, int, bool]) -> None:
@@ -247,7 +247,7 @@ class Uploads:
     async def plan(
         self, bucket: Bucket, upload: Upload, wanted: list[RequestedPart], expected: str = ""
     ) -> Completion:
-        """Select and validate the parts for completing an upload. Raises S3Error.
+        """Select and validate the parts for completing a multipart upload. Raises S3Error.
 
         `expected` is the base64 checksum that the complete object must have.
         """
@@ -289,7 +289,7 @@ class Uploads:
         return stored
 
     async def _stored(self, bucket: Bucket, upload: Upload) -> Attr | None:
-        """Return the object that a multipart upload created, if it was already completed."""
+        """Return the S3 object that a multipart upload created, if it was already completed."""
         file = await self._tree.lookup(bucket, upload.key)
         with suppress_errno(errno.ENOENT):
             if file and (await read_metadata(self._files, file.attr)).upload == upload.id:
@@ -359,7 +359,7 @@ class Uploads:
             await self.remove(await self.find(bucket, upload.id))
 
     async def remove(self, upload: Upload) -> None:
-        """Remove an upload and its parts. The caller has checked permissions."""
+        """Remove a multipart upload and its parts. The caller has checked permissions."""
         ino, area = upload.directory.ino, upload.area
 
         async def unlink(entry: tuple[bytes, int, bool]) -> None:

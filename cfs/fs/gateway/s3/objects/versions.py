@@ -64,11 +64,11 @@ ENABLED, SUSPENDED = "Enabled", "Suspended"
 _TIME_MAX = (1 << 64) - 1
 
 Condition = Callable[[ObjectFile], Awaitable[None]]
-"""Callback that raises unless an object's file may be deleted."""
+"""Callback that raises unless an S3 object's file may be deleted."""
 
 
 class Version(NamedTuple):
-    """A version of an object."""
+    """A version of an S3 object."""
 
     key: bytes
     id: str
@@ -78,23 +78,23 @@ class Version(NamedTuple):
 
 
 class VersionEntry(NamedTuple):
-    """The hidden directory entry of an object version; the newest sorts first."""
+    """The directory entry that stores a noncurrent S3 object version; the newest sorts first."""
 
     name: bytes
     ino: int
     parent: int
     caller: Caller | None
-    """The credentials used to modify the version's hidden directory."""
+    """The credentials used to modify the directory that holds a noncurrent S3 object version."""
 
     @property
     def id(self) -> str:
-        """The version id."""
+        """The S3 version id of this object version."""
         text = self.name.decode()
         return NULL if text.endswith(NULL) else text
 
 
 class Versions:
-    """Manages the object versions and delete markers of one file system."""
+    """Manages the S3 object versions and delete markers of one file system."""
 
     def __init__(self, tree: Tree, writer: Writer, clock: WallClock, entropy: Entropy) -> None:
         self._tree = tree
@@ -106,11 +106,11 @@ class Versions:
         self._relocation = Relocation(tree)
 
     def new_id(self) -> str:
-        """Return a new version id, which sorts before all earlier ones."""
+        """Return a new S3 object version id, which sorts before all earlier ones."""
         return f"{_TIME_MAX - self._clock.time_ns():016x}{self._entropy.random_bytes(4).hex()}"
 
     async def begin(self, bucket: Bucket, key: bytes, metadata: ObjectMetadata) -> Destination:
-        """Assign a new object's version id and return where the object will be stored.
+        """Assign a new S3 object's version id and return where the object will be stored.
 
         In a versioned bucket, the destination preserves the replaced object.
         """
@@ -131,7 +131,7 @@ class Versions:
         )
 
     async def _keep(self, bucket: Bucket, key: bytes, attr: Attr, versioning: str) -> None:
-        """Link an object as a noncurrent version before it is replaced or deleted.
+        """Link an S3 object as a noncurrent version before it is replaced or deleted.
 
         While versioning is suspended, no `null` version is kept.
         """
@@ -148,7 +148,7 @@ class Versions:
             await self._files.link(attr.ino, directory, name.encode())
 
     async def _enter(self, bucket: Bucket, key: bytes) -> tuple[int, Caller | None]:
-        """Return the directory for a key's new versions, and the credentials to modify it."""
+        """Return the directory for an S3 key's noncurrent versions, and credentials to write it."""
 
         async def enter() -> tuple[int, Caller | None]:
             areas = self._tree.areas
@@ -161,7 +161,7 @@ class Versions:
     # --- finding
 
     async def find(self, bucket: Bucket, key: bytes, version: str) -> ObjectFile:
-        """Find a version of an object to read it. Raises NoSuchVersion, AccessDenied."""
+        """Find a version of an S3 object to read it. Raises NoSuchVersion, AccessDenied."""
         file = await self.locate(bucket, key, version)
         caller = bucket.principal.caller
         if file.older and caller is not None and caller.uid != file.attr.uid:
@@ -169,14 +169,14 @@ class Versions:
         return file
 
     async def locate(self, bucket: Bucket, key: bytes, version: str) -> ObjectFile:
-        """Find an object version without checking read permission. Raises NoSuchVersion."""
+        """Find an S3 object version without checking read permission. Raises NoSuchVersion."""
         file = await self._lookup(bucket, key, version)
         if file is None:
             raise S3Error("NoSuchVersion", f"there is no version {version} of this object")
         return file
 
     async def newest_file(self, bucket: Bucket, key: bytes) -> Attr | None:
-        """Return the newest version of a key that is not a delete marker."""
+        """Return the newest version of an S3 key that is not a delete marker."""
         if (current := await self._tree.lookup(bucket, key)) is not None:
             return current.attr
         for entry in await self._kept(bucket, key):
@@ -186,7 +186,10 @@ class Versions:
         return None
 
     async def _lookup(self, bucket: Bucket, key: bytes, version: str) -> ObjectFile | None:
-        """Look up an object version, current first, so one becoming noncurrent is not missed."""
+        """Look up an S3 object version by its id.
+
+        The current version is checked first, so that one becoming noncurrent is not missed.
+        """
         return await self._current(bucket, key, version) or await self._older(bucket, key, version)
 
     async def _current(self, bucket: Bucket, key: bytes, version: str) -> ObjectFile | None:
@@ -208,7 +211,7 @@ class Versions:
         return None
 
     async def _kept(self, bucket: Bucket, key: bytes) -> list[VersionEntry]:
-        """List the hidden directory entries of a key's versions, newest first."""
+        """List the hidden directory entries of an S3 key's versions, newest first."""
         tree, entries = self._tree, []
         async for area, rest in tree.areas.on(bucket, await tree.route(bucket, key)):
             directory = await tree.areas.directory(
@@ -225,18 +228,18 @@ class Versions:
         return sorted(entries, key=lambda entry: entry.name)
 
     async def newest(self, bucket: Bucket, key: bytes) -> ObjectMetadata | None:
-        """Return the metadata of a key's newest preserved version, if any."""
+        """Return the metadata of an S3 key's newest noncurrent version or delete marker, if any."""
         kept = await self._kept(bucket, key)
         if not kept:
             return None
         return await read_metadata(self._files, await self._files.getattr(kept[0].ino))
 
     async def of(self, bucket: Bucket, key: bytes, exclude: int = 0) -> list[Version]:
-        """Return a key's preserved versions, newest first, except the inode `exclude`."""
+        """Return an S3 key's preserved versions, newest first, except the inode `exclude`."""
         return await self.described(key, await self.names(bucket, key, exclude))
 
     async def names(self, bucket: Bucket, key: bytes, exclude: int = 0) -> list[VersionEntry]:
-        """List the directory entries of a key's noncurrent versions, newest first.
+        """List the directory entries of an S3 key's noncurrent versions, newest first.
 
         `exclude` is the inode of the current object.
         """
@@ -303,7 +306,7 @@ class Versions:
         raise busy()
 
     async def _hide(self, bucket: Bucket, key: bytes, ino: int) -> None:
-        """Make a version noncurrent again if it was restored while a delete marker was written."""
+        """Hide an S3 object version that became current while a delete marker was being written."""
         file = await self._tree.lookup(bucket, key)
         if file is not None and file.attr.ino == ino and stat.S_ISREG(file.attr.mode):
             with suppress_errno(errno.ENOENT):
@@ -313,7 +316,7 @@ class Versions:
     async def remove_version(
         self, bucket: Bucket, key: bytes, version: str, condition: Condition | None = None
     ) -> bool:
-        """Delete a version permanently; return whether it was a delete marker.
+        """Delete an S3 object version permanently; return whether it was a delete marker.
 
         The newest remaining version becomes current.
         """
@@ -358,7 +361,7 @@ class Versions:
             await self._confirm(bucket, key, older[0])
 
     async def _unlink_all(self, bucket: Bucket, key: bytes, ino: int) -> None:
-        """Remove all links to a version, including those that are added concurrently."""
+        """Remove all hard links to an S3 object version's file, even those added concurrently."""
         for _ in range(TRIES):
             names = [entry for entry in await self._kept(bucket, key) if entry.ino == ino]
             file = await self._tree.lookup(bucket, key)
@@ -375,7 +378,9 @@ class Versions:
             await self._files.unlink(kept.parent, kept.name, caller=kept.caller)
 
     async def _restore(self, bucket: Bucket, key: bytes) -> None:
-        """Make the newest version current if the key has no object and it is not a delete marker.
+        """Make an S3 key's newest noncurrent version current if the key has no current object.
+
+        Nothing happens if that version is a delete marker.
 
         Raises ENOENT if that version was deleted meanwhile.
         """
@@ -388,7 +393,7 @@ class Versions:
             await self._confirm(bucket, key, kept[0])
 
     async def _confirm(self, bucket: Bucket, key: bytes, restored: VersionEntry) -> None:
-        """Undo making an older object version current if that raced with a deletion.
+        """Undo the promotion of an S3 object version to current if it raced with a deletion.
 
         Raises ENOENT.
         """

@@ -33,59 +33,68 @@ LAST = b"\xff"
 """A byte that sorts after every byte of a UTF-8 key."""
 KEYS_MAX = 1000
 AHEAD = 64
-"""Number of subdirectories that a listing looks up concurrently."""
+"""Number of subdirectories that an S3 listing looks up concurrently."""
 PROBED = 32
 """Number of entries read at a time when probing a directory for any key."""
 LIST = access.READ | access.SEARCH
 
 
 class ListQuery(NamedTuple):
-    """The parameters of an object listing."""
+    """The parameters of an S3 object listing."""
 
     prefix: bytes = b""
     delimiter: bytes = b""
     after: bytes = b""
-    """Start after this key or, if it is a common prefix, after all keys under it."""
+    """The key or common prefix after which an S3 listing starts.
+
+    All keys under a common prefix are skipped.
+    """
     limit: int = KEYS_MAX
     continued: bool = False
     """Whether the S3 listing continues an earlier page, which ended at the key `after`."""
     versions: bool = False
-    """Also list the keys that have only noncurrent versions or delete markers."""
+    """Whether an S3 listing includes keys with only noncurrent versions or delete markers."""
 
 
 @dataclass(slots=True)
 class Item:
-    """A key found by a listing. Under a common prefix it may represent a whole directory."""
+    """A key found by an S3 listing; under a common prefix it may stand for a whole directory."""
 
     key: bytes
     is_current: bool = False
-    """The key has a current object."""
+    """Whether the listed S3 key has a current version that is not a delete marker."""
     ino: int = 0
-    """The object's inode number when it was listed; 0 if unknown."""
+    """The S3 object's inode number when it was listed; 0 if unknown."""
     has_history: bool = False
 
 
 @dataclass(slots=True)
 class _Cursor:
-    """An S3 listing's position in a visible directory or a hidden one of keys or versions."""
+    """An S3 listing's position in one of the directories that it reads.
+
+    The directory is a visible one, or a hidden one of keys or versions.
+    """
 
     ino: int
     base: bytes
-    """The key prefix of the listing cursor's directory."""
+    """The key prefix of the S3 listing cursor's directory."""
     section: bytes = b""
-    """The directory's name within its hidden S3 directory; empty for a visible directory."""
+    """The subdirectory of hidden S3 gateway state being listed; empty for an ordinary directory."""
     window: Window | None = None
     at: int = 0
     is_fresh: bool = True
-    """The listing cursor's cached inode numbers still belong to current objects."""
+    """Whether the inode numbers that an S3 listing has cached for a directory are up to date."""
     has_area: bool = True
     """Whether a file unlinked from this directory may survive as a noncurrent S3 version."""
     subdirectories: dict[bytes, Attr | None] = field(default_factory=dict)
-    """Prefetched attributes of upcoming subdirectories; None if removed or without keys."""
+    """Prefetched attributes of the subdirectories that an S3 listing visits next.
+
+    None stands for one that was removed or has no keys.
+    """
 
 
 def common_prefix(key: bytes, prefix: bytes, delimiter: bytes) -> bytes:
-    """Return the common prefix that an object key rolls up into, or empty if there is none."""
+    """Return the common prefix that an S3 object key rolls up into, or empty if there is none."""
     if not delimiter or not key.startswith(prefix):
         return b""
     at = key.find(delimiter, len(prefix))
@@ -102,7 +111,7 @@ class Walk:
         self._caller = bucket.principal.caller
         self._query = query
         self._floor = query.prefix
-        """The lower bound for the remaining keys of the listing."""
+        """The lower bound for the remaining keys of the S3 listing."""
         if query.after:
             is_common_prefix = (
                 common_prefix(query.after, query.prefix, query.delimiter) == query.after
@@ -114,7 +123,7 @@ class Walk:
         self._first: Item | None = None
 
     async def begin(self) -> None:
-        """Open the directory cursors for the listing's prefix. Raises AccessDenied."""
+        """Open the directory cursors for the S3 listing's prefix. Raises AccessDenied."""
         prefix = self._query.prefix
         if len(prefix) > keys.KEY_BYTES_MAX:
             return
@@ -136,7 +145,7 @@ class Walk:
             self._first = Item(base, is_current=True)
 
     async def next(self) -> Item | None:
-        """Return the next key of the listing, or None at the end."""
+        """Return the next key of the S3 listing, or None at the end."""
         heap = self._heap
         while True:
             item, self._first = self._first, None
@@ -154,7 +163,7 @@ class Walk:
         self._floor = prefix + LAST
 
     async def _take(self, cursor: _Cursor, item: Item) -> None:
-        """Merge a listing cursor's current entry into its key's item, and advance the cursor."""
+        """Add a directory cursor's current entry to an S3 listing, and advance the cursor."""
         assert cursor.window is not None
         if not cursor.section and item.key.endswith(b"/"):
             await self._take_directory(cursor, item)
@@ -192,7 +201,7 @@ class Walk:
         )
 
     async def _prefetch(self, cursor: _Cursor) -> None:
-        """Prefetch the attributes of a listing cursor's current and upcoming subdirectories."""
+        """Prefetch the attributes of an S3 listing cursor's current and upcoming subdirectories."""
         assert cursor.window is not None
         near = cursor.window.names[cursor.at : cursor.at + min(AHEAD, self._query.limit + 1)]
         wanted = [name for name in near if (cursor.base + name).startswith(self._query.prefix)]
@@ -262,7 +271,10 @@ class Walk:
         return self._caller is None or access.permits(directory, self._caller, LIST)
 
     async def _may_see(self, key: bytes) -> bool:
-        """Return whether an object in hidden storage would be listed as a file at its path."""
+        """Return whether the requester may list an S3 key stored in a hidden gateway directory.
+
+        The answer is the same as for a file at the key's path.
+        """
         if self._caller is None or not 0 < len(key) <= keys.KEY_BYTES_MAX:
             return self._caller is None
         with suppress_errno(errno.EACCES):
@@ -275,7 +287,7 @@ class Walk:
         return not await folders.is_prefix(self._tree.files, empty.ino)
 
     async def _has_key(self, directory: Attr) -> bool:
-        """Return whether a directory is or contains an object; assumed true if unreadable."""
+        """Return whether a directory is or contains an S3 object; assumed true if unreadable."""
         files = self._tree.files
         todo = [(directory.ino, 0)]
         while todo:

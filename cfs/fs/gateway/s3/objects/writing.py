@@ -45,12 +45,12 @@ from cfs.fs.gateway.s3.protocol.payload import Payload
 from cfs.net.ports import Entropy, Threads
 
 SMALL_BYTES = 1 << 20
-"""A body up to this length is held in memory."""
+"""Largest S3 upload body, in bytes, that is buffered in memory instead of streamed."""
 PIECE_BYTES = 1 << 20
 OBJECT_BYTES_MAX = 5 << 40
 
 Fill = Callable[[int], Awaitable[ObjectMetadata]]
-"""Callback that writes an object's data to an open file and returns its metadata."""
+"""Callback that writes an S3 object's data to an open file and returns its metadata."""
 
 
 class Stored(NamedTuple):
@@ -112,7 +112,7 @@ class Writer:
         self, destination: Destination, conditions: Mapping[str, str],
         store: Callable[[Location, Attr | None], Awaitable[Stored]],
     ) -> Stored:  # fmt: skip
-        """Store an object at its destination, retrying if that changes concurrently."""
+        """Store an S3 object at its destination, retrying if that changes concurrently."""
         async with _cleanup_on_failure(destination):
             for _ in range(TRIES):
                 location = await destination.find()
@@ -210,7 +210,10 @@ class Writer:
     async def _name(
         self, location: Location, ino: int, existing: Attr | None, conditions: Mapping[str, str]
     ) -> None:
-        """Link an unnamed file at the object's location. Raises _Moved."""
+        """Link a newly written unnamed file into place as an S3 object.
+
+        Raises _Moved.
+        """
         if existing is None:
             await self._link(location, ino, location.name)
             return
@@ -227,7 +230,7 @@ class Writer:
     async def _rename(
         self, location: Location, name: bytes, existing: Attr | None, conditions: Mapping[str, str]
     ) -> None:
-        """Rename a temporary file over the object whose preconditions were checked."""
+        """Rename a temporary file over the S3 object whose preconditions were checked."""
         conditional = "if-match" in conditions or "if-none-match" in conditions
         conditional |= location.keep is not None or _is_hidden(location)
         replaces = -1 if not conditional else 0 if existing is None else existing.ino
@@ -289,7 +292,7 @@ class Writer:
 
 @asynccontextmanager
 async def _cleanup_on_failure(destination: Destination) -> AsyncIterator[None]:
-    """Remove the directories created for an object if storing it fails."""
+    """Remove the directories created for an S3 object if storing it fails."""
     try:
         yield
     except BaseException:
@@ -300,7 +303,7 @@ async def _cleanup_on_failure(destination: Destination) -> AsyncIterator[None]:
 
 
 async def _fill(payload: Payload, buffer: memoryview) -> int:
-    """Read a request body into a buffer and return the byte count.
+    """Read an S3 request body into a buffer and return the byte count.
 
     Stops when the buffer is full, the body ends, or too much checksum work is pending.
     """
@@ -313,7 +316,7 @@ async def _fill(payload: Payload, buffer: memoryview) -> int:
 
 
 def summed(metadata: ObjectMetadata, payload: Payload) -> ObjectMetadata:
-    """Record the ETag and checksum of a fully received body in the object's metadata."""
+    """Record the ETag and checksum of a fully received body in the S3 object's metadata."""
     assert payload.md5 is not None
     metadata.etag = payload.md5.digest().hex()
     if payload.checksum is not None:
@@ -327,14 +330,17 @@ class _Moved(Exception):
 
 
 def _moved(error: FsError) -> Exception:
-    """Convert an error that a concurrent change can cause to a retry signal; keep any other."""
+    """Convert an S3 write's error to a retry signal if a concurrent change may have caused it."""
     if error.errno in {errno.ENOENT, errno.EEXIST, errno.ESTALE, errno.EISDIR}:
         return _Moved()
     return error
 
 
 def _is_hidden(location: Location) -> bool:
-    """Return whether an object is in a hidden directory, where the shard checks no permissions."""
+    """Return whether an S3 object is stored in a hidden gateway directory, not at its path.
+
+    The shard checks no permissions there.
+    """
     return location.route is not None and location.parent != location.route.guard.ino
 
 

@@ -30,7 +30,10 @@ STEP_BYTES = 4 << 20
 DUE_MAX = 2048
 """Maximum buffers per hashing batch. Each costs 500 bytes, even for a one-byte chunk."""
 BEHIND_BYTES_MAX = 48 << 20
-"""Maximum unhashed bytes; below the dirty data limit, so one body needs no extra memory."""
+"""Maximum bytes of S3 uploads that have been received but not yet checksummed.
+
+This is below the dirty data limit, so one body needs no extra memory.
+"""
 
 
 class _Step(NamedTuple):
@@ -94,7 +97,7 @@ class Check:
             self._tasks.start_soon(self._run)
 
     async def drain(self) -> None:
-        """Wait until all received data is hashed, so that its buffers can be reused."""
+        """Wait until an S3 upload's received data is hashed, so that its buffers can be reused."""
         self.submit()
         while self._steps:
             await self._stepped.wait()

@@ -15,7 +15,7 @@ FIRST_S, LAST_S = -62_135_596_800, 253_402_300_799
 
 
 def check_read(headers: Mapping[str, str], etag: str, mtime_ns: int, prefix: str = "") -> None:
-    """Check the preconditions of an object read. Raises PreconditionFailed, NotModified.
+    """Check the preconditions of an S3 object read. Raises PreconditionFailed, NotModified.
 
     `prefix` is prepended to the header names, for the source of a copy.
     """
@@ -39,7 +39,7 @@ def check_read(headers: Mapping[str, str], etag: str, mtime_ns: int, prefix: str
 
 
 def if_range_matches(headers: Mapping[str, str], actual: Mapping[str, str]) -> bool:
-    """Return whether `If-Range` is absent or matches the object (RFC 9110, 13.1.5)."""
+    """Return whether `If-Range` is absent or matches the S3 object (RFC 9110, 13.1.5)."""
     validator = headers.get("if-range", "").strip()
     return not validator or validator in {actual["etag"], actual["last-modified"]}
 
@@ -57,7 +57,7 @@ def check_write(headers: Mapping[str, str], etag: str | None) -> None:
 
 
 def check_removal(etag: str, modified: str, size: str, actual: tuple[str, int, int]) -> None:
-    """Check a delete's preconditions against the object's ETag, mtime_ns and size.
+    """Check a delete's preconditions against the S3 object's ETag, mtime_ns and size.
 
     An empty precondition is skipped. Raises PreconditionFailed.
     """

@@ -18,7 +18,10 @@ HEADS_BYTES_MAX = 64 << 10
 LINE_BYTES_MAX = 4096
 READ_BYTES = 256 << 10
 REST_BYTES_MAX = 64 << 10
-"""Maximum bytes drained after the form's file, so that the client gets the response."""
+"""Maximum bytes read and discarded after the file in an HTML upload form.
+
+They are drained so that the client gets the response.
+"""
 _BOUNDARY = re.compile(
     r"multipart/form-data\s*;.*?\bboundary=(?:\"([^\"]+)\"|([^;\s]+))", re.IGNORECASE
 )
@@ -35,7 +38,7 @@ class Form:
 
     @property
     def key(self) -> str:
-        """The key of the object, with the file's name where the form has `${filename}`."""
+        """The key of the S3 object, with the file's name where the form has `${filename}`."""
         return self.fields.get("key", "").replace("${filename}", self.file_name)
 
 

@@ -1,4 +1,4 @@
-"""Decodes a request body and verifies its declared length, checksums and signatures.
+"""Decodes an S3 request body and verifies its declared length, checksums and signatures.
 
 Some clients use the `aws-chunked` encoding, with signed or unsigned chunks and optional trailers.
 `receive_into` removes the framing, and the data goes straight from the socket to the caller's
@@ -139,7 +139,10 @@ class Payload:
     # --- reading
 
     async def receive_into(self, buffer: memoryview) -> int:
-        """Read at least one byte; 0 at the end. Raises S3Error, BadRequest."""
+        """Read part of an S3 request body into a buffer; return the byte count, or 0 at the end.
+
+        Raises S3Error, BadRequest.
+        """
         if self._wrapped:
             count = await self._unwrap(buffer)
         else:
@@ -172,7 +175,10 @@ class Payload:
         return bytes(view[:size])
 
     def take_due(self) -> list[Callable[[], None]]:
-        """Dequeue the pending hashing work, which must run in order and before any later work."""
+        """Dequeue the pending checksum computations of an S3 request body.
+
+        They must run in order and before any later ones.
+        """
         due, self.due = self.due, []
         return due
 

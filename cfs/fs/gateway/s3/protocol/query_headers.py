@@ -23,7 +23,7 @@ metadata is text rather than bytes: see `object_operations.headers_with_metadata
 
 
 def with_query_headers(request: Request, query: Mapping[str, str]) -> Request:
-    """Merge headers from the query into a request. Real headers take precedence."""
+    """Merge headers from the query into an S3 request. Real headers take precedence."""
     names = (name for name in query if _MOVED.fullmatch(name.lower()))
     moved = {name.lower(): as_header(query[name]) for name in names}
     return replace(request, headers={**moved, **request.headers}) if moved else request

@@ -36,7 +36,7 @@ class S3Request:
 
     @property
     def headers(self) -> Mapping[str, str]:
-        """The request's headers."""
+        """The S3 request's headers."""
         return self.http.headers
 
     @property

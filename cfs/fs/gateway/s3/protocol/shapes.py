@@ -1,4 +1,4 @@
-"""The elements that each XML document of a request may contain.
+"""The elements that each XML document of an S3 request may contain.
 
 The parser checks every element against this table as it arrives. So an element that no operation
 would apply is refused, the second of two that exclude each other cannot be dropped, and a hostile
@@ -26,7 +26,10 @@ def _shape(*texts: str, **nested: Shape | tuple[int, Shape]) -> Shape:
 
 _TAG = _shape("Key", "Value")
 _TAGS = (1000, _TAG)
-"""The schema of tag lists; generous, so that each operation reports its own limit."""
+"""The XML schema of S3 tag lists.
+
+Its limit is generous, so that each operation reports its own.
+"""
 _TEXTS: tuple[int, Shape] = (1000, {})
 _SIZES = ("ObjectSizeGreaterThan", "ObjectSizeLessThan")
 _CHECKSUMS = tuple(f"Checksum{name.upper()}" for name in ALGORITHMS)

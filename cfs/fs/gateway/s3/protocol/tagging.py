@@ -8,7 +8,7 @@ from cfs.fs.gateway.s3.protocol.documents import Content, Tree, parse
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 
 TAGS_MAX = 10
-"""Maximum number of tags on an object."""
+"""Maximum number of tags on an S3 object."""
 BUCKET_TAGS_MAX = 50
 
 

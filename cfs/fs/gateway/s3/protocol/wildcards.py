@@ -12,7 +12,10 @@ from functools import lru_cache
 
 
 def matches(pattern: str, text: str, *, marks: bool = True) -> bool:
-    """Return whether a whole string matches a pattern. Without `marks`, `?` is literal."""
+    """Return whether a whole string matches a pattern with `*` and `?` wildcards.
+
+    Without `marks`, `?` is literal.
+    """
     find = _find_marked if marks and "?" in pattern else str.find
     first, *pieces = pattern.split("*")
     if find(text, first, 0, len(first)) < 0:
