@@ -58,7 +58,10 @@ class Endpoint:
     domains: tuple[str, ...] = ()
     """The domains for virtual-hosted bucket names."""
     tls: Callable[[], ssl.SSLContext] | None = None
-    """Returns the TLS context of an operator-supplied certificate; unused with `https`."""
+    """A function that returns the gateway's TLS context for an operator-supplied certificate.
+
+    It is unused with `https`.
+    """
     https: bool = False
     proxies: tuple[Network, ...] = ()
     """Load balancers whose forwarding headers are trusted."""
