@@ -60,7 +60,7 @@ def forget(
     directory: Administrator = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Stop reporting a gateway that is down for good.
+    """Stop reporting a gateway that is permanently down.
 
     This does not revoke its certificate; see `cfs node revoke`.
     """
