@@ -40,7 +40,7 @@ CALLBACKS_MAX = 256
 _OBJECT_BYTES_MAX = 1024
 _TEST, _LOCK, _CANCEL, _UNLOCK, _GRANTED = 1, 2, 3, 4, 5
 _MSG, _RES = 5, 10
-"""What a procedure's number is increased by for its asynchronous request and response."""
+"""The offsets from a procedure's number to its asynchronous request and response."""
 _SHARE, _UNSHARE, _NM_LOCK, _FREE_ALL = 20, 21, 22, 23
 _SM_STAT, _SM_MON, _SM_UNMON, _SM_UNMON_ALL, _SM_NOTIFY = 1, 2, 3, 4, 6
 _SM_STATE = u32(1)

@@ -8,7 +8,15 @@ from unittest import mock
 from cfs.fs.client.files import Files
 from tests.unit.fs.client.world import World, run
 
-IMPLEMENTED_IN_FILES = {"start", "close", "attach", "on_recall", "trust_left_s", "lease_epoch"}
+IMPLEMENTED_IN_FILES = {
+    "start",
+    "close",
+    "attach",
+    "on_recall",
+    "trust_left_s",
+    "lease_epoch",
+    "name_snapshots",
+}
 OPERATIONS = sorted({name for name in vars(Files) if name[0] != "_"} - IMPLEMENTED_IN_FILES)
 COMPONENTS = (
     "_names", "_directories", "attributes", "_contents", "_handles", "_reader", "_ranges",
