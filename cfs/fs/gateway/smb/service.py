@@ -105,7 +105,7 @@ class SmbService:
         self._addresses.add(address)
 
     async def address_lost(self, address: str) -> None:
-        """Make the connections to a service address closed, so that their locks are released."""
+        """Close the connections to a service address, so that their locks are released."""
         self._addresses.discard(address)
         self._stranded |= self._peers(address)
 
