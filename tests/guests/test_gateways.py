@@ -239,7 +239,11 @@ def test_a_byte_range_lock_excludes_every_protocol(rig, protocol):
 @pytest.mark.parametrize("part", ["basic", "general", "special", "lock"])
 def test_cthon04_passes_over_nfs(rig, part):
     folder = Folder(rig, "nfs")
-    shutil.copytree(os.environ["CFS_CTHON04"], suite := rig.base / folder.local.name, ignore=shutil.ignore_patterns(".git"))
+    shutil.copytree(
+        os.environ["CFS_CTHON04"],
+        suite := rig.base / folder.local.name,
+        ignore=shutil.ignore_patterns(".git"),
+    )
     script = f"""
         cp -r {suite} /run; cd /run/{suite.name}
         PATH=$PATH:. bash runtests -{part[0]} {"-f" if CUT else "-t"} {folder.remote()}/test
