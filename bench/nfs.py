@@ -65,7 +65,10 @@ print(time.monotonic() - began)
 
 
 def start_ganesha(stack, rig):
-    """Export a mount of its own to the guest's /mnt/ganesha, and return the servers' pids."""
+    """Export a new CFS mount with nfs-ganesha, and return the pids of the server processes.
+
+    The guest mounts the export at /mnt/ganesha.
+    """
     mount = rig.cluster.second_mount(rig.base / "ganesha")
     configuration, log = rig.base / "ganesha.conf", rig.base / "ganesha.log"
     configuration.write_text(GANESHA.format(path=mount / "data"))

@@ -26,7 +26,10 @@ STOP_S = 60.0
 
 
 def protocols(*, nfs: bool, smb: bool) -> list[str]:
-    """Return the requested protocols. Raises Refused if this machine cannot serve one."""
+    """Return the gateway protocols requested from `cfs up`: NFS, SMB, both or none.
+
+    Raises Refused if this machine cannot serve one.
+    """
     if smb:
         check_machine()
     return [name for name, wanted in (("nfs", nfs), ("smb", smb)) if wanted]
@@ -35,7 +38,10 @@ def protocols(*, nfs: bool, smb: bool) -> list[str]:
 def start(
     state: Path, requested: Collection[str], free_port: Callable[[], int], metrics: str
 ) -> list[str]:
-    """Run the enrolled gateway with these and all earlier protocols; return the mount commands."""
+    """Start the gateway of `cfs up`, and return the commands with which clients mount it.
+
+    It must be enrolled, and serves the given protocols and those of earlier runs.
+    """
     directory = state / NAME
     file, output = directory / PORTS_FILE, directory / "log/output.log"
     ports: dict[str, int] = json.loads(file.read_text()) if file.exists() else {}
@@ -63,7 +69,10 @@ def start(
 
 
 def _export_to_loopback(directory: Path) -> None:
-    """Export everything to this machine, unless an operator or the primary site already has."""
+    """Export the whole file system over NFS to the loopback address, unless it is exported.
+
+    An operator or the primary site may have added the export.
+    """
     exports = call_admin(directory, admin.NfsExportList()).exports
     if not any((export.path, export.network) == ("/", f"{HOST}/32") for export in exports):
         # Root is not squashed: it can read the cluster's keys on this machine anyway.

@@ -19,7 +19,10 @@ PASSWORD_FILE = "admin/smb-password"  # noqa: S105 - a name
 
 
 def prepare(state: Path) -> None:
-    """Share the whole file system and add the user, unless they exist already."""
+    """Create the default SMB share and SMB user of `cfs up`, unless they exist already.
+
+    The share covers the whole file system.
+    """
     directory = state / "admin"
     if SHARE not in {s.name.lower() for s in call_admin(directory, admin.SmbShareList()).shares}:
         call_admin(directory, admin.SmbShareAdd(name=SHARE, path="/"))

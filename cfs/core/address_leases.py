@@ -1,4 +1,4 @@
-"""Decides which gateway serves each service address, for one term of a root leader.
+"""Decides which gateway serves each floating IP address, for one term of a root Raft leader.
 
 An address never has two holders. A gateway stops serving it `ADDRESS_LEASE_S` after it *sent* its
 last answered heartbeat. The leader gives it to another only when the holder reports that it has let
@@ -20,16 +20,19 @@ from cfs.core.api.gateways import (
 )
 
 TAKEOVER_S = ADDRESS_LEASE_S + 1.5
-"""Includes the time that a kernel needs to remove the expired address of a killed gateway."""
+"""The time from a gateway's last lease renewal until another may take its IP address.
+
+Includes the time that a kernel needs to remove the expired address of a killed gateway.
+"""
 RESPONSIVE_S = 2.5 * HEARTBEAT_S
-"""A gateway that has been silent for longer receives no further address."""
+"""The maximum age of a gateway's last heartbeat for it to be assigned another IP address."""
 STABLE_S = 30.0
 """How long a gateway must have been up before addresses move to it only to even out the load."""
 
 
 @dataclass(slots=True)
 class Seen:
-    """A gateway's last heartbeat, its arrival time, and the start of the unbroken series."""
+    """A gateway's last heartbeat, its arrival time, and since when the gateway has been up."""
 
     heartbeat: GatewayHeartbeat
     at: float
@@ -50,7 +53,7 @@ class AddressLeases:
     def __init__(self, now: float) -> None:
         self.gateways: dict[str, Seen] = {}
         self.settled_at = now + TAKEOVER_S
-        """When the leases of earlier leaders have expired."""
+        """The time by which all IP address leases from earlier Raft leaders have expired."""
         self._leases: dict[str, _Lease] = {}
 
     def heartbeat(
@@ -85,7 +88,10 @@ class AddressLeases:
         return lease.holder if address in self.gateways[lease.holder].heartbeat.held else ""
 
     def _assign(self, now: float, held: Sequence[str], name: str, addresses: Sequence[str]) -> None:
-        """Confirm the sender's leases from an earlier leader, and distribute all free addresses."""
+        """Assign all unleased floating IP addresses to gateways when a heartbeat arrives.
+
+        Also confirms the leases that the sender has from an earlier leader.
+        """
         for address in addresses:
             lease = self._leases.get(address)
             if lease is None and address in held:

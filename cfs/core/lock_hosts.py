@@ -20,12 +20,12 @@ _NAME_BITS = 24
 
 
 def is_host(number: int) -> bool:
-    """Return whether a number is a host id rather than a session id."""
+    """Return whether a lock holder's id denotes an NFS client rather than a CFS client session."""
     return HOST_BIT <= number < 2 * HOST_BIT
 
 
 def hosts_at(address: str) -> tuple[int, int]:
-    """Return the first and last host id of an IP address."""
+    """Return the first and last lock holder id that NFS clients at an IP address can have."""
     parsed = ip_address(address)
     if isinstance(parsed, IPv4Address):
         first = HOST_BIT | int(parsed) << _NAME_BITS
@@ -35,12 +35,15 @@ def hosts_at(address: str) -> tuple[int, int]:
 
 
 def host_id(address: str, name: bytes) -> int:
-    """Return the id of a client. Its reboot notification may spell the domain differently."""
+    """Return an NFS client's lock holder id, derived from its IP address and short host name.
+
+    Its reboot notification may spell the domain differently.
+    """
     return hosts_at(address)[0] | _hash(name.partition(b".")[0].lower(), _NAME_BITS)
 
 
 def describe(host: int) -> str:
-    """Name a host for an operator."""
+    """Describe the NFS client that a lock holder id denotes, for messages to operators."""
     if host & _IPV6_BIT:
         return "an NFS client on IPv6"
     return f"NFS client {IPv4Address(host >> _NAME_BITS & 0xFFFF_FFFF)}"

@@ -39,7 +39,10 @@ class Subnet(NamedTuple):
 
 
 def subnets() -> list[Subnet]:
-    """List the addresses of the interfaces that have a carrier, except those of `lease`."""
+    """List the IP addresses of the interfaces that have a carrier, except floating addresses.
+
+    Those are the ones that `lease` added.
+    """
     links = map(_LINK.unpack_from, _netlink(_RTM_GETLINK, _DUMP, bytes(_LINK.size)))
     running = {index for _, _, index, flags, _ in links if flags & _IFF_RUNNING}
     found = []
@@ -58,7 +61,7 @@ def lease(interface: int, address: str, seconds: int) -> None:
 
 
 def remove(interface: int, address: str) -> None:
-    """Remove an address that `lease` added, unless it has expired."""
+    """Remove a floating IP address from a network interface, unless it has already expired."""
     try:
         _netlink(_RTM_DELADDR, _ACK, _host_address(interface, address))
     except OSError as error:

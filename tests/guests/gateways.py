@@ -24,7 +24,7 @@ CFS = (sys.executable, "-m", "cfs.cli.main")
 SERVICE = address_of(100)
 PORTS = {"nfs": 2049, "smb": 445, "s3": 9000}
 CIFS_OPTIONS = "vers=3.1.1,seal,hard,echo_interval=5,mfsymlinks,iocharset=utf8"
-"""The options that docs/smb.md recommends."""
+"""The CIFS mount options that docs/smb.md recommends."""
 _SERVE = {"nfs": "--nfs", "smb": "--smb", "s3": "--s3=:9000"}
 
 
@@ -66,7 +66,10 @@ class Gateway:
 
 
 class Rig:
-    """Starts everything below `base`, and ends it when `stack` closes."""
+    """A test cluster with NFS and SMB gateways on a private network.
+
+    Starts everything below `base`, and ends it when `stack` closes.
+    """
 
     def __init__(self, stack: contextlib.ExitStack, base: Path, protocols=tuple(PORTS), gateways=2):
         self.base, self.protocols = base, protocols
@@ -95,7 +98,7 @@ class Rig:
         return self.cluster.cfs(*args, "--dir", self.cluster.state / "admin", **options).stdout
 
     def serving(self):
-        """Wait until a gateway has the service address, and return it."""
+        """Wait until a gateway has the floating IP address, and return it."""
         return until(
             lambda: next((gateway for gateway in self.gateways if gateway.serves()), None),
             seconds=60, what=f"a gateway serves {SERVICE}",
@@ -115,7 +118,7 @@ class Rig:
         return self.guest.run(command, check=check)
 
     def s3(self, operation, **parameters):
-        """Call an S3 operation on the bucket `data`, as ann."""
+        """Call an S3 operation on the test bucket `data` as the test user `ann`."""
         return self.hub.call(getattr(self._s3_client, operation), Bucket="data", **parameters)
 
     @functools.cached_property

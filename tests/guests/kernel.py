@@ -53,7 +53,7 @@ python3 -IS {home}/agent.py
 
 
 class KernelGuest:
-    """User-Mode Linux on the bridge of `hub`."""
+    """A User-Mode Linux guest that is attached to the tests' private network bridge."""
 
     def __init__(self, hub: Host, home: Path, number: int):
         self.address = address_of(number)

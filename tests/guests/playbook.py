@@ -17,7 +17,10 @@ RUN_S = 1800
 
 
 class Playbook:
-    """The control machine. Tests fill in `variables`, and each guest's own in `hosts`."""
+    """The Ansible control machine, which runs the deployment playbook against test guests.
+
+    Tests fill in `variables`, and each guest's own in `hosts`.
+    """
 
     def __init__(self, directory: Path, machines: tuple[Guest, ...]) -> None:
         self._directory = directory
@@ -63,7 +66,7 @@ class Playbook:
         return log.read_text()
 
     def changed_hosts(self, output: str) -> set[str]:
-        """Return the machines that a run changed, according to its recap."""
+        """Return the machines that an Ansible run changed, according to its recap."""
         counts = dict(re.findall(r"^(\S+) +: ok=\d+ +changed=(\d+)", output, re.MULTILINE))
         assert counts.keys() == self.hosts.keys()
         return {name for name, count in counts.items() if int(count)}

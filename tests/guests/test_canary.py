@@ -101,7 +101,7 @@ def rounds(guest, user):
 
 
 def assert_serving(machines, version):
-    """Every process runs `version`, no trial is left, and no program has seen an error."""
+    """Assert that all processes run a given release, no upgrade is pending and no I/O failed."""
     for guest in machines:
         until(lambda g=guest: {running(g, u) for u in UNITS} == {version}, seconds=60, what=version)
         assert guest.output("readlink /opt/cfs/current") == version

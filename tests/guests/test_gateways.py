@@ -87,7 +87,7 @@ def rig(tmp_path_factory):
 
 
 class Folder:
-    """A new directory, as the mount (`local`) and the guest see it."""
+    """A new test directory, with its paths on the FUSE mount and on the NFS or SMB client."""
 
     def __init__(self, rig, protocol):
         self._guest, self._protocol = rig.guest, protocol
@@ -239,7 +239,11 @@ def test_a_byte_range_lock_excludes_every_protocol(rig, protocol):
 @pytest.mark.parametrize("part", ["basic", "general", "special", "lock"])
 def test_cthon04_passes_over_nfs(rig, part):
     folder = Folder(rig, "nfs")
-    shutil.copytree(os.environ["CFS_CTHON04"], suite := rig.base / folder.local.name, ignore=shutil.ignore_patterns(".git"))
+    shutil.copytree(
+        os.environ["CFS_CTHON04"],
+        suite := rig.base / folder.local.name,
+        ignore=shutil.ignore_patterns(".git"),
+    )
     script = f"""
         cp -r {suite} /run; cd /run/{suite.name}
         PATH=$PATH:. bash runtests -{part[0]} {"-f" if CUT else "-t"} {folder.remote()}/test
@@ -251,7 +255,9 @@ def test_cthon04_passes_over_nfs(rig, part):
 
 @pytest.mark.parametrize("failure", ["kill", "cut_power", "stop"])
 def test_clients_under_load_survive_the_loss_of_their_gateway(rig, failure):
-    """NFS works throughout. SMB keeps its file open, but pauses until it has reconnected.
+    """Busy NFS and SMB clients survive the loss of their gateway.
+
+    NFS works throughout. SMB keeps its file open, but pauses until it has reconnected.
 
     The CIFS client retries an interrupted write without yielding the CPU to the thread that
     reconnects, which freezes a guest that has one CPU and no preemption.

@@ -50,7 +50,7 @@ class Wire(contextlib.AbstractContextManager):
         self.socket.close()
 
     def exchange(self, data):
-        """Send a message; return the reply from its accept status on."""
+        """Send an ONC RPC call, and return the reply without the header before its status."""
         if self._udp:
             self.socket.send(data)
             return self.socket.recv(65_536)[20:]
@@ -82,7 +82,10 @@ def _handle(results):
 
 @contextlib.contextmanager
 def callbacks(address):
-    """Play a client's port mapper and lock manager; yield a function that awaits one callback."""
+    """Simulate an NFS client's port mapper and lock manager, to receive lock callbacks.
+
+    Yields a function that awaits one callback.
+    """
     with socket.socket(type=socket.SOCK_DGRAM) as sock:
         sock.bind((address, 111))
         sock.settimeout(60)

@@ -1,4 +1,4 @@
-"""NFS through two gateways with a service address, beside a mount, on a private network."""
+"""NFS through two gateways with a floating IP address, beside a mount, on a private network."""
 
 import contextlib
 import ctypes

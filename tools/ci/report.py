@@ -24,7 +24,7 @@ rect { fill: #3572b0 }
 
 
 def page(history: list[Run]) -> str:
-    """Return the HTML report."""
+    """Return the HTML report on the history of CI runs."""
     charts = []
     for target in dict.fromkeys(run.target for run in reversed(history)):
         runs = [run for run in history if run.target == target][-CHARTED_RUNS:]
@@ -52,7 +52,7 @@ def page(history: list[Run]) -> str:
 
 
 def summary(history: list[Run]) -> str:
-    """Return the last run's figures as a Markdown code block."""
+    """Return the last CI run's measurements as a Markdown code block."""
     run = history[-1]
     lines = _facts(history)
     lines += [f"{seconds:8.1f} s   {suite}" for suite, seconds in run.suites_s.items()]

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     import pytest
 
 VARIABLE = "CFS_TEST_RESULTS"
-"""The path of the log; nothing is logged without it."""
+"""The environment variable with the path of the test result log; unset disables the log."""
 
 
 class Result(NamedTuple):
@@ -22,11 +22,11 @@ class Result(NamedTuple):
     outcome: str
     duration_s: float
     full_size: str
-    """The value of CFS_FULL_SIZE, which is needed to repeat the test."""
+    """The test's value of the environment variable CFS_FULL_SIZE, which a rerun needs."""
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
-    """Append a result. The controller of pytest-xdist does so for its workers."""
+    """Append a test's result to the log; pytest-xdist's controller does so for its workers."""
     path = os.environ.get(VARIABLE)
     if path and "PYTEST_XDIST_WORKER" not in os.environ:
         full_size = os.environ.get("CFS_FULL_SIZE", "")
@@ -36,5 +36,5 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
 
 
 def read(path: Path) -> list[Result]:
-    """Return the results in a log."""
+    """Return the test results in a JSON lines log file."""
     return [Result(*json.loads(line)) for line in path.read_text().splitlines()]

@@ -20,7 +20,10 @@ from tools.ci import results
 
 HISTORY_MAX = 200
 REPEATS_MAX = 10
-"""More failures than this have a common cause, and repeating them only takes time."""
+"""The maximum number of failed tests that CI reruns to detect flaky ones.
+
+More failures than this have a common cause, and repeating them only takes time.
+"""
 REPEAT_TIMEOUT_S = 900
 
 
@@ -41,7 +44,7 @@ class Run:
 
 
 def measure(target: str) -> Run:
-    """Run a target with its output on the terminal."""
+    """Run a make target with its output on the terminal, and return its measurements."""
     started, begin, before = datetime.now(UTC), time.monotonic(), _artifacts()
     exit_code, tests = _run_logged(["make", target])
     duration_s = time.monotonic() - begin

@@ -21,7 +21,10 @@ def declared_version(tree: Path) -> str:
 def build(
     tree: Path, version: str, work: Path, out: Path, *, deb_only: bool = False, fast: bool = False
 ) -> Path:
-    """Write the files into `out`, using the empty directory `work`; return the bundle in `work`."""
+    """Build a release's installable files, and return the directory tree that they package.
+
+    The files go into `out`. The bundle is built in `work`, which must be empty.
+    """
     os.umask(0o022)
     source = bundle.copy_source(tree, work / "source", check_version(version), _timestamp_s(tree))
     root = work / "root"

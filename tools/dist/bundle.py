@@ -69,7 +69,7 @@ def build_python_package(source: Source, kind: str, directory: Path) -> Path:
 
 
 def build(source: Source, wheel: Path, bundle: Path) -> None:
-    """Create a bundle, and check that its modules import and its native libraries work."""
+    """Build a self-contained CFS installation, and test its imports and native libraries."""
     runtime_digest = runtime.copy_to(bundle, source.path)
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(bundle / runtime.PACKAGES)  # noqa: S202 - built a moment ago

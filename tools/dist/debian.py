@@ -20,14 +20,17 @@ from tools.shell import run
 
 BUNDLE = "usr/lib/cfs"
 MAINTAINER = "CFS maintainers <maintainers@cfs.example.org>"
-"""A placeholder for private builds; publishers set CFS_MAINTAINER."""
+"""The Debian package's default maintainer, a placeholder; publishers set CFS_MAINTAINER."""
 _LIST_FILES = """
 import json, pathlib, sys
 from cfs.cli.commands.system_files import files
 for path, content, mode in files(pathlib.Path(sys.argv[1])):
     print(json.dumps([str(path), content.hex(), mode]))
 """
-"""Runs in the bundle, so that the files are those of the version that is being packaged."""
+"""A script that lists the system files that the Debian package must install.
+
+Runs in the bundle, so that the files are those of the version that is being packaged.
+"""
 _DIRECTORIES = {
     "usr/local/lib/systemd/": "lib/systemd/",
     "usr/local/share/zsh/site-functions/": "usr/share/zsh/vendor-completions/",
@@ -36,7 +39,10 @@ _DIRECTORIES = {
 
 
 def build(source: Source, root: Path, directory: Path, *, fast: bool) -> Path:
-    """Package `root`, which contains only the bundle so far. `fast` compresses less."""
+    """Build the Debian package from a staging directory that holds CFS and its Python runtime.
+
+    `root` contains only the bundle so far. `fast` compresses less.
+    """
     maintainer = os.environ.get("CFS_MAINTAINER") or MAINTAINER
     _add_system_files(root)
     changelog = (

@@ -1,4 +1,4 @@
-"""The part of a bundle that rarely changes: Python, the dependencies and shared libraries.
+"""Assembles the rarely changing runtime shipped with CFS: Python, dependencies and libraries.
 
 Python and the shared libraries come from this machine's Debian packages. The dependencies come from
 the running environment, and must have the locked versions and unchanged files. The result is kept
@@ -34,7 +34,9 @@ _UNUSED_STANDARD_LIBRARY = (
     "lib2to3", "nis.*", "pydoc_data", "readline.*", "sitecustomize.py", "test", "tkinter",
     "turtle*", "venv", "xxlimited*",
 )  # fmt: skip
-_UNUSED_PACKAGE_FILES = re.compile(r"^\.\./|/(__pycache__|SelfTest|_tests)/|^zstandard/_cffi|/RECORD$")
+_UNUSED_PACKAGE_FILES = re.compile(
+    r"^\.\./|/(__pycache__|SelfTest|_tests)/|^zstandard/_cffi|/RECORD$"
+)
 _SYSTEM_LIBRARY = re.compile(r"ld-linux|lib(c|dl|gcc_s|m|pthread|resolv|rt|stdc\+\+|util)\.so")
 """Libraries that must match the machine, and that every glibc distribution has."""
 
@@ -45,7 +47,7 @@ def glibc_version() -> str:
 
 
 def copy_to(bundle: Path, source: Path) -> str:
-    """Create `bundle` with the runtime for a source tree, and return the runtime's digest."""
+    """Copy Python and a source tree's dependencies into a new directory; return their digest."""
     distributions = dependencies(source)
     python = Path(sys.executable).resolve()
     standard_library = Path(sysconfig.get_path("stdlib"))

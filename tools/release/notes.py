@@ -24,7 +24,7 @@ _AREAS = {
     "packaging/": "Installation",
     "deploy/": "Installation",
 }
-"""The heading for a changed file; the first matching prefix counts."""
+"""The release notes heading for a changed file, by path prefix; the first match counts."""
 _MANUAL = re.compile(r"man/|docs/(?!design/)")
 _OTHER = "Fixes and other changes"
 

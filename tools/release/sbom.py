@@ -26,7 +26,7 @@ from tools.shell import BuildError, run
 
 Component = dict[str, Any]
 Probe = Callable[[Path], str]
-"""Finds a library's version in a bundle."""
+"""A function that finds a library's version in a self-contained CFS installation."""
 
 
 def describe(bundle: Path) -> dict[str, Any]:
@@ -105,7 +105,10 @@ def _shared_objects(bundle: Path) -> Iterator[Component]:
 
 
 def _reported(module: str, parts: str) -> Probe:
-    """Ask a module, imported as `m`, for the parts of a version."""
+    """Return a function that gets a shipped library's version from a Python module.
+
+    `parts` is an expression for the version's parts, with the module imported as `m`.
+    """
     program = f"import {module} as m; print(*{parts}, sep='.')"
     return lambda bundle: run(bundle / "bin/python", "-c", program).strip()
 
@@ -137,4 +140,7 @@ _EMBEDDED: dict[str, dict[str, Probe | None]] = {
     },
     "zstandard": {"zstd": _reported("zstandard", "m.ZSTD_VERSION")},
 }
-"""The C libraries in wheels that do not declare them; None if the wheel reveals no version."""
+"""The undeclared C libraries inside each wheel, with a function that finds their version.
+
+The function is None if the wheel reveals no version.
+"""

@@ -1,4 +1,4 @@
-"""`cfs gateway`: list gateways and their clients, and manage service addresses."""
+"""`cfs gateway`: list gateways and their clients, and manage floating IP addresses."""
 
 from __future__ import annotations
 

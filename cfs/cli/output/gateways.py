@@ -1,4 +1,4 @@
-"""Formats gateways, service addresses and exports for the terminal."""
+"""Formats gateways, floating IP addresses and exports for the terminal."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PIPE_WIDTH = 200
 
 
 def addresses_of(status: Status, gateway: GatewayStatus) -> list[str]:
-    """Return the service addresses that a gateway serves."""
+    """Return the floating IP addresses that a gateway serves."""
     return [a.address for a in status.addresses if a.gateway == gateway.name]
 
 

@@ -5,7 +5,10 @@ from __future__ import annotations
 import msgspec
 
 OUTAGE_S_MAX = 300
-"""The longest outage that a node accepts: half of the default time until its data is rebuilt."""
+"""The longest outage that a node agrees to simulate in a failure drill.
+
+It is half of the default time until the node's data is rebuilt.
+"""
 
 
 class Crash(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""Gateway heartbeats, service addresses, NFS exports and receipts."""
+"""Gateway heartbeats, floating IP addresses, NFS exports and receipts."""
 
 from __future__ import annotations
 
@@ -7,7 +7,10 @@ from typing import Literal
 import msgspec
 
 GATEWAYS_LEVEL = 4
-"""The feature level for everything in this module."""
+"""The cluster feature level needed for NFS exports, gateway heartbeats and IP failover.
+
+It applies to everything in this module.
+"""
 HEARTBEAT_S = 1.0
 ADDRESS_LEASE_S = 5.0
 """How long a gateway may serve an address after it sent the heartbeat that renewed it."""
@@ -17,7 +20,7 @@ CLIENTS_MAX = 1024
 """Maximum number of clients or connections in one list of a heartbeat."""
 
 Connection = tuple[str, int, str, int]
-"""A TCP connection: service address and port, client address and port."""
+"""A TCP connection: floating IP address and port, client address and port."""
 
 
 class Export(msgspec.Struct, frozen=True, kw_only=True):
@@ -25,7 +28,7 @@ class Export(msgspec.Struct, frozen=True, kw_only=True):
 
     path: str
     ino: int
-    """The directory; the export follows it if it is renamed."""
+    """The inode of the exported directory; the NFS export follows it across renames."""
     network: str
     read_only: bool
     squash: Literal["root", "all", "none"]
@@ -52,29 +55,29 @@ class ServiceReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GatewayHeartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A gateway's periodic report, which also renews its service addresses."""
+    """A gateway's periodic report, which also renews its floating IP addresses."""
 
     version: str
     services: tuple[ServiceReport, ...]
     held: tuple[str, ...] = ()
-    """The service addresses that the gateway serves under a valid lease."""
+    """The floating IP addresses that the gateway serves under a valid lease."""
     eligible: tuple[str, ...] = ()
-    """The service addresses that it could serve."""
+    """The floating IP addresses that the gateway could serve."""
     connections: tuple[Connection, ...] = ()
     error: str = ""
-    """Why it cannot configure service addresses."""
+    """Why the gateway cannot configure floating IP addresses."""
     leaving: bool = False
     """Whether this is the last heartbeat before a planned stop."""
 
 
 class GatewayOrders(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The root leader's reply to a heartbeat."""
+    """The reply to a gateway's heartbeat, which says which floating IP addresses it may serve."""
 
     addresses: tuple[str, ...] = ()
-    """All service addresses of the site."""
+    """All floating IP addresses of the site."""
     granted: tuple[str, ...] = ()
     orphaned: tuple[Connection, ...] = ()
-    """The previous holders' connections to newly granted addresses."""
+    """The TCP connections that other gateways had on the IP addresses that this one takes over."""
 
 
 class GatewayStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,27 +85,30 @@ class GatewayStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     state: str
-    """`up`, `down`, or `unknown` for the first seconds of a new root leader."""
+    """`up`, `down`, or `unknown` for the first seconds of a new root Raft leader."""
     version: str = ""
     services: tuple[ServiceReport, ...] = ()
     error: str = ""
 
 
 class AddressStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """A service address and the gateway that serves it, if any."""
+    """A floating IP address and the gateway that serves it, if any."""
 
     address: str
     gateway: str
 
 
 class GetReceipt(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask whether a request has taken effect in a shard; see `cfs.core.meta.receipts`."""
+    """Ask a metadata shard whether an NFS client's request has already taken effect.
+
+    See `cfs.core.meta.receipts`.
+    """
 
     shard: int
     request_id: bytes
 
 
 class Receipt(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The reply to `GetReceipt`."""
+    """A metadata shard's answer to whether an NFS client's request has already taken effect."""
 
     exists: bool

@@ -19,7 +19,7 @@ import msgspec
 IDLE_POLL_S = 5.0
 BUSY_POLL_S = 1.0
 ERROR_MAX = 300
-"""Characters of an agent's error that are reported."""
+"""The maximum length of the error message in an upgrade agent's report, in characters."""
 _Word = Annotated[str, msgspec.Meta(max_length=64)]
 
 
@@ -31,22 +31,22 @@ class State(enum.StrEnum):
     """The package is verified and unpacked beside the running version."""
     ACTIVATING = "activating"
     ACTIVE = "active"
-    """The new version runs on trial."""
+    """The machine runs the new release, which can still be rolled back."""
     COMMITTED = "committed"
-    """The package is installed, and the agent no longer rolls it back."""
+    """The new release's package is installed, and the upgrade agent no longer rolls it back."""
     REVERTING = "reverting"
     REVERTED = "reverted"
 
 
 SETTLED = (State.IDLE, State.COMMITTED, State.REVERTED)
-"""The states in which a machine has nothing to undo."""
+"""The upgrade states in which a machine has nothing to roll back."""
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """An agent's description of its machine."""
+    """An upgrade agent's report of its machine's release, roles and upgrade progress."""
 
     version: _Word
-    """The version that the machine's units start."""
+    """The CFS release that the machine's systemd units start."""
     nodes: Annotated[tuple[int, ...], msgspec.Meta(max_length=8)] = ()
     gateway: bool = False
     mounts: bool = False
@@ -57,7 +57,10 @@ class Report(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Order(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The state that an agent should reach. The agent trusts none of these values."""
+    """The instruction that tells a machine's upgrade agent which state to reach.
+
+    The agent trusts none of these values.
+    """
 
     rollout: _Word = ""
     goal: State = State.IDLE

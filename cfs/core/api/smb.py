@@ -15,13 +15,19 @@ from cfs.core.errors import Malformed
 LEVEL = 4
 """The feature level that introduced SMB."""
 POLL_S = 1.0
-"""The interval at which gateways fetch the table."""
+"""The interval at which gateways fetch the table of SMB shares and users."""
 LEASE_S = 10.0
-"""How long one poll reserves the SMB-only shares for a gateway: longer than a root election."""
+"""The duration of a gateway's exclusive lease on the shares that are used only over SMB.
+
+It starts at each poll, and is longer than an election in the root Raft group.
+"""
 PATH_MAX = 1024
 GROUPS_MAX = 1024
 _ID_MAX = (1 << 31) - 502
-"""Samba derives a 32-bit relative identifier from an id: twice the id, plus 1001 at most."""
+"""The largest uid or gid that an SMB user may have.
+
+Samba derives a 32-bit relative identifier from an id: twice the id, plus 1001 at most.
+"""
 _SHARE_NAME = re.compile(r"\w( ?[\w.-])*\$?")
 _SHARE_NAME_MAX = 80
 _RESERVED_SHARES = {"global", "globals", "homes", "printers", "print$", "ipc$", "admin$"}
@@ -37,7 +43,10 @@ class Share(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     path: str
     """The directory's normalized path from the file system root."""
     smb_only: bool = False
-    """Grant SMB leases and durable handles, and keep byte-range locks inside Samba."""
+    """Whether the share is used only over SMB, so that its clients may cache files.
+
+    Grant SMB leases and durable handles, and keep byte-range locks inside Samba.
+    """
     read_only: bool = False
 
 
@@ -60,18 +69,21 @@ class Table(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Poll(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Fetch the table, and ask for the lease on the SMB-only shares."""
+    """A gateway's request for the SMB configuration and the right to serve SMB-only shares."""
 
     digest: bytes = b""
-    """The digest of the table that the gateway already has."""
+    """The digest of the table of SMB shares and users that the gateway already has."""
     holding: bool = False
     """Whether the gateway is serving the SMB-only shares."""
     address: int | None = None
-    """The gateway's lowest service address, as a number."""
+    """The gateway's lowest floating IP address, as a number."""
 
 
 class PollReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The table, unless the gateway has it, and whether the lease is granted."""
+    """The reply to an SMB gateway's poll: shares, users, and whether it serves SMB-only shares.
+
+    The table is omitted if the gateway has it.
+    """
 
     digest: bytes
     table: Table | None

@@ -1,4 +1,4 @@
-"""Receipts: the record that a gateway client's request has taken effect.
+"""Stores receipts: the ids of applied NFS requests, so that no retry is applied twice.
 
 Session sequence numbers make an operation exactly-once between one gateway and a shard. They do not
 help if the gateway dies before it replies, and its client retransmits to another: a repeated mkdir
@@ -22,7 +22,10 @@ from cfs.core.meta.records import PRESENT, Present
 
 ID_BYTES = 16
 KEEP_NS = 300 * 10**9
-"""Minimum lifetime of a receipt: five times the retransmission timeout of Linux over TCP."""
+"""The minimum time for which an applied NFS request's id is kept to detect retries.
+
+It is five times the retransmission timeout of Linux over TCP.
+"""
 
 
 def request_id_of(op: object) -> bytes:
@@ -44,7 +47,7 @@ def check_new(kv: Reader, request_id: bytes) -> None:
 
 
 def store(draft: Draft, request_id: bytes) -> None:
-    """Add a receipt to the changes of the current operation."""
+    """Record an NFS request's id as applied, atomically with its metadata changes."""
     horizon = keys.receipt_by_age(max(0, draft.now - KEEP_NS), b"")
     for key, _ in list(islice(draft.scan(keys.receipt_by_age(0, b""), horizon), 2)):
         draft.delete(key)

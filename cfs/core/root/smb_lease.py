@@ -16,17 +16,23 @@ from cfs.core.api.smb import LEASE_S, Poll
 
 
 class SmbLease:
-    """The root leader's view of the lease on the SMB-only shares."""
+    """Tracks which gateway has the exclusive right to serve the shares marked SMB-only.
+
+    It is kept on the leader of the root Raft group.
+    """
 
     def __init__(self) -> None:
         self._term = -1
         self._holder: str | None = None
         self._expires = 0.0
         self._candidates: dict[str, tuple[float, float]] = {}
-        """The lowest service address and the time of the last poll, by gateway."""
+        """Each SMB gateway's lowest floating IP address and the time of its last poll."""
 
     def poll(self, gateway: str, request: Poll, *, term: int, now: float) -> bool:
-        """Return whether a gateway holds the lease for the next `LEASE_S` seconds."""
+        """Return whether the polling gateway gets the exclusive lease on SMB-only shares.
+
+        The lease lasts for the next `LEASE_S` seconds.
+        """
         if term != self._term:
             self._term, self._holder, self._expires = term, None, now + LEASE_S
         if self._holder is None and request.holding:

@@ -23,7 +23,10 @@ CONCURRENT_SHARDS = 16
 
 
 class HostLocks:
-    """Lock operations whose `host` is set. They need feature level 4."""
+    """Byte-range lock operations that a gateway performs on behalf of NFS clients.
+
+    Their `host` is set. They need feature level 4.
+    """
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -59,7 +62,7 @@ class HostLocks:
         return reply.holder
 
     async def wait_for_turn(self, op: Lock, ticket: int) -> None:
-        """Queue until `set` is likely to succeed. Raises EDEADLK, ENOLCK.
+        """Queue for a byte-range lock until it is likely to be free. Raises EDEADLK, ENOLCK.
 
         `ticket` identifies the wait among those of the host. Cancelling leaves the queue.
         """

@@ -32,11 +32,14 @@ from cfs.net.tasks import open_tasks
 
 RETRY_S = 0.2
 ANNOUNCEMENTS = 3
-"""The number of heartbeats after which a new address is announced, since packets may be lost."""
+"""How often a gateway announces a newly acquired IP address, once per heartbeat.
+
+Announcements are repeated because packets may be lost.
+"""
 PENALTY_S = 30.0
 """How long a gateway declines addresses after it failed to configure one."""
 FILE_PROTOCOLS = frozenset({"nfs", "smb"})
-"""The protocols that need service addresses. S3 clients use a load balancer."""
+"""The protocols that need floating IP addresses. S3 clients use a load balancer."""
 
 
 @dataclass(slots=True)
@@ -47,7 +50,7 @@ class _Held:
 
 
 class Failover:
-    """The heartbeats and service addresses of one gateway."""
+    """The heartbeats and floating IP addresses of one gateway."""
 
     def __init__(
         self, services: Sequence[Service],

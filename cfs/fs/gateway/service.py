@@ -10,22 +10,28 @@ from cfs.core.api.gateways import ServiceReport
 
 
 class Service(Protocol):
-    """One protocol of a gateway."""
+    """The interface of one protocol server, such as NFS or SMB, inside a gateway."""
 
     async def run(self, stopped: trio.Event, *, task_status: trio.TaskStatus[None]) -> None:
-        """Serve until `stopped` is set, then store all data. Signals `started` once it listens."""
+        """Serve a gateway protocol until told to stop, then flush all buffered data.
+
+        Signals `started` once it listens, and stops when `stopped` is set.
+        """
         ...
 
     def report(self) -> ServiceReport:
-        """Return the state for the next heartbeat. An error moves the service addresses away."""
+        """Return this protocol's status for the gateway's next heartbeat.
+
+        An error moves the service addresses away.
+        """
         ...
 
     async def address_gained(self, address: str) -> None:
-        """Start serving a service address, which is already configured on an interface."""
+        """Start serving a floating IP address, which is already configured on an interface."""
         ...
 
     async def address_lost(self, address: str) -> None:
-        """Drop the connections and requests of a service address, before another serves it."""
+        """Drop the connections and requests of a floating IP address, before another serves it."""
         ...
 
 

@@ -8,7 +8,7 @@ from cfs.fs.metrics.page import Page
 
 
 def show(page: Page, service: NfsService) -> None:
-    """Add the service's metrics to the page."""
+    """Add the NFS service's metrics to the Prometheus metrics page."""
     if not service.serving:
         return
     meter = service.meter

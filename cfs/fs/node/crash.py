@@ -25,11 +25,14 @@ from cfs.net.handlers import Context
 from cfs.net.log import LOG
 
 REPLY_S = 0.2
-"""The delay before the process freezes, in which the reply is sent."""
+"""The delay before a simulated crash freezes the process, so that its RPC reply is sent."""
 
 
 def allow_crash(process: Process, nursery: trio.Nursery) -> None:
-    """Serve `node.crash`. Call this before the node listens, and only if it owns the process."""
+    """Register the RPC with which a failure drill makes this node simulate a crash.
+
+    The method is `node.crash`. Call this before the node listens, and only if it owns the process.
+    """
 
     def handle(context: Context, request: Crash, _payload: object) -> Empty:
         if request.started_ms != process.started_ms:

@@ -17,7 +17,10 @@ from cfs.fs.node.client_node import ClientNode
 async def build(
     node: ClientNode, nursery: trio.Nursery, *, host: str, port: int, portmapper: bool
 ) -> NfsService:
-    """Create the service with a client of its own; the S3 service's client sees hidden state."""
+    """Create a gateway's NFS service with a file system client of its own.
+
+    The S3 service's client sees hidden state.
+    """
     process = node.process
     levels.require(GATEWAYS_LEVEL, process.view.map.level, "NFS")
 

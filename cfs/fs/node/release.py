@@ -25,7 +25,10 @@ from cfs.core.releases import check_version
 CHECKSUMS = "SHA256SUMS"
 SIGNATURE = "SHA256SUMS.sig"
 CHECKSUMS_BYTES_MAX = 1 << 20
-"""The limit of both files, which are read into memory before they are trusted."""
+"""The size limit of a release's checksum file and of its signature file.
+
+Both are read into memory before they are trusted.
+"""
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 _LINE = re.compile(r"([0-9a-f]{64}) [ *]([A-Za-z0-9][A-Za-z0-9._+~-]*)")
 

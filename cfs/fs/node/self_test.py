@@ -24,12 +24,18 @@ _SAMPLE = bytes(range(251)) * 4
 
 
 def check_imported() -> list[str]:
-    """Test the libraries that this process has imported; see `check`."""
+    """Self-test the imported native libraries, and return those that use a slow fallback.
+
+    See `check`.
+    """
     return check([library for library in TESTS if library in sys.modules])
 
 
 def check(libraries: Iterable[str]) -> list[str]:
-    """Test libraries and return those that use a slow fallback. Raises ProcessError."""
+    """Self-test native libraries, and return those that use a slow fallback.
+
+    Raises ProcessError.
+    """
     slow = []
     for library in libraries:
         try:
@@ -129,7 +135,10 @@ TESTS: dict[str, Callable[[], bool]] = {
     "Crypto": _pycryptodome, "lmdb": _lmdb, "msgspec": _msgspec, "pyeclib": _pyeclib,
     "pyfastcdc": _pyfastcdc, "zstandard": _zstandard,
 }  # fmt: skip
-"""Tests by module name. Each raises on a wrong result, and returns False for a slow fallback."""
+"""The known-answer test of each native library, by module name.
+
+Each raises on a wrong result, and returns False for a slow fallback.
+"""
 
 if __name__ == "__main__":
     try:

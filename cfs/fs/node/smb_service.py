@@ -18,11 +18,17 @@ from cfs.fs.node.quantity import ConfigurationError, parse_address
 
 POLL_TIMEOUT_S = 20.0
 ATTEMPT_S = 2.0
-"""Short enough to find a new root leader before the lease on the SMB-only shares ends."""
+"""The timeout of one attempt by an SMB gateway to fetch its shares and renew its lease.
+
+Short enough to find a new root leader before the lease on the SMB-only shares ends.
+"""
 
 
 class SmbBuilder:
-    """Checks the address and machine at once, and builds the service when the node has started."""
+    """Validates the SMB listen address and prerequisites, and later builds the SMB service.
+
+    The service is built when the node has started.
+    """
 
     def __init__(self, listen: str) -> None:
         host, self._port = parse_address(listen)
@@ -36,7 +42,7 @@ class SmbBuilder:
         check_machine()
 
     async def __call__(self, node: ClientNode, nursery: trio.Nursery) -> SmbService:
-        """Build the service on a client of its own. Raises Refused."""
+        """Build a gateway's SMB service on a file system client of its own. Raises Refused."""
         process = node.process
         levels.require(smb.LEVEL, process.view.map.level, "SMB")
         if process.member.role != Role.GATEWAY:

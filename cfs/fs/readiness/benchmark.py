@@ -24,13 +24,19 @@ from cfs.core.errors import Corrupt
 BLOCK_BYTES = 1 << 20
 PAGE_BYTES = 4096
 OPERATIONS_MAX = 1_000_000
-"""The limit of one job in a timed workload, which bounds the memory for its latencies."""
+"""The maximum number of operations per thread in a timed benchmark workload.
+
+It bounds the memory for the thread's latencies.
+"""
 _AES_BLOCK_BYTES = 16
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """The size of a run. Each of the `jobs` threads does all the work, on files of its own."""
+    """The data size, file count, duration and thread count of a benchmark run.
+
+    Each of the `jobs` threads does all the work, on files of its own.
+    """
 
     blocks: int
     files: int
@@ -77,7 +83,7 @@ def run(directory: Path, options: Options, sync: Callable[[], None]) -> Iterator
 
 
 class _Job:
-    """One thread's files and workloads."""
+    """One benchmark thread's files and workloads."""
 
     def __init__(self, directory: Path, options: Options, stopped: threading.Event) -> None:
         self.latencies = array("d")
@@ -157,7 +163,7 @@ class _Job:
             )
 
     def _data(self, offset: int, length: int) -> bytes:
-        """Return a range of the large file: an AES-CTR key stream, which is fast and seekable."""
+        """Return a range of the benchmark's large file: a fast, seekable AES-CTR key stream."""
         counter = (offset // _AES_BLOCK_BYTES).to_bytes(_AES_BLOCK_BYTES, "big")
         return Cipher(self._key, modes.CTR(counter)).encryptor().update(bytes(length))
 
@@ -184,4 +190,7 @@ _WORKLOADS: tuple[tuple[str, Callable[[_Job], None], int, bool], ...] = (
     ("stat", _Job.stat, 0, False),
     ("delete", _Job.delete, 0, True),
 )
-"""Name, function, bytes per operation, and whether the file system is synced afterwards."""
+"""The workloads of the file system benchmark.
+
+Name, function, bytes per operation, and whether the file system is synced afterwards.
+"""

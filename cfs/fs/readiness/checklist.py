@@ -33,7 +33,7 @@ from cfs.net.clocks import format_duration
 
 
 class Result(enum.StrEnum):
-    """The outcome of a check."""
+    """The outcome of a production readiness check: pass, warn, fail or skip."""
 
     PASS = "pass"  # noqa: S105 - not a password
     WARN = "warn"
@@ -43,7 +43,7 @@ class Result(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The finding of a check, and the remedy."""
+    """The finding of a production readiness check, and the remedy."""
 
     result: Result
     detail: str
@@ -52,12 +52,12 @@ class Verdict:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Facts:
-    """The inputs of the checks."""
+    """The facts about a cluster that the production readiness checks examine."""
 
     status: Status
     site: SiteStatusReply
     state: Reader
-    """The current records of the root group."""
+    """A reader of the cluster-wide state that the root Raft group currently stores."""
     now_ms: int
     backups: Objects | None
     saved_key: bytes | None
@@ -66,7 +66,7 @@ class Facts:
 
 
 def evaluate(facts: Facts, skipped: Collection[str] = ()) -> dict[str, Verdict]:
-    """Run the checks in order. One whose evidence cannot be read fails."""
+    """Run the production readiness checks in order; a check fails if its input is unreadable."""
     verdicts = {}
     for name, check in CHECKS.items():
         try:
@@ -77,7 +77,10 @@ def evaluate(facts: Facts, skipped: Collection[str] = ()) -> dict[str, Verdict]:
 
 
 def backup_obstacle(saved: Reader, current: Reader) -> str:
-    """Return why a backup with the root records `saved` does not fit the cluster, or ""."""
+    """Return why a metadata backup cannot be restored into this cluster; empty if it can.
+
+    `saved` holds the backup's records of the root Raft group.
+    """
     then, now = read_map(saved), read_map(current)
     if then is None or now is None or then.cluster_id != now.cluster_id:
         return "belongs to another cluster"

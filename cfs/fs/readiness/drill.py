@@ -1,4 +1,4 @@
-"""The result, the cluster connection and the preconditions that the drills share."""
+"""Code that all disaster drills share: result type, cluster connection and preconditions."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Outcome:
     rpo_s: float
     """The span of acknowledged writes that the disaster lost, or would lose."""
     rto_s: float
-    """The time without service."""
+    """The measured recovery time (RTO): the seconds for which the file system was unavailable."""
     verified: int
     """The number of files or extents that were read back intact."""
     details: dict[str, float]
@@ -54,7 +54,7 @@ async def open_admin(directory: Path) -> AsyncIterator[Process]:
 async def administer(
     process: Process, command: admin.Request[admin.A], timeout_s: float = CALL_TIMEOUT_S
 ) -> admin.A:
-    """Send an administrative command to the root leader."""
+    """Send an administrative command to the root Raft leader."""
     reply = await process.leader.call(
         "root.admin", admin.pack(command), timeout_s=timeout_s, attempt_s=timeout_s
     )
@@ -62,7 +62,7 @@ async def administer(
 
 
 async def fetch_status(process: Process) -> root.Status:
-    """Fetch the cluster status from the root leader."""
+    """Fetch the cluster status from the root Raft leader."""
     status: root.Status = await process.leader.call(
         "root.status", root.GetStatus(), timeout_s=CALL_TIMEOUT_S
     )

@@ -31,11 +31,17 @@ from cfs.fs.root.health import survival
 from cfs.net.tasks import open_tasks, run_all
 
 OUTAGE_S_MIN = 10
-"""A shorter outage could end before the cluster has reacted to it."""
+"""The shortest node outage that a failure drill may simulate.
+
+A shorter outage could end before the cluster has reacted to it.
+"""
 WARM_UP_FILES = 16
-"""Files that are written before the crash and first read after it, from the other nodes."""
+"""The number of files that a failure drill writes before it crashes nodes.
+
+They are first read after the crash, from the other nodes.
+"""
 CRASH_DELAY_S = 1.0
-"""The time after its reply by which a node has frozen."""
+"""The longest time between a node's accepting a simulated crash and its freezing."""
 RECOVERY_S = 900.0
 """How long a node may take to return: the start timeout of its systemd unit."""
 ATTEMPT_S = 1.0
@@ -130,7 +136,10 @@ async def run(
 
 @dataclass(slots=True)
 class _Load:
-    """The client's rounds; `rounds` has the start and end time of each successful one."""
+    """The client workload that writes and reads files during a node failure drill.
+
+    `rounds` has the start and end time of each successful round.
+    """
 
     process: Process
     probe: Probe

@@ -25,9 +25,12 @@ from cfs.fs.readiness.drill import Announce
 
 NAME = ".cfs-drill"
 FILE_BYTES = 128 << 10
-"""Too large to be stored inline, so every write needs both metadata and storage nodes."""
+"""The size of each test file that a disaster drill writes.
+
+Too large to be stored inline, so every write needs both metadata and storage nodes.
+"""
 PAUSE_S = 0.1
-"""The pause between writes, which limits the load to 1.25 MiB/s."""
+"""The pause between a disaster drill's writes, which limits the load to 1.25 MiB/s."""
 CLEANUP_S = 120.0
 
 

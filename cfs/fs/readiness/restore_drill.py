@@ -60,12 +60,12 @@ class Options:
     name: str
     """The name of the backup; empty for the newest."""
     master_key: bytes | None
-    """None uses the key that is stored with the backups."""
+    """The master key that decrypts the backup; None uses the key stored with the backups."""
     scratch: Path
     sample: int
     """The most extents to read, evenly spread over the backup; 0 reads all."""
     show_progress: Callable[[int], AbstractContextManager[Progress]]
-    """Opens a progress display for a number of records."""
+    """A function that opens a progress display, given the number of metadata records."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -33,7 +33,10 @@ WRITABLE_S = 120.0
 
 
 async def check_safety(process: Process, peer: Path) -> admin.SiteStatusReply:
-    """Raise Refused unless both sites are healthy and `peer` is a client of the secondary."""
+    """Raise Refused unless a site failover drill is safe to run.
+
+    Both sites must be healthy, and `peer` must be a client of the secondary.
+    """
     await drill.require_stable(process)
     site = await drill.administer(process, admin.SiteStatus())
     if not site.peer:
@@ -53,7 +56,10 @@ async def check_safety(process: Process, peer: Path) -> admin.SiteStatusReply:
 
 
 async def run(process: Process, peer: Path, observe_s: int, announce: Announce) -> Outcome:
-    """Run the drill; `peer` is the directory of a client of the secondary. Raises CfsError."""
+    """Run the drill that fails over to the secondary site and back. Raises CfsError.
+
+    `peer` is the directory of a client of the secondary.
+    """
     directory = process.directory
     async with open_probe(directory, announce) as probe:
         async with connect_async(directory) as here, connect_async(peer) as there:

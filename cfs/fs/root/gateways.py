@@ -1,4 +1,4 @@
-"""Tracks gateways on the root leader, and leases service addresses to them.
+"""Tracks gateways on the root Raft leader, and leases floating IP addresses to them.
 
 The site's service addresses and the names of the gateways that should be running are one secret of
 the root group: a msgpack array [1, `Registry`]. A gateway is registered by its first heartbeat and
@@ -44,7 +44,7 @@ _FORMAT = Format(
 
 
 class Registry(msgspec.Struct, frozen=True, array_like=True):
-    """A site's service addresses and the names of its gateways."""
+    """A site's floating IP addresses and the names of its gateways."""
 
     addresses: tuple[str, ...] = ()
     names: tuple[str, ...] = ()
@@ -66,7 +66,7 @@ class Gateways:
         }
 
     def status(self) -> tuple[tuple[GatewayStatus, ...], tuple[AddressStatus, ...]]:
-        """Return the state of every registered gateway and service address."""
+        """Return the state of every registered gateway and floating IP address."""
         registry, leases, now = self._registry(), self._leases(), trio.current_time()
 
         def gateway(name: str) -> GatewayStatus:
@@ -142,7 +142,7 @@ class Gateways:
 
 
 def read_registry(vault: Vault, state: Reader) -> Registry:
-    """Read the site's service addresses and gateway names. Raises Corrupt, Newer."""
+    """Read the site's floating IP addresses and gateway names. Raises Corrupt, Newer."""
     try:
         version, registry, *_ = msgspec.msgpack.decode(vault.unwrap_named(state, SECRET))
     except NotFound:

@@ -1,4 +1,4 @@
-"""The main loop of `cfs serve upgrade`: poll the root leader, and follow its orders.
+"""The main loop of `cfs serve upgrade`: poll the root Raft leader, and follow its orders.
 
 The agent keeps running the old version throughout a trial, so a rollback never depends on the code
 that is on trial. Once another version is installed it exits, and systemd starts that one. It may be
@@ -30,11 +30,14 @@ from cfs.net.tasks import open_tasks
 
 STATE_DIRECTORY = Path("/var/lib/cfs-upgrade")
 WATCH_S = 2.0
-"""The interval between checks of the processes that are on trial."""
+"""The interval between health checks of the processes that run an uncommitted upgrade."""
 
 
 def serve(base: Path) -> None:
-    """Run the agent for the members in `base` until another version is installed."""
+    """Run this machine's upgrade agent until another release is installed.
+
+    It manages the cluster members whose directories are in `base`.
+    """
     if os.geteuid() != 0 or not (VERSIONS / "current").is_symlink():
         raise Refused(
             "the upgrade agent needs root and the Debian package; install the package and "
@@ -54,7 +57,10 @@ def serve(base: Path) -> None:
 
 
 class _Agent:
-    """Polls in one task and works in another, so that a slow restart does not delay reports."""
+    """A machine's upgrade agent, which polls for instructions and carries them out.
+
+    The two run in separate tasks, so that a slow restart does not delay reports.
+    """
 
     def __init__(self, relay: Relay, packages: Packages, trial: Trial) -> None:
         self._relay = relay

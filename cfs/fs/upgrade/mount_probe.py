@@ -25,14 +25,23 @@ from cfs.fs.upgrade.programs import QUICK_S, module_command, run
 SCRATCH = Path("/run/cfs-upgrade")
 MOUNT_POINT = SCRATCH / "mount"
 FILE_BYTES = 1 << 20
-"""Large enough to reach the storage nodes."""
+"""The size of the file that is written to test a new release's mount daemon.
+
+Large enough to reach the storage nodes.
+"""
 POLL_S = 0.1
 _CANNOT_CREATE = (errno.EROFS, errno.EPERM, errno.ENOSPC, errno.EDQUOT, errno.EOPNOTSUPP)
-"""Errors of a correct daemon: a secondary site, an immutable or full root, an older kernel."""
+"""The errors from creating a test file that do not indicate a faulty mount daemon.
+
+Their causes are a secondary site, an immutable or full root, or an older kernel.
+"""
 
 
 def probe(program: Path, client: Path, timeout_s: float) -> None:
-    """Mount with `program` and the identity in `client`, and use the mount. Raises ProcessError."""
+    """Test a release's mount daemon by doing I/O on a private mount. Raises ProcessError.
+
+    Mounts with `program` and the identity in `client`.
+    """
     directory, log = SCRATCH / "client", SCRATCH / "mount.log"
     SCRATCH.mkdir(mode=0o700, exist_ok=True)
     _clean_up(directory)

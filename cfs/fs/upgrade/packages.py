@@ -33,7 +33,10 @@ DPKG_S = 1800.0
 
 
 def read_key(path: Path) -> bytes:
-    """Return the release key. Raises Refused if a user other than root could have replaced it."""
+    """Return the public key that verifies release signatures.
+
+    Raises Refused if a user other than root could have replaced it.
+    """
     try:
         for part in (*reversed(path.parents), path):
             status = part.lstat()  # a symbolic link has mode 777, and so is refused
@@ -49,7 +52,10 @@ def read_key(path: Path) -> bytes:
 
 
 class Packages:
-    """The versions on this machine. Methods block, are idempotent, and raise CfsError, OSError."""
+    """Manages the CFS releases that are unpacked or installed on this machine.
+
+    Methods block, are idempotent, and raise CfsError, OSError.
+    """
 
     def __init__(self, downloads: Path, versions: Path = VERSIONS, key: Path = KEY) -> None:
         self._downloads = downloads
@@ -57,7 +63,7 @@ class Packages:
         self._key = key
 
     def current(self) -> str:
-        """Return the version that units and commands start."""
+        """Return the CFS release that this machine's systemd units and commands start."""
         return (self._versions / "current").readlink().name
 
     def stage(self, version: str, source: str, timeout_s: float) -> None:
@@ -72,7 +78,10 @@ class Packages:
             raise Refused(f"{package.name} contains {printed[:40]!r}; tell the release's publisher")
 
     def select(self, version: str, *, fallback: str) -> None:
-        """Durably make units start `version`, and the agent `fallback`."""
+        """Durably select the CFS releases that the services and the upgrade agent start with.
+
+        The services get `version`, and the agent gets `fallback`.
+        """
         self._link("fallback", fallback)
         self._link("current", version)
 
@@ -81,13 +90,13 @@ class Packages:
         run("dpkg", "--install", self._downloads / release.package_name(version), timeout_s=DPKG_S)
 
     def discard(self, version: str) -> None:
-        """Delete a staged version, unless a link refers to it."""
+        """Delete an unpacked CFS release, unless it is the current or the previous one."""
         directory = self._versions / check_version(version)
         if directory not in ((self._versions / name).resolve() for name in ("current", "previous")):
             _remove(directory)
 
     def clean_up(self) -> None:
-        """Delete the files that only a trial needs."""
+        """Delete the downloads and temporary files that are needed only during an upgrade."""
         (self._versions / "fallback").unlink(missing_ok=True)
         _remove(self._downloads)
         _remove(self._versions / ".unpacking")

@@ -1,4 +1,4 @@
-"""Carries the agent's reports to the root leader, in a child process.
+"""Carries the agent's reports to the root Raft leader, in a child process.
 
 The agent has no identity of its own and uses that of a member on its machine. A node's directory
 belongs to the user `cfs`, so root must not follow its contents. The child runs as the directory's
@@ -30,14 +30,17 @@ from cfs.fs.upgrade.programs import module_command
 from cfs.net.tasks import open_tasks
 
 ROLES = (Role.META, Role.STORAGE, Role.GATEWAY, Role.CLIENT)
-"""The directories whose identity the agent can use, in order of preference."""
+"""The roles whose certificate the upgrade agent can use, in order of preference."""
 CALL_S = 5.0
 EXCHANGE_S = 30.0
 LINE_BYTES_MAX = 1 << 16
 
 
 class Relay:
-    """The agent's end of the relay. It starts the child when needed."""
+    """The upgrade agent's pipe to the child process that talks to the cluster for it.
+
+    It starts the child when needed.
+    """
 
     def __init__(self, base: Path) -> None:
         self._base = base
@@ -45,7 +48,7 @@ class Relay:
         self._identity: tuple[Path, int, int] | None = None
 
     async def exchange(self, report: Report) -> Order:
-        """Send a report to the root leader and return its order. Raises CfsError, OSError."""
+        """Send a report to the root Raft leader and return its order. Raises CfsError, OSError."""
         child = await self._connect()
         assert child.stdio is not None
         try:
@@ -81,7 +84,7 @@ class Relay:
 
 
 def _choose_identity(base: Path) -> tuple[Path, int, int]:
-    """Return a member's directory with the uid and gid of its owner."""
+    """Return the directory whose certificate the upgrade agent uses, with its uid and gid."""
     for role in ROLES:
         if NodeDirectory(base / role).exists():
             status = (base / role).stat()
@@ -103,7 +106,7 @@ async def _read_line(stream: trio.abc.ReceiveStream) -> bytes:
 
 
 async def _serve(directory: Path) -> None:
-    """Answer each report until the agent closes the pipe."""
+    """Relay the upgrade agent's reports to the cluster, and the replies, until its pipe closes."""
     agent = trio.StapledStream(trio.lowlevel.FdStream(1), trio.lowlevel.FdStream(0))
     while line := await _read_line(agent):
         try:
@@ -122,7 +125,10 @@ async def _serve(directory: Path) -> None:
 
 
 async def _require_support(process: Process) -> None:
-    """Raise Refused instead of calling a method on which a node would close the connection."""
+    """Raise Refused unless the cluster accepts upgrade reports from this machine.
+
+    A node would otherwise close the connection on the call.
+    """
     if process.member.role not in BY_NAME["root.rollout"].callers:
         raise Refused(f"a {process.member.role} takes no part in rollouts: upgrade it by hand")
     if process.view.map.level >= levels.ROLLOUTS:

@@ -20,7 +20,7 @@ from cfs.fs.upgrade.packages import VERSIONS
 from cfs.fs.upgrade.programs import run
 
 NODE_UNITS = ("cfs-meta.service", "cfs-storage.service")
-"""The units that restart first, because the others are their clients."""
+"""The systemd units that an upgrade restarts first, because the others are their clients."""
 MOUNT_UNIT = "cfs-mount.service"
 AGENT_UNIT = "cfs-upgrade.service"
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
@@ -50,7 +50,7 @@ class Services:
                 )
 
     def probe(self, version: str, timeout_s: float) -> None:
-        """Try a version's mount daemon, if this machine has a mount that it will take over."""
+        """Test a new release's mount daemon, if it will take over a mount on this machine."""
         mounts = _mounts()
         if mounts and not any(daemon.has("--exclusive") for daemon in mounts):
             mount_probe.probe(VERSIONS / version / "bin/cfs", mounts[0].directory, timeout_s)
@@ -64,7 +64,10 @@ class Services:
             raise ProcessError(f"{unit} did not start; see 'journalctl -u {unit}' there") from None
 
     def remount(self, version: str, timeout_s: float) -> None:
-        """Hand every mount over to `version`. A failed handover leaves the old daemon serving."""
+        """Hand every live mount over to the mount daemon of the given CFS release.
+
+        A failed handover leaves the old daemon serving.
+        """
         for daemon in _mounts():
             if _version_of(daemon.pid) != version:
                 program = VERSIONS / version / "bin/cfs"

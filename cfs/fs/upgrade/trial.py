@@ -24,9 +24,12 @@ from cfs.fs.upgrade.services import Services
 from cfs.net.log import LOG
 
 SILENCE_S = 40.0
-"""How long a trial survives without a root leader: less than the 60 s that programs wait."""
+"""How long a machine that cannot reach the cluster waits before it rolls its upgrade back.
+
+This time without a root leader is less than the 60 s that programs wait.
+"""
 REVERT_S = 900.0
-"""The time that a service gets to start with the old version, as in the units."""
+"""The start timeout of a service during an upgrade rollback; the same as in its systemd unit."""
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
@@ -38,16 +41,22 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     previous: str = ""
     timeout_s: int = 0
     units: tuple[str, ...] = ()
-    """The services that ran before the activation."""
+    """The systemd units that were running before the switch to the new release."""
     instances: dict[str, str] = {}
-    """The processes that the activation started; see `Services.instances`."""
+    """The ids of the processes started with the new release, used to detect their restarts.
+
+    See `Services.instances`.
+    """
     passed: bool = False
-    """Whether the whole cluster has passed its checks, which rules out a rollback."""
+    """Whether the upgrade has passed its checks on all machines, which rules out a rollback."""
     error: str = ""
 
 
 class Trial:
-    """Moves this machine towards the state that the root leader orders."""
+    """The state machine that stages, activates, commits or reverts an upgrade on one machine.
+
+    It moves towards the state that the root leader orders.
+    """
 
     def __init__(self, file: StateFile, packages: Packages, services: Services) -> None:
         self._file = file
@@ -62,7 +71,9 @@ class Trial:
             ) from None
 
     def step(self, order: Order, silent_s: float) -> None:
-        """Make at most one transition; `silent_s` is the time without a reply from the leader.
+        """Advance this machine's upgrade by at most one state transition.
+
+        `silent_s` is the time without a reply from the leader.
 
         Blocks. Raises CfsError or OSError if the step has to be repeated.
         """
@@ -161,7 +172,7 @@ class Trial:
         self._withdraw(record, record.error)
 
     def _withdraw(self, record: Record, reason: object) -> None:
-        """End a rollout of which nothing is running."""
+        """Discard a new release that no process runs, and record the upgrade as reverted."""
         self._packages.discard(record.version)
         self._packages.clean_up()
         self._store(record, state=State.REVERTED, error=_brief(reason))

@@ -26,13 +26,16 @@ class Unanswered(Exception):
 
 
 class Procedure(NamedTuple):
-    """A procedure, and how calls of it are treated."""
+    """An ONC RPC procedure: its handler, and options such as reply caching and UDP access."""
 
     handle: Handler
     cached: bool = False
     """Whether a retransmission gets the first reply instead of being executed."""
     udp: bool = True
-    """False where a forged source address could do harm or draw a large reply."""
+    """Whether the RPC procedure may be called over UDP.
+
+    False where a forged source address could do harm or draw a large reply.
+    """
 
 
 Program = Mapping[int, Mapping[int, Procedure]]
@@ -40,7 +43,7 @@ Program = Mapping[int, Mapping[int, Procedure]]
 
 
 class Dispatcher:
-    """Executes the calls of a set of programs."""
+    """Executes ONC RPC calls by routing each to its program and procedure."""
 
     def __init__(self, programs: Mapping[int, Program]) -> None:
         self.retransmissions = 0

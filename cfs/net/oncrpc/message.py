@@ -63,7 +63,7 @@ class Call:
     """The identity that the client claims; None for AUTH_NONE."""
     arguments: Decoder
     raw: memoryview
-    """The encoded arguments."""
+    """The XDR-encoded arguments of the RPC call."""
 
     def fingerprint(self, *, with_xid: bool = True) -> bytes:
         """Return 16 bytes that only retransmissions share, on any connection to any server."""

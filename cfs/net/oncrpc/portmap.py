@@ -35,14 +35,14 @@ class Binding(NamedTuple):
     port: int
 
     def encode(self, host: str) -> bytes:
-        """Encode the binding as an `rpcb` structure."""
+        """Encode an RPC program's port registration as rpcbind's `rpcb` structure."""
         netid = (b"tcp" if self.protocol == socket.IPPROTO_TCP else b"udp") + b"6" * (":" in host)
         strings = netid, _universal_address(host, self.port), b"cfs"
         return u32(self.program) + u32(self.version) + b"".join(map(opaque, strings))
 
 
 class PortMapper:
-    """Answers queries about a fixed set of bindings."""
+    """Answers port mapper and rpcbind queries about a fixed set of RPC programs."""
 
     def __init__(self, bindings: Sequence[Binding]) -> None:
         protocols = socket.IPPROTO_TCP, socket.IPPROTO_UDP
@@ -61,7 +61,10 @@ class PortMapper:
         }
 
     def _port(self, program: int, protocol: int, version: int | None = None) -> int:
-        """Find a port. Most queries match any version, and the program reports a mismatch."""
+        """Return the port of an RPC program, or 0 if it is not registered.
+
+        Most queries match any version, and the program reports a mismatch.
+        """
         matches = (b for b in self._bindings if (b.program, b.protocol) == (program, protocol))
         return next((b.port for b in matches if version in {None, b.version}), 0)
 
@@ -90,7 +93,10 @@ class Registration:
         self._registered: set[bytes] = set()
 
     async def register(self) -> None:
-        """Add or confirm the entries. Raises Refused rather than replace another server's."""
+        """Register this server's RPC programs with rpcbind, or confirm their registration.
+
+        Raises Refused rather than replace another server's entries.
+        """
         for entry, binding in self._entries.items():
             if not (await client.call(Target(RPCBIND_SOCKET), PROGRAM, 3, _SET, entry)).flag():
                 self._registered.discard(entry)

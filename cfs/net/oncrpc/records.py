@@ -17,7 +17,7 @@ _LAST = 1 << 31
 
 
 class RecordStream:
-    """The messages on a non-blocking socket, for one receiver and any number of senders."""
+    """Frames ONC RPC messages on a non-blocking socket, for one receiver and many senders."""
 
     def __init__(self, sock: socket.socket, limit: int) -> None:
         self._socket = sock
@@ -58,7 +58,10 @@ class RecordStream:
             self._sending.release()
 
     def _write(self, left: list[bytes | memoryview]) -> bool:
-        """Remove from `left` what the socket accepts now; return whether that was everything."""
+        """Send as much of the pending buffers as the socket accepts; return whether all went.
+
+        What was sent is removed from `left`.
+        """
         try:
             sent = self._socket.sendmsg(left)
         except BlockingIOError:

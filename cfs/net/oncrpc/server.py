@@ -22,11 +22,14 @@ from cfs.net.oncrpc.xdr import XdrError
 
 CONNECTIONS_MAX = 4096
 CLIENT_CONNECTIONS_MAX = 128
-"""Connections from one address; Linux opens up to 16 per server address."""
+"""The maximum number of RPC connections from one client IP address.
+
+Linux opens up to 16 per server address.
+"""
 STRANGERS_MAX = 64
-"""Connections from all addresses together that have no access."""
+"""The maximum total number of RPC connections from IP addresses that have no access."""
 CALLS_MAX = 512
-"""Concurrent calls over TCP; each may hold a message of the maximum size."""
+"""The limit on concurrent RPC calls over TCP; each may hold a message of the maximum size."""
 CLIENT_CALLS_MAX = 128
 CONNECTION_CALLS_MAX = 32
 DATAGRAM_CALLS_MAX = 256
@@ -60,7 +63,10 @@ class Server:
         self, nursery: trio.Nursery, dispatcher: Dispatcher, *, message_bytes_max: int,
         is_known: Callable[[str], bool],
     ) -> None:  # fmt: skip
-        """`is_known` tells whether a client address has any access."""
+        """Create an ONC RPC server that is not listening yet.
+
+        `is_known` tells whether a client address has any access.
+        """
         self.clients: Counter[str] = Counter()
         """The number of open connections, by client address."""
         self.malformed = 0
@@ -110,7 +116,7 @@ class Server:
                 connection.close()
 
     def resume(self, local: str) -> None:
-        """Execute calls to an abandoned address again."""
+        """Accept RPC calls again on a local IP address that this server had given up."""
         self._abandoned.discard(local)
 
     async def _listen(self, sock: socket.socket, scope: trio.CancelScope) -> None:

@@ -41,7 +41,7 @@ class Decoder:
         self._at = 0
 
     def numbers(self, layout: struct.Struct) -> tuple[int, ...]:
-        """Read several integers at once."""
+        """Decode several XDR integers at once."""
         try:
             values = layout.unpack_from(self._data, self._at)
         except struct.error:
@@ -58,14 +58,14 @@ class Decoder:
         return self.numbers(_U64)[0]
 
     def up_to(self, highest: int) -> int:
-        """Read an enumeration or a count."""
+        """Decode an XDR enumeration or count."""
         value = self.numbers(_U32)[0]
         if value > highest:
             raise XdrError(f"{value} is above the limit of {highest}")
         return value
 
     def flag(self) -> bool:
-        """Read a boolean."""
+        """Decode an XDR boolean."""
         return bool(self.up_to(1))
 
     def view(self, limit: int) -> memoryview:

@@ -1,4 +1,4 @@
-"""A service address has at most one holder, moves within 10 s, and the load evens out."""
+"""A floating IP address has at most one holder, moves within 10 s, and the load evens out."""
 
 import random
 

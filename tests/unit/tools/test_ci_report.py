@@ -1,4 +1,4 @@
-"""A measured target reports its suites, flaky tests, cache hits and artifacts."""
+"""The CI report of a make target lists its suites, flaky tests, cache hits and artifacts."""
 
 import dataclasses
 import sys

@@ -1,4 +1,4 @@
-"""Versions come from tags, and notes list what changed for users."""
+"""Release versions come from git tags, and release notes list what changed for users."""
 
 import re
 

@@ -42,7 +42,7 @@ def test_steps_only_call_make_targets_that_exist():
 
 @pytest.fixture
 def make(tmp_path):
-    """Run a target on a signed dist/, with a `gh` that prints its arguments."""
+    """Run a make target on a signed release, with a fake GitHub CLI that prints its arguments."""
     key = new_key()
     (tmp_path / "dist").mkdir()
     for name in ("a.deb", "RELEASE_NOTES.md"):

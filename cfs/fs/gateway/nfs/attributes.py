@@ -28,16 +28,22 @@ _DIRECTORY_RIGHTS = (
     (_READ, access.READ), (_LOOKUP, access.SEARCH), (_CHANGE, access.WRITE | access.SEARCH),
 )  # fmt: skip
 _TRANSFER = TRANSFER_BYTES, TRANSFER_BYTES, 4096
-"""The largest size, the preferred size and the preferred multiple."""
+"""The maximum, preferred and preferred-multiple I/O sizes in the NFS FSINFO reply."""
 _PROPERTIES = 0x1B
-"""Hard links, symbolic links, the same PATHCONF for all files, and settable times."""
+"""The capability flags in the NFS FSINFO reply.
+
+Hard links, symbolic links, the same PATHCONF for all files, and settable times.
+"""
 _FSINFO = struct.pack(">7IQ3I", *_TRANSFER, *_TRANSFER, PAGE_BYTES_MAX, SIZE_MAX, 0, 1, _PROPERTIES)
 _PATHCONF = struct.pack(">6I", NLINK_MAX, NAME_BYTES_MAX, True, True, False, True)
-"""After the limits: long names fail, only root may chown, case matters and is preserved."""
+"""The encoded NFS PATHCONF result: the limits on links and name length, then four flags.
+
+After the limits: long names fail, only root may chown, case matters and is preserved.
+"""
 
 
 class Attributes:
-    """The handlers, each named after its procedure."""
+    """Handles the NFS procedures on file and file system attributes, one method for each."""
 
     def __init__(self, files: Files, exports: ExportTable) -> None:
         self._files = files

@@ -25,15 +25,24 @@ from cfs.net.log import LOG
 from cfs.net.oncrpc.message import Origin
 
 BLOCKED_MAX = 1024
-"""Each blocked request is a task here and on its shard's leader."""
+"""The maximum number of NFS lock requests that may wait at one gateway.
+
+Each blocked request is a task here and on its shard's leader.
+"""
 FIRST_WAIT_S = 0.1
-"""How long the reply is held back, to report a deadlock or a quick grant without a callback."""
+"""How long an NFS lock request waits before it is answered with BLOCKED.
+
+A deadlock or a quick grant within this time is reported without a callback.
+"""
 FORGET_S = 300.0
-"""How long a request is kept without being repeated; its client has probably died."""
+"""How long a blocked NFS lock request is kept if its client does not repeat it.
+
+After that, the client has probably died.
+"""
 CALLBACK_RETRY_S = 5.0
 
 Notify = Callable[[bytes], Awaitable[None]]
-"""Sends the GRANTED callback with a cookie."""
+"""A function that sends an NFS client the NLM GRANTED callback with a given cookie."""
 
 
 @dataclass(eq=False)
@@ -85,7 +94,7 @@ class BlockedLocks:
         return request.granted
 
     def supersede(self, op: Lock) -> None:
-        """Forget the unconfirmed grants that an owner's new lock or unlock overlaps."""
+        """Forget unacknowledged NLM grants that overlap their owner's new lock or unlock."""
         for request in list(self._requests.values()):
             old = request.op
             same_owner = (old.ino, old.host, old.owner) == (op.ino, op.host, op.owner)
@@ -93,7 +102,7 @@ class BlockedLocks:
                 self._forget(request)
 
     async def cancel(self, op: Lock) -> None:
-        """Withdraw a request, and undo its unconfirmed grant."""
+        """Cancel a blocked NLM lock request, and undo a grant the client has not acknowledged."""
         if (request := self._requests.get(_key(op))) is not None:
             await self._withdraw(request)
 
@@ -108,14 +117,17 @@ class BlockedLocks:
                     await self._withdraw(request)
 
     async def rebooted(self, host: int, boot: int | None) -> None:
-        """End the requests from a client's earlier boots; none takes a lock after the return."""
+        """Cancel the blocked lock requests that an NFS client made before it rebooted.
+
+        None of them takes a lock after the return.
+        """
         for request in list(self._requests.values()):
             if request.op.host == host and request.op.boot != boot:
                 self._forget(request)
                 await request.decided.wait()
 
     def abandon(self, local: str) -> None:
-        """End the requests that were sent to a service address which has moved away."""
+        """End the requests that were sent to a floating IP address which has moved away."""
         for request in list(self._requests.values()):
             if request.origin.local == local:
                 self._forget(request)

@@ -1,4 +1,4 @@
-"""READ, WRITE and COMMIT.
+"""The NFS procedures on file data: READ, WRITE and COMMIT.
 
 An unstable write is buffered under the file's WRITE lease, so every other client sees it at once.
 Its sender keeps the data until a COMMIT returns the same *write verifier* as the WRITE did. The
@@ -34,7 +34,7 @@ _RANGE = struct.Struct(">QI")
 
 
 class Contents:
-    """The handlers, each named after its procedure."""
+    """Handles the NFS procedures READ, WRITE and COMMIT, one method for each."""
 
     def __init__(
         self, files: Files, exports: ExportTable, meter: RequestMeter[str], seed: int
@@ -44,7 +44,7 @@ class Contents:
         self._meter = meter
         self._seed = seed
         self._kept: dict[int, tuple[int, float]] = {}
-        """An idle read handle and its expiry time, by inode."""
+        """The files kept open between NFS READ calls: a handle and its expiry time, by inode."""
 
     async def read(self, call: Call) -> Reply:
         files, target = self._files, await self._exports.target(call)
@@ -114,7 +114,10 @@ class Contents:
             self._files.try_release(self._kept.pop(ino)[0])
 
     async def _buffer(self, target: Target, fh: int, offset: int, data: memoryview) -> bytes:
-        """Buffer a write and return its consistency data, with no await between the two."""
+        """Buffer an NFS write, and return the file's weak cache consistency data for it.
+
+        There is no await between the two.
+        """
         files, ino = self._files, target.attr.ino
         while True:
             before = files.try_getattr(ino)

@@ -29,7 +29,7 @@ STATUS = {
     errno.EBADF: 10_001, NOT_SYNC: 10_002, errno.EOPNOTSUPP: 10_004, TOO_SMALL: 10_005,
     BAD_TYPE: 10_007, errno.EAGAIN: 10_008, errno.EBUSY: 13,
 }  # fmt: skip
-"""`nfsstat3` by errno."""
+"""The NFSv3 status code for each errno."""
 FILE_TYPES = {
     stat.S_IFREG: 1, stat.S_IFDIR: 2, stat.S_IFBLK: 3, stat.S_IFCHR: 4, stat.S_IFLNK: 5,
     stat.S_IFSOCK: 6, stat.S_IFIFO: 7,
@@ -100,7 +100,7 @@ def fattr(attr: Attr, fsid: int) -> bytes:
 
 
 def post_op(attr: Attr | None, fsid: int) -> bytes:
-    """Encode optional attributes."""
+    """Encode the optional post-operation file attributes of an NFS reply."""
     return FALSE if attr is None else TRUE + fattr(attr, fsid)
 
 

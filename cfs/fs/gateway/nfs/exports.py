@@ -35,7 +35,7 @@ class Target:
     caller: Caller
 
     def require_directory(self) -> None:
-        """Raise ENOTDIR for any other inode."""
+        """Raise ENOTDIR unless the inode that an NFS call names is a directory."""
         if not stat.S_ISDIR(self.attr.mode):
             raise FsError(errno.ENOTDIR)
 
@@ -53,7 +53,7 @@ class Target:
 
 
 class ExportTable:
-    """A gateway's copy of the exports."""
+    """A gateway's copy of the NFS export table."""
 
     def __init__(self, files: Files) -> None:
         self._files = files
@@ -64,7 +64,7 @@ class ExportTable:
         self._by_client: dict[str, dict[int, Export]] = {}
 
     def update(self, table: Exports) -> None:
-        """Apply a new table to all further calls."""
+        """Apply a new export table to all further NFS calls."""
         if table == self._table:
             return
         self._table, self._by_client = table, {}
@@ -103,7 +103,10 @@ class ExportTable:
         return await self.resolve(call, data, changes=changes)
 
     async def resolve(self, call: Call, data: bytes, *, changes: bool = False) -> Target:
-        """Find a handle's inode. Raises as `admit`, and EROFS if the call `changes` it in vain."""
+        """Resolve an NFS file handle to its inode, export and the caller's credentials.
+
+        Raises as `admit`, and EROFS if `changes` is set and the export is read-only.
+        """
         handle, export = self.admit(call.origin, data)
         if changes and self.is_read_only(export):
             refuse_change()

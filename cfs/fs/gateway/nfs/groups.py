@@ -11,11 +11,17 @@ from cfs.core.api.meta import Caller
 from cfs.net.oncrpc.message import GROUPS_MAX
 
 FULL = GROUPS_MAX - 1
-"""A list this long may be truncated: BSD and macOS count the primary group among the 16."""
+"""The length at which an NFS client may have truncated its AUTH_SYS group list.
+
+BSD and macOS count the primary group among the 16.
+"""
 CACHE_S = 60.0
 CACHE_MAX = 4096
 LOOKUPS_MAX = 4
-"""Concurrent lookups. They have threads of their own, because a directory server may hang."""
+"""The maximum number of concurrent lookups of a user's groups.
+
+They have threads of their own, because a directory server may hang.
+"""
 
 
 class Groups:
@@ -26,7 +32,7 @@ class Groups:
         self._lookups = trio.CapacityLimiter(LOOKUPS_MAX)
 
     async def complete(self, caller: Caller) -> Caller:
-        """Add the groups that the client may have had to omit."""
+        """Add the user's groups that an NFS client may have omitted from its AUTH_SYS list."""
         if len(caller.groups) < FULL:
             return caller
         cached = self._cache.get(caller)

@@ -1,4 +1,4 @@
-"""READDIR and READDIRPLUS.
+"""The NFS procedures that list directories: READDIR and READDIRPLUS.
 
 A cookie derives from the entry's name, so a listing continues at any gateway and across changes of
 the directory. No state is kept between calls, and the cookie verifier is always zero.
@@ -27,7 +27,7 @@ _DOT, _DOT_DOT = 1, 2
 
 
 class Listing:
-    """The handlers, each named after its procedure."""
+    """Handles the NFS procedures READDIR and READDIRPLUS, one method for each."""
 
     def __init__(self, files: Files, exports: ExportTable) -> None:
         self._files = files
@@ -60,7 +60,10 @@ class Listing:
     async def _fill(
         self, target: Target, handle: int, cookie: int, room: int, *, plus: bool
     ) -> tuple[list[bytes], bool]:
-        """Encode the entries that fit into `room` bytes; also return whether they are the last."""
+        """Encode the directory entries that fit into `room` bytes of an NFS reply.
+
+        Also returns whether they are the last.
+        """
         directory = target.attr
         # A handle would bypass the directory's search permission.
         detailed = plus and access.permits(directory, target.caller, access.SEARCH)

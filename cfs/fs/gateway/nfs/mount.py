@@ -29,7 +29,7 @@ _ERRORS = frozenset({errno.ENOENT, errno.EACCES, errno.ENOTDIR, errno.ENAMETOOLO
 
 
 class Mount:
-    """The MOUNT program."""
+    """The RPC program of the NFS MOUNT protocol."""
 
     def __init__(self, files: Files, exports: ExportTable, meter: RequestMeter[str]) -> None:
         self._files = files

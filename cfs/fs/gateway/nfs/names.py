@@ -35,7 +35,7 @@ _MAJOR_MAX, _MINOR_MAX = (1 << 12) - 1, (1 << 20) - 1
 
 
 class Names:
-    """The handlers, each named after its procedure."""
+    """Handles NFS LOOKUP and the procedures that change directories, one method for each."""
 
     def __init__(self, files: Files, exports: ExportTable) -> None:
         self._files = files
@@ -142,7 +142,10 @@ class Names:
         return OK + post_op(await current_attributes(self._files, ino), file.fsid) + consistency
 
     async def _entry(self, call: Call, *, dots: int = errno.EEXIST) -> tuple[Target, bytes]:
-        """Read a directory and the name to change in it; `dots` is the errno for `.` and `..`."""
+        """Decode the parent directory and entry name of an NFS call that changes a directory.
+
+        `dots` is the errno for `.` and `..`.
+        """
         parent = await self._exports.target(call, changes=True)
         name = decode_name(call.arguments)
         parent.require_directory()
@@ -154,7 +157,10 @@ class Names:
         return encoding.decode_attributes(call.arguments, self._files.client.clock.time_ns())
 
     async def _create_exclusive(self, call: Call, parent: Target, name: bytes) -> bytes:
-        """Create a file once per verifier. The receipt holds the verifier, not the file's times."""
+        """Perform an exclusive NFS CREATE, which creates the file once per client verifier.
+
+        The request's receipt holds the verifier; the file's times do not.
+        """
         arguments = parent, name, stat.S_IFREG, NewAttributes()
         try:
             return await self._make(call.fingerprint(with_xid=False), *arguments)
@@ -209,7 +215,7 @@ async def child(files: Files, root: int, parent: Attr, name: bytes, caller: Call
 
 
 async def _once(change: Awaitable[_T]) -> list[_T]:
-    """Return the result of a change in a list, which is empty if it had taken effect before."""
+    """Await a metadata change; return `[result]`, or `[]` for a retry that was already applied."""
     try:
         return [await change]
     except FsError as error:

@@ -36,20 +36,26 @@ from cfs.net.oncrpc.xdr import Decoder, opaque, u32
 
 PROGRAM, MONITOR_PROGRAM = 100_021, 100_024
 CALLBACKS_MAX = 256
-"""Concurrent `_RES` calls. Further ones are dropped, and their clients repeat the request."""
+"""The maximum number of asynchronous NLM responses that are sent concurrently.
+
+Further `_RES` calls are dropped, and their clients repeat the request.
+"""
 _OBJECT_BYTES_MAX = 1024
 _TEST, _LOCK, _CANCEL, _UNLOCK, _GRANTED = 1, 2, 3, 4, 5
 _MSG, _RES = 5, 10
-"""What a procedure's number is increased by for its asynchronous request and response."""
+"""The offsets from an NLM procedure's number to those of its asynchronous request and reply."""
 _SHARE, _UNSHARE, _NM_LOCK, _FREE_ALL = 20, 21, 22, 23
 _SM_STAT, _SM_MON, _SM_UNMON, _SM_UNMON_ALL, _SM_NOTIFY = 1, 2, 3, 4, 6
 _SM_STATE = u32(1)
-"""The server's boot number. It never changes, because the locks survive every restart."""
+"""The server's NSM state number, which is constant because NFS locks survive every restart."""
 _RANGE_32, _RANGE_64 = struct.Struct(">II"), struct.Struct(">QQ")
 
 
 class Status(enum.IntEnum):
-    """`nlm4_stats`; the versions before 4 end with DEADLCK."""
+    """The status codes of the NFS lock protocol, NLM.
+
+    This is `nlm4_stats`; the versions before 4 end with DEADLCK.
+    """
 
     GRANTED = 0
     DENIED = 1
@@ -70,7 +76,7 @@ _STATUS = {
 
 
 class _Named(NamedTuple):
-    """The lock that a call names: as an operation, its file handle, and its encoded form."""
+    """The lock argument of an NLM call: the lock operation, the file handle and the raw bytes."""
 
     op: Lock
     handle: bytes
@@ -78,7 +84,7 @@ class _Named(NamedTuple):
 
 
 class LockManager:
-    """The NLM and NSM programs."""
+    """The RPC programs of the NFS lock manager (NLM) and status monitor (NSM)."""
 
     def __init__(
         self, nursery: trio.Nursery, files: Files, exports: ExportTable, meter: RequestMeter[str]

@@ -35,7 +35,10 @@ def nfs_program(
     names, listing = Names(files, exports), Listing(files, exports)
 
     def row(handle: Handler, optional: int, *, cached: bool = False) -> Procedure:
-        """Define a procedure whose error reply has `optional` absent attributes."""
+        """Define an NFS procedure from its handler and the layout of its error reply.
+
+        That reply has `optional` absent attributes.
+        """
 
         def failure(_call: Call, number: int) -> bytes:
             if number == errno.ENOENT and getattr(handle, "__self__", None) is not names:

@@ -22,14 +22,14 @@ class Share(NamedTuple):
 
 
 class Shares:
-    """The reservations of one gateway, by inode, host and owner."""
+    """One gateway's NLM share reservations (DOS deny modes), by inode, client and owner."""
 
     def __init__(self) -> None:
         self._files: dict[int, dict[tuple[int, bytes], Share]] = {}
         self._count = 0
 
     def reserve(self, ino: int, host: int, owner: bytes, share: Share) -> bool:
-        """Add or replace a reservation; return False on a conflict. Raises ENOLCK."""
+        """Add or replace an NLM share reservation; return False on a conflict. Raises ENOLCK."""
         held = self._files.get(ino, {})
         others = (other for key, other in held.items() if key != (host, owner))
         if any(other.uses & share.denies or other.denies & share.uses for other in others):
@@ -42,7 +42,7 @@ class Shares:
         return True
 
     def release(self, ino: int, host: int, owner: bytes) -> None:
-        """Remove a reservation if it exists."""
+        """Remove an NLM share reservation (DOS deny mode) if it exists."""
         held = self._files.get(ino, {})
         if held.pop((host, owner), None) is not None:
             self._count -= 1
@@ -50,7 +50,7 @@ class Shares:
                 del self._files[ino]
 
     def release_host(self, host: int) -> None:
-        """Remove all reservations of a client."""
+        """Remove all NLM share reservations (DOS deny modes) of an NFS client."""
         for ino, held in list(self._files.items()):
             for key in [key for key in held if key[0] == host]:
                 self.release(ino, *key)

@@ -13,7 +13,7 @@ _ROUNDS = (
     (0x5A827999, (3, 5, 9, 13), (0, 4, 8, 12, 1, 5, 9, 13, 2, 6, 10, 14, 3, 7, 11, 15)),
     (0x6ED9EBA1, (3, 9, 11, 15), (0, 8, 4, 12, 2, 10, 6, 14, 1, 9, 5, 13, 3, 11, 7, 15)),
 )
-"""The constant, the rotations and the word order of each round."""
+"""The additive constant, the rotations and the word order of each round of the MD4 hash."""
 
 
 def nt_hash(password: str) -> bytes:

@@ -12,7 +12,9 @@ from cfs.core.api.snapshots import Snapshot
 
 
 def names_by_time(snapshots: Sequence[Snapshot], scopes: Container[int]) -> Iterator[str]:
-    """Yield a distinct name for each snapshot; one whose second is taken gets the next free one.
+    """Yield a distinct timestamp name for each snapshot, for SMB's Previous Versions.
+
+    A snapshot whose second is taken gets the next free one.
 
     `scopes` holds the inodes of the shares and their ancestors. Other snapshots keep their names,
     which Samba ignores: it would show the snapshot of a share's subdirectory as an empty folder.

@@ -118,7 +118,7 @@ class Samba:
                 await process.wait()
 
     async def apply(self, table: Table) -> None:
-        """Serve a new table, and disconnect the clients of changed or removed shares and users."""
+        """Reload Samba's shares and users, and disconnect clients of changed or removed ones."""
         if table == self._table:
             return
         self._configuration.write(table)

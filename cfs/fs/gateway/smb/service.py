@@ -40,9 +40,12 @@ from cfs.net.tasks import open_tasks
 SUPERVISE_S = 0.25
 RESTART_S = 2.0
 WITHDRAW_S = 2.0
-"""The time reserved at the end of the lease for disconnecting the clients of SMB-only shares."""
+"""How long before its lease on SMB-only shares expires a gateway disconnects their clients."""
 PATH_CHECK_S = 2.0
-"""The time that one poll may spend on share paths, so that a slow shard cannot end the lease."""
+"""The time limit for checking the paths of SMB shares during one configuration poll.
+
+It keeps a slow shard from ending the lease.
+"""
 
 
 class SmbService:
@@ -52,7 +55,10 @@ class SmbService:
         self, *, files: Files, configuration: Configuration, cluster: ClusterMap,
         poll: Callable[[Poll], Awaitable[PollReply]],
     ) -> None:  # fmt: skip
-        """Prepare the service; it needs `files` for itself, and closes it at the end."""
+        """Prepare the SMB service, which takes sole ownership of the given file system client.
+
+        It closes `files` at the end.
+        """
         self.last_error = ""
         self._files = files
         self._configuration = configuration
@@ -61,10 +67,10 @@ class SmbService:
         self._samba = Samba(configuration, cluster.cluster_id)
         self._table, self._digest = Table(), b""
         self._usable: dict[str, set[int]] = {}
-        """The inodes along each share's path at the last check; none if it is not a directory."""
+        """The inodes along each SMB share's path when last checked; empty for a non-directory."""
         self._addresses: set[str] = set()
         self._stranded: set[tuple[str, int]] = set()
-        """The peers of connections to a service address that has moved away."""
+        """The peers of connections to a floating IP address that has moved away."""
         self._leased_until = -math.inf
         self._holding = False
         """Whether Samba may be serving the SMB-only shares."""
@@ -101,7 +107,10 @@ class SmbService:
         )
 
     async def address_gained(self, address: str) -> None:
-        """Note a service address, on which Samba's wildcard socket already accepts connections."""
+        """Record that this gateway has acquired a floating IP address for SMB clients.
+
+        Samba's wildcard socket already accepts connections on it.
+        """
         self._addresses.add(address)
 
     async def address_lost(self, address: str) -> None:

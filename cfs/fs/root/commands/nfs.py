@@ -36,7 +36,7 @@ _FORMAT = Format(
 
 
 class NfsCommands:
-    """Handles the export commands on the root leader."""
+    """Handles the export commands on the root Raft leader."""
 
     def __init__(
         self, *, replica: RootReplica, vault: Vault, paths: Paths, entropy: Entropy

@@ -28,7 +28,10 @@ from cfs.net.handlers import Context, Handler
 
 SECRET = "smb"  # noqa: S105 - a name
 TABLE_BYTES_MAX = 256 << 10
-"""The table is one log entry and one message. This is room for about 5,000 users."""
+"""The size limit of the encoded table of SMB shares and users.
+
+The table is one log entry and one message. This is room for about 5,000 users.
+"""
 _FORMAT = Format(
     "the table of SMB shares and users", "running gateways keep their table", levels=(smb.LEVEL,)
 )
@@ -36,7 +39,7 @@ FORMAT = _FORMAT.version
 
 
 class SmbCommands:
-    """Handles the SMB commands and polls on the root leader."""
+    """Handles the SMB commands and polls on the root Raft leader."""
 
     def __init__(self, replica: RootReplica, vault: Vault) -> None:
         self._replica = replica
@@ -127,7 +130,7 @@ def with_user(table: smb.Table, user: smb.User) -> smb.Table:
 
 
 def encode(table: smb.Table) -> bytes:
-    """Return the stored form of the table, before wrapping."""
+    """Serialize the table of SMB shares and users for storage, before encryption."""
     return msgspec.msgpack.encode([FORMAT, table.shares, table.users])
 
 

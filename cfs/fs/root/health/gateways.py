@@ -1,4 +1,4 @@
-"""Describes the problems of gateways and service addresses for the cluster status."""
+"""Describes the problems of gateways and floating IP addresses for the cluster status."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cfs.fs.root.health.kinds import Problem
 
 
 def unserved(addresses: Sequence[AddressStatus]) -> tuple[Problem, ...]:
-    """Report the service addresses that clients cannot reach."""
+    """Report the floating IP addresses that clients cannot reach."""
     return tuple(
         Problem(
             kinds.ADDRESS_UNSERVED,

@@ -1,4 +1,4 @@
-"""The root leader's side of a canary upgrade; `cfs.fs.upgrade` is each machine's side.
+"""The root Raft leader's side of a canary upgrade; `cfs.fs.upgrade` is each machine's side.
 
 job       drives a rollout through its phases; read this first
 progress  the job's stored parameters and position, and the orders that follow from them

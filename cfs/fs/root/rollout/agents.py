@@ -1,4 +1,4 @@
-"""The latest report of each machine's upgrade agent, in the root leader's memory."""
+"""The latest report of each machine's upgrade agent, in the root Raft leader's memory."""
 
 from __future__ import annotations
 
@@ -9,9 +9,12 @@ import trio
 from cfs.core.api.rollout import IDLE_POLL_S, Report
 
 FRESH_S = 3 * IDLE_POLL_S
-"""How long a report counts. Each certificate has one entry, which bounds the table."""
+"""How long an upgrade agent's report remains valid.
+
+Each certificate has one entry, which bounds the table.
+"""
 ROUND_S = 2 * IDLE_POLL_S
-"""The time in which every running agent finds a new leader."""
+"""The time within which every running upgrade agent polls a newly elected Raft leader."""
 
 
 class Agents:
@@ -23,18 +26,18 @@ class Agents:
         self._listening_since = -math.inf
 
     def note(self, term: int, machine: str, report: Report) -> None:
-        """Record a report that arrived in a Raft term."""
+        """Record an upgrade agent's report, which arrived in the given Raft term."""
         self._enter(term)
         self._reports[machine] = trio.current_time(), report
 
     def reports(self) -> dict[str, Report]:
-        """Return the recent reports, and forget the others."""
+        """Return the upgrade agents' recent reports, and discard the expired ones."""
         oldest = trio.current_time() - FRESH_S
         self._reports = {name: seen for name, seen in self._reports.items() if seen[0] >= oldest}
         return {name: report for name, (_, report) in self._reports.items()}
 
     async def all_reports(self, term: int) -> dict[str, Report]:
-        """Return the recent reports, once every agent has had time to poll in this term."""
+        """Return the upgrade agents' reports, once all have had time to poll in this Raft term."""
         self._enter(term)
         await trio.sleep_until(self._listening_since + ROUND_S)
         return self.reports()

@@ -11,17 +11,23 @@ from collections.abc import Iterable, Mapping
 from cfs.core.api.root import NodeStatus, RequestTotals
 
 REQUESTS_MIN = 20
-"""A method with fewer requests is not judged."""
+"""The fewest requests of an RPC method from which an upgrade judges its latency and errors."""
 FAILED_SHARE_MAX = 0.05
 LATENCY_FLOOR_S = 0.02
-"""The lowest baseline. Below it, a few slow syncs would multiply the mean."""
+"""The floor of the baseline latency with which upgraded nodes are compared.
+
+Below it, a few slow syncs would multiply the mean.
+"""
 
 Requests = Mapping[str, RequestTotals]
 """One node's request totals by RPC method."""
 
 
 def requests_since(before: Iterable[NodeStatus], now: Iterable[NodeStatus]) -> dict[int, Requests]:
-    """Return each node's requests between two statuses, or since its start if that is later."""
+    """Return each node's RPC totals for the interval between two cluster status samples.
+
+    The totals of a node that started later count from its start.
+    """
     earlier = {
         (n.node_id, n.heartbeat.started_ms): n.heartbeat.requests for n in before if n.heartbeat
     }
@@ -35,7 +41,7 @@ def requests_since(before: Iterable[NodeStatus], now: Iterable[NodeStatus]) -> d
 
 
 def raise_baseline(baseline_s: Mapping[str, float], nodes: Iterable[Requests]) -> dict[str, float]:
-    """Return, by method, the highest of the baseline and the nodes' mean latencies."""
+    """Return each RPC method's baseline latency, raised to the slowest node's mean."""
     raised = dict(baseline_s)
     for requests in nodes:
         for method, totals in requests.items():
@@ -51,7 +57,10 @@ def internal_errors(node: NodeStatus) -> str:
 
 
 def regression(requests: Requests, baseline_s: Mapping[str, float], max_slowdown: float) -> str:
-    """Describe a method that fails too often or is too slow; empty if there is none."""
+    """Describe an RPC method that fails too often or is too slow after an upgrade, if any.
+
+    The result is empty if there is none.
+    """
     for method, totals in sorted(requests.items()):
         if totals.count < REQUESTS_MIN:
             continue

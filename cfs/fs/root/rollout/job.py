@@ -23,14 +23,23 @@ from cfs.fs.root.rollout.progress import Phase, Progress, Spec, Wave
 
 POLL_S = 1.0
 UNHEALTHY_S = 30.0
-"""How long the cluster may be unhealthy in total during a soak; an election takes less."""
+"""How long in total the cluster may be unhealthy while upgraded machines are observed.
+
+The limit applies to each soak; an election takes less.
+"""
 SAMPLE_S = 60.0
-"""The shortest time over which latency and failures are judged, unless the soak is shorter."""
+"""The shortest period over which an upgraded node's latency and failures are judged.
+
+A shorter soak time overrides it.
+"""
 RECOVERY_S = 60.0
-"""How long a rollback waits for good health between waves. The cause may be in another wave."""
+"""How long an upgrade rollback waits for a healthy cluster between batches of machines.
+
+The cause of bad health may be in another wave.
+"""
 
 Pending = Callable[[Status], str]
-"""Describes what a phase is still waiting for; empty when it is complete."""
+"""A function that describes what an upgrade phase still waits for; empty if nothing."""
 
 
 class Cluster(Protocol):
@@ -48,16 +57,16 @@ class Cluster(Protocol):
         ...
 
     async def store(self, context: JobContext, progress: Progress, event: str) -> None:
-        """Make the position durable, and add `event` to the event log unless it is empty."""
+        """Durably store an upgrade's progress, and log the given event unless it is empty."""
         ...
 
 
 class _CheckFailedError(Exception):
-    """A check failed; the message is the reason for the rollback."""
+    """A health check failed during an upgrade; the message is the reason for the rollback."""
 
 
 class Rollout:
-    """One leader's part of an upgrade job."""
+    """Runs a rolling upgrade from its stored progress for as long as this node is Raft leader."""
 
     def __init__(
         self, spec: Spec, progress: Progress, context: JobContext, cluster: Cluster
@@ -68,7 +77,7 @@ class Rollout:
         self._cluster = cluster
 
     async def run(self) -> dict[str, Any]:
-        """Finish the rollout and return the job's result. Raises Refused after a rollback."""
+        """Run an upgrade to its end and return the result. Raises Refused after a rollback."""
         steps: dict[Phase, Callable[[], Awaitable[None]]] = {
             Phase.STAGE: self._stage, Phase.EVACUATE: self._evacuate,
             Phase.ACTIVATE: self._activate, Phase.SOAK: self._soak,
@@ -135,7 +144,7 @@ class Rollout:
         return {"version": version, "machines": machines}
 
     async def _roll_back(self) -> str:
-        """Revert the waves in reverse order, and return the job's error."""
+        """Roll back the upgraded machines, last batch first, and return the upgrade's error."""
         self._context.last_error = self._progress.reason
         while True:
             activity = f"{self._title}: rolling back"
@@ -164,7 +173,7 @@ class Rollout:
     # --- waiting
 
     async def _wait(self, activity: str, pending: Pending, timeout_s: float = 0.0) -> str:
-        """Poll until nothing is pending; after the timeout, return what still is."""
+        """Wait for an upgrade step to finish; on a timeout, return what is still pending."""
         self._context.message = activity
         deadline = trio.current_time() + (timeout_s or self._spec.timeout_s)
         while (left := pending(await self._cluster.status())) and trio.current_time() < deadline:
@@ -173,7 +182,7 @@ class Rollout:
         return left
 
     async def _require(self, activity: str, pending: Pending) -> None:
-        """Poll until nothing is pending. A timeout or a failed check starts the rollback."""
+        """Wait for an upgrade step to finish; a timeout or a failed check starts the rollback."""
 
         def checked(status: Status) -> str:
             self._check(status)
@@ -194,7 +203,7 @@ class Rollout:
         return f"wave {number} ({names})" if number else f"canary {names}"
 
     def _check(self, status: Status) -> None:
-        """Run the checks that fail at once, in any phase."""
+        """Check for the faults that roll an upgrade back immediately, in any phase."""
         if self._cluster.abort_reason:
             raise _CheckFailedError(self._cluster.abort_reason)
         reports = self._own_reports()
@@ -206,7 +215,10 @@ class Rollout:
                 raise _CheckFailedError(f"{node.role} node {node.name} {errors}")
 
     def _judge_requests(self, first: Status, status: Status) -> dict[str, float]:
-        """Check the upgraded nodes' requests since `first`, and return the updated baseline."""
+        """Check upgraded nodes' RPC latency and errors, and return the updated latency baseline.
+
+        Only the requests since the status `first` count.
+        """
         requests = checks.requests_since(first.nodes, status.nodes)
         upgraded = {node.node_id: node for node in self._upgraded(status)}
         old = (totals for node_id, totals in requests.items() if node_id not in upgraded)
@@ -241,7 +253,7 @@ class Rollout:
         return f"waiting for cfs-upgrade on {names}" if names else ""
 
     def _not_serving(self, status: Status) -> str:
-        """Describe why the waves so far do not yet serve with the new version."""
+        """Describe why the machines upgraded so far are not yet in service on the new release."""
         waves = self._progress.reached
         if pending := self._not_in(State.ACTIVE, (n for wave in waves for n in wave.machines)):
             return pending
@@ -259,7 +271,10 @@ def _unhealthy(status: Status) -> str:
 
 
 def _leading(status: Status, wave: Wave) -> str:
-    """Name the nodes of a wave that lead a Raft group which has a voter elsewhere."""
+    """Name the nodes due for a restart that still have a Raft leadership to hand over.
+
+    Only groups with a voter outside the wave count.
+    """
     movable = {g.group for g in status.map.groups if not set(g.voters) <= set(wave.nodes)}
     names = join_names(
         node.name

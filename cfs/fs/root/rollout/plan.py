@@ -22,7 +22,7 @@ from cfs.fs.root.rollout.progress import Spec, Wave
 def plan_waves(
     spec: Spec, cluster_map: ClusterMap, reports: Mapping[str, Report], leader: int
 ) -> tuple[Wave, ...]:
-    """Return the waves of an upgrade, of which the first is the canary alone. Raises Refused."""
+    """Divide machines into upgrade batches, starting with the canary alone. Raises Refused."""
     _check_agents(cluster_map, reports)
     _check_versions(spec.version, reports)
     planner = _Planner(cluster_map, reports)
@@ -84,7 +84,7 @@ class _Planner:
 
 
 def _check_agents(cluster_map: ClusterMap, reports: Mapping[str, Report]) -> None:
-    """Raise Refused unless exactly one agent manages each node."""
+    """Raise Refused unless exactly one upgrade agent manages each node."""
     owners: dict[int, str] = {}
     for name, report in sorted(reports.items()):
         for node in report.nodes:
@@ -114,7 +114,10 @@ def _check_versions(version: str, reports: Mapping[str, Report]) -> None:
 
 
 def _choose_canary(spec: Spec, reports: Mapping[str, Report], leader: int) -> str:
-    """Return the machine that tries the most roles, avoiding the one that runs the job."""
+    """Choose the machine to upgrade first, preferring the one with the most roles.
+
+    The machine that runs the upgrade job is avoided.
+    """
     candidates = sorted(name for name, report in reports.items() if report.version != spec.version)
     if spec.canary and spec.canary not in candidates:
         raise Refused(

@@ -51,7 +51,7 @@ class Phase(enum.StrEnum):
 
 
 class Wave(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Machines that restart together, and their nodes."""
+    """A batch of machines that restart together during an upgrade, and the nodes they run."""
 
     machines: tuple[str, ...]
     nodes: tuple[int, ...]
@@ -61,7 +61,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     """The plan of a rollout and its position in that plan."""
 
     rollout: str
-    """Identifies this attempt; a job that is resumed after a rollback gets a new value."""
+    """The id of this upgrade attempt; an upgrade resumed after a rollback gets a new one."""
     waves: tuple[Wave, ...]
     phase: Phase = Phase.STAGE
     wave: int = 0
@@ -77,7 +77,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def reached(self) -> tuple[Wave, ...]:
-        """The waves up to and including the current one."""
+        """The batches of machines that the upgrade has reached, including the current one."""
         return self.waves[: self.wave + 1]
 
     @property
@@ -87,7 +87,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
         return () if quiet else self.waves[self.wave].nodes
 
     def goal(self, wave: int) -> State:
-        """Return the state that the machines of a wave should be in."""
+        """Return the upgrade state that one batch of machines should now be in."""
         if self.phase == Phase.COMMIT:
             return State.COMMITTED
         if wave < self.wave:
@@ -99,7 +99,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_spec(values: dict[str, Any]) -> Spec:
-    """Decode and validate a job's parameters. Raises Malformed, Refused."""
+    """Decode and validate an upgrade job's parameters. Raises Malformed, Refused."""
     try:
         spec = msgspec.convert(values, Spec)
     except msgspec.ValidationError as error:
@@ -117,12 +117,12 @@ def read_spec(values: dict[str, Any]) -> Spec:
 
 @functools.lru_cache(maxsize=8)
 def read_progress(cursor: bytes) -> Progress | None:
-    """Decode a job's cursor; None until the rollout is planned."""
+    """Decode an upgrade job's stored progress; None until the upgrade is planned."""
     return msgspec.msgpack.decode(cursor, type=Progress) if cursor else None
 
 
 def order_for(job: JobRecord, machine: str) -> Order | None:
-    """Return a job's order for a machine; None if its plan does not include the machine."""
+    """Return the instruction for a machine's upgrade agent; None if the upgrade omits it."""
     progress = read_progress(job.cursor)
     if progress is None:
         return None

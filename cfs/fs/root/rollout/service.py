@@ -38,11 +38,17 @@ from cfs.net.rpc import Context, Handler
 
 POLL_S = 0.25
 PLAN_BYTES_MAX = CURSOR_BYTES_MAX - 4096
-"""The cursor also has to hold the reason for a rollback."""
+"""The size limit of an upgrade's stored plan.
+
+The job's cursor also has to hold the reason for a rollback.
+"""
 
 
 class Rollouts:
-    """Runs canary upgrades on the root leader. Implements `job.Cluster`."""
+    """Runs canary upgrades on the leader of the root Raft group.
+
+    Implements `job.Cluster`.
+    """
 
     def __init__(
         self, replica: RootReplica, jobs: Jobs, status: Callable[[], Awaitable[Status]]
@@ -68,7 +74,10 @@ class Rollouts:
         return next((job for job in self._jobs.active(KIND) if not _left_nothing(job)), None)
 
     def avoid_leaders(self) -> tuple[int, ...]:
-        """Return the nodes that should not lead. Cached, because every heartbeat asks."""
+        """Return the nodes that should not lead a Raft group because of a running upgrade.
+
+        Cached, because every heartbeat asks.
+        """
         if trio.current_time() - self._avoided_at >= POLL_S:
             job = self.in_progress()
             progress = read_progress(job.cursor) if job else None
@@ -77,15 +86,15 @@ class Rollouts:
         return self._avoided
 
     async def status(self) -> Status:
-        """See `Cluster.status`."""
+        """Return the cluster's health and the nodes' heartbeats."""
         return await self._status()
 
     def reports(self) -> dict[str, Report]:
-        """See `Cluster.reports`."""
+        """Return the recent reports of the upgrade agents."""
         return self._agents.reports()
 
     async def store(self, context: JobContext, progress: Progress, event: str) -> None:
-        """See `Cluster.store`."""
+        """Durably store an upgrade's progress, and log the given event unless it is empty."""
         context.cursor = msgspec.msgpack.encode(progress)
         if event:
             await self._replica.propose(commands.NoteEvent(kind=KIND, text=event))
@@ -170,7 +179,10 @@ def _phase(job: JobRecord) -> Phase | None:
 
 
 def _left_nothing(job: JobRecord) -> bool:
-    """Return whether a job has failed before it changed a machine, or after its rollback."""
+    """Return whether an upgrade has failed without leaving any machine changed.
+
+    It failed either before it changed a machine or after its rollback.
+    """
     return job.state == JobState.FAILED and _phase(job) in (None, Phase.ROLLED_BACK)
 
 

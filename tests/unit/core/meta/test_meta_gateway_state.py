@@ -1,4 +1,4 @@
-"""Receipts and the locks of NFS clients outlive the session of the gateway that made them."""
+"""NFS locks and the ids of applied requests outlive the session of the gateway that made them."""
 
 import errno
 

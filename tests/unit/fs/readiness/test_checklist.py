@@ -1,4 +1,4 @@
-"""Each check notices the fault that it is there for."""
+"""Each production readiness check detects the fault that it is meant for."""
 
 import dataclasses
 

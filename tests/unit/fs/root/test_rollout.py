@@ -27,7 +27,10 @@ RACKS = ("r1/a", "r2/b", "r3/c", "r1/d", "r2/e", "r3/f")
 
 
 def topology(domains=RACKS, placement=((1, 2, 3), (4, 5, 6))):
-    """Return a map and the agents' reports. Each machine has one node; the first three vote."""
+    """Return a cluster map and upgrade agent reports for a simulated cluster.
+
+    Each machine has one node; the first three vote.
+    """
     nodes = tuple(
         Node(
             node_id=n, name=d[-1], role=Role.STORAGE, host="", port=0, domain=d, state=NodeState.IN
@@ -117,7 +120,9 @@ class LeaderLostError(Exception):
 
 
 class Model:
-    """A cluster whose agents obey at once, and whose leader dies after every stored step.
+    """A simulated cluster for upgrade tests, whose Raft leader dies after every stored step.
+
+    Its agents obey at once.
 
     `fault` appears on machine c, in the last wave.
     """

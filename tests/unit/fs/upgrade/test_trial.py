@@ -1,4 +1,7 @@
-"""One machine's trial, with real signed packages, dpkg-deb and links, and model services."""
+"""Tests one machine's upgrade and rollback, with real signed packages and simulated services.
+
+dpkg-deb and the symbolic links are real too.
+"""
 
 import io
 import os
@@ -23,7 +26,10 @@ OLD, NEW = "1.0.0", "1.1.0"
 
 
 class LocalPackages(Packages):
-    """Reads as root, because the test's directory is private, and leaves dpkg's database alone."""
+    """A package installer for upgrade tests, which copies local files instead of downloading.
+
+    Reads as root, because the test's directory is private, and leaves dpkg's database alone.
+    """
 
     locked = False
 
@@ -36,7 +42,10 @@ class LocalPackages(Packages):
 
 
 class Machine:
-    """A machine with one service and one mount. Its agent restarts before every step."""
+    """A simulated machine whose upgrade agent restarts before every step.
+
+    It has one service and one mount.
+    """
 
     def __init__(self, root):
         self.root, self.key = root, new_key()
