@@ -87,7 +87,7 @@ def rig(tmp_path_factory):
 
 
 class Folder:
-    """A new directory, as the mount (`local`) and the guest see it."""
+    """A new test directory, with its paths on the FUSE mount and on the NFS or SMB client."""
 
     def __init__(self, rig, protocol):
         self._guest, self._protocol = rig.guest, protocol
@@ -255,7 +255,9 @@ def test_cthon04_passes_over_nfs(rig, part):
 
 @pytest.mark.parametrize("failure", ["kill", "cut_power", "stop"])
 def test_clients_under_load_survive_the_loss_of_their_gateway(rig, failure):
-    """NFS works throughout. SMB keeps its file open, but pauses until it has reconnected.
+    """Busy NFS and SMB clients survive the loss of their gateway.
+
+    NFS works throughout. SMB keeps its file open, but pauses until it has reconnected.
 
     The CIFS client retries an interrupted write without yielding the CPU to the thread that
     reconnects, which freezes a guest that has one CPU and no preemption.
