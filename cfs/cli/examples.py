@@ -373,7 +373,7 @@ cfs up
 cfs up --meta 1 --storage 1 --mount /tmp/cfs
 """.strip().split("\n")
 LINES = _TEXT[1::2]
-"""The example command lines shown in `cfs --help` pages, without their comments."""
+"""The example command lines shown in help pages, without their comments."""
 
 
 def examples_of(command: str) -> list[str]:

@@ -459,7 +459,7 @@ async def handshake(sock: ssl.SSLSocket) -> None:
 
 
 async def _send_refusal(sock: ssl.SSLSocket, refusal: Refused) -> None:
-    """Tell a TLS peer why it is refused, and wait for it to close the connection.
+    """Send a TLS peer the reason for its refusal, and wait for it to close the connection.
 
     Closing first could discard the refusal.
     """

@@ -126,7 +126,7 @@ def add_user(
     try:
         identity = identity_of(user or name, group)
     except ConfigurationError as error:
-        raise ConfigurationError(f"{error} (--user UID, --group GID)") from None
+        raise ConfigurationError(f"{error}; use --user UID and --group GID") from None
     name, uid, gid = name.lower(), identity["uid"], identity["gid"]
     groups = tuple(sorted(identity["groups"]))
     secret = nt_hash(_read_password(from_stdin=password_stdin))

@@ -74,7 +74,7 @@ def _tiles(draft: Draft, op: CopyRange, length: int) -> list[Extent]:
 
 
 def _own_inline(draft: Draft, op: CopyRange, tiles: list[Extent]) -> list[Extent]:
-    """Give a range copy's destination file its own copies of the source's inline data.
+    """Duplicate the source file's inline data for the destination of a range copy.
 
     The extents are pointed at the new inline chunks.
     """

@@ -68,7 +68,7 @@ class ElectionTimer:
         self.deadline_ms = 0
 
     def heard(self) -> None:
-        """Tell the Raft election timer that a message from the leader has just arrived."""
+        """Notify the Raft election timer that a message from the leader has just arrived."""
         self._fresh = True
 
     def tick(self, now_ms: int) -> None:

@@ -59,7 +59,7 @@ class DiskProbe(msgspec.Struct, frozen=True, kw_only=True):
     disk_id: str = ""
     """The id of this node's disk found at the probed path, or "" if there is none."""
     what: str = "nothing"
-    """What was found at a path instead of a disk, such as "an empty directory", for messages."""
+    """A description of a missing disk's path for messages, such as "an empty directory"."""
     unusable: str = ""
     """Why the disk path is unusable, such as I/O errors or belonging to another node."""
 

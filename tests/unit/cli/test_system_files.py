@@ -72,9 +72,11 @@ def test_units_start_the_program_that_is_installed():
     units = list((SOURCES / "packaging/systemd").glob("*.service"))
     assert units
     for unit in units:
+        # The upgrade agent finds the previous version through its PATH while a new one is on trial.
+        program = "/usr/bin/env cfs" if unit.stem == "cfs-upgrade" else f"/{PROGRAM}"
         for line in unit.read_text().splitlines():
             if line.startswith(("ExecStart=", "ExecStop=")):
-                assert line.partition("=")[2].startswith(f"/{PROGRAM} ")
+                assert line.partition("=")[2].startswith(f"{program} ")
 
 
 def test_the_package_carries_every_file():

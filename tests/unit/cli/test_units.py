@@ -97,6 +97,7 @@ def test_the_successor_starts_in_the_unit(monkeypatch, daemon_unit, own_unit, ma
     properties = {"MainPID": main_pid, "ExecReload": "{ argv[]=/bin/cfs remount /m ; }"}
     taken = []
     monkeypatch.setattr(remount, "daemons", lambda _: [old])
+    monkeypatch.setattr(remount, "is_own", lambda _: True)
     monkeypatch.setattr(units, "unit_of", lambda pid: daemon_unit if pid == old.pid else own_unit)
     monkeypatch.setattr(units, "_property", lambda _, name: properties[name])
     monkeypatch.setattr(units, "reload", lambda _: taken.append("reload"))

@@ -56,7 +56,7 @@ class Leaders:
     async def command(
         self, group: int, command: commands.Command, *, timeout_s: float
     ) -> results.Result:
-        """Have a metadata shard's leader apply a command; return its result or raise its error."""
+        """Run a command on a metadata shard's leader; return its result or raise its error."""
         request = Internal(group=group, command=commands.encode_command(command))
         reply = await self.call(group, "meta.internal", request, timeout_s=timeout_s)
         assert isinstance(reply, InternalReply)
