@@ -21,6 +21,7 @@ SERIES = {
     "CfsFilesWait": 'cfs_client_silent_seconds{job="cfs", instance="a"} 20+60',
     "CfsChangesLost": 'cfs_client_lost_files{job="cfs", instance="a"} 3+0',
     "CfsS3Errors": 'cfs_s3_errors_total{job="cfs", instance="a", status="500"} 0+1',
+    "CfsNfsErrors": 'cfs_nfs_errors_total{job="cfs", instance="a", error="EIO"} 0+1',
     "CfsSiteLagHigh": 'cfs_site_lag_seconds{job="cfs", instance="a"} 20+60',
     "CfsSiteFailover": 'cfs_site_term{job="cfs", instance="a"} 1+1',
     "CfsNodeDown": 'cfs_cluster_node{job="cfs", name="s1", role="storage", state="down"} 1+0',
