@@ -92,7 +92,10 @@ def recreate_parents(place: MountedPath, former: Path) -> None:
 
 
 def create_directory(name: str, parent: int, mode: int) -> int:
-    """Create a directory and open it. Raises FileExistsError, also if it was swapped meanwhile."""
+    """Create a directory and open it.
+
+    Raises FileExistsError if it exists, or if another process replaces it before it is opened.
+    """
     os.mkdir(name, mode, dir_fd=parent)
     directory = open_directory(name, parent)
     status = os.fstat(directory)

@@ -24,9 +24,10 @@ LAZY_PAGES_MIN = 64
 STEP_PAGES = 32
 """The number of truncated extent map pages removed per Raft log entry, which takes 1.5 ms."""
 GROWTH_PAGES_MAX = 4096
-"""The most leftover extent map pages that regrowing a truncated file removes at once.
+"""The limit on extent map pages that are deleted synchronously when a file is extended.
 
-That takes 0.2 s; larger extensions must wait.
+A truncation deletes pages in the background, and they must be gone before the file grows again.
+This many take 0.2 s; larger extensions must wait.
 """
 
 

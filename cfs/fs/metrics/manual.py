@@ -51,7 +51,7 @@ Every process can serve `/metrics` for Prometheus and `/health` for load balance
 
 On a single-machine cluster, two commands replace these steps:
 
-    cfs up --metrics                                  # every process gets a port
+    cfs up --metrics                                  # pass --metrics again at every restart
     prometheus --config.file=.state/prometheus.yml    # Debian: apt install prometheus
 
 A scrape takes milliseconds. Node metrics are up to 0.5 s old, and cluster-wide metrics up to 5 s.

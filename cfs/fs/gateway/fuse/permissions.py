@@ -182,7 +182,7 @@ class Permissions:
         return True
 
     async def remover(self, origin: Origin, *names: Name) -> Caller | None:
-        """Return the credentials to check for a request that removes or replaces these names."""
+        """Return the caller's credentials for the sticky-bit check of an unlink or rename."""
         for parent, name in names:
             if parent not in self._inodes.sticky:
                 continue

@@ -1,4 +1,4 @@
-"""Replicas are compared on schedule, on disk too, regardless of leader changes."""
+"""Tests that the state of Raft replicas is compared periodically, even if leaders change."""
 
 from __future__ import annotations
 
