@@ -22,3 +22,10 @@
     dest: "{{ cfs_site_keys.path }}/master-{{ cfs_master_key.stat.checksum[:8] }}.key"
     flat: true
   no_log: true
+
+- name: Make the saved key private
+  ansible.builtin.file:
+    path: "{{ cfs_site_keys.path }}/master-{{ cfs_master_key.stat.checksum[:8] }}.key"
+    mode: "0600"
+  delegate_to: localhost
+  become: false
