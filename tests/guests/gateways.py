@@ -23,7 +23,7 @@ from tests.system.samba import PASSWORD, USERS, remove_runtime
 CFS = (sys.executable, "-m", "cfs.cli.main")
 SERVICE = address_of(100)
 PORTS = {"nfs": 2049, "smb": 445, "s3": 9000}
-CIFS_OPTIONS = "vers=3.1.1,seal,hard,echo_interval=5,mfsymlinks,iocharset=utf8"
+CIFS_OPTIONS = "vers=3.1.1,seal,hard,mfsymlinks,iocharset=utf8"
 """The options that docs/smb.md recommends."""
 _SERVE = {"nfs": "--nfs", "smb": "--smb", "s3": "--s3=:9000"}
 
