@@ -27,7 +27,7 @@ UNHEALTHY_S = 30.0
 SAMPLE_S = 60.0
 """The shortest time over which latency and failures are judged, unless the soak is shorter."""
 RECOVERY_S = 60.0
-"""How long a rollback waits for good health between waves. The cause may be in another wave."""
+"""How long a rollback waits for recovery between waves. The cause may be in another wave."""
 
 Pending = Callable[[Status], str]
 """Describes what a phase is still waiting for; empty when it is complete."""
