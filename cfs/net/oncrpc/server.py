@@ -112,7 +112,6 @@ class Server:
                 scope.cancel()
         for connection in self._connections:
             if connection.origin.local == local and connection.socket.fileno() >= 0:
-                connection.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
                 connection.close()
 
     def resume(self, local: str) -> None:
@@ -159,6 +158,10 @@ class Server:
             return
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        # Leave no TIME_WAIT state, even if this process is killed. NFS clients reuse their source
+        # port, so when the address returns here, that state would swallow their next call instead
+        # of resetting the connection that they had with another gateway.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
         origin = Origin(address, port, sock.getsockname()[0], tcp=True)
         connection = _Connection(sock, origin, self._limit)
         self._connections.add(connection)
