@@ -67,7 +67,7 @@ with open("stream", "wb", buffering=0) as stream:
                 file.write(block)
             os.rename("draft/file", str(count))
             os.rmdir("draft")
-        elif os.path.exists(pause):
+        elif count % 5 and os.path.exists(pause):  # CIFS reopens for a write, not for an fsync
             os.mkdir("paused")
             while os.path.exists(pause):
                 time.sleep(0.2)

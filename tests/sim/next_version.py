@@ -254,8 +254,8 @@ def _admin(admin, _version):
 @changes("cfs.fs.root.upgrade")
 def _upgrade(upgrade, _version):
     class Upgrade(upgrade.Upgrade):
-        def __init__(self, replica, nodes):
-            super().__init__(replica, nodes)
+        def __init__(self, *arguments):
+            super().__init__(*arguments)
             self.table[upgrade.admin.Motto] = self._motto
 
         async def _motto(self, request, _by):

@@ -92,7 +92,9 @@ class Site:
                     raise piece
                 return None if piece is None else piece_of(list(piece.items()))
 
-            return SimpleNamespace(whole=since == 0, next=next_piece)
+            return SimpleNamespace(
+                whole=since == 0, next=next_piece, keep_open=trio.lowlevel.checkpoint
+            )
 
         link: Any = SimpleNamespace(export=export, fragments=None)
         record: Any = SimpleNamespace(term=1, moment=moment)
