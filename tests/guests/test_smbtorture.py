@@ -22,10 +22,13 @@ SUITES = {
     "shared": (
         "read", "rw", "lock", "rename", "create", "acls", "streams", "getinfo",
         "sharemode", "delete-on-close-perms", "compound", "fileid", "timestamps",
-        "dosmode", "mkdir", "ioctl", "dir",
+        "mkdir", "ioctl", "dir",
     ),
     "smb-only": ("lease", "durable-open", "durable-v2-open"),
 }  # fmt: skip
+"""The smbtorture suites by kind of share; those with no passing test on ext4 are left out."""
+DOCUMENTED = {"timestamps": {"time_t_10000000000", "time_t_15032385535"}, "ioctl": {"shadow_copy"}}
+"""The smbtorture tests whose results differ from ext4, as docs/smb.md explains."""
 _RESULT = re.compile(r"^(success|failure|error|skip): (.+?)(?: \[)?$", re.MULTILINE)
 
 
@@ -48,7 +51,7 @@ def test_results_equal_those_on_a_local_file_system(rig, kind, suite):
     print(f"smb2.{suite}: {len(passed)} of {len(expected)} pass on the local file system")
     assert passed, local
     different = {name for name in expected | actual if expected.get(name) != actual.get(name)}
-    assert not different, f"{different}; see {rig.base}/{suite}-*"
+    assert different == DOCUMENTED.get(suite, set()), f"{different}; see {rig.base}/{suite}-*"
 
 
 async def _torture_locally(rig, share, suite):
