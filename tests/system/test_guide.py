@@ -55,8 +55,8 @@ mount -t overlay overlay -o "lowerdir=$2,upperdir=$1/upper,workdir=$1/work" root
 for shared in /dev /sys; do mount --rbind "$shared" "root$shared"; done
 mount -t proc proc root/proc
 mount --bind "$3" root/mnt
-echo ready
-exec chroot root sh -c "cd /mnt; exec sleep infinity"
+# Commands take this process's root and working directory, so it is ready only once both are set.
+exec chroot root sh -c "cd /mnt && echo ready && exec sleep infinity"
 """
 
 
