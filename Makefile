@@ -19,7 +19,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: up down sites setup packages test check bench acceptance guests crash chaos soak clean man offers lock
 
-setup: packages $(VENV)/.installed
+setup: packages $(VENV)/.installed engine
 
 packages:
 	@sh packaging/packages.sh
@@ -29,6 +29,14 @@ $(VENV)/.installed: requirements.lock pyproject.toml
 	$(BIN)/pip install -qq --require-virtualenv --require-hashes -r requirements.lock
 	$(BIN)/pip install -qq --no-deps --no-build-isolation --editable .
 	$(BIN)/python -m compileall -q cfs tests
+	touch $@
+
+# The native engine: see docs/design/engine.md.
+.PHONY: engine
+engine: $(VENV)/.engine
+
+$(VENV)/.engine: $(VENV)/.installed $(wildcard engine/*.*) $(shell find engine/src) | packages
+	sh engine/build.sh install $(VENV)
 	touch $@
 
 $(VENV)/clients/.installed: tests/system/clients.lock
@@ -46,7 +54,8 @@ down:
 sites: setup
 	@sh packaging/sites.sh $(BIN)/cfs .sites
 
-check: $(VENV)/.installed
+check: setup
+	sh engine/build.sh check
 	$(BIN)/ruff format --check cfs tests bench tools
 	$(BIN)/ruff check cfs tests bench tools
 	$(BIN)/mypy
@@ -59,6 +68,7 @@ test: setup $(VENV)/clients/.installed actionlint
 	@sh packaging/packages.sh test
 	$(BIN)/ruff check cfs tests bench tools
 	@{ export PYTEST_DEBUG_TEMPROOT=$$(mktemp -dt b.XXXX); $(BIN)/mypy; others=$$?; \
+	  nice -n 15 sh engine/build.sh check; others=$$((others | $$?)); \
 	  nice -n 15 $(PYTEST) -p no:cacheprovider $(BESIDE); others=$$((others | $$?)); \
 	  $(PYTEST) -p no:cacheprovider $(THEN); others=$$((others | $$?)); \
 	  rm -rf "$$PYTEST_DEBUG_TEMPROOT"; exit $$others; } \
@@ -142,4 +152,4 @@ offers: $(VENV)/.installed
 clean:
 	@if mountpoint -q $(MOUNT); then \
 	  echo "$(MOUNT) is mounted: run 'make down' first, then 'make clean'" >&2; exit 1; fi
-	rm -rf $(VENV) build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) engine/target build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -1,0 +1,22 @@
+//! The native data path of CFS.
+//!
+//! The engine handles only the healthy case. Python makes every decision and handles every failure,
+//! and does all the work itself where the engine is not installed. `cfs_engine.pyi` declares the
+//! interface.
+
+mod buffer;
+mod chunk;
+mod cipher;
+
+use pyo3::prelude::*;
+
+/// Must equal `cfs.core.native.INTERFACE`.
+const INTERFACE: u32 = 1;
+
+#[pymodule]
+fn cfs_engine(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    module.add("VERSION", env!("CARGO_PKG_VERSION"))?;
+    module.add("INTERFACE", INTERFACE)?;
+    module.add_class::<cipher::VolumeKey>()?;
+    Ok(())
+}
