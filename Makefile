@@ -69,7 +69,7 @@ test: setup $(VENV)/clients/.installed actionlint
 	exit $$((mounts | others))
 
 # Every test that `make test` leaves out, and all system and upgrade tests at full size: hours.
-acceptance: release-tools $(VENV)/clients/.installed
+acceptance: release-tools seaweedfs $(VENV)/clients/.installed
 	@sh packaging/packages.sh test
 	@sh packaging/packages.sh guests
 	export CFS_FULL_SIZE=1; $(BIN)/pytest -m acceptance $(BESIDE); others=$$?; \

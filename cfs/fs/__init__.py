@@ -2,6 +2,7 @@
 
 disk        directories of append-mostly files
 kv          LMDB behind the key-value port
+bucket      the client of S3-compatible object stores
 membership  enrolment, heartbeats and the cluster map, for every process
 store       the storage node
 meta        the metadata node: Raft host and shard service
