@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -29,6 +30,7 @@ aliases = typer.Typer(
 )
 """The `cfs admin node` command group, which keeps the node commands' original names working."""
 
+LOOPBACK = "127.0.0.1"
 Name = Annotated[str, typer.Argument(help="Node name, as shown by `cfs node list`.")]
 
 
@@ -42,7 +44,7 @@ def add(
         Path | None,
         typer.Option(help="Node directory on this machine. Omit to add another machine."),
     ] = None,
-    host: Annotated[str, typer.Option(help="Address at which other nodes reach it.")] = "127.0.0.1",
+    host: Annotated[str, typer.Option(help="Address at which other nodes reach it.")] = LOOPBACK,
     port: Annotated[int, typer.Option(help="Port to listen on.")] = 0,
     domain: Domain = "",
     disk: Annotated[
@@ -63,7 +65,11 @@ def add(
         )
     token = make_token(directory, role)
     if node_dir is None:
-        where = f"--host HOST --port PORT --domain {domain or name}"
+        where = shlex.join([
+            "--host", "HOST" if host == LOOPBACK else host, "--port", str(port or "PORT"),
+            "--domain", domain or name, *(f"--disk={path}" for path in disk or ()),
+            *([f"--log-file={log_file}"] if log_file else []),
+        ])  # fmt: skip
         report(
             "invited",
             f"on the new machine, within an hour:\n"

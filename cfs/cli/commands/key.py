@@ -103,8 +103,11 @@ def rotate(
     Warning: --reseal makes earlier metadata backups unusable. Take a new backup afterwards.
     """
     if not reseal:
+        if max_rate:
+            raise Refused("--max-rate limits re-encryption; add --reseal, or omit --max-rate")
         version = call_admin(directory, admin.KeyRotate()).version
-        wait_for_clients()
+        if not detach:
+            wait_for_clients()
         message = (
             f"new chunks are encrypted with volume key {version}; existing chunks keep "
             "their key unless you use --reseal"
