@@ -51,6 +51,8 @@ ROLLOUTS = 4
 """Software that supports this level serves canary upgrades, at any level of the cluster."""
 JOURNALS = 3
 """The cluster feature level that introduced fsync journals."""
+FRAMES = 4
+"""The cluster feature level from which chunks are encrypted in frames."""
 REMEDY = "install the release that the other nodes run (cfs status)"
 """The remedy shown to the operator when this software is too old for the cluster's formats."""
 

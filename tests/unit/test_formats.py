@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 
 from cfs.cli import formats as table
 from cfs.core.data import encryption
+from cfs.core.data.digest import chunk_id, derive
 from cfs.core.data.pipeline import ChunkCipher, EncryptedChunk
 from cfs.core.errors import CfsError
 from cfs.core.formats import check_of, with_check
@@ -198,11 +199,16 @@ def secret_table(name, read):
     return lambda: Vault(KEY, ENTROPY).wrap_named(name, b"\x92\x02\xa5later"), read_blob
 
 
+def later_chunk():
+    keys = derive(KEY)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(encryption, "_WHOLE", encryption.VERSION + 1)
+        return encryption.encrypt(keys, chunk_id(keys, b"plain"), b"plain")
+
+
 SPECIMENS = {
     "cfs.core.data.encryption": (
-        lambda: (
-            later(encryption, "VERSION", lambda: ChunkCipher({1: KEY}, 1).encrypt(b"plain")).blob
-        ),
+        later_chunk,
         lambda blob: ChunkCipher({1: KEY}, 1).decrypt(
             ChunkCipher({1: KEY}, 1).chunk_id(b"plain"), 1, 5, blob
         ),

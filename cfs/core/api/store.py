@@ -119,6 +119,7 @@ class ChunkRef(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     key_version: int
     proof: Annotated[bytes, Since(2)] = b""
     """A MAC of the reference (`cfs.core.data.proof`); set only in the dedupe index."""
+    frames: Annotated[bytes, Since(4)] = b""
 
 
 class FindChunks(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

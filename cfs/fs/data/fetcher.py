@@ -17,6 +17,7 @@ import trio
 
 from cfs.core.api.cluster import ClusterMap, Profile
 from cfs.core.api.meta import Extent, ExtentKind
+from cfs.core.data import encryption, frames
 from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import CfsError, Corrupt
 from cfs.fs.data.fragment_client import Buffer, FragmentClient
@@ -93,6 +94,10 @@ class Fetcher:
         Raises Unavailable (retry later), Corrupt (also if the extents leave a gap), NotFound.
         """
         used = _overlapping(extents, offset, length)
+        if wanted := self._wanted_frames(used, offset, length):
+            plains = self._cached_frames(used[0], wanted)
+            if plains := plains or await self._read_frames(used[0], wanted):
+                return _cut_frames(used[0], plains, offset, length)
         return _assemble(used, await self._gather(used), offset, length)
 
     def cached(self, extents: Sequence[Extent], offset: int, length: int) -> bytes | None:
@@ -100,6 +105,9 @@ class Fetcher:
         used = _overlapping(extents, offset, length)
         if not self._has_keys(used):
             return None
+        if numbers := self._wanted_frames(used, offset, length):
+            cached = self._cached_frames(used[0], numbers)
+            return _cut_frames(used[0], cached, offset, length) if cached else None
         plains, wanted = self._split_cached(used)
         return None if wanted else _assemble(used, plains, offset, length)
 
@@ -130,6 +138,46 @@ class Fetcher:
         while self.cache_bytes > self._cache_bytes_max:
             _, oldest = self._cache.popitem(last=False)
             self.cache_bytes -= len(oldest)
+
+    def _wanted_frames(self, used: Sequence[Extent], offset: int, length: int) -> range | None:
+        """Return the frames that a small read needs, or None if it should use whole chunks.
+
+        A read at the start of a file usually goes on to the rest of the chunk.
+        """
+        if length > frames.FRAME_BYTES or not offset or len(used) != 1:
+            return None
+        extent = used[0]
+        if extent.chunk_id in self._cache or extent.chunk_id in self._flights:
+            return None
+        start = extent.skip + offset - extent.offset
+        usable = (
+            encryption.index_fits(extent.frames, extent.raw, extent.stored)
+            and start + length <= extent.raw
+            and self.cipher.knows(extent.key_version)
+        )
+        return frames.covering(start, start + length) if usable else None
+
+    def _cached_frames(self, extent: Extent, wanted: range) -> list[bytes] | None:
+        plains = [plain for n in wanted if (plain := self._cached(_frame_key(extent, n)))]
+        return plains if len(plains) == len(wanted) else None
+
+    async def _read_frames(self, extent: Extent, wanted: range) -> list[bytes] | None:
+        """Fetch and cache some frames of a chunk; return None if they do not authenticate.
+
+        A read of the whole chunk then distinguishes damage from a wrong index.
+        """
+        [span] = _spans([extent])
+        at, size = encryption.locate_frames(extent.frames, wanted)
+        self.cache_misses += 1
+        async with self._ranges:
+            data = await self._fragments.read(span.segment, extent.at + at, size)
+        try:
+            plains = self.cipher.decrypt_frames(extent, wanted, data)
+        except Corrupt:
+            return None
+        for number, plain in zip(wanted, plains, strict=True):
+            self.keep(_frame_key(extent, number), plain)
+        return plains
 
     async def _gather(self, extents: Sequence[Extent]) -> dict[bytes, bytes]:
         """Return the plaintext of each extent's chunk, by chunk id."""
@@ -330,6 +378,17 @@ def _overlapping(extents: Sequence[Extent], offset: int, length: int) -> list[Ex
     if reached < end:
         raise Corrupt(f"no extent covers the file at {reached} up to {end}")
     return used
+
+
+def _frame_key(extent: Extent, number: int) -> bytes:
+    """Return a frame's key in the plaintext cache, which is one byte longer than any chunk's."""
+    return extent.chunk_id + bytes([number])
+
+
+def _cut_frames(extent: Extent, plains: Sequence[bytes], offset: int, length: int) -> bytes:
+    """Cut a range of the file out of the frames that cover it."""
+    start = (extent.skip + offset - extent.offset) % frames.FRAME_BYTES
+    return b"".join(plains)[start : start + length]
 
 
 def _assemble(

@@ -175,7 +175,8 @@ class Reencryptor:
         await work.context.pace(2 * sum(extent.stored for extent in missing))
         encrypted = await self._read(work, missing)
         if encrypted:
-            reencrypted = await self._threads.run(_reencrypt_chunks, work.cipher, encrypted)
+            level = self._replica.cluster().level
+            reencrypted = await self._threads.run(_reencrypt_chunks, work.cipher, encrypted, level)
             damaged = {bytes(chunk.chunk_id) for chunk in encrypted} - reencrypted.keys()
             work.unreadable |= damaged
             work.context.findings += len(damaged)
@@ -219,7 +220,7 @@ class Reencryptor:
 
 
 def _reencrypt_chunks(
-    cipher: ChunkCipher, chunks: Iterable[EncryptedChunk]
+    cipher: ChunkCipher, chunks: Iterable[EncryptedChunk], level: int
 ) -> dict[bytes, EncryptedChunk]:
     """Re-encrypt chunks with the current key; return a map from old chunk id to new chunk.
 
@@ -229,5 +230,5 @@ def _reencrypt_chunks(
     for chunk in chunks:
         with contextlib.suppress(Corrupt):
             plain = cipher.decrypt(chunk.chunk_id, chunk.key_version, chunk.raw, chunk.blob)
-            reencrypted[chunk.chunk_id] = cipher.encrypt(plain)
+            reencrypted[chunk.chunk_id] = cipher.encrypt(plain, framed=level >= levels.FRAMES)
     return reencrypted
