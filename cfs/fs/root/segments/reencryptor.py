@@ -175,7 +175,7 @@ class Reencryptor:
         await work.context.pace(2 * sum(extent.stored for extent in missing))
         encrypted = await self._read(work, missing)
         if encrypted:
-            level = self._replica.cluster().level
+            level = self._replica.require().level
             reencrypted = await self._threads.run(_reencrypt_chunks, work.cipher, encrypted, level)
             damaged = {bytes(chunk.chunk_id) for chunk in encrypted} - reencrypted.keys()
             work.unreadable |= damaged
