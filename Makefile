@@ -55,7 +55,8 @@ sites: setup
 	@sh packaging/sites.sh $(BIN)/cfs .sites
 
 check: setup
-	sh engine/build.sh check
+	sh engine/build.sh check $(VENV)
+	sh engine/build.sh test $(VENV)
 	$(BIN)/ruff format --check cfs tests bench tools
 	$(BIN)/ruff check cfs tests bench tools
 	$(BIN)/mypy
@@ -68,7 +69,7 @@ test: setup $(VENV)/clients/.installed actionlint
 	@sh packaging/packages.sh test
 	$(BIN)/ruff check cfs tests bench tools
 	@{ export PYTEST_DEBUG_TEMPROOT=$$(mktemp -dt b.XXXX); $(BIN)/mypy; others=$$?; \
-	  nice -n 15 sh engine/build.sh check; others=$$((others | $$?)); \
+	  sh engine/build.sh check $(VENV) && sh engine/build.sh test $(VENV); others=$$((others | $$?)); \
 	  nice -n 15 $(PYTEST) -p no:cacheprovider $(BESIDE); others=$$((others | $$?)); \
 	  $(PYTEST) -p no:cacheprovider $(THEN); others=$$((others | $$?)); \
 	  rm -rf "$$PYTEST_DEBUG_TEMPROOT"; exit $$others; } \
@@ -101,6 +102,7 @@ sim: setup
 
 # The decoder tests with new random input, and FUZZ times as many examples.
 fuzz: setup
+	CFS_FUZZ=$(FUZZ) sh engine/build.sh test $(VENV)
 	CFS_FUZZ=$(FUZZ) $(BIN)/pytest $$(find tests/unit -name 'test_*decoders.py')
 
 # Faults on real processes in network namespaces, a minute each: make chaos SCENARIOS="partition kill"

@@ -53,6 +53,8 @@ JOURNALS = 3
 """The cluster feature level that introduced fsync journals."""
 FRAMES = 4
 """The cluster feature level from which chunks are encrypted in frames."""
+JOURNAL_LINKS = 4
+"""From this level, journal records may use a connection that does not answer recalls."""
 REMEDY = "install the release that the other nodes run (cfs status)"
 """The remedy shown to the operator when this software is too old for the cluster's formats."""
 
