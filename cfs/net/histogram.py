@@ -7,6 +7,7 @@ that stalls. Counting takes less than half a microsecond and may be done in any 
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Sequence
 
 BOUNDS_S = (0.0001, 0.001, 0.01, 0.1, 1.0, 10.0)
 
@@ -22,6 +23,12 @@ class Histogram:
     def __init__(self) -> None:
         self.counts = [0] * (len(BOUNDS_S) + 1)
         self.sum_s = 0.0
+
+    def add(self, counts: Sequence[int], sum_s: float) -> None:
+        """Add durations that were counted elsewhere in the same buckets."""
+        for bucket, count in enumerate(counts):
+            self.counts[bucket] += count
+        self.sum_s += sum_s
 
     def observe(self, seconds: float) -> None:
         """Add one duration, in seconds, to the latency histogram."""

@@ -7,6 +7,14 @@
 mod buffer;
 mod chunk;
 mod cipher;
+mod events;
+mod fuse;
+mod latency;
+mod net;
+mod pool;
+mod python;
+mod read;
+mod serve;
 
 use pyo3::prelude::*;
 
@@ -18,5 +26,6 @@ fn cfs_engine(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("VERSION", env!("CARGO_PKG_VERSION"))?;
     module.add("INTERFACE", INTERFACE)?;
     module.add_class::<cipher::VolumeKey>()?;
+    python::register(module)?;
     Ok(())
 }

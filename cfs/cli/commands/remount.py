@@ -20,6 +20,7 @@ import typer
 from cfs.cli import units
 from cfs.cli.location import ImpliedByPath
 from cfs.cli.output.report import Json, report
+from cfs.core import native
 from cfs.core.api.cluster import Role
 from cfs.core.errors import Refused
 from cfs.fs.gateway import supervisor
@@ -83,8 +84,10 @@ def _start_successor(old: Daemon, output: Path | None) -> int:
     with contextlib.suppress(OSError, ValueError):  # the successor inherits this process's limit
         limit = resource.prlimit(old.pid, resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, limit)
-    address = processes.environment_of(old.pid).get(supervisor.VARIABLE, "")
+    inherited = processes.environment_of(old.pid)
+    address = inherited.get(supervisor.VARIABLE, "")
+    engine = os.environ.get(native.SWITCH) or inherited.get(native.SWITCH, "")
     return processes.start(
         arguments, old.directory, output, timeout_s=HANDOVER_TIMEOUT_S,
-        environment={supervisor.VARIABLE: address},
+        environment={supervisor.VARIABLE: address, native.SWITCH: engine},
     )  # fmt: skip

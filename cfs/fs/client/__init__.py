@@ -8,6 +8,7 @@ attributes      setattr, extended attributes and statfs
 description     attributes of many files at once, for S3 object listings
 contents        opening, writing, syncing and closing files
 reader          reading files, and readahead
+loans           lends the extents of open files to the native engine
 ranges          fallocate, lseek and copy_file_range
 locking         flock and byte-range locks
 retention       retention, legal holds and chattr flags

@@ -27,6 +27,7 @@ from cfs.fs.client.inodes.name import CachedEntry
 from cfs.fs.client.leases.recall import Recalls
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.listing import Listed
+from cfs.fs.client.loans import Loans, Tables
 from cfs.fs.client.locking import Locking
 from cfs.fs.client.names import Names
 from cfs.fs.client.numbers import SNAPSHOT_BIT
@@ -121,6 +122,10 @@ class Files:
     def attach(self, kernel: Kernel) -> None:
         """Register a kernel cache to invalidate before each lease is released."""
         self.client.kernel = kernel
+
+    def lend_to(self, tables: Tables) -> Loans:
+        """Return the means to lend the extents of open files to the native engine."""
+        return Loans(self.client, tables, self._reader.tiles)
 
     def name_snapshots(self, naming: Naming) -> None:
         """Show the snapshots in `.snapshots` under other names than their own."""

@@ -155,6 +155,8 @@ class Reader:
                 end = min(reply.end, reply.attr.size)
                 if client.cache.leased(file.inode) and client.fences.passes(token, file.ino):
                     file.take_tiles(list(reply.extents), at, end, reply.attr)
+                    if file.loan is not None:
+                        file.loan.cover(at, end)  # before another reply replaces the cached range
             wanted = min(reply.attr.size, stop if stop is not None else 0)
             if end >= wanted or reply.end <= at:
                 break
@@ -191,6 +193,8 @@ class Reader:
         return stored if complete else _joined(stored, offset, stop, span.pieces)
 
     def _read_ahead(self, file: File, reached: int, size: int) -> None:
+        if file.loan is not None and file.loan.reads_ahead:
+            return
         limits = self.client.limits
         file.window = min(limits.readahead_max, max(limits.readahead_min, file.window * 2))
         if file.ahead_until < reached or file.ahead_until > reached + limits.readahead_max:

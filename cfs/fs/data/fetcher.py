@@ -12,6 +12,7 @@ from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -22,9 +23,13 @@ from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import CfsError, Corrupt
 from cfs.fs.data.fragment_client import Buffer, FragmentClient
 from cfs.fs.data.fragments import Fragments, ReadCounters, Segment
+from cfs.fs.data.native_reader import NativeReader
 from cfs.fs.data.nodes import Nodes
 from cfs.net.ports import Calls, Threads
 from cfs.net.tasks import open_tasks
+
+if TYPE_CHECKING:
+    import cfs_engine
 
 RANGE_BYTES_MAX = 1 << 20
 GAP_BYTES_MAX = 16 << 10
@@ -74,6 +79,7 @@ class Fetcher:
         self._offload_bytes = _OFFLOAD_BYTES_FEW_CORES if few_cores else _OFFLOAD_BYTES
         self._threads = threads
         self.counters = ReadCounters()
+        self.native: NativeReader | None = None
         self._fragments = Fragments(
             client=FragmentClient(pool),
             nodes=nodes or Nodes(cluster_map),
@@ -87,6 +93,18 @@ class Fetcher:
         self.cache_misses = 0
         self._flights: dict[bytes, _Flight] = {}
         self._ranges = trio.Semaphore(RANGES_IN_FLIGHT)
+
+    def use(self, native: NativeReader) -> None:
+        """Try every fetch in the native engine first, and include its work in the counters."""
+
+        def count(report: cfs_engine.ReadReport) -> None:
+            self.counters.reads += report.fetches
+            self.counters.bytes_read += report.fetched_bytes
+            self.cache_hits += report.hits
+            self.cache_misses += report.misses
+
+        self.native = native
+        native.on_report.append(count)
 
     async def read(self, extents: Sequence[Extent], offset: int, length: int) -> bytes:
         """Read `length` bytes at `offset`; the sorted `extents` must cover that range.
@@ -169,12 +187,25 @@ class Fetcher:
         [span] = _spans([extent])
         at, size = encryption.locate_frames(extent.frames, wanted)
         self.cache_misses += 1
+        if plains := await self._read_frames_natively(extent, wanted):
+            return plains
         async with self._ranges:
             data = await self._fragments.read(span.segment, extent.at + at, size)
         try:
             plains = self.cipher.decrypt_frames(extent, wanted, data)
         except Corrupt:
             return None
+        for number, plain in zip(wanted, plains, strict=True):
+            self.keep(_frame_key(extent, number), plain)
+        return plains
+
+    async def _read_frames_natively(self, extent: Extent, wanted: range) -> list[bytes] | None:
+        """Fetch and cache frames in the native engine; return None if Python must read them."""
+        size = frames.FRAME_BYTES
+        part = extent, wanted.start * size, min(wanted.stop * size, extent.raw)
+        if self.native is None or (fetched := await self.native.read([part])) is None:
+            return None
+        plains = [fetched[0][at : at + size] for at in range(0, len(fetched[0]), size)]
         for number, plain in zip(wanted, plains, strict=True):
             self.keep(_frame_key(extent, number), plain)
         return plains
@@ -268,8 +299,22 @@ class Fetcher:
             raise errors.pop()
         return {c: flight.plain for c, flight in flights.items() if flight.plain is not None}
 
+    async def _fetch_natively(self, span: _Span, flights: dict[bytes, _Flight]) -> bool:
+        """Fetch a span in the native engine; return False if Python must read it."""
+        if self.native is None:
+            return False
+        plains = await self.native.read([(extent, 0, extent.raw) for extent in span.extents])
+        if plains is None:
+            return False
+        for extent, plain in zip(span.extents, plains, strict=True):
+            flights[extent.chunk_id].plain = plain
+            self.keep(extent.chunk_id, plain)
+        return True
+
     async def _fetch_span(self, span: _Span, flights: dict[bytes, _Flight]) -> None:
         async with self._ranges:
+            if await self._fetch_natively(span, flights):
+                return
             try:
                 data = memoryview(
                     await self._fragments.read(span.segment, span.at, span.end - span.at)

@@ -41,6 +41,9 @@ def _counts(files: Files) -> dict[table.Metric, int]:
     fetcher, uploader = parts.fetches, parts.uploads
     assert isinstance(fetcher, Fetcher)
     assert isinstance(uploader, Uploader)
+    native = fetcher.native
+    if native is not None:
+        native.collect()
     return {
         table.DIRTY: parts.buffer.used,
         table.LOST: len(parts.ownership.losses),
@@ -48,6 +51,8 @@ def _counts(files: Files) -> dict[table.Metric, int]:
         table.CACHE_HITS: fetcher.cache_hits,
         table.CACHE_MISSES: fetcher.cache_misses,
         table.FETCHED: fetcher.counters.bytes_read,
+        table.ENGINE_FETCHED: native.fetched_bytes if native else 0,
+        table.ENGINE_FAILURES: native.failures if native else 0,
         table.DEGRADED: fetcher.counters.degraded,
         table.CORRUPT: fetcher.counters.corrupt_fragments,
         table.UPLOADED: uploader.sender.counters.sealed_bytes,

@@ -221,6 +221,14 @@ FETCHED = Metric(
     exported_by=ExportedBy.CLIENT,
     meaning="data fetched from storage nodes",
 )
+ENGINE_FETCHED = Metric(
+    name="cfs_client_engine_fetched_bytes_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
+    meaning="the part of the fetched bytes that the native engine read",
+)  # fmt: skip
+ENGINE_FAILURES = Metric(
+    name="cfs_client_engine_failures_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
+    meaning="fetches that failed in the native engine and were left to Python",
+)  # fmt: skip
 DEGRADED = Metric(
     name="cfs_client_degraded_reads_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
     meaning="reads that bypassed a missing, slow or damaged fragment",

@@ -24,6 +24,7 @@ from cfs.fs.client.files import Files
 from cfs.fs.client.handover import ClientState
 from cfs.fs.client.limits import Limits
 from cfs.fs.data.fetcher import Fetcher
+from cfs.fs.data.native_reader import NativeReader
 from cfs.fs.data.nodes import Nodes
 from cfs.fs.data.uploader import Uploader
 from cfs.fs.gateway import supervisor
@@ -158,6 +159,7 @@ async def connect(
         keys=keys.fetch,
         few_cores=process.ports.core_count <= 2,
     )
+    _start_engine(process, nursery, fetcher)
     uploader = Uploader(
         pool=process.pool,
         cluster_map=lambda: process.view.map,
@@ -201,6 +203,16 @@ async def connect(
         raise
     nursery.start_soon(claim.keep)
     return files
+
+
+def _start_engine(process: Process, nursery: trio.Nursery, fetcher: Fetcher) -> None:
+    """Let the native engine serve a client's healthy reads, if it is available."""
+    if process.trust is not None:
+        reader = NativeReader(process.trust, lambda: fetcher.cipher)
+        reader.set_map(process.view.map)
+        process.view.watch(reader.set_map)
+        fetcher.use(reader)
+        nursery.start_soon(reader.run)
 
 
 @asynccontextmanager

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from cfs.core import native
 from cfs.core.errors import NotFound, Unavailable, cause_of
 from cfs.fs.membership.directory import Membership
 from cfs.fs.membership.leader import RootLeader
@@ -33,9 +34,12 @@ from cfs.net.handlers import Handler
 from cfs.net.log import LOG
 from cfs.net.pool import Pool
 from cfs.net.rpc import OutdatedPeers, Server
+from cfs.net.tls import TlsTransport
 from cfs.net.usage import Usage
 
 if TYPE_CHECKING:
+    import cfs_engine
+
     from cfs.fs.metrics.page import Page
 
 BEFORE_STOP_S = 3.0
@@ -90,6 +94,23 @@ class Process:
         self.view.attach(self.pool)
         self.view.watch(lambda _map: self.pool.close_old())
         self.leader = RootLeader(self.pool, self.view)
+
+    @functools.cached_property
+    def trust(self) -> cfs_engine.Trust | None:
+        """The native engine's certificates and revocations, kept current; None without it."""
+        transport = self.transport
+        if not isinstance(transport, TlsTransport) or not native.available():
+            return None
+        import cfs_engine  # noqa: PLC0415 - optional
+
+        trust = cfs_engine.Trust(transport.identity, self.view.map.revoked)
+
+        def update(*_: object) -> None:
+            trust.replace(transport.identity, self.view.map.revoked)
+
+        transport.on_reload.append(update)
+        self.view.watch(update)
+        return trust
 
     async def listen(self, handlers: Mapping[str, Handler]) -> Server:
         """Bind the node's address. Raises ProcessError when it is taken."""

@@ -14,6 +14,7 @@ from cfs.fs.metrics.page import Page
 from cfs.fs.node.ports import Ports
 from cfs.fs.node.process import Process
 from cfs.fs.node.version import VERSION
+from cfs.fs.store.fragment_server import FragmentServer
 from cfs.fs.store.ledger import FILE_NAME, Ledger
 from cfs.fs.store.peers import Peers
 from cfs.fs.store.replacing import Replacements
@@ -21,6 +22,7 @@ from cfs.fs.store.reporter import Reporter
 from cfs.fs.store.scrubber import Scrubber
 from cfs.fs.store.service import StorageService
 from cfs.fs.store.transfer import Transfers
+from cfs.net.tls import TlsTransport
 
 _LOG = structlog.get_logger()
 
@@ -42,6 +44,15 @@ class StorageNode:
             reserve_bytes=section.reserve_bytes or None,
             ledger=Ledger(process.ports.note(FILE_NAME), str(directory)),
         )
+
+        self.fragment_server = None
+        if process.trust is not None and isinstance(process.transport, TlsTransport):
+            self.fragment_server = FragmentServer(
+                service=self.service,
+                transport=process.transport,
+                trust=process.trust,
+                usage=process.usage,
+            )
 
         self.scrubber = Scrubber(
             committers=self.service.committers,
@@ -99,6 +110,8 @@ class StorageNode:
         await nursery.start(self._heartbeat.run)
         nursery.start_soon(process.renew)
         nursery.start_soon(self.scrubber.run)
+        if self.fragment_server is not None:
+            nursery.start_soon(self.fragment_server.run)
         _LOG.info("node_serving", role="storage", host=process.member.host, port=server.port)
         supervisor.notify_ready()
         await server.run()

@@ -123,6 +123,10 @@ class Disk:
         entry = fragments.get(segment, index)
         return None if entry is None else (index, entry)
 
+    def volume_path(self, volume: int) -> str | None:
+        """Return the path of a fragment log file, or None on a simulated disk."""
+        return self._log.path(volume)
+
     def read_now(self, entry: Entry, offset: int, length: int) -> Buffer | None:
         """Read and verify a range from the page cache; None if uncached or corrupt."""
         first, at, size = touched_blocks(entry, offset, length)

@@ -107,6 +107,8 @@ class StorageService:
             reserve_bytes=reserve_bytes,
         )
         self._committers: list[Committer] = []
+        self.on_changed: Callable[[bytes], None] = lambda _segment: None
+        """A callback for each segment that is written or deleted; set it before `run`."""
         self.suspect: Callable[[bytes, int], object] = lambda *_: None
         """A callback for fragments that failed verification on a read."""
         self.may_replace: Callable[[Disk, bytes, int, str], Awaitable[None]] = _refuse_replacement
@@ -147,6 +149,15 @@ class StorageService:
     def stat(self) -> StoreStat:
         """Return the node's statistics, at the cost of a few system calls per disk."""
         return stat_of(self._committers, self._opener.failed.values())
+
+    def location(self, segment: bytes, index: int) -> tuple[str, int, int] | None:
+        """Return the file, offset and length of a fragment's payload, or None if unavailable."""
+        try:
+            disk, _, entry = self._locate(GetFragment(segment=segment, index=index))
+        except CfsError:
+            return None
+        path = disk.volume_path(entry.volume)
+        return None if path is None else (path, entry.payload_at, entry.payload_length)
 
     # --- handlers ------------------------------------------------------------------------------
 
@@ -266,7 +277,9 @@ class StorageService:
 
     async def _open_disks(self, nursery: trio.Nursery) -> None:
         """Open all available disks and start their committers."""
-        opened = [Committer(disk, self._threads) for disk in await self._opener.open()]
+        opened = [
+            Committer(disk, self._threads, self.on_changed) for disk in await self._opener.open()
+        ]
         self._committers = sorted([*self._committers, *opened], key=lambda c: c.disk.disk_id)
         for committer in opened:
             nursery.start_soon(committer.run)
