@@ -235,8 +235,9 @@ def test_a_deleted_segment_is_not_found(run, path):
     async def test(storage):
         fetcher = storage.fetcher(path)
         assert await fetcher.read(storage.extents, 0, 10) == DATA[:10]
+        delete = DeleteSegments(segments=(storage.segment,), round_number=1)
         for node in storage.members:
-            await storage.call(node, "store.delete", DeleteSegments(segments=(storage.segment,)))
+            await storage.call(node, "store.delete", delete)
         with pytest.raises(NotFound):
             await fetcher.read(storage.extents, 0, 10)
 

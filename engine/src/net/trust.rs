@@ -58,6 +58,7 @@ impl Policy {
             roots.add(authority?)?;
         }
         let roots = Arc::new(roots);
+        #[allow(deprecated, reason = "ring lacks post-quantum key exchange, as does OpenSSL 3.0")]
         let provider: Arc<CryptoProvider> = Arc::new(ring::default_provider());
         let algorithms = provider.signature_verification_algorithms;
         let verifier = Arc::new(Verifier { roots: roots.clone(), revoked, algorithms });
