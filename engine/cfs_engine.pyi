@@ -1,7 +1,7 @@
 """The native data path of CFS."""
 
 from collections.abc import Callable, Sequence
-from typing import TypeAlias, final
+from typing import TypeAlias, TypedDict, final
 
 _Buffer: TypeAlias = bytes | bytearray | memoryview
 _Identity: TypeAlias = tuple[bytes, bytes, bytes]  # key, certificate, CA bundle
@@ -108,7 +108,10 @@ class Server:
 
 @final
 class VolumeKey:
-    """One version of the volume key. A panic in a method raises RuntimeError."""
+    """One version of the volume key. A panic in a method raises RuntimeError.
+
+    Buffers are read in place without the GIL, and must not change during a call.
+    """
 
     def __new__(cls, key: bytes) -> VolumeKey: ...
     def split(
@@ -127,3 +130,45 @@ class VolumeKey:
         `data` holds the frames of that range, or the whole chunk if the range touches every frame
         or there is no index. Raises ValueError.
         """
+
+@final
+class JournalLink:
+    """A connection to a metadata node. The constructor blocks for up to 5 s; raises OSError."""
+
+    def __new__(cls, trust: Trust, host: str, port: int, uri: str, hello: bytes) -> JournalLink: ...
+
+class _Run(TypedDict):
+    offset: int
+    data: bytes
+    time_ns: int
+
+@final
+class BurstOutcome:
+    """What a burst did. After an `error`, its links must not be used again."""
+
+    durable: list[_Run]
+    """The data of each record that became durable, in order."""
+    pending: _Run | None
+    """Data that was written afterwards."""
+    in_doubt: bool
+    """Whether `pending` was sent as a record, which may or may not be durable."""
+    unanswered: bytes
+    """A FUSE request that the caller must serve, or empty."""
+    accepted: bool
+    """Whether that request is a WRITE whose data is already in `pending`."""
+    error: str | None
+    writes_s: list[float]
+    fsyncs_s: list[float]
+    written_bytes: int
+
+def serve_burst(
+    device: int,
+    first: bytes,
+    grant: object,
+    key: VolumeKey,
+    quorum: Sequence[tuple[JournalLink, bytes]],
+) -> BurstOutcome:
+    """Serve the request `first`, then those from /dev/fuse, within a `cfs.fs.client.bursts.Grant`.
+
+    Each link comes with the reply that acknowledges a record. Raises OSError if it cannot start.
+    """

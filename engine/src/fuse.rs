@@ -34,7 +34,7 @@ const READ: u32 = 15;
 /// `fuse_in_header` and `fuse_read_in`, or the equally long `fuse_write_in`.
 const HEAD_BYTES: usize = 80;
 /// `WRITE_BYTES_MAX` of `cfs.fs.gateway.fuse.kernel.message`, which also limits reads.
-const DATA_BYTES_MAX: usize = 1 << 20;
+pub const DATA_BYTES_MAX: usize = 1 << 20;
 /// The largest read that the leader serves itself.
 const SMALL_BYTES: u64 = 128 << 10;
 /// A reply is a single writev(2), which takes at most 1,024 buffers.
@@ -60,7 +60,7 @@ pub enum Event {
     TurnEnded,
 }
 
-struct ReadRequest {
+pub struct ReadRequest {
     message: [u8; HEAD_BYTES],
     unique: u64,
     ino: u64,
@@ -70,7 +70,7 @@ struct ReadRequest {
 }
 
 impl ReadRequest {
-    fn decode(message: &[u8]) -> Option<Self> {
+    pub fn decode(message: &[u8]) -> Option<Self> {
         let message: [u8; HEAD_BYTES] = message.try_into().ok()?;
         let u32_at = |at: usize| message[at..].first_chunk().copied().map(u32::from_ne_bytes);
         let u64_at = |at: usize| message[at..].first_chunk().copied().map(u64::from_ne_bytes);
@@ -89,7 +89,7 @@ impl ReadRequest {
         })
     }
 
-    fn size(&self) -> u64 {
+    pub fn size(&self) -> u64 {
         self.range.end - self.range.start
     }
 }

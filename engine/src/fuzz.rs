@@ -103,7 +103,10 @@ fn a_damaged_chunk_or_extent_never_gives_wrong_data() {
             2 => sample.index = random.mutate(&sample.index),
             _ => sample.blob = random.mutate(&sample.blob),
         }
-        sample.read(raw, range.clone()).inspect(|out| assert!(**out == sample.plain[range])).is_some()
+        sample
+            .read(raw, range.clone())
+            .inspect(|out| assert!(**out == sample.plain[range]))
+            .is_some()
     });
 }
 

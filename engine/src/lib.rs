@@ -9,6 +9,9 @@ mod chunk;
 mod cipher;
 mod events;
 mod fuse;
+#[cfg(test)]
+mod fuzz;
+mod journal;
 mod latency;
 mod net;
 mod pool;

@@ -9,6 +9,7 @@ description     attributes of many files at once, for S3 object listings
 contents        opening, writing, syncing and closing files
 reader          reading files, and readahead
 loans           lends the extents of open files to the native engine
+bursts          lets the native engine append to a file's fsync journal
 ranges          fallocate, lseek and copy_file_range
 locking         flock and byte-range locks
 retention       retention, legal holds and chattr flags

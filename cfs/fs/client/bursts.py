@@ -101,6 +101,10 @@ class Bursts:
             and trio.current_time() >= self._resume_at
         )
 
+    def defer(self, seconds: float) -> None:
+        """Start no burst for this long."""
+        self._resume_at = max(self._resume_at, trio.current_time() + seconds)
+
     def serve(self, device: int, fh: int, write: bytes) -> cfs_engine.BurstOutcome | None:
         """Serve a FUSE WRITE and the requests that follow it; return None to decline.
 
@@ -183,7 +187,7 @@ class Bursts:
         self._pause()
 
     def _pause(self) -> None:
-        self._resume_at = trio.current_time() + self._pause_s
+        self.defer(self._pause_s)
         self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
 
     def _connect(self, journal: Journal) -> bool:

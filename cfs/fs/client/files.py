@@ -17,6 +17,7 @@ from cfs.fs.client.annexes import Annexes
 from cfs.fs.client.attributes import Attributes
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.space import Totals
+from cfs.fs.client.bursts import Bursts
 from cfs.fs.client.client import Client
 from cfs.fs.client.contents import Contents
 from cfs.fs.client.directories import READDIR_ENTRIES, Directories
@@ -40,6 +41,7 @@ from cfs.fs.client.retention import Protections
 from cfs.fs.client.snapshot_view import Naming
 from cfs.fs.client.snapshots import Snapshots
 from cfs.fs.client.trees import Trees
+from cfs.fs.data.native_reader import NativeReader
 from cfs.net.ports import EagerCalls, WallClock
 
 
@@ -126,6 +128,10 @@ class Files:
     def lend_to(self, tables: Tables) -> Loans:
         """Return the means to lend the extents of open files to the native engine."""
         return Loans(self.client, tables, self._reader.tiles)
+
+    def bursts(self, native: NativeReader) -> Bursts:
+        """Return the means to serve small fsyncs in the native engine."""
+        return Bursts(self._contents, native.trust, native.cipher)
 
     def name_snapshots(self, naming: Naming) -> None:
         """Show the snapshots in `.snapshots` under other names than their own."""

@@ -53,7 +53,8 @@ class NativeReader:
         self.failures = 0
         self.on_report: list[Callable[[cfs_engine.ReadReport], None]] = []
         """Callbacks for the engine's recent work, including the ids of the segments it read."""
-        self._cipher = cipher
+        self.trust = trust
+        self.cipher = cipher
         self._keys: dict[int, cfs_engine.VolumeKey] = {}
         self._tickets = itertools.count()
         self._fetches: dict[int, _Fetch] = {}
@@ -74,7 +75,7 @@ class NativeReader:
 
     def share_keys(self) -> None:
         """Give the engine the client's current volume keys."""
-        keys = self._cipher().native
+        keys = self.cipher().native
         if keys != self._keys:
             self._keys = dict(keys)
             self.engine.set_keys(list(keys.items()))

@@ -53,6 +53,7 @@ def _counts(files: Files) -> dict[table.Metric, int]:
         table.FETCHED: fetcher.counters.bytes_read,
         table.ENGINE_FETCHED: native.fetched_bytes if native else 0,
         table.ENGINE_FAILURES: native.failures if native else 0,
+        table.ENGINE_FSYNCS: parts.writeback.native_records,
         table.DEGRADED: fetcher.counters.degraded,
         table.CORRUPT: fetcher.counters.corrupt_fragments,
         table.UPLOADED: uploader.sender.counters.sealed_bytes,

@@ -229,6 +229,10 @@ ENGINE_FAILURES = Metric(
     name="cfs_client_engine_failures_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
     meaning="fetches that failed in the native engine and were left to Python",
 )  # fmt: skip
+ENGINE_FSYNCS = Metric(
+    name="cfs_client_engine_fsyncs_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
+    meaning="small fsyncs that the native engine made durable",
+)  # fmt: skip
 DEGRADED = Metric(
     name="cfs_client_degraded_reads_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
     meaning="reads that bypassed a missing, slow or damaged fragment",

@@ -38,3 +38,16 @@ fn header(version: u8, codec: u8, raw: usize) -> [u8; HEADER_BYTES] {
 fn additional_data(header: &[u8], id: &ChunkId) -> ring::aead::Aad<Vec<u8>> {
     ring::aead::Aad::from([header, id].concat())
 }
+
+/// Give arbitrary bytes a valid GCM tag, as a faulty client could.
+#[cfg(test)]
+pub fn replace_tag(keys: &Keys, id: &ChunkId, blob: &mut [u8]) {
+    let Some((header, rest)) = blob.split_first_chunk_mut::<HEADER_BYTES>() else { return };
+    let Some((nonce, rest)) = rest.split_first_chunk_mut() else { return };
+    let Some((body, tag)) = rest.split_last_chunk_mut::<TAG_BYTES>() else { return };
+    keys.apply_key_stream(id, nonce, 0, body);
+    let nonce = ring::aead::Nonce::assume_unique_for_key(*nonce);
+    let valid =
+        keys.cipher(id).seal_in_place_separate_tag(nonce, additional_data(header, id), body);
+    tag.copy_from_slice(valid.unwrap().as_ref());
+}

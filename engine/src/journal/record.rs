@@ -30,13 +30,13 @@ pub fn encode(grant: &Grant, keys: &Keys, number: u64, run: &Run) -> io::Result<
         Number(INLINE),
         Bytes(&id),
         Number(run.data.len() as u64), // raw
-        Number(0), // skip
+        Number(0),                     // skip
         Number(grant.key_version),
         Bytes(&[]), // segment
-        Number(0), // data
-        Number(0), // parity
-        Number(0), // segment_length
-        Number(0), // at
+        Number(0),  // data
+        Number(0),  // parity
+        Number(0),  // segment_length
+        Number(0),  // at
         Number(blob.len() as u64),
         Bytes(&blob),
     ];

@@ -30,7 +30,14 @@ pub struct JournalLink(Mutex<Link>);
 #[pymethods]
 impl JournalLink {
     #[new]
-    fn new(py: Python<'_>, trust: &Trust, host: String, port: u16, uri: String, hello: &[u8]) -> PyResult<Self> {
+    fn new(
+        py: Python<'_>,
+        trust: &Trust,
+        host: String,
+        port: u16,
+        uri: String,
+        hello: &[u8],
+    ) -> PyResult<Self> {
         let (endpoint, deadline) = (Endpoint { host, port, uri }, Instant::now() + CONNECT_TIMEOUT);
         let link = py.detach(|| contain(|| Link::connect(&trust.0, &endpoint, hello, deadline)))?;
         Ok(Self(Mutex::new(link)))

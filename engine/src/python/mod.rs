@@ -2,6 +2,7 @@
 //!
 //! Their methods run in the event loop and hold the GIL, so none waits for the network or a disk.
 
+mod journal;
 mod reader;
 mod server;
 
@@ -21,6 +22,8 @@ use crate::net::trust::{self, Policy};
 pub fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("FRAGMENTS_ALPN", ALPN)?;
     module.add_class::<Trust>()?;
+    module.add_class::<journal::JournalLink>()?;
+    module.add_function(wrap_pyfunction!(journal::serve_burst, module)?)?;
     module.add_class::<reader::Reader>()?;
     module.add_class::<reader::Device>()?;
     module.add_class::<server::Server>()

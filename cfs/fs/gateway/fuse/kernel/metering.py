@@ -35,6 +35,14 @@ class Meter(RequestMeter[str]):
         self.operations.setdefault("read", Histogram()).add(counts, seconds)
         self.read_bytes += size
 
+    def add_burst(self, writes_s: Sequence[float], fsyncs_s: Sequence[float], size: int) -> None:
+        """Count writes and fsyncs that the native engine answered, given their latencies."""
+        for operation, latencies in ("write", writes_s), ("fsync", fsyncs_s):
+            histogram = self.operations.setdefault(operation, Histogram())
+            for seconds in latencies:
+                histogram.observe(seconds)
+        self.written_bytes += size
+
     def _counted(self, opcode: int, handler: Handler) -> Handler:
         operation = Opcode(opcode).name.lower()
         reads, writes = opcode == Opcode.READ, opcode == Opcode.WRITE

@@ -39,7 +39,7 @@ from cfs.fs.gateway.fuse.kernel.notify import Notifier
 from cfs.fs.gateway.fuse.kernel.operations import Operations
 from cfs.fs.gateway.fuse.kernel.relay import Relay
 from cfs.fs.gateway.fuse.kernel.session import IDMAP, LOCKS, WANTED
-from cfs.fs.gateway.fuse.kernel.turns import SharedSession
+from cfs.fs.gateway.fuse.kernel.syncing import SyncingSession
 from cfs.fs.gateway.fuse.known_inodes import Inodes
 
 _LOG = structlog.get_logger()
@@ -143,12 +143,13 @@ def build(
         table = meter.wrap(table)
     fetcher = files.client.fetches
     native = fetcher.native if isinstance(fetcher, Fetcher) else None
-    session = (Relay if native is None else SharedSession)(
+    session = (Relay if native is None else SyncingSession)(
         device, table, files.client.receive_buffer, wanted=wanted, agreed=operations.agreed,
         on_io_error=files.client.count_io_error,
     )  # fmt: skip
-    if isinstance(session, SharedSession) and native is not None:
+    if isinstance(session, SyncingSession) and native is not None:
         session.share(files, native, operations.replies.prefetcher, meter)
+        session.allow_bursts(invalidator)
     return operations, session, notifier
 
 

@@ -6,6 +6,7 @@ progress, and the write needs neither privileges removed nor cached pages droppe
 
 from __future__ import annotations
 
+import time
 from typing import TYPE_CHECKING
 
 import trio
@@ -21,8 +22,9 @@ from cfs.fs.gateway.privileges import may_have_privileges
 if TYPE_CHECKING:
     import cfs_engine
 
-YIELDS_MAX = 16
-"""The most passes of the event loop that other tasks get between two bursts."""
+BUSY_S = 0.0005
+"""CPU time of other tasks after a burst from which the event loop counts as busy."""
+BUSY_PAUSE_S = 0.1
 
 
 class SyncingSession(SharedSession):
@@ -31,7 +33,7 @@ class SyncingSession(SharedSession):
     def allow_bursts(self, invalidator: Invalidator) -> None:
         """Offer the engine each WRITE to a file that is synced often."""
         self._invalidator = invalidator
-        self._bursts = self._files.bursts(self._native.trust, self._native.cipher)
+        self._bursts = self._files.bursts(self._native)
         self._write_in_python = self._handlers[Opcode.WRITE]
         self._handlers[Opcode.WRITE] = self._write_or_burst
 
@@ -75,8 +77,13 @@ class SyncingSession(SharedSession):
         return WRITE_OUT.pack(size, 0)
 
     async def _yield(self) -> None:
+        """Run the tasks that a burst delayed, and pause bursts if they have much to do.
+
+        The process may also serve S3 or NFS, whose requests this session does not see.
+        """
         self._after_request = None
-        for _ in range(YIELDS_MAX):
-            await trio.lowlevel.checkpoint()
-            if not trio.lowlevel.current_statistics().tasks_runnable:
-                return
+        began = time.thread_time()
+        await trio.lowlevel.checkpoint()
+        await trio.lowlevel.checkpoint()  # this task may have been the first of its pass
+        if time.thread_time() - began >= BUSY_S:
+            self._bursts.defer(BUSY_PAUSE_S)
