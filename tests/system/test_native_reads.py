@@ -5,6 +5,7 @@ import json
 import mmap
 import os
 import random
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -12,7 +13,7 @@ import pytest
 
 from cfs.cli.up_metrics import TARGETS
 from cfs.core import native
-from tests.system.cluster import cfs, until
+from tests.system.cluster import cfs, run, until
 from tests.system.test_metrics import metric_value
 
 pytestmark = pytest.mark.skipif(not native.available(), reason="needs the native engine")
@@ -129,16 +130,17 @@ def test_every_change_is_visible_at_once(cluster, fd, tmp_path):
 
 
 @pytest.mark.acceptance
-def test_a_remount_switches_the_engine_and_keeps_the_setting(cluster, fd, monkeypatch):
+def test_a_remount_switches_the_engine_and_keeps_the_setting(cluster, fd):
+    def remount(setting):
+        command = sys.executable, "-m", "cfs.cli.main", "remount", cluster.mount
+        run(*command, env={**os.environ, native.SWITCH: setting})
+
     with readers(fd):
-        monkeypatch.setenv(native.SWITCH, "off")
-        cfs("remount", cluster.mount)
-        monkeypatch.delenv(native.SWITCH)
-        cfs("remount", cluster.mount)
+        remount("off")
+        remount("")
         assert pread(fd, 0, len(DATA)) == DATA
         assert metric(cluster, NATIVE_BYTES) == 0
-        monkeypatch.setenv(native.SWITCH, "on")
-        cfs("remount", cluster.mount)
+        remount("on")
         read_natively(cluster, fd)
 
 
