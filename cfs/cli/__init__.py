@@ -30,6 +30,7 @@ Nodes
     units           starts, finds and reloads systemd units
     backup_store    opens the destination of a backup
     saved_key       reads a saved master key or its shares
+    cache_options   the --cache-dir and --cache-size options
     metrics_option  the shared --metrics option
     client_node     the former location of `open_files`
 

@@ -151,6 +151,10 @@ cfs key split --dir /var/lib/cfs/meta --keepers 5 --threshold 3 --out /root/shar
 cfs mount /cfs
 # Mount one directory, read-only
 cfs mount /mnt/photos --subdir /photos --read-only
+# Keep up to 500 GiB of the data that is read on a local disk
+cfs mount /cfs --cache-dir /var/cache/cfs --cache-size 500G
+# Load a data set into the mount's disk cache
+cfs warmup /cfs/datasets/images
 # Mount with options in fstab syntax
 cfs mount-helper /var/lib/cfs/client /mnt/photos -o ro,noexec,subdir=/photos
 # Print the commands to run on a new storage machine

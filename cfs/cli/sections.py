@@ -13,7 +13,15 @@ SECTIONS = {
         "Cluster administration": ("cluster", "node", "admin", "key"),
         "Gateways": ("s3", "nfs", "smb", "gateway"),
         "Replication and disaster recovery": ("site", "failover", "failback"),
-        "System": ("serve", "remount", "install-system-files", "mount-helper", "bench", "debug"),
+        "System": (
+            "serve",
+            "remount",
+            "warmup",
+            "install-system-files",
+            "mount-helper",
+            "bench",
+            "debug",
+        ),
     },
     "node": {
         "Membership": ("list", "usage", "token", "join", "add", "set", "drain", "remove"),

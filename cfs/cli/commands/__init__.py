@@ -39,4 +39,5 @@ trash             trash, undelete
 umount            umount
 up                up
 upgrade           admin upgrade
+warmup            warmup
 """

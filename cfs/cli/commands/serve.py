@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import trio
 import typer
 
+from cfs.cli.cache_options import CacheDir, CacheSize
 from cfs.cli.metrics_option import Metrics
 from cfs.cli.units import BASE_DIRECTORY
 from cfs.core.api.cluster import Role
@@ -20,6 +21,7 @@ from cfs.core.errors import Malformed, Refused
 from cfs.fs.disk.advice import one_line
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node import processes
+from cfs.fs.node.cache_settings import CacheSettings
 from cfs.fs.node.crash import allow_crash
 from cfs.fs.node.malloc import METADATA
 from cfs.fs.node.process import run_until_signal
@@ -121,6 +123,8 @@ def gateway(
         ),
     ] = None,
     metrics: Metrics = "",
+    cache_dir: CacheDir = "",
+    cache_size: CacheSize = "",
 ) -> None:
     """Run a gateway for any of S3, NFS and SMB.
 
@@ -143,11 +147,12 @@ def gateway(
         raise ConfigurationError("--smb-listen applies to SMB; add --smb")
     if not builders:
         raise ConfigurationError("the gateway has no protocol to serve; add --s3, --nfs or --smb")
+    cache = CacheSettings.parse(cache_dir, cache_size)
     _require(directory, "gateway", "client")
     node = importlib.import_module("cfs.fs.node.gateway_node")
 
     async def run(nursery: trio.Nursery) -> None:
-        await node.serve(nursery, directory, builders, metrics)
+        await node.serve(nursery, directory, builders, metrics, cache)
 
     with _without_traceback(directory):
         run_until_signal(directory, run, name="gateway")

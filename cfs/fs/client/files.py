@@ -604,6 +604,10 @@ class Files:
         """
         return await self._reader.read_to_end(fh, offset, length)
 
+    async def warm_up(self, fh: int, offset: int, length: int) -> tuple[int, int]:
+        """Load a file range into the disk cache; return the stored bytes fetched and found."""
+        return await self._reader.warm_up(fh, offset, length)
+
     # --- ranges
 
     async def fallocate(self, fh: int, mode: int, offset: int, length: int) -> None:

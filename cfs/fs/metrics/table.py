@@ -27,6 +27,7 @@ class ExportedBy(enum.StrEnum):
     META = "metadata nodes"
     STORAGE = "storage nodes"
     CLIENT = "mounts and gateways"
+    CACHE = "mounts and gateways with a disk cache"
     MOUNT = "mounts"
     S3 = "S3 gateways"
     NFS = "NFS gateways"
@@ -212,7 +213,43 @@ CACHE_HITS = Metric(
 )  # fmt: skip
 CACHE_MISSES = Metric(
     name="cfs_client_cache_misses_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
-    meaning="chunks read from storage nodes",
+    meaning="chunks read from storage nodes or the disk cache",
+)  # fmt: skip
+DISK_CACHE_HIT = Metric(
+    name="cfs_disk_cache_hit_bytes_total", type=COUNTER, unit="bytes",
+    exported_by=ExportedBy.CACHE, meaning="ciphertext read from the disk cache",
+)  # fmt: skip
+DISK_CACHE_MISS = Metric(
+    name="cfs_disk_cache_miss_bytes_total", type=COUNTER, unit="bytes",
+    exported_by=ExportedBy.CACHE, meaning="ciphertext missing or damaged in the disk cache",
+)  # fmt: skip
+DISK_CACHE_WRITTEN = Metric(
+    name="cfs_disk_cache_written_bytes_total", type=COUNTER, unit="bytes",
+    exported_by=ExportedBy.CACHE, meaning="ciphertext added to the disk cache",
+)  # fmt: skip
+DISK_CACHE_DROPPED = Metric(
+    name="cfs_disk_cache_dropped_bytes_total", type=COUNTER, unit="bytes",
+    exported_by=ExportedBy.CACHE, meaning="ciphertext left uncached by a slow, full or failed disk",
+)  # fmt: skip
+DISK_CACHE_EVICTED = Metric(
+    name="cfs_disk_cache_evicted_bytes_total", type=COUNTER, unit="bytes",
+    exported_by=ExportedBy.CACHE, meaning="space that this process freed in the disk cache",
+)  # fmt: skip
+DISK_CACHE_CORRUPT = Metric(
+    name="cfs_disk_cache_corrupt_total", type=COUNTER,
+    exported_by=ExportedBy.CACHE, meaning="cached ranges that failed authentication",
+)  # fmt: skip
+DISK_CACHE_ERRORS = Metric(
+    name="cfs_disk_cache_errors_total", type=COUNTER,
+    exported_by=ExportedBy.CACHE, meaning="I/O errors and timeouts of the cache's disk",
+)  # fmt: skip
+DISK_CACHE_USED = Metric(
+    name="cfs_disk_cache_used_bytes", type=GAUGE, unit="bytes",
+    exported_by=ExportedBy.CACHE, meaning="size of the disk cache at this process's last write",
+)  # fmt: skip
+DISK_CACHE_LIMIT = Metric(
+    name="cfs_disk_cache_limit_bytes", type=GAUGE, unit="bytes",
+    exported_by=ExportedBy.CACHE, meaning="size limit of the disk cache",
 )  # fmt: skip
 FETCHED = Metric(
     name="cfs_client_fetched_bytes_total",

@@ -20,6 +20,7 @@ from cfs.core.api.meta import Attr, Caller
 from cfs.core.api.trees import CloneTree, ControlJob
 from cfs.core.errors import CfsError, FsError
 from cfs.core.formats import UNREADABLE
+from cfs.fs.gateway.fuse.warmup import Part, warm_up
 
 if TYPE_CHECKING:  # commands that send requests need not import the client
     from cfs.fs.client.files import Files
@@ -47,6 +48,8 @@ class ControlRequest(msgspec.Struct, frozen=True, kw_only=True):
     restore: bool = False
     remove: bool = False
     rate: int | None = None
+    warm_up: tuple[Part, ...] | None = None
+    """Parts of files to load into the disk cache; if present, all other fields are ignored."""
 
 
 async def execute(
@@ -64,6 +67,8 @@ async def _execute(
     files: Files, root: int, directory: int, caller: Caller | None, order: Any
 ) -> dict[str, Any]:
     request = msgspec.convert(order, ControlRequest)
+    if request.warm_up is not None:
+        return msgspec.structs.asdict(await warm_up(files, directory, caller, request.warm_up))
     if request.sync:
         await files.sync()
         return {}

@@ -264,6 +264,11 @@ class Data:
         assert len(out) == length, (len(out), length, extents)
         return bytes(out)
 
+    disk = None
+
+    async def warm_up(self, extents: Any) -> tuple[int, int]:
+        raise AssertionError(f"no disk cache for {extents}")
+
     async def prefetch(self, extents: Any) -> None:
         self.prefetched += sum(e.length for e in extents)
 
