@@ -3,6 +3,7 @@
 #   build.sh install VENV   build the wheel into engine/target/wheels and install it
 #   build.sh check          run rustfmt and clippy
 #   build.sh format         reformat the sources
+#   build.sh crates         print cargo's metadata on one line, then the crates that are linked in
 set -eu
 engine=$(dirname "$0")
 
@@ -24,9 +25,15 @@ check)
   cargo fmt --check
   cargo clippy --quiet --release --locked -- --deny warnings
   ;;
+crates)
+  cd "$engine"
+  host=$(rustc -vV | sed -n 's/^host: //p')
+  cargo metadata --quiet --locked --format-version 1 --filter-platform "$host"
+  cargo tree --quiet --locked --edges normal,no-proc-macro --prefix none
+  ;;
 format) cd "$engine" && cargo fmt ;;
 *)
-  echo "usage: $0 install VENV | check | format" >&2
+  echo "usage: $0 install VENV | crates | check | format" >&2
   exit 2
   ;;
 esac
