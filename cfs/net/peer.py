@@ -79,6 +79,8 @@ class Peer:
         self.now_ms: int = getattr(connection, "now_ms", 0)
         self.clock_ms = 0
         self.software = ""
+        self.native = False
+        """Whether the peer uses the native engine."""
         self.newest = levels.OLDEST
         """The highest cluster feature level that the peer's software supports."""
         self.protocol = 0
@@ -302,6 +304,7 @@ class Peer:
         theirs = hello.decode(message)
         self.newest = theirs.format_max
         self.software = theirs.software
+        self.native = theirs.native
         self.protocol = hello.agree(theirs, ours)
         self.clock_ms = theirs.now_ms
         self._greeted = True

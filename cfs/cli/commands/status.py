@@ -11,6 +11,7 @@ import typer
 
 from cfs.cli.calls import call_root
 from cfs.cli.location import ADMIN, AnyMember
+from cfs.cli.output import data_paths
 from cfs.cli.output.totals import size as size  # noqa: PLC0414
 from cfs.cli.output.totals import totals, with_domains
 from cfs.core.api import root
@@ -101,6 +102,7 @@ def as_plain(cluster: Status) -> dict[str, Any]:
         "nodes": [{**_plain_node(n), "domain": d} for n, d in with_domains(cluster)],
         "gateways": [msgspec.to_builtins(gateway) for gateway in cluster.gateways],
         "service_addresses": [_as_dict(address) for address in cluster.addresses],
+        "data_paths": data_paths.by_path(cluster),
         "workers": [_as_dict(w) for w in cluster.workers],
     }
 
@@ -111,6 +113,8 @@ def _plain_node(node: NodeStatus) -> dict[str, Any]:
     plain["heartbeat"] = _as_dict(heartbeat) if heartbeat else None
     if heartbeat:
         del plain["heartbeat"]["requests"]  # internal; the metrics have the latencies
+        for field in ("native", "native_clients", "python_clients"):  # shown in `data_paths`
+            del plain["heartbeat"][field]
         plain["heartbeat"]["store"] = _plain_store(heartbeat.store) if heartbeat.store else None
         plain["heartbeat"]["groups"] = [_as_dict(g) for g in heartbeat.groups]
     return plain

@@ -205,6 +205,11 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A sample of this metadata node's clients that do not support its newest feature level."""
     requests: dict[str, RequestTotals] = {}
     """Totals of the methods by which a canary upgrade judges the node."""
+    native: bool = False
+    """Whether the node uses the native engine."""
+    native_clients: tuple[str, ...] = ()
+    python_clients: tuple[str, ...] = ()
+    """Samples of this metadata node's mounts and gateways, with and without the engine."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

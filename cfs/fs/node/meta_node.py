@@ -219,6 +219,7 @@ class MetaNode:
             memory=process.ports.memory_bytes,
             requests=process.usage.totals,
             older_mounts=lambda: _older_mounts(server.peers),
+            peers=lambda: server.peers,
         )
         self._cluster = ClusterMetrics(self.root_server)
         await process.observe(nursery, self._show, lambda: nodes.health_error(self._heartbeat))

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from cfs.core import native
 from cfs.core.errors import NotFound, Unavailable, cause_of
 from cfs.fs.membership.directory import Membership
 from cfs.fs.membership.leader import RootLeader
@@ -161,6 +162,8 @@ def _test_libraries(role: str) -> None:
     except processes.ProcessError as error:
         LOG.critical("process_failed", role=role, error=str(error))
         raise
+    if reason := native.why_unavailable():
+        LOG.info("python_data_path", reason=reason)
 
 
 def run_until_signal(
