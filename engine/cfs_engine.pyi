@@ -1,7 +1,7 @@
 """The native data path of CFS."""
 
 from collections.abc import Callable, Sequence
-from typing import TypeAlias, final
+from typing import TypeAlias, TypedDict, final
 
 _Buffer: TypeAlias = bytes | bytearray | memoryview
 _Identity: TypeAlias = tuple[bytes, bytes, bytes]  # key, certificate, CA bundle
@@ -33,6 +33,17 @@ class ReadReport:
     served: _Totals
     samples: list[tuple[int, int, int, int]]
 
+class DiskActivity(TypedDict):
+    """A reader's use of the disk cache since the previous call; see `disk_cache::Activity`."""
+
+    hit_bytes: int
+    miss_bytes: int
+    dropped_bytes: int
+    corrupt: int
+    errors: int
+    last_error: str
+    fills: list[tuple[bytes, int, bytes]]
+
 @final
 class Reader:
     """One client's read threads. Implements `loans.Tables` and `engine_events.EventSource`."""
@@ -43,6 +54,9 @@ class Reader:
     ) -> None:
         """Set the serving nodes as (id, host, port, member URI), and the placement groups."""
     def set_keys(self, keys: Sequence[tuple[int, VolumeKey]]) -> None: ...
+    def use_disk_cache(self, prefix: str) -> None:
+        """Look for each range in the file named `prefix` plus its segment id in hexadecimal."""
+    def disk_activity(self) -> DiskActivity: ...
     def submit(self, ticket: int, parts: Sequence[tuple[object, int, int]]) -> bool:
         """Start fetching each (extent, start, stop in its chunk), or return False."""
     def completions(self) -> list[tuple[int, list[bytes] | None]]:

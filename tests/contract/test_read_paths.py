@@ -21,6 +21,8 @@ from cfs.core.api.store import DeleteSegments, GetFragment, PutFragment
 from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import Corrupt, NotFound, Unavailable
 from cfs.core.kv import MemoryStore
+from cfs.fs.data.cache_directory import CacheDirectory
+from cfs.fs.data.disk_cache import DiskCache
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.data.native_reader import NativeReader
 from cfs.fs.data.nodes import Nodes
@@ -120,10 +122,10 @@ class Storage:
         self.nursery.start_soon(reader.run)
         return reader
 
-    def fetcher(self, path):
+    def fetcher(self, path, disk=None):
         fetcher = Fetcher(
             pool=self, cluster_map=lambda: self.map, cipher=self.cipher, threads=TrioThreads(),
-            cache_bytes=0,
+            cache_bytes=0, disk=disk,
         )  # fmt: skip
         if path != "python":
             fetcher.use(self.reader())
@@ -201,6 +203,37 @@ def test_any_range_reads_back(run, path, profile, level):
         assert natively == (path == "engine")
 
     run(test, path, profile, level)
+
+
+@pytest.mark.parametrize(("first", "second"), [("python", "engine"), ("engine", "python")])
+@pytest.mark.parametrize(("at", "length"), [(0, 600_000), (40_000, 4096)])
+def test_both_paths_fill_read_and_repair_one_disk_cache(
+    run, tmp_path, monkeypatch, first, second, at, length
+):
+    async def read(storage, path):
+        """Read through a new client, and wait until it has cached all that it fetched."""
+        disk = DiskCache(CacheDirectory(tmp_path / "cache", CLUSTER, 64 << 20))
+        await disk.start(storage.nursery)
+        fetcher = storage.fetcher(path, disk)
+        assert await fetcher.read(storage.extents, at, length) == DATA[at : at + length]
+        if fetcher.native is not None:
+            fetcher.native.collect()
+        while disk.counters.written_bytes < fetcher.counters.bytes_read:  # noqa: ASYNC110
+            await trio.sleep(0.01)
+        return disk.counters
+
+    async def test(storage):
+        assert (await read(storage, first)).corrupt == 0
+        cached = await read(storage, second)
+        assert (cached.miss_bytes, cached.written_bytes) == (0, 0)
+        assert 0 < cached.hit_bytes < max(2 * length, 33 << 10)
+        for file in (tmp_path / "cache").glob("*/*-*"):
+            file.write_bytes(b"x" * file.stat().st_size)
+        assert (await read(storage, second)).corrupt > 0
+        assert (await read(storage, first)).hit_bytes == cached.hit_bytes
+
+    monkeypatch.setattr("cfs.fs.data.disk_cache.READ_TIMEOUT_S", TIMEOUT_S)
+    run(test)
 
 
 @PATHS

@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from cfs.core import native
 from tests.system.cluster import cfs, cfs_json, make_accessible, run, until
 
 GROUPS = 16
@@ -83,7 +84,9 @@ def test_warmed_up_files_outlive_the_daemon_and_damage_is_repaired(cluster, tmp_
         assert (mount / "damaged").read_bytes() == damaged
         until(lambda: metric(address, "corrupt"), seconds=60, what="the damage is counted")
         until(lambda: metric(address, "written") >= MIB, seconds=60, what="the repair")
-        assert metric(address, "hit") > 6 * MIB
+        until(lambda: metric(address, "hit") > 6 * MIB, seconds=60, what="the hits are counted")
+        path = "native" if native.available() else "python"
+        until(lambda: "first" in cluster.status()["data_paths"][path], seconds=60, what=path)
         changed = write(cluster.mount / "set/large", MIB)
         assert (mount / "set/large").read_bytes() == changed
 

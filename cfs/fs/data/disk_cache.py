@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import trio
 
@@ -24,6 +24,11 @@ from cfs.core.errors import Refused
 from cfs.fs.data.cache_directory import CacheDirectory, Range
 from cfs.net.log import LOG
 from cfs.net.periodic import REPEAT_LOG_S
+
+if TYPE_CHECKING:
+    import cfs_engine
+
+    from cfs.fs.data.native_reader import NativeReader
 
 QUEUE_BYTES_MAX = 32 << 20
 """Memory for ciphertext that waits to be written: two full readahead windows."""
@@ -83,6 +88,22 @@ class DiskCache:
                 ) from None
         nursery.start_soon(self._write_queued)
 
+    def share_with(self, native: NativeReader) -> None:
+        """Let the native engine read the cache, and write what the engine has had to fetch."""
+
+        def collect(_report: cfs_engine.ReadReport) -> None:
+            activity, counters = native.engine.disk_activity(), self.counters
+            counters.hit_bytes += activity["hit_bytes"]
+            counters.miss_bytes += activity["miss_bytes"]
+            counters.dropped_bytes += activity["dropped_bytes"]
+            counters.corrupt += activity["corrupt"]
+            if activity["errors"]:
+                self._failed(activity["last_error"], activity["errors"])
+            self.offer([Range(*fill) for fill in activity["fills"]])
+
+        native.engine.use_disk_cache(self.directory.prefix)
+        native.on_report.append(collect)
+
     async def read(self, segment_id: bytes, at: int, length: int) -> bytes:
         """Return the unverified bytes of a range; on a miss they are fewer, or zeroes."""
         if trio.current_time() < self._bypass_until:
@@ -97,7 +118,7 @@ class DiskCache:
             pass
         return b""
 
-    def count(self, found: memoryview, length: int, *, authentic: bool) -> None:
+    def count(self, found: bytes | memoryview, length: int, *, authentic: bool) -> None:
         """Count a lookup of `length` bytes as a hit, a miss, or a miss due to damage."""
         if authentic:
             self.counters.hit_bytes += length
@@ -156,8 +177,11 @@ class DiskCache:
                 )
             raise TimeoutError(errno.ETIMEDOUT, f"no response within {timeout_s:g} s")
         except OSError as error:
-            self.counters.errors += 1
-            if trio.current_time() >= self._logged_at + REPEAT_LOG_S:
-                self._logged_at = trio.current_time()
-                LOG.warning("disk_cache_failed", path=str(self.directory.path), error=str(error))
+            self._failed(str(error), 1)
             raise
+
+    def _failed(self, error: str, count: int) -> None:
+        self.counters.errors += count
+        if trio.current_time() >= self._logged_at + REPEAT_LOG_S:
+            self._logged_at = trio.current_time()
+            LOG.warning("disk_cache_failed", path=str(self.directory.path), error=error)

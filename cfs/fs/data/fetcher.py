@@ -117,6 +117,8 @@ class Fetcher:
 
         self.native = native
         native.on_report.append(count)
+        if self.disk is not None:
+            self.disk.share_with(native)
 
     async def read(self, extents: Sequence[Extent], offset: int, length: int) -> bytes:
         """Read `length` bytes at `offset`; the sorted `extents` must cover that range.
@@ -228,7 +230,20 @@ class Fetcher:
         if plains := await self._read_frames_natively(extent, wanted):
             return plains
         async with self._ranges:
+            if self.disk is not None:
+                found = await self.disk.read(extent.segment, extent.at + at, size)
+                plains = self._keep_frames(extent, wanted, found) if len(found) == size else None
+                self.disk.count(found, size, authentic=plains is not None)
+                if plains is not None:
+                    return plains
             data = await self._fragments.read(span.segment, extent.at + at, size)
+        plains = self._keep_frames(extent, wanted, data)
+        if plains is not None and self.disk is not None:
+            self.disk.offer([Range(extent.segment, extent.at + at, bytes(data))])
+        return plains
+
+    def _keep_frames(self, extent: Extent, wanted: range, data: Buffer) -> list[bytes] | None:
+        """Decrypt frames and cache their plaintext; return None if they do not authenticate."""
         try:
             plains = self.cipher.decrypt_frames(extent, wanted, data)
         except Corrupt:

@@ -1,6 +1,7 @@
 //! The Python classes of a client's reader and of its side of a FUSE connection.
 #![forbid(unsafe_code)]
 
+use std::ffi::OsString;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,6 +16,7 @@ use crate::fuse::{self, Event};
 use crate::net::protocol::SegmentId;
 use crate::net::stream::Endpoint;
 use crate::pool::contain;
+use crate::read::disk_cache::{Activity, DiskCache};
 use crate::read::extent::{Chunk, Extent, Segment};
 use crate::read::fetch::Part;
 use crate::read::{self, Completion};
@@ -49,6 +51,15 @@ impl Reader {
     fn set_keys(&self, keys: Vec<(u32, PyRef<'_, VolumeKey>)>) {
         let keys = keys.iter().map(|(version, key)| (*version, key.0.clone()));
         *self.inner.fetcher.keys.write() = keys.collect();
+    }
+
+    fn use_disk_cache(&self, prefix: OsString) -> PyResult<()> {
+        let set = self.inner.fetcher.disk.set(DiskCache::new(prefix));
+        set.map_err(|_| PyValueError::new_err("the reader has a disk cache already"))
+    }
+
+    fn disk_activity(&self) -> Activity {
+        self.inner.fetcher.disk.get().map(DiskCache::take_activity).unwrap_or_default()
     }
 
     fn submit(&self, ticket: u64, parts: Vec<(Bound<'_, PyAny>, i64, i64)>) -> bool {

@@ -6,11 +6,12 @@ use std::collections::HashMap;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
 
+use super::disk_cache::{DiskCache, Fill};
 use super::extent::{Chunk, Segment};
 use super::nodes::{Node, Nodes};
 use crate::chunk::Keys;
@@ -55,12 +56,13 @@ struct Get<'a> {
 pub struct Fetcher {
     pub nodes: Nodes,
     pub keys: RwLock<HashMap<u32, Arc<Keys>>>,
+    pub disk: OnceLock<DiskCache>,
     failed: Mutex<HashMap<SegmentId, Instant>>,
 }
 
 impl Fetcher {
     pub fn new(nodes: Nodes) -> Self {
-        Self { nodes, keys: RwLock::default(), failed: Mutex::default() }
+        Self { nodes, keys: RwLock::default(), disk: OnceLock::new(), failed: Mutex::default() }
     }
 
     /// Return whether a fetch of these parts is worth trying. Does not block.
@@ -68,19 +70,36 @@ impl Fetcher {
         spans_of(parts).is_ok_and(|spans| spans.iter().all(|span| self.route(span).is_ok()))
     }
 
-    /// Return the verified plaintext of each part, and the segment ranges that were read.
+    /// Return the verified plaintext of each part, and the segment ranges that nodes supplied.
     pub fn fetch(
         &self,
         parts: &[Part],
         before_wait: BeforeWait<'_>,
     ) -> io::Result<(Vec<Vec<u8>>, Vec<Span>)> {
-        let spans = spans_of(parts)?;
+        let disk = self.disk.get();
+        let mut plains = vec![Vec::new(); parts.len()];
+        let mut spans = spans_of(parts)?;
+        if let Some(disk) = disk.filter(|_| !spans.is_empty()) {
+            before_wait(None);
+            spans.retain(|span| {
+                let decode = |stored: &mut [u8]| self.decode(span, parts, stored);
+                let Some(mut decoded) = disk.read(&span.segment.id, &span.range, decode) else {
+                    return true;
+                };
+                plains[span.parts.clone()].swap_with_slice(&mut decoded);
+                false
+            });
+        }
         let mut buffers: Vec<_> = spans.iter().map(|span| vec![0; span.range.len()]).collect();
         self.download(spans.iter().zip(&mut buffers), before_wait)?;
-        let mut plains = Vec::with_capacity(parts.len());
         for (span, stored) in spans.iter().zip(&mut buffers) {
+            let copies = disk.map(|_| ciphertext_of(span, parts, stored)); // decoding overwrites it
             let decoded = self.decode(span, parts, stored);
-            plains.extend(decoded.map_err(|error| self.fail(&span.segment.id, &error))?);
+            let mut decoded = decoded.map_err(|error| self.fail(&span.segment.id, &error))?;
+            plains[span.parts.clone()].swap_with_slice(&mut decoded);
+            if let Some((disk, copies)) = disk.zip(copies) {
+                disk.offer(copies);
+            }
         }
         Ok((plains, spans))
     }
@@ -203,6 +222,19 @@ impl Fetcher {
         let id = u128::from_be_bytes(*segment);
         io::Error::new(error.kind(), format!("segment {id:032x}: {error}"))
     }
+}
+
+/// Copy the ciphertext of a span's parts, without the gaps between them, which no tag covers.
+fn ciphertext_of(span: &Span, parts: &[Part], stored: &[u8]) -> Vec<Fill> {
+    let mut runs: Vec<Range<usize>> = Vec::new();
+    for at in parts[span.parts.clone()].iter().map(|part| part.chunk.stored_range(&part.range)) {
+        match runs.last_mut() {
+            Some(last) if last.end == at.start => last.end = at.end,
+            _ => runs.push(at),
+        }
+    }
+    let copy = |at: &Range<usize>| stored[at.start - span.range.start..][..at.len()].to_vec();
+    runs.iter().map(|at| (span.segment.id, at.start, copy(at))).collect()
 }
 
 /// Receive one reply, and return whether the node has the fragment.

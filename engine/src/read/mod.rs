@@ -4,6 +4,7 @@
 //! `readahead`. Python's `Fetcher` names the chunks itself (`Reader::submit`), which needs no lease.
 #![forbid(unsafe_code)]
 
+pub mod disk_cache;
 pub mod extent;
 pub mod fetch;
 pub mod nodes;
