@@ -4,6 +4,7 @@
 #   build.sh check [VENV]   run rustfmt and clippy
 #   build.sh test [VENV]    run the unit tests and the fuzzer
 #   build.sh format         reformat the sources
+#   build.sh crates         print cargo's metadata on one line, then the crates that are linked in
 set -eu
 engine=$(dirname "$0")
 
@@ -14,10 +15,12 @@ venv=$(realpath "${2:-$engine/../.venv}")
 cd "$engine"
 
 # maturin sets these two. Cargo would compile PyO3 again whenever they differ.
-PYO3_PYTHON=$(realpath "$venv/bin/python")
-PYO3_ENVIRONMENT_SIGNATURE=$("$PYO3_PYTHON" -c \
-  'import sys; print("cpython-%d.%d-64bit" % sys.version_info[:2])')
-export PYO3_PYTHON PYO3_ENVIRONMENT_SIGNATURE
+if [ -x "$venv/bin/python" ]; then
+  PYO3_PYTHON=$(realpath "$venv/bin/python")
+  PYO3_ENVIRONMENT_SIGNATURE=$("$PYO3_PYTHON" -c \
+    'import sys; print("cpython-%d.%d-64bit" % sys.version_info[:2])')
+  export PYO3_PYTHON PYO3_ENVIRONMENT_SIGNATURE
+fi
 
 case "${1:-}" in
 install)
@@ -31,10 +34,15 @@ check)
   cargo fmt --check
   cargo clippy --quiet --release --locked -- --deny warnings
   ;;
+crates)
+  host=$(rustc -vV | sed -n 's/^host: //p')
+  cargo metadata --quiet --locked --format-version 1 --filter-platform "$host"
+  cargo tree --quiet --locked --edges normal,no-proc-macro --prefix none
+  ;;
 test) cargo test --quiet --release --locked ;;
 format) cargo fmt ;;
 *)
-  echo "usage: $0 install VENV | check [VENV] | test [VENV] | format" >&2
+  echo "usage: $0 install VENV | check [VENV] | test [VENV] | crates | format" >&2
   exit 2
   ;;
 esac

@@ -117,6 +117,6 @@ def test_acknowledged_records_survive_the_leader_and_then_the_mount(cluster, pyt
     with log.running():
         cluster.kill(shard_leader(cluster))
         log.wait_for_bursts()
-        cluster.kill(f"client-{cluster.mount.name}")
+        cluster.kill("client")
         assert isinstance(log.writer.exception(timeout=120), OSError)
     log.verify(python_mount)

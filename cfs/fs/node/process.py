@@ -182,6 +182,8 @@ def _test_libraries(role: str) -> None:
     except processes.ProcessError as error:
         LOG.critical("process_failed", role=role, error=str(error))
         raise
+    if reason := native.why_unavailable():
+        LOG.info("python_data_path", reason=reason)
 
 
 def run_until_signal(
