@@ -15,8 +15,8 @@ from cfs.net.tasks import open_tasks
 
 REPORT_S = 0.1
 """How long the engine accumulates statistics before Python collects them."""
-IDLE_S = 11.0
-"""Idle time after which resources are released; the engine keeps connections for 10 s."""
+TRIM_S = 11.0
+"""Interval for releasing unused resources; the engine keeps idle connections for 10 s."""
 
 
 class EventSource(Protocol):
@@ -39,12 +39,14 @@ async def follow(
 
     async def report() -> None:
         nonlocal active
+        trimmed_at = trio.current_time()
         while True:
-            with trio.move_on_after(IDLE_S):
+            with trio.move_on_after(TRIM_S):
                 await active.wait()
-            if not active.is_set():
+            if not active.is_set() or trio.current_time() >= trimmed_at + TRIM_S:
+                trimmed_at = trio.current_time()
                 source.trim()
-                await active.wait()
+            await active.wait()
             await trio.sleep(REPORT_S)
             active = trio.Event()
             collect()

@@ -3,10 +3,11 @@
 //! One thread at a time reads the device, which keeps requests in order. Python reads it by default
 //! and offers each READ. During a run of reads it gives the engine the turn, and one pool thread,
 //! the leader, reads the device. The first request that the leader cannot serve goes to Python
-//! together with the turn, so other operations never queue behind the engine.
+//! together with the turn.
 //!
 //! The leader serves a small read itself, and appoints a successor only if another request arrives
-//! meanwhile. A single reader is thus served without waking any other thread.
+//! meanwhile. A single reader is thus served without waking any other thread. The price is that a
+//! node which stalls in the middle of such a reply delays all requests until the fetch times out.
 #![forbid(unsafe_code)]
 
 use std::fs::File;
@@ -134,7 +135,7 @@ impl Job {
         }
         let sequential = self.ahead.is_some();
         let slices = device.reader.read(&self.extents, &request.range, sequential, before_wait)?;
-        if table.while_valid(|| device.reply(request, &slices)).is_none() {
+        if table.while_valid(|| device.reply(request, &slices)).transpose()?.is_none() {
             return Ok(Outcome::Withdrawn);
         }
         let sampled = !sequential
@@ -261,6 +262,10 @@ impl Device {
         if extents.len() > EXTENTS_MAX || self.in_flight() >= IN_FLIGHT_MAX {
             return None;
         }
+        // Declining keeps the loan, so random reads from the other nodes stay native.
+        if request.size() < SMALL_BYTES && !self.reader.accepts(&extents, &request.range) {
+            return None;
+        }
         let ahead = table.window.lock().advance(&request.range);
         self.in_flight.fetch_add(1, SeqCst);
         let (device, began) = (self.clone(), Instant::now());
@@ -300,7 +305,7 @@ impl Device {
             && ready[1].revents().is_empty()
     }
 
-    fn reply(&self, request: &ReadRequest, slices: &[Slice]) {
+    fn reply(&self, request: &ReadRequest, slices: &[Slice]) -> io::Result<()> {
         let mut header = [0; 16];
         header[..4].copy_from_slice(&(16 + request.size() as u32).to_ne_bytes());
         header[8..].copy_from_slice(&request.unique.to_ne_bytes());
@@ -308,8 +313,10 @@ impl Device {
         for (buffer, range) in slices {
             parts.push(IoSlice::new(&buffer.as_deref().unwrap_or(&ZEROES)[range.clone()]));
         }
-        // An error means that the caller or the mount is gone.
-        let _ = (&self.file).write_vectored(&parts);
+        match (&self.file).write_vectored(&parts) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            _ => Ok(()), // ENOENT: the caller or the mount is gone
+        }
     }
 }
 

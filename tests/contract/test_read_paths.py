@@ -415,6 +415,19 @@ def test_a_read_in_flight_comes_back_when_its_loan_ends(run, end):
     run(test)
 
 
+def test_a_failed_read_comes_back_and_further_ones_are_declined(run):
+    async def test(storage):
+        storage.damage(0)
+        with lent(storage, storage.extents) as (tables, device, kernel):
+            assert device.offer(fuse_read(0, 10))
+            assert await returned(device) == [fuse_read(0, 10)]
+            assert not kernel.is_readable()
+            tables.set_map([], storage.map.placement)
+            assert not device.offer(fuse_read(0, 10))
+
+    run(test)
+
+
 def test_the_turn_ends_at_the_first_other_request(run):
     async def test(storage):
         with lent(storage, [Extent(offset=0, length=len(DATA))]) as (_, device, kernel):

@@ -74,6 +74,7 @@ class Loan:
     def cover(self, start: int, stop: int) -> None:
         """Lend the cached extents in and around a range, unless the range is already lent."""
         file = self._file
+        assert file.loan is self  # so the lease is held, and no truncate is in progress
         gap = self._tables.gap(file.ino, start, stop)
         attr = file.inode.attr
         if gap is None or attr is None or file.tiles_epoch != file.inode.epoch:

@@ -81,6 +81,12 @@ impl Reader {
         accepted && self.pool.run(job).is_ok()
     }
 
+    /// Return false if reading a file range needs a node or segment that is known to fail.
+    pub fn accepts(&self, extents: &[Extent], range: &Range<u64>) -> bool {
+        let parts = extents.iter().filter_map(|extent| extent.trim(range)?.part());
+        self.fetcher.accepts(&parts.collect::<Vec<_>>())
+    }
+
     /// Read a file range that `extents` cover. A `sequential` read buffers the rest of its chunks.
     pub fn read(
         &self,
