@@ -33,6 +33,20 @@ cfs admin preflight --backup s3://backups/cfs --skip keys --skip replication --s
 cfs bench /cfs
 # Measure a local disk with four threads, for comparison
 cfs bench /var/tmp --jobs 4
+# Show the latest administrative actions
+cfs admin audit
+# Check that no entry was altered or removed
+cfs admin audit --verify
+# Export the whole log
+cfs admin audit --after 0 --csv
+# Create a read-only token for a wall display
+cfs admin token create wall-display
+# Create a token for a script that takes snapshots
+cfs admin token create nightly --role operator --valid 90d
+# List tokens and console sessions
+cfs admin token list
+# Revoke a token
+cfs admin token revoke 5f0c2a91d47be836
 # Show the last 200 events
 cfs admin events -n 200
 # Print events as they happen

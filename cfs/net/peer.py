@@ -82,6 +82,8 @@ class Peer:
         self.newest = levels.OLDEST
         """The highest cluster feature level that the peer's software supports."""
         self.protocol = 0
+        self.denied = ""
+        """Why this side refused the peer's role or certificate; empty if it did not."""
         self.closed = trio.Event()
         self.counters = counters
         self._connection = connection
@@ -204,7 +206,8 @@ class Peer:
 
     def close_revoked(self) -> None:
         """Close the connection, notifying the peer that its certificate is revoked."""
-        self._reject(Refused(f"certificate {self.serial:x} is revoked", reason="revoked"))
+        self.denied = f"certificate {self.serial:x} is revoked"
+        self._reject(Refused(self.denied, reason="revoked"))
 
     @property
     def is_old(self) -> bool:
@@ -417,7 +420,8 @@ class Peer:
             if served is None:
                 raise Malformed(f"method {header.method} is unknown", reason="method")
             if self.role not in served.callers:
-                raise Refused(f"role {self.role} may not call {served.name}", reason="role")
+                self.denied = f"role {self.role} may not call {served.name}"
+                raise Refused(self.denied, reason="role")
             if self._service.refused(self.serial):
                 raise Refused(f"certificate {self.serial:x} is revoked", reason="revoked")
         elif self._greeted:

@@ -38,6 +38,7 @@ from cfs.fs.meta.log.wal import Wal
 from cfs.fs.meta.log.wal_format import Kind, Record, encode_batch, segment_header
 from cfs.fs.root.commands import s3 as s3_commands
 from cfs.fs.root.commands import smb as smb_commands
+from cfs.fs.root.commands.api_tokens import read_tokens
 from cfs.fs.root.commands.nfs import read_exports
 from cfs.fs.root.gateways import read_registry
 from cfs.fs.root.keys.vault import Vault
@@ -248,6 +249,7 @@ SPECIMENS = {
     ),
     "cfs.fs.meta.log.wal_format": (lambda: log(Record(9, 1, ["later"])), replay),
     "cfs.fs.root.gateways": secret_table("gateways", read_registry),
+    "cfs.fs.root.commands.api_tokens": secret_table("api-tokens", read_tokens),
     "cfs.fs.root.commands.nfs": secret_table("nfs", read_exports),
     "cfs.fs.root.commands.s3": (
         lambda: Vault(KEY, ENTROPY).wrap_named("s3", b"\x92\x02\xa5later"),

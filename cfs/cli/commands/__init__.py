@@ -2,6 +2,8 @@
 
 admin             admin rebalance, settings, set, profile
 admin_node        node add, drain, remove, set, usage, and their `admin node` aliases
+api_token         admin token
+audit             admin audit
 backup            admin backup
 bench             bench
 clone             clone

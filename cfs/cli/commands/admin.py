@@ -11,6 +11,8 @@ import typer
 
 from cfs.cli.calls import call_admin
 from cfs.cli.commands import admin_node, backup, events, jobs, restore, scrub, top, upgrade
+from cfs.cli.commands.api_token import app as token_app
+from cfs.cli.commands.audit import audit
 from cfs.cli.commands.drill import app as drill_app
 from cfs.cli.commands.jobs import (
     ADMIN,
@@ -40,6 +42,8 @@ app.add_typer(jobs.app, name="job")
 app.command("scrub")(scrub.scrub)
 app.command("findings")(scrub.findings)
 app.command("fsck")(scrub.fsck)
+app.command("audit")(audit)
+app.add_typer(token_app, name="token")
 app.command("events")(events.events)
 app.command("top")(top.top)
 app.command("backup")(backup.backup)
@@ -191,4 +195,5 @@ _MEANING = {
     "uneven_share": "deviation from a node's fair share that triggers a rebalance; 0 disables it",
     "quiet_rate": "rate limit of automatic rebalancing and compaction",
     "site_period_s": "seconds between recovery points fetched by the secondary site",
+    "audit_days": "days that entries stay in the audit log",
 }

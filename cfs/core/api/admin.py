@@ -10,6 +10,10 @@ To add a command:
    its line in `cfs.core.levels.TABLE`.
 4. Add its command line, modelled on `cfs.cli.commands.admin`, and run `make man`.
 
+The audit log records every command, unless its name ends in `list`, `get`, `status`, `show`, `plan`
+or `check`, or its request has `READ_ONLY = True`. `cfs.core.api.audit` has the names of the fields
+that are redacted there.
+
 Requests and replies are encoded as maps keyed by field name (`root.Admin`, `root.AdminReply`). A
 field added later needs a default. Unknown reply fields are ignored. A leader refuses unknown
 arguments, so arguments at their default are omitted, as are None values in a reply with
@@ -25,6 +29,8 @@ from typing import Any, Generic, Literal, TypeVar, cast
 
 import msgspec
 
+from cfs.core.api.audit import Actor
+from cfs.core.api.audit import Entry as AuditEntry
 from cfs.core.api.gateways import Export
 from cfs.core.api.root import Admin, AdminReply
 from cfs.core.errors import Malformed
@@ -84,6 +90,93 @@ class Tokens(msgspec.Struct, frozen=True, kw_only=True):
 
 class TokenList(Request[Tokens], frozen=True, kw_only=True):
     """List the join tokens."""
+
+
+# --- API tokens and the audit log
+
+ApiRole = Literal["viewer", "operator", "administrator"]
+API_ROLES: tuple[ApiRole, ...] = ("viewer", "operator", "administrator")
+"""The roles of the admin API. Each may do everything that the ones before it may."""
+
+
+class ApiToken(msgspec.Struct, frozen=True, kw_only=True):
+    """An API token without its secret; `state` is `valid`, `expired` or `revoked`."""
+
+    token_id: str
+    name: str
+    role: ApiRole
+    created_ms: int
+    expires_ms: int
+    state: str
+    link: bool
+
+
+class ApiSecret(msgspec.Struct, frozen=True, kw_only=True):
+    """An API token with its secret."""
+
+    token: ApiToken
+    secret: str
+
+
+class ApiTokenCreate(Request[ApiSecret], frozen=True, kw_only=True):
+    """Create an API token. Raises Refused if there are too many."""
+
+    name: str
+    role: ApiRole
+    valid_s: int
+    link: bool = False
+    """Whether the secret is for a sign-in link: it works once, and only for `SignIn`."""
+
+
+class ApiTokenRevoke(Request[ApiToken], frozen=True, kw_only=True):
+    """Revoke an API token. Raises NotFound."""
+
+    token_id: str
+
+
+class ApiTokens(msgspec.Struct, frozen=True, kw_only=True):
+    """The valid and the recently ended API tokens, oldest first."""
+
+    tokens: tuple[ApiToken, ...]
+
+
+class ApiTokenList(Request[ApiTokens], frozen=True, kw_only=True):
+    """List the API tokens."""
+
+
+class ApiTokenCheck(Request[ApiToken], frozen=True, kw_only=True):
+    """Return the valid API token that has this secret. Raises Refused."""
+
+    secret: str
+
+
+class SignIn(Request[ApiSecret], frozen=True, kw_only=True):
+    """Start a console session. The secret of a sign-in link is replaced. Raises Refused."""
+
+    secret: str
+
+
+class AuditPage(msgspec.Struct, frozen=True, kw_only=True):
+    """Audit entries, oldest first, with the first number, last number and last digest of all."""
+
+    entries: tuple[AuditEntry, ...]
+    first: int
+    last: int
+    digest: str
+
+
+class AuditList(Request[AuditPage], frozen=True, kw_only=True):
+    """List the audit entries after number `after`, or the newest ones if it is None."""
+
+    after: int | None = None
+    limit: int = 50
+
+
+class AuditNote(Request[Done], frozen=True, kw_only=True):
+    """Record an action that the caller carries out without any other administrative command."""
+
+    action: str
+    arguments: dict[str, Any] = {}
 
 
 # --- NFS exports and gateways
@@ -1220,6 +1313,13 @@ COMMANDS: tuple[Command, ...] = (
     _row("token_create", TokenCreate, Token),
     _row("token_revoke", TokenRevoke, Done),
     _row("token_list", TokenList, Tokens),
+    _row("api_token_create", ApiTokenCreate, ApiSecret),
+    _row("api_token_revoke", ApiTokenRevoke, ApiToken),
+    _row("api_token_list", ApiTokenList, ApiTokens),
+    _row("api_token_check", ApiTokenCheck, ApiToken),
+    _row("sign_in", SignIn, ApiSecret),
+    _row("audit_list", AuditList, AuditPage),
+    _row("audit_note", AuditNote, Done),
     _row("nfs_export_add", NfsExportAdd, NfsExports),
     _row("nfs_export_remove", NfsExportRemove, NfsExports),
     _row("nfs_export_list", NfsExportList, NfsExports),
@@ -1303,12 +1403,12 @@ def plain(message: msgspec.Struct) -> dict[str, Any]:
     return value
 
 
-def pack(request: Request[Any]) -> Admin:
+def pack(request: Request[Any], actor: Actor | None = None) -> Admin:
     """Wrap an administrative request in the generic RPC message that carries it.
 
     The RPC method is `root.admin`.
     """
-    return Admin(command=BY_REQUEST[type(request)].name, arguments=plain(request))
+    return Admin(command=BY_REQUEST[type(request)].name, arguments=plain(request), actor=actor)
 
 
 def unpack(request: Request[A], reply: AdminReply) -> A:

@@ -17,6 +17,7 @@ import msgspec
 
 from cfs.core.api import (
     access_times,
+    audit,
     drills,
     gateways,
     insight,
@@ -171,6 +172,7 @@ METHODS: tuple[Method, ...] = (
     _row(6, "root.heartbeat", root.Heartbeat, root.HeartbeatReply, _NODES, idempotent=True),
     _row(7, "root.status", root.GetStatus, root.Status, _ANY, idempotent=True),
     _row(8, "root.admin", root.Admin, root.AdminReply, frozenset({_ADMIN}), idempotent=False),
+    _row(115, "root.audit", audit.Action, audit.Recorded, _NODES | {_ADMIN}, idempotent=True),
     _row(10, "root.findings", scrub.ReportFindings, _E, _NODES, idempotent=True),
     _row(215, "root.rollout", rollout.Report, rollout.Order, _NODES | _USERS, idempotent=True),
     _row(
@@ -189,7 +191,7 @@ METHODS: tuple[Method, ...] = (
         "root.web",
         root.MakeWebCertificate,
         root.WebCertificate,
-        frozenset({Role.GATEWAY}),
+        frozenset({Role.GATEWAY, _ADMIN}),
         idempotent=True,
     ),
     _row(15, "root.master", root.MasterKeys, root.MasterKeys, _metas, idempotent=True),

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from cfs.core.api.audit import Actor
 from cfs.core.api.cluster import ClusterMap
 from cfs.core.api.gateways import AddressStatus, Exports, GatewayStatus
 from cfs.core.api.s3 import Access
@@ -273,6 +274,8 @@ class Status(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A summary of site roles and replication lag; empty for a single site."""
     gateways: tuple[GatewayStatus, ...] = ()
     addresses: tuple[AddressStatus, ...] = ()
+    problem_kinds: tuple[str, ...] = ()
+    """The name of each problem's kind; empty if the leader runs an older release."""
 
 
 class Admin(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -280,6 +283,7 @@ class Admin(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     command: str
     arguments: dict[str, Any] = {}
+    actor: Actor | None = None
 
 
 class AdminReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -39,6 +39,7 @@ _SETTINGS = {
     "uneven_share": (0.0, 1.0),
     "quiet_rate": (0.0, float(1 << 40)),
     "site_period_s": (1.0, 86_400.0),
+    "audit_days": (1.0, 36_500.0),
 }
 """The allowed range of each cluster setting."""
 

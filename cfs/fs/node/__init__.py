@@ -11,6 +11,7 @@ Assembly
     site_link      the connection to the peer site
     volume_keys    fetches a client's encryption keys
     s3_identity    looks up local users and groups for S3
+    audited_methods  audits operators' RPCs other than `root.admin`
     metrics        serves /metrics and /health
 
 Configuration

@@ -4,6 +4,7 @@ server      assembles this package for one metadata node; read this first
 leadership  runs the root leader's workers for one term at a time
 service     handles the `root.*` RPC methods
 replica     this node's replica of the root group: proposals, reads, the applied map
+audit       records administrative commands in the audit log
 bootstrap   creates a cluster and starts the groups of its first node
 gateways    gateway heartbeats and service addresses
 members     reconciles this node's Raft groups with the cluster map

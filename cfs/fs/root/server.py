@@ -19,12 +19,14 @@ from cfs.core.root.nodes import read_settings
 from cfs.fs.membership.directory import Membership, NodeDirectory
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.all_shards import AllShards
+from cfs.fs.root.audit import AuditLog
 from cfs.fs.root.checks.comparer import Comparer
 from cfs.fs.root.checks.fsck import FsckJob
 from cfs.fs.root.checks.replicas import Replicas
 from cfs.fs.root.checks.scrub import ScrubJob
 from cfs.fs.root.checks.stripes import Stripes
 from cfs.fs.root.commands.admin import AdminCommands
+from cfs.fs.root.commands.api_tokens import ApiTokenCommands
 from cfs.fs.root.commands.explain import Explainer
 from cfs.fs.root.commands.insight import Insight
 from cfs.fs.root.commands.jobs import JobCommands
@@ -182,6 +184,7 @@ class RootServer:
     def _all_handlers(self, service: RootService) -> Mapping[str, Handler]:
         return {
             **service.handlers,
+            **self._audit.handlers(service.handlers["root.admin"]),
             **self._gateways.handlers,
             **self._rollouts.handlers,
             **self._master.handlers,
@@ -300,6 +303,7 @@ class RootServer:
         plans: Plans,
         insight: Insight,
     ) -> AdminCommands:
+        self._audit: AuditLog = AuditLog(self.replica)
         self._smb = SmbCommands(self.replica, self.vault)
         admin = AdminCommands(
             replica=self.replica,
@@ -308,6 +312,8 @@ class RootServer:
             entropy=entropy,
             collect=self.collector.wake,
             others={
+                **self._audit.table,
+                **ApiTokenCommands(self.replica, self.vault, entropy).table,
                 **JobCommands(self.jobs).table,
                 **NodeCommands(self.replica, redundancy, plans, self.jobs).table,
                 **insight.table,

@@ -340,9 +340,10 @@ class RootService:
 
     async def _admin(self, context: Context, request: root.Admin, _payload: Any) -> root.AdminReply:
         self._replica.require()
-        value = await self._admin_commands.run(
-            request.command, request.arguments, by=context.peer.name
-        )
+        by, actor = context.peer.name, request.actor
+        if actor is not None and actor.via in {"api", "console"}:
+            by = f"{actor.user} ({actor.via})"
+        value = await self._admin_commands.run(request.command, request.arguments, by=by)
         return root.AdminReply(value=value)
 
     async def _snapshots(

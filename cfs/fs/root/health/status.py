@@ -134,6 +134,7 @@ class StatusBuilder:
             inline_bytes=sum(t.inline_bytes for t in totals),
             health=health(cluster_map, self._silent, troubles, absent),
             problems=tuple(map(str, self.problems)),
+            problem_kinds=tuple(problem.kind.name for problem in self.problems),
             workers=workers,
             sessions=records.get_counters(state).next_session - 1,
             survives=survival.data_survives(cluster_map, absent),
