@@ -41,4 +41,5 @@ trash             trash, undelete
 umount            umount
 up                up
 upgrade           admin upgrade
+warmup            warmup
 """
