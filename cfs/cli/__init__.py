@@ -30,6 +30,7 @@ Nodes
     node_files      safe access by root to an unprivileged node's files
     units           starts, finds and reloads systemd units
     backup_store    opens the destination of a backup
+    repository      opens the destination of `cfs backup`, with its keys
     saved_key       reads a saved master key or its shares
     cache_options   the --cache-dir and --cache-size options
     metrics_option  the shared --metrics option

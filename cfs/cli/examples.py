@@ -15,6 +15,28 @@ _TEXT = """
 cfs admin backup /mnt/elsewhere/cfs
 # Back up to S3, at up to 50 MiB/s
 cfs admin backup s3://backups/cfs --max-rate 50M
+# Back up all files to S3, at up to 50 MiB/s
+cfs backup create s3://backups/cfs --max-rate 50M
+# Back up to another disk from a daily cron job, with an alert if it stops
+cfs backup create /mnt/elsewhere/files --max-age 26h
+# List the backups
+cfs backup list s3://backups/cfs
+# List a directory in backup 12
+cfs backup list s3://backups/cfs --backup 12 --path /home/ada
+# Check the newest backup and the saved key, without a cluster
+cfs backup verify s3://backups/cfs --master-key /media/safe/master.key
+# Keep a week of daily backups and a year of monthly ones
+cfs backup prune s3://backups/cfs --keep daily=7,monthly=12
+# Restore a directory beside the original
+cfs backup restore s3://backups/cfs --path /home/ada --to /home/ada.restored
+# Restore everything into a new, empty cluster
+cfs backup restore s3://backups/cfs --master-key /media/safe/master.key
+# Back up and prune every day
+cfs backup schedule s3://backups/cfs --every 1d --keep daily=7,monthly=12
+# Show the age of the last good backup
+cfs backup status
+# Stop backing up to a disk that was archived
+cfs backup forget /mnt/elsewhere/files
 # Crash the root leader, and require service again within 10 s
 cfs admin drill leader --max-rto 10s
 # Crash one machine for 30 s

@@ -34,6 +34,7 @@ Long-running processes set their own.
 GROUPS = (
     "gateway", "nfs", "smb",
     "cluster", "node", "serve", "debug", "key", "admin", "snapshot", "trash", "quota", "s3", "site",
+    "backup",
 )  # fmt: skip
 """The command groups; each is a module with its own Typer `app`."""
 COMMANDS = {

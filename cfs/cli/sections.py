@@ -12,7 +12,7 @@ SECTIONS = {
         "Files": ("snapshot", "undelete", "trash", "clone", "quota", "sync", "explain"),
         "Cluster administration": ("cluster", "node", "admin", "key"),
         "Gateways": ("s3", "nfs", "smb", "gateway"),
-        "Replication and disaster recovery": ("site", "failover", "failback"),
+        "Replication and disaster recovery": ("backup", "site", "failover", "failback"),
         "System": (
             "serve",
             "remount",

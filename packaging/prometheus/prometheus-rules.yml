@@ -369,6 +369,27 @@ groups:
         annotations:
           summary: "A job failed and is waiting for an operator"
           description: "find the cause with cfs admin jobs, then run cfs admin job resume or cancel; cfs status shows the details"
+      - alert: CfsBackupStale
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="backup_stale"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="backup_stale"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last good backup is too old"
+          description: "see cfs backup status, then run cfs backup create; cfs status shows the details"
+      - alert: CfsBackupFailed
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="backup_failed"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="backup_failed"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last backup failed or is damaged"
+          description: "see the error in cfs backup status; cfs status shows the details"
+      - alert: CfsBackupRestoring
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="backup_restoring"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="backup_restoring"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1m
+        labels: {severity: info}
+        annotations:
+          summary: "The file system is read-only while a backup is restored"
+          description: "if cfs backup restore has stopped, run it again; cfs status shows the details"
       - alert: CfsSnapshotsLate
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="snapshots_late"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="snapshots_late"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 15m

@@ -93,13 +93,15 @@ Those in one paragraph run concurrently.
 ACCESS, JOB and TOKEN stand for the most recently returned values.
 """
 ELSEWHERE = {
+    "cfs backup create", "cfs backup list", "cfs backup verify", "cfs backup prune",
+    "cfs backup restore", "cfs backup schedule", "cfs backup status", "cfs backup forget",
     "cfs admin node drain", "cfs admin node remove", "cfs admin restore", "cfs cluster rotate-ca",
     "cfs down", "cfs failback", "cfs failover", "cfs install-system-files", "cfs mount",
     "cfs node rebuild-meta", "cfs node readmit", "cfs node replace-disk", "cfs remount",
     "cfs site conflicts", "cfs site forget", "cfs site invite", "cfs site list", "cfs site status",
     "cfs site apply", "cfs site discard", "cfs umount", "cfs up",
     "cfs admin audit", "cfs admin token create", "cfs admin token list", "cfs admin token revoke",
-    "cfs site apply", "cfs site discard", "cfs umount", "cfs up", "cfs warmup",
+    "cfs warmup",
     # Checked through their aliases in `cfs admin node`:
     "cfs node add", "cfs node drain", "cfs node remove", "cfs node set", "cfs node usage",
     "cfs admin preflight", "cfs admin drill leader", "cfs admin drill node",

@@ -36,6 +36,7 @@ from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.meta.log import log_owner
 from cfs.fs.meta.log.wal import Wal
 from cfs.fs.meta.log.wal_format import Kind, Record, encode_batch, segment_header
+from cfs.fs.root.backups.catalog import read_contents
 from cfs.fs.root.commands import s3 as s3_commands
 from cfs.fs.root.commands import smb as smb_commands
 from cfs.fs.root.commands.api_tokens import read_tokens
@@ -64,6 +65,7 @@ LITERAL = re.compile(
 )
 """Matches a version constant that a module defines as a literal."""
 ELSEWHERE = {
+    "cfs.fs.repository.manifest": "test_repository",
     "cfs.fs.gateway.fuse.kernel.handover": "test_relay",
     "cfs.fs.gateway.nfs.handles": "test_nfs_formats",
 }
@@ -251,6 +253,7 @@ SPECIMENS = {
     "cfs.fs.root.gateways": secret_table("gateways", read_registry),
     "cfs.fs.root.commands.api_tokens": secret_table("api-tokens", read_tokens),
     "cfs.fs.root.commands.nfs": secret_table("nfs", read_exports),
+    "cfs.fs.root.backups.catalog": secret_table("backups", read_contents),
     "cfs.fs.root.commands.s3": (
         lambda: Vault(KEY, ENTROPY).wrap_named("s3", b"\x92\x02\xa5later"),
         s3_table,

@@ -1,10 +1,11 @@
 """The commands of `cfs`, which `cfs.cli.main` imports on demand.
 
 admin             admin rebalance, settings, set, profile
+admin_backup      admin backup
 admin_node        node add, drain, remove, set, usage, and their `admin node` aliases
 api_token         admin token
 audit             admin audit
-backup            admin backup
+backup            backup create, list, verify, prune, restore, schedule, status, forget
 bench             bench
 clone             clone
 cluster           cluster init, rotate-ca

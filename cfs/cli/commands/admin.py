@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from cfs.cli.calls import call_admin
-from cfs.cli.commands import admin_node, backup, events, jobs, restore, scrub, top, upgrade
+from cfs.cli.commands import admin_backup, admin_node, events, jobs, restore, scrub, top, upgrade
 from cfs.cli.commands.api_token import app as token_app
 from cfs.cli.commands.audit import audit
 from cfs.cli.commands.drill import app as drill_app
@@ -46,7 +46,7 @@ app.command("audit")(audit)
 app.add_typer(token_app, name="token")
 app.command("events")(events.events)
 app.command("top")(top.top)
-app.command("backup")(backup.backup)
+app.command("backup")(admin_backup.backup)
 app.command("restore")(restore.restore)
 app.command("preflight")(preflight)
 app.add_typer(drill_app, name="drill")

@@ -9,8 +9,7 @@ from typing import Annotated
 
 import typer
 
-from cfs.cli.backup_store import Credentials, Endpoint, Region, open_store
-from cfs.cli.commands.backup import report_proxy
+from cfs.cli.backup_store import Credentials, Endpoint, Region, open_store, report_proxy
 from cfs.cli.mounted import locate
 from cfs.cli.node_files import acting_as_owner
 from cfs.cli.output.meter import Meter

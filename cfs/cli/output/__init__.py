@@ -6,5 +6,6 @@ meter       progress of work that a command does locally
 watching    the --watch loop
 overview    the layout of the cluster status
 placement   rebalance plans and failure domains
+backups     backup listings and destinations
 totals      cluster-wide sums and human-readable sizes
 """

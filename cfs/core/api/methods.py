@@ -18,6 +18,7 @@ import msgspec
 from cfs.core.api import (
     access_times,
     audit,
+    backup,
     drills,
     gateways,
     insight,
@@ -250,6 +251,8 @@ METHODS: tuple[Method, ...] = (
     _row(47, "meta.collect", journal.Collect, journal.Collected, _metas, idempotent=True),
     _row(48, "meta.replay", journal.ReplayAll, _E, _metas, idempotent=True),
     _row(52, "meta.snapshot", snapshots.RunStage, _E, _metas, idempotent=True),
+    _row(168, "meta.changed", snapshots.GetChanged, snapshots.Changed, _READERS, idempotent=True),
+    _row(169, "meta.names", snapshots.FindNames, snapshots.FoundNames, _READERS, idempotent=True),
     _row(53, "meta.trash", trash.ListTrash, trash.ListTrashReply, _READERS, idempotent=True),
     _row(54, "meta.purge", trash.PurgeTrash, _E, _USERS, idempotent=True),
     _row(
@@ -308,6 +311,27 @@ METHODS: tuple[Method, ...] = (
         idempotent=True,
     ),
     _row(201, "meta.receipt", gateways.GetReceipt, gateways.Receipt, _USERS, idempotent=True),
+    # full backups
+    _row(
+        160,
+        "meta.records",
+        backup.ReadRecords,
+        backup.RecordPage,
+        _metas | {_ADMIN},
+        idempotent=True,
+    ),
+    _row(161, "meta.load", backup.LoadRecords, _E, _metas | {_ADMIN}, idempotent=True),
+    *(
+        _row(number, name, request, reply, frozenset({_ADMIN}), idempotent=True)
+        for number, name, request, reply in (
+            (162, "root.backup_keys", backup.GetBackupKeys, backup.BackupKeys),
+            (163, "root.backup_lease", backup.LeaseTarget, backup.TargetState),
+            (164, "root.backup_begin", backup.BeginBackup, backup.BackupPoint),
+            (165, "root.backup_report", backup.ReportBackup, _E),
+            (166, "root.restore_begin", backup.BeginRestore, backup.RestoreState),
+            (167, "root.restore_advance", backup.AdvanceRestore, _E),
+        )
+    ),
     # between sites
     _row(90, "site.moment", site.CreateRecoveryPoint, site.RecoveryPoint, _SITE, idempotent=True),
     _row(91, "site.state", site.GetSite, site.Site, _SITE, idempotent=True),

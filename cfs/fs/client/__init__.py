@@ -13,6 +13,7 @@ locking         flock and byte-range locks
 retention       retention, legal holds and chattr flags
 snapshots       dispatches requests for snapshots and the trash
 snapshot_view   reads and caches snapshot metadata
+changed_directories  finds where a tree differs from a snapshot
 numbers         the encoding of inode numbers in snapshots
 trash           the trash as a directory
 link_notes      trash records for removed hard links

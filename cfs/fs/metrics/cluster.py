@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from contextlib import suppress
 
 import structlog
 
@@ -70,6 +71,12 @@ class ClusterMetrics:
             page.put(table.JOBS, states[state], state)
         for worker in root_server.workers.values():
             page.put(table.WORKERS, int(bool(worker.last_error)), worker.name)
+        with suppress(CfsError):  # the status reports it
+            for backup in root_server.backup_catalog.read().destinations:
+                target = backup.target
+                page.put(
+                    table.BACKUP_TIME, backup.taken_ms // 1000, target.location, target.endpoint
+                )
         if (replication := root_server.status.replication()) is not None:
             show_replication(page, replication, root_server.status.observed.received_bytes)
 

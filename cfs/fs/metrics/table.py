@@ -405,6 +405,11 @@ SITE_TERM = Metric(
     name="cfs_site_term", type=GAUGE, exported_by=ExportedBy.LEADER,
     meaning="the site term, which increases with every failover",
 )  # fmt: skip
+BACKUP_TIME = Metric(
+    name="cfs_backup_last_success_timestamp_seconds", type=GAUGE, unit="seconds",
+    exported_by=ExportedBy.LEADER, labels=("destination", "endpoint"),
+    meaning="Unix time of the last good full backup; 0 if there is none",
+)  # fmt: skip
 SITE_LAG = Metric(
     name="cfs_site_lag_seconds", type=GAUGE, unit="seconds", exported_by=ExportedBy.LEADER,
     meaning="age of the secondary's recovery point, at both sites; absent until the first copy is "

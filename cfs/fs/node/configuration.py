@@ -99,7 +99,7 @@ class ClientSection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class S3Section:
-    """`[s3]`: configuration of the S3 service that `cfs admin backup s3://...` writes to."""
+    """`[s3]`: configuration of the S3 service that `cfs backup` and `cfs admin backup` write to."""
 
     endpoint: str = ""
     """URL of the S3 service; empty means AWS."""

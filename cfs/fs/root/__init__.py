@@ -21,6 +21,7 @@ health/     failure detection and `cfs status`
 jobs/       the framework for long-running operations
 placement/  placement, repair and movement of fragments
 segments/   garbage collection, compaction and rewriting of segments
+backups/    keys, snapshots, schedules and status of full backups
 checks/     consistency checks: scrub and fsck
 rollout/    canary upgrades
 sites/      replication to a secondary site, failover and failback

@@ -18,6 +18,7 @@ from cfs.core.errors import CfsError, Retryable
 from cfs.core.root import commands, records, sites
 from cfs.core.root.nodes import read_settings
 from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.root.backups.scheduler import BackupScheduler
 from cfs.fs.root.checks.comparer import Comparer
 from cfs.fs.root.health.detector import Detector
 from cfs.fs.root.jobs.repair_scheduler import RepairScheduler
@@ -55,6 +56,7 @@ class RootLeadership:
         scheduler: RepairScheduler,
         balancer: Balancer,
         snapshots: Snapshots,
+        backups: BackupScheduler,
         quotas: Quotas,
         comparer: Comparer,
         compactor: Compactor | None,
@@ -72,6 +74,7 @@ class RootLeadership:
         self._scheduler = scheduler
         self._balancer = balancer
         self._snapshots = snapshots
+        self._backups = backups
         self._quotas = quotas
         self._comparer = comparer
         self._compactor = compactor
@@ -105,6 +108,7 @@ class RootLeadership:
             nursery.start_soon(self._watch_nodes)
             nursery.start_soon(self._balancer.run)
             nursery.start_soon(self._jobs.run)
+            nursery.start_soon(self._backups.run)
             nursery.start_soon(self._comparer.run)
             nursery.start_soon(self._upgrade.run)
             nursery.start_soon(self._run_role_workers)

@@ -20,6 +20,11 @@ from cfs.fs.membership.directory import Membership, NodeDirectory
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.all_shards import AllShards
 from cfs.fs.root.audit import AuditLog
+from cfs.fs.root.backups.catalog import Catalog as BackupCatalog
+from cfs.fs.root.backups.catalog import backup_problems
+from cfs.fs.root.backups.restores import Restores
+from cfs.fs.root.backups.scheduler import BackupScheduler
+from cfs.fs.root.backups.service import BackupService
 from cfs.fs.root.checks.comparer import Comparer
 from cfs.fs.root.checks.fsck import FsckJob
 from cfs.fs.root.checks.replicas import Replicas
@@ -152,6 +157,7 @@ class RootServer:
             replica=self.replica, shards=all_shards, worker=self.workers["snapshots"],
         )  # fmt: skip
         quotas = self._build_quotas(view, shards, clock)
+        self._build_backups(view, calls, shards, quotas)
         self._trees = self._build_tree_jobs(connect)
         compactor = self._compactor(shards, data, sweep_of_shards)
         self._paths = Paths(view=view, shards=shards)
@@ -165,7 +171,7 @@ class RootServer:
             balancer=Balancer(replica=self.replica, plans=plans, scheduler=scheduler),
             comparer=self._comparer, compactor=compactor, snapshots=self.snapshots, quotas=quotas,
             upgrade=self._upgrade, replication=self._replication, directory=home, threads=threads,
-            scheduler=scheduler, worker=self.workers["nodes"],
+            scheduler=scheduler, worker=self.workers["nodes"], backups=self._backup_scheduler,
         )  # fmt: skip
         self._members = Members(node_id=node_id, host=host, view=view,
                                 worker=self.workers["members"])  # fmt: skip
@@ -188,6 +194,7 @@ class RootServer:
             **self._gateways.handlers,
             **self._rollouts.handlers,
             **self._master.handlers,
+            **self._backups.handlers,
             **self._smb.handlers,
             **self._quota_commands.handlers,
             **(self._trees.handlers if self._trees is not None else {}),
@@ -244,6 +251,7 @@ class RootServer:
             detector=self.detector,
             shards=shards,
             workers=self._worker_states,
+            backups=lambda: backup_problems(self.backup_catalog, self.replica.now_ms()),
             outgrown=outgrown,
             gateways=self._gateways.status,
         )
@@ -323,6 +331,8 @@ class RootServer:
                     replica=self.replica, vault=self.vault, paths=self._paths, entropy=entropy
                 ).table,
                 **self._quota_commands.table,
+                **self._backups.table,
+                **self._backup_scheduler.table,
                 **self._upgrade.table,
                 **self._rollouts.table,
                 **SnapshotCommands(self.replica, self.snapshots).table,
@@ -446,6 +456,23 @@ class RootServer:
             paths=Paths(view=view, shards=shards),
         )  # fmt: skip
         return quotas
+
+    def _build_backups(
+        self, view: ClusterView, calls: Calls, shards: Shards, quotas: Quotas
+    ) -> None:
+        replica, vault = self.replica, self.vault
+        catalog = self.backup_catalog = BackupCatalog(replica, vault)
+        restores = Restores(
+            replica=replica, vault=vault, catalog=catalog, limits=quotas, jobs=self.jobs,
+            shards=AllShards(shards, lambda: view.map.shard_count),
+        )  # fmt: skip
+        self._backups: BackupService = BackupService(
+            replica=replica, vault=vault, catalog=catalog, worker=self.snapshots, restores=restores
+        )
+        self._backup_scheduler: BackupScheduler = BackupScheduler(
+            replica=replica, catalog=catalog, service=self._backups, jobs=self.jobs, shards=shards,
+            view=view, calls=calls,
+        )  # fmt: skip
 
     def _build_tree_jobs(self, connect: Connect | None) -> TreeJobs | None:
         if connect is None:

@@ -304,6 +304,21 @@ JOB_FAILED = Kind(
     fact="a job failed and is waiting for an operator",
     action="find the cause with cfs admin jobs, then run cfs admin job resume or cancel",
 )  # fmt: skip
+BACKUP_STALE = Kind(
+    name="backup_stale", severity=WARNING,
+    fact="the last good backup is too old",
+    action="see cfs backup status, then run cfs backup create",
+)  # fmt: skip
+BACKUP_FAILED = Kind(
+    name="backup_failed", severity=WARNING, after_s=15 * MINUTE_S,
+    fact="the last backup failed or is damaged",
+    action="see the error in cfs backup status",
+)  # fmt: skip
+BACKUP_RESTORING = Kind(
+    name="backup_restoring", severity=INFO,
+    fact="the file system is read-only while a backup is restored",
+    action="if cfs backup restore has stopped, run it again",
+)  # fmt: skip
 SNAPSHOTS_LATE = Kind(
     name="snapshots_late", severity=WARNING, after_s=15 * MINUTE_S,
     fact="scheduled snapshots are failing",

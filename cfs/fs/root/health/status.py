@@ -63,6 +63,7 @@ class StatusBuilder:
         shards: Shards,
         workers: Callable[[], Iterable[WorkerStatus]],
         outgrown: Mapping[tuple[str, str], str] = MappingProxyType({}),
+        backups: Callable[[], tuple[Problem, ...]] = tuple,
         gateways: Callable[[], GatewayStates] = lambda: ((), ()),
     ) -> None:
         self._gateways = gateways
@@ -70,6 +71,7 @@ class StatusBuilder:
         self._replica = replica
         self._view = view
         self._detector = detector
+        self._backups = backups
         self._shards = shards
         self._workers = workers
         self._outgrown = outgrown
@@ -117,7 +119,7 @@ class StatusBuilder:
         troubles += replication_lag.troubles(replication)
         notes += replication_lag.notes(replication, settings.site_period_s)
         notes += conditions.checksum_errors(nodes) + conditions.watermarks(nodes, settings)
-        notes += conditions.stopped_jobs(jobs) + missing
+        notes += conditions.stopped_jobs(jobs) + missing + self._backups()
         if self._replica.degraded():
             notes += (conditions.reencoding_pending(cluster_map),)
         gateways, addresses = self._gateways()
