@@ -870,6 +870,8 @@ class SegmentRow(msgspec.Struct, frozen=True, kw_only=True):
     belongs_on: tuple[str, ...]
     survives: int
     """How many more fragments may be lost; negative if the segment is unreadable now."""
+    tiered: bool = False
+    """Whether the data is in the tier's bucket, with stubs in place of fragments."""
 
 
 class Explained(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

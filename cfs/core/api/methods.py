@@ -32,6 +32,7 @@ from cfs.core.api import (
     smb,
     snapshots,
     store,
+    tier,
     trash,
     trees,
 )  # fmt: skip
@@ -296,6 +297,22 @@ METHODS: tuple[Method, ...] = (
         79, "node.usage", insight.GetUsage, insight.UsageReply, _metas | {_ADMIN}, idempotent=True
     ),
     _row(225, "node.crash", drills.Crash, _E, frozenset({_ADMIN}), idempotent=True),
+    # tiering
+    _row(145, "root.tier", _E, tier.TierConfig, frozenset({_STORAGE}), idempotent=True),
+    _row(146, "store.tier_read", tier.ReadTiered, _E, _ANY, idempotent=True),
+    _row(147, "store.tier_poll", tier.AtRevision, tier.Polled, _metas, idempotent=True),
+    _row(148, "store.tier_fence", tier.AtRevision, _E, _metas, idempotent=True),
+    _row(149, "store.tier_probe", tier.AtRevision, _E, _metas, idempotent=True),
+    _row(150, "store.tier_claim", tier.Claim, tier.Claimed, _metas, idempotent=True),
+    _row(151, "store.tier_disown", tier.AtRevision, _E, _metas, idempotent=True),
+    _row(152, "store.tier_objects", tier.ListObjects, tier.ObjectSizes, _metas, idempotent=True),
+    _row(153, "store.tier_delete", tier.DeleteObjects, tier.ObjectSizes, _metas, idempotent=True),
+    _row(154, "store.tier_scan", tier.Scan, tier.TierRows, _metas, idempotent=True),
+    _row(155, "store.tier_locate", tier.Locate, tier.TierRows, _metas, idempotent=True),
+    _row(156, "store.tier_upload", tier.Transfer, tier.Uploaded, _metas, idempotent=True),
+    _row(157, "store.tier_release", tier.Release, _E, _metas, idempotent=True),
+    _row(158, "store.tier_recall", tier.Transfer, _E, _metas, idempotent=True),
+    _row(159, "store.tier_restore", tier.Restore, _E, frozenset({_STORAGE}), idempotent=True),
     # gateways
     _row(
         200,

@@ -24,6 +24,8 @@ class Held(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     digest: bytes
     sound: bool = True
     """False if the fragment is on a failed disk that no longer accepts writes."""
+    tiered: bool = False
+    """Whether the node has only a stub, because the data is in the tier's bucket."""
 
 
 class ListHeld(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -64,6 +66,8 @@ class Fetch(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     sealed_bytes: int
     holders: tuple[tuple[int, int], ...]
     """Where to read the segment's fragments: (node, fragment index) pairs, best first."""
+    tiered: bool = False
+    """Whether all holders have stubs, so that only a stub needs to be copied."""
 
 
 class FetchFragments(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

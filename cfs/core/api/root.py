@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from cfs.core.api.tier import TierSummary
 from cfs.core.api.cluster import ClusterMap
 from cfs.core.api.gateways import AddressStatus, Exports, GatewayStatus
 from cfs.core.api.s3 import Access
@@ -273,6 +274,7 @@ class Status(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A summary of site roles and replication lag; empty for a single site."""
     gateways: tuple[GatewayStatus, ...] = ()
     addresses: tuple[AddressStatus, ...] = ()
+    tier: TierSummary | None = None
 
 
 class Admin(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

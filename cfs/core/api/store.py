@@ -10,6 +10,7 @@ from typing import Annotated
 
 import msgspec
 
+from cfs.core.api.tier import TierStat
 from cfs.core.levels import Since
 
 
@@ -71,6 +72,8 @@ class FragmentInfo(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The length of the fragment in bytes."""
     age_s: int = 0
     """The seconds since the fragment was written to this node."""
+    tiered: bool = False
+    """Whether the node has only a stub, because the data is in the tier's bucket."""
 
 
 class DeleteSegments(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -190,6 +193,7 @@ class StoreStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The bytes queued for the disks."""
     lost_ms: int = 0
     """The wall-clock time at which a disk last detected lost fragments, or 0."""
+    tier: TierStat | None = None
 
     @property
     def usable_disks(self) -> tuple[bytes, ...]:

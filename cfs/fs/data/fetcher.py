@@ -85,7 +85,7 @@ class Fetcher:
         self.cache_hits = 0
         self.cache_misses = 0
         self._flights: dict[bytes, _Flight] = {}
-        self._ranges = trio.Semaphore(RANGES_IN_FLIGHT)
+        self._ranges = self._fragments.slots = trio.CapacityLimiter(RANGES_IN_FLIGHT)
 
     async def read(self, extents: Sequence[Extent], offset: int, length: int) -> bytes:
         """Read `length` bytes at `offset`; the sorted `extents` must cover that range.

@@ -11,6 +11,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Protocol
 
+from cfs.fs.node.buckets import SystemBuckets
+from cfs.fs.store.tier.link import Buckets
 from cfs.core.kv import ViewableStore
 from cfs.fs.disk.port import Directory
 from cfs.fs.disk.real import RealDirectory
@@ -66,6 +68,10 @@ class Ports(Protocol):
         """Return the configured locations of a storage node's disks."""
         ...
 
+    def buckets(self) -> Buckets:
+        """Return a storage node's access to S3 services."""
+        ...
+
     def note(self, name: str) -> StateFile:
         """Return a handle for a small state file in the node's directory."""
         ...
@@ -118,6 +124,10 @@ class SystemPorts:
         configured = self.configuration.storage.disks
         paths = [self.directory / d for d in configured] or [self.directory / "disk"]
         return [path_of(path) for path in paths]
+
+    def buckets(self) -> Buckets:
+        """Return a storage node's access to S3 services."""
+        return SystemBuckets()
 
     def note(self, name: str) -> StateFile:
         """Return a handle for a small state file in the node's directory."""

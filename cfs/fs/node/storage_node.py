@@ -7,6 +7,8 @@ from pathlib import Path
 import structlog
 import trio
 
+from cfs.fs.store.tier.link import Link
+from cfs.fs.store.tier.service import TierService
 from cfs.fs.gateway import supervisor
 from cfs.fs.membership.heartbeat import HeartbeatSender
 from cfs.fs.metrics import nodes
@@ -42,15 +44,16 @@ class StorageNode:
             reserve_bytes=section.reserve_bytes or None,
             ledger=Ledger(process.ports.note(FILE_NAME), str(directory)),
         )
-
-        self.scrubber = Scrubber(
-            committers=self.service.committers,
-            peers=Peers(
+        peers = Peers(
                 node_id=process.member.node_id,
                 calls=process.pool,
                 cluster_map=lambda: process.view.map,
                 handlers=self.service.handlers,
-            ),
+            )
+        self.tier = self._tier_service(peers)
+        self.scrubber = Scrubber(
+            committers=self.service.committers,
+            peers=peers,
             reporter=Reporter(process.leader),
             threads=process.threads,
             clock=process.clock,
@@ -71,6 +74,7 @@ class StorageNode:
             threads=process.threads,
             cluster_map=lambda: process.view.map,
             hold_epoch=process.view.hold,
+            tier=self.tier,
         )
 
         self._heartbeat = HeartbeatSender(
@@ -80,7 +84,7 @@ class StorageNode:
             started_ms=process.started_ms,
             version=VERSION,
             clock=process.clock,
-            store_stat=lambda: self.scrubber.with_counters(self.service.stat()),
+            store_stat=lambda: self.tier.with_counters(self.scrubber.with_counters(self.service.stat())),
             counters=process.counters.snapshot,
             memory=process.ports.memory_bytes,
             requests=process.usage.totals,
@@ -91,7 +95,7 @@ class StorageNode:
         process = self.process
         await process.observe(nursery, self._show, lambda: nodes.health_error(self._heartbeat))
         server = await process.listen(
-            {**self.service.handlers, **self.scrubber.handlers, **self.transfers.handlers}
+            {**self.service.handlers, **self.scrubber.handlers, **self.transfers.handlers, **self.tier.handlers}
         )
         await nursery.start(process.pool.run)
         await nursery.start(process.view.run)
@@ -102,6 +106,15 @@ class StorageNode:
         _LOG.info("node_serving", role="storage", host=process.member.host, port=server.port)
         supervisor.notify_ready()
         await server.run()
+
+    def _tier_service(self, peers: Peers) -> TierService:
+        process = self.process
+        tier = TierService(
+            storage=self.service, peers=peers, link=Link(process.leader, process.ports.buckets()),
+            cluster_id=process.member.cluster_id, threads=process.threads, clock=process.clock,
+        )  # fmt: skip
+        peers.download = tier.objects.read_whole
+        return tier
 
     def _show(self, page: Page) -> None:
         beat = self._heartbeat.last
