@@ -51,7 +51,7 @@ def open_store(
     if not bucket:
         raise ConfigurationError(f"{place} names no bucket; write s3://BUCKET/PREFIX")
     file = credentials or Path(configured.credentials or "~/.aws/credentials").expanduser()
-    read = _credentials(file)
+    read = read_credentials(file)
     account = Account(
         endpoint=endpoint or configured.endpoint or _endpoint_from_environment(),
         region=region or configured.region,
@@ -71,7 +71,8 @@ def _endpoint_from_environment() -> str:
     return ""
 
 
-def _credentials(file: Path) -> dict[str, str]:
+def read_credentials(file: Path) -> dict[str, str]:
+    """Read the default section of an AWS credentials file. Raises ConfigurationError."""
     parser = ConfigParser(interpolation=None, default_section="")
     message = (
         f"{file} holds no credentials: it needs a section [default] with aws_access_key_id and "

@@ -151,6 +151,10 @@ cfs key split --dir /var/lib/cfs/meta --keepers 5 --threshold 3 --out /root/shar
 cfs mount /cfs
 # Mount one directory, read-only
 cfs mount /mnt/photos --subdir /photos --read-only
+# Keep up to 500 GiB of the data that is read on a local disk
+cfs mount /cfs --cache-dir /var/cache/cfs --cache-size 500G
+# Load a data set into the mount's disk cache
+cfs warmup /cfs/datasets/images
 # Mount with options in fstab syntax
 cfs mount-helper /var/lib/cfs/client /mnt/photos -o ro,noexec,subdir=/photos
 # Print the commands to run on a new storage machine
@@ -217,6 +221,24 @@ cfs quota remove --user ann
 cfs quota set /cfs/home/ann --bytes 10G --soft-bytes 8G --grace 7d
 # Limit the number of a user's files
 cfs quota set --user ann --inodes 1M
+# Move data to a bucket once it has not been read for 90 days
+cfs tier add s3://archive/cfs --s3-region eu-west-1 --after 90d
+# Move a finished project to the bucket now
+cfs tier evict /cfs/projects/2024
+# Keep a database on the disks
+cfs tier pin /cfs/db
+# Bring a data set back before a job reads it
+cfs tier recall /cfs/datasets/images
+# Bring all data back, and stop using the bucket
+cfs tier remove
+# Evict only when the disks fill up
+cfs tier set --after never --high 70% --low 50%
+# Replace the access key
+cfs tier set --s3-credentials new-credentials
+# Show how much data is in the bucket
+cfs tier status
+# Allow a pinned directory to be evicted
+cfs tier unpin /cfs/db
 # Switch a mount to the newly installed release
 cfs remount /cfs
 # Create a bucket that ann owns

@@ -10,10 +10,18 @@ SECTIONS = {
     "cfs": {
         "Common commands": ("status", "mount", "umount", "up", "down"),
         "Files": ("snapshot", "undelete", "trash", "clone", "quota", "sync", "explain"),
-        "Cluster administration": ("cluster", "node", "admin", "key"),
+        "Cluster administration": ("cluster", "node", "admin", "key", "tier"),
         "Gateways": ("s3", "nfs", "smb", "gateway"),
         "Replication and disaster recovery": ("site", "failover", "failback"),
-        "System": ("serve", "remount", "install-system-files", "mount-helper", "bench", "debug"),
+        "System": (
+            "serve",
+            "remount",
+            "warmup",
+            "install-system-files",
+            "mount-helper",
+            "bench",
+            "debug",
+        ),
     },
     "node": {
         "Membership": ("list", "usage", "token", "join", "add", "set", "drain", "remove"),

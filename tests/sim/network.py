@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from tests.sim.buckets import SimS3
 from cfs.core.errors import Refused, Unavailable
 from cfs.net import memory
 from cfs.net.tls import REACH_LIMIT_S
@@ -168,6 +169,7 @@ class Network:
         self.clock = clock
         self.rng = rng
         self.trace = trace
+        self.s3 = SimS3()
         self.listeners: dict[tuple[str, int], SimListener] = {}
         self.connections: dict[SimPipe, tuple[SimPipe, SimPipe]] = {}
         self.blocked: dict[tuple[str, str], int] = {}

@@ -38,7 +38,9 @@ High = Annotated[str, typer.Option(help="Start evicting at this disk usage; init
 Low = Annotated[str, typer.Option(help="Stop evicting at this disk usage; initially 60%.")]
 RecallReads = Annotated[
     int | None,
-    typer.Option(min=0, max=1000, help="Recall after this many reads in a day; initially 3. 0: never."),
+    typer.Option(
+        min=0, max=1000, help="Recall after this many reads in a day; initially 3. 0: never."
+    ),
 ]
 Authority = Annotated[
     Path | None, typer.Option("--s3-ca", help="PEM file of a private CA that the service uses.")
@@ -142,7 +144,9 @@ def recall(
 ) -> None:  # fmt: skip
     """Bring a file or directory tree back to the disks now."""
     request = admin.TierRecall(path=path_inside(path), rate=parse_rate(rate) if rate else None)
-    _follow(directory, call_admin(directory, request).id, "recalled", detach=detach, as_json=as_json)
+    _follow(
+        directory, call_admin(directory, request).id, "recalled", detach=detach, as_json=as_json
+    )
 
 
 @app.command()
@@ -159,7 +163,9 @@ def remove(
     All storage nodes must be running. Cancelling the job while it recalls keeps the tier.
     """
     request = admin.JobStart(
-        kind=REMOVE_JOB, spec={"keep_objects": keep_objects}, rate=parse_rate(rate) if rate else None
+        kind=REMOVE_JOB,
+        spec={"keep_objects": keep_objects},
+        rate=parse_rate(rate) if rate else None,
     )
     job = call_admin(directory, request).id
     _follow(directory, job, "removed the tier; recalled", detach=detach, as_json=as_json)

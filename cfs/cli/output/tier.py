@@ -29,7 +29,9 @@ def describe(report: TierReport) -> str:
     if report.tier is not None and (policy := report.policy) is not None:
         after = next(f"{policy.after_s // s}{unit}" for unit, s in _UNITS if not policy.after_s % s)
         idle = f"after {after} without reads, and " if policy.after_s else ""
-        reads = f"after {policy.recall_reads} reads in a day" if policy.recall_reads else "on request"
+        reads = (
+            f"after {policy.recall_reads} reads in a day" if policy.recall_reads else "on request"
+        )
         lines = [
             summary(report.tier),
             f"service  {report.endpoint or 'AWS'}",

@@ -27,6 +27,7 @@ import msgspec
 
 from cfs.core.api.gateways import Export
 from cfs.core.api.root import Admin, AdminReply
+from cfs.core.api.tier import BucketCredentials, Target, TierPolicy, TierSummary
 from cfs.core.errors import Malformed
 from cfs.core.ids import ROOT_INO
 
@@ -856,6 +857,66 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     silent_s: float
 
 
+class TierReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of the tier; `tier` and `policy` are None if there is none."""
+
+    tier: TierSummary | None
+    endpoint: str
+    policy: TierPolicy | None
+    pins: tuple[str, ...]
+    problems: tuple[str, ...]
+
+
+class TierStatus(Request[TierReport], frozen=True, kw_only=True):
+    """Describe the tier."""
+
+
+class TierAdd(Request[Done], frozen=True, kw_only=True):
+    """Claim a prefix and make it the cluster's tier. Repeating it changes nothing."""
+
+    target: Target
+    policy: TierPolicy = TierPolicy()
+
+
+class TierSet(Request[Done], frozen=True, kw_only=True):
+    """Change the given fields of the tier's `TierPolicy` and `Target`."""
+
+    after_s: int | None = None
+    high_percent: int | None = None
+    low_percent: int | None = None
+    recall_reads: int | None = None
+    endpoint: str | None = None
+    region: str | None = None
+    ca_certificate: str | None = None
+    credentials: BucketCredentials | None = None
+
+
+class TierPin(Request[JobId], frozen=True, kw_only=True):
+    """Keep a directory tree on the disks, and start a job that recalls it."""
+
+    path: str
+
+
+class TierUnpin(Request[Done], frozen=True, kw_only=True):
+    """Remove a directory's pin."""
+
+    path: str
+
+
+class TierEvict(Request[JobId], frozen=True, kw_only=True):
+    """Start a job that moves a file or tree to the bucket."""
+
+    path: str
+    rate: int | None = None
+
+
+class TierRecall(Request[JobId], frozen=True, kw_only=True):
+    """Start a job that brings a file or tree back to the disks."""
+
+    path: str
+    rate: int | None = None
+
+
 class SegmentRow(msgspec.Struct, frozen=True, kw_only=True):
     """A data segment that stores part of a file."""
 
@@ -1282,6 +1343,13 @@ COMMANDS: tuple[Command, ...] = (
     _row("upgrade_plan", UpgradePlan, UpgradeWaves),
     _row("upgrade_abort", UpgradeAbort, JobId),
     _row("upgrade_finish", UpgradeFinish, UpgradeProgress),
+    _row("tier_add", TierAdd, Done),
+    _row("tier_set", TierSet, Done),
+    _row("tier_status", TierStatus, TierReport),
+    _row("tier_pin", TierPin, JobId),
+    _row("tier_unpin", TierUnpin, Done),
+    _row("tier_evict", TierEvict, JobId),
+    _row("tier_recall", TierRecall, JobId),
     _row("site_status", SiteStatus, SiteStatusReply),
     _row("site_replication", SiteReplication, SiteStatusReply),
     _row("site_invite", SiteInvite, Token),

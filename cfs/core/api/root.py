@@ -9,12 +9,12 @@ from typing import Any
 
 import msgspec
 
-from cfs.core.api.tier import TierSummary
 from cfs.core.api.cluster import ClusterMap
 from cfs.core.api.gateways import AddressStatus, Exports, GatewayStatus
 from cfs.core.api.s3 import Access
 from cfs.core.api.smb import Table as SmbTable
 from cfs.core.api.store import StoreStat
+from cfs.core.api.tier import TierSummary
 
 NOT_REPORTED = -1
 """The placeholder for an RPC reply field that the server's older release does not send."""

@@ -103,7 +103,9 @@ class Stub(msgspec.Struct, frozen=True, kw_only=True):
         if at + len(data) > self.segment_length:
             return False
         rest = memoryview(data)
-        for index, offset, length in erasure.locate(at, len(data), self.profile, self.segment_length):
+        for index, offset, length in erasure.locate(
+            at, len(data), self.profile, self.segment_length
+        ):
             piece: bytes | memoryview = rest[:length]
             rest = rest[length:]
             padded = min(length + -length % BLOCK_BYTES, self.fragment_length - offset)

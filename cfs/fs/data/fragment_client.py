@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cfs.core.api.tier import ReadTiered
 from cfs.core.api.store import (
     ChunkRef,
     FindChunks,
@@ -14,6 +13,7 @@ from cfs.core.api.store import (
     PublishChunks,
     PutFragment,
 )
+from cfs.core.api.tier import ReadTiered
 from cfs.core.errors import Corrupt
 from cfs.net.ports import Calls
 

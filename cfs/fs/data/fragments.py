@@ -20,16 +20,17 @@ from dataclasses import dataclass, field
 
 import trio
 
-from cfs.core.errors import BucketUnavailable, Tiered
 from cfs.core.api.cluster import Profile
 from cfs.core.code import erasure
 from cfs.core.errors import (
+    BucketUnavailable,
     CfsError,
     Corrupt,
     DeadlineExceeded,
     Malformed,
     NotFound,
     Refused,
+    Tiered,
     Unavailable,
 )
 from cfs.fs.data.fragment_client import Buffer, FragmentClient

@@ -11,8 +11,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Protocol
 
-from cfs.fs.node.buckets import SystemBuckets
-from cfs.fs.store.tier.link import Buckets
 from cfs.core.kv import ViewableStore
 from cfs.fs.disk.port import Directory
 from cfs.fs.disk.real import RealDirectory
@@ -22,8 +20,10 @@ from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.membership.heartbeat import rss_anon_bytes
 from cfs.fs.meta.log.log_owner import STATE_NAME, require_own_state
 from cfs.fs.node.address import NodeTransport
+from cfs.fs.node.buckets import SystemBuckets
 from cfs.fs.node.configuration import FILE_NAME, Configuration, load
 from cfs.fs.store.layout import DiskHandle, DiskPath, path_of
+from cfs.fs.store.tier.link import Buckets
 from cfs.net.counters import Counters
 from cfs.net.identity import Identity
 from cfs.net.ports import Entropy, Threads, Transport, WallClock

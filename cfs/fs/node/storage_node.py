@@ -7,8 +7,6 @@ from pathlib import Path
 import structlog
 import trio
 
-from cfs.fs.store.tier.link import Link
-from cfs.fs.store.tier.service import TierService
 from cfs.fs.gateway import supervisor
 from cfs.fs.membership.heartbeat import HeartbeatSender
 from cfs.fs.metrics import nodes
@@ -22,6 +20,8 @@ from cfs.fs.store.replacing import Replacements
 from cfs.fs.store.reporter import Reporter
 from cfs.fs.store.scrubber import Scrubber
 from cfs.fs.store.service import StorageService
+from cfs.fs.store.tier.link import Link
+from cfs.fs.store.tier.service import TierService
 from cfs.fs.store.transfer import Transfers
 
 _LOG = structlog.get_logger()
@@ -45,11 +45,11 @@ class StorageNode:
             ledger=Ledger(process.ports.note(FILE_NAME), str(directory)),
         )
         peers = Peers(
-                node_id=process.member.node_id,
-                calls=process.pool,
-                cluster_map=lambda: process.view.map,
-                handlers=self.service.handlers,
-            )
+            node_id=process.member.node_id,
+            calls=process.pool,
+            cluster_map=lambda: process.view.map,
+            handlers=self.service.handlers,
+        )
         self.tier = self._tier_service(peers)
         self.scrubber = Scrubber(
             committers=self.service.committers,
@@ -84,7 +84,9 @@ class StorageNode:
             started_ms=process.started_ms,
             version=VERSION,
             clock=process.clock,
-            store_stat=lambda: self.tier.with_counters(self.scrubber.with_counters(self.service.stat())),
+            store_stat=lambda: self.tier.with_counters(
+                self.scrubber.with_counters(self.service.stat())
+            ),
             counters=process.counters.snapshot,
             memory=process.ports.memory_bytes,
             requests=process.usage.totals,
@@ -95,7 +97,12 @@ class StorageNode:
         process = self.process
         await process.observe(nursery, self._show, lambda: nodes.health_error(self._heartbeat))
         server = await process.listen(
-            {**self.service.handlers, **self.scrubber.handlers, **self.transfers.handlers, **self.tier.handlers}
+            {
+                **self.service.handlers,
+                **self.scrubber.handlers,
+                **self.transfers.handlers,
+                **self.tier.handlers,
+            }
         )
         await nursery.start(process.pool.run)
         await nursery.start(process.view.run)

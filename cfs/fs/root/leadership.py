@@ -80,6 +80,8 @@ class RootLeadership:
         self._directory = directory
         self._threads = threads
         self._worker = worker
+        self.other_workers: list[Callable[[], Awaitable[object]]] = []
+        """Further workers that run for each term, at either site."""
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the cluster-wide workers whenever this node is root Raft leader, until cancelled."""
@@ -108,6 +110,8 @@ class RootLeadership:
             nursery.start_soon(self._comparer.run)
             nursery.start_soon(self._upgrade.run)
             nursery.start_soon(self._run_role_workers)
+            for run in self.other_workers:
+                nursery.start_soon(run)
 
     async def _run_role_workers(self) -> None:
         """Run the primary's or the secondary's workers, switching when the site's role changes."""

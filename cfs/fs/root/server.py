@@ -73,6 +73,7 @@ from cfs.fs.root.service import Number, RootService, plain_session_number
 from cfs.fs.root.sites.link import Links
 from cfs.fs.root.sites.replication import SiteReplication
 from cfs.fs.root.snapshots import Snapshots
+from cfs.fs.root.tier.service import Tiering
 from cfs.fs.root.upgrade import Upgrade
 from cfs.fs.root.workers import Worker
 from cfs.net.ports import Calls, Entropy, Threads, WallClock
@@ -170,6 +171,7 @@ class RootServer:
         self._master = self._build_master_key(home, node_id, calls, entropy, threads)
         if data is not None:
             self._register_reencryptor(shards, data, threads)
+        self._build_tiering(view, calls, shards, entropy)
         self.admin = self._admin(clock, entropy, redundancy, plans, insight)
         service = RootService(
             replica=self.replica, view=view, vault=self.vault, detector=self.detector,
@@ -185,6 +187,7 @@ class RootServer:
             **self._gateways.handlers,
             **self._rollouts.handlers,
             **self._master.handlers,
+            **self.tiering.handlers,
             **self._smb.handlers,
             **self._quota_commands.handlers,
             **(self._trees.handlers if self._trees is not None else {}),
@@ -200,6 +203,17 @@ class RootServer:
         )  # fmt: skip
         self.jobs.register(master.kind)
         return master
+
+    def _build_tiering(
+        self, view: ClusterView, calls: Calls, shards: Shards, entropy: Entropy
+    ) -> None:
+        self.tiering: Tiering = Tiering(
+            replica=self.replica, view=view, vault=self.vault, calls=calls, shards=shards,
+            detector=self.detector, collector=self.collector, jobs=self.jobs, entropy=entropy,
+            workers=self.workers,
+        )  # fmt: skip
+        self._leadership.other_workers.append(self.tiering.run)
+        self.status.tier, self.status.tier_problems = self.tiering.summary, self.tiering.problems
 
     def _build_upgrades(self) -> None:
         self._rollouts: Rollouts = Rollouts(self.replica, self.jobs, self.status.build)
@@ -223,7 +237,10 @@ class RootServer:
         """Return this site's data capacity in bytes; None until all storage nodes report.
 
         Stored data counts as capacity too, because it is normally a copy of the other site's data.
+        With a tier, the disks do not limit the capacity, and the result is None as well.
         """
+        if self.tiering.summary() is not None:
+            return None
         nodes = [record.node for record in self.replica.nodes()]
         stores = [n.node_id for n in nodes if (n.role, n.state) == (Role.STORAGE, NodeState.IN)]
         free, profile = self.detector.free_bytes(stores), self.replica.cluster().profile
@@ -311,6 +328,7 @@ class RootServer:
                 **JobCommands(self.jobs).table,
                 **NodeCommands(self.replica, redundancy, plans, self.jobs).table,
                 **insight.table,
+                **self.tiering.table,
                 **self._smb.table,
                 **self._gateways.table,
                 **NfsCommands(

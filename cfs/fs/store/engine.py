@@ -317,7 +317,9 @@ class Disk:
         self._log.release()
         apply_tombstones(self._index, tombstones)
         for (put, record), (volume, offset) in zip(fresh, locations, strict=False):
-            self._index.insert(put.segment, put.index, Entry.of(record, volume, offset, put.payload))
+            self._index.insert(
+                put.segment, put.index, Entry.of(record, volume, offset, put.payload)
+            )
         if swapped and locations:
             append_late_tombstones(self._log, swapped, self._clock.time_ns())
         for delete in deletes:

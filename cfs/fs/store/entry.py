@@ -5,9 +5,8 @@ from __future__ import annotations
 import msgspec
 
 from cfs.core.errors import Tiered
-from cfs.core.segment.record import RecordKind
+from cfs.core.segment.record import HEADER_BYTES, Record, RecordKind, aligned
 from cfs.core.segment.stub import Stub
-from cfs.core.segment.record import HEADER_BYTES, Record, aligned
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True):

@@ -41,16 +41,17 @@ import lmdb
 import msgspec
 from sortedcontainers import SortedDict
 
-from cfs.core.levels import OLDEST, TIERING
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import Corrupt, Unavailable
 from cfs.core.formats import Format
 from cfs.core.ids import ChunkId
 from cfs.core.kv import Store, prefix_end
-from cfs.core.levels import packer
+from cfs.core.levels import OLDEST, TIERING, packer
 from cfs.fs.store.entry import Entry, Use
 
-_FORMAT = Format("the fragment index", "the disk stays as it is, out of use", levels=(OLDEST, TIERING))
+_FORMAT = Format(
+    "the fragment index", "the disk stays as it is, out of use", levels=(OLDEST, TIERING)
+)
 PENDING_MAX = 20_000
 """The number of buffered index changes at which a commit is due: 10 MB at 500 bytes each."""
 
@@ -353,7 +354,9 @@ class FragmentIndex:
             if index == 0:
                 self.tiered_segments += sign
                 self.tiered_bytes += sign * entry.segment_length
-            self._pending[_TIERED] = _tiered.pack(self.stubs, self.tiered_segments, self.tiered_bytes)
+            self._pending[_TIERED] = _tiered.pack(
+                self.stubs, self.tiered_segments, self.tiered_bytes
+            )
             self._pending[_FORMAT_KEY] = bytes([_STUB_VERSION])
 
 

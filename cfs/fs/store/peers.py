@@ -11,16 +11,15 @@ from typing import Any
 
 import trio
 
-from cfs.core.api.tier import Restore
-from cfs.core.errors import Tiered
-from cfs.core.segment.stub import Stub
 from cfs.core.api.cluster import ClusterMap, NodeState, Profile, Role
 from cfs.core.api.scrub import ForgetEntries
 from cfs.core.api.store import GetFragment, PutFragment
+from cfs.core.api.tier import Restore
 from cfs.core.code import erasure
-from cfs.core.errors import CfsError, Corrupt, DeadlineExceeded, NotFound, Unavailable
+from cfs.core.errors import CfsError, Corrupt, DeadlineExceeded, NotFound, Tiered, Unavailable
 from cfs.core.ids import SegmentId
 from cfs.core.place.group import placement_group_of
+from cfs.core.segment.stub import Stub
 from cfs.net.handlers import Handler
 from cfs.net.ports import Calls
 

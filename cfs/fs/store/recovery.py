@@ -145,7 +145,9 @@ def _replay_record(
 ) -> None:
     record = scanned.record
     if record.kind in (RecordKind.FRAGMENT, RecordKind.STUB):
-        index.insert(record.segment, record.index, Entry.of(record, volume, scanned.offset, scanned.payload))
+        index.insert(
+            record.segment, record.index, Entry.of(record, volume, scanned.offset, scanned.payload)
+        )
     elif record.kind is RecordKind.TOMBSTONE:
         for dead in decode_tombstones(scanned.payload):
             entry = index.get(dead.segment, dead.index)

@@ -19,7 +19,6 @@ from typing import Any
 
 import trio
 
-from cfs.fs.store.tier.heat import SegmentQueue
 from cfs.core.api.cluster import ClusterMap, NodeState, Role
 from cfs.core.api.meta import Empty
 from cfs.core.api.store import (
@@ -56,6 +55,7 @@ from cfs.fs.store.layout import DiskHandle, DiskPath
 from cfs.fs.store.ledger import Ledger
 from cfs.fs.store.opener import DiskOpener
 from cfs.fs.store.stats import stat_of
+from cfs.fs.store.tier.heat import SegmentQueue
 from cfs.net.handlers import Context, Handler
 from cfs.net.ports import Entropy, Threads, WallClock
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from cfs.core.api.tier import TierStat
 from cfs.core.api.store import DiskStat, StoreStat
+from cfs.core.api.tier import TierStat
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.engine import FULL_BYTES
 

@@ -16,15 +16,13 @@ from collections.abc import Iterable, Mapping
 import msgspec
 import structlog
 
-from cfs.core.errors import Tiered
-from cfs.fs.store.peers import stub_among
 from cfs.core.api.cluster import Profile
 from cfs.core.api.scrub import Chunk, Finding, Stripe
 from cfs.core.api.store import PutFragment
 from cfs.core.code import erasure
-from cfs.core.errors import CfsError, Corrupt, NotFound
+from cfs.core.errors import CfsError, Corrupt, NotFound, Tiered
 from cfs.core.segment import container
-from cfs.fs.store.peers import Peers
+from cfs.fs.store.peers import Peers, stub_among
 from cfs.net.ports import Threads
 
 _LOG = structlog.get_logger()

@@ -19,8 +19,6 @@ from typing import Protocol
 
 import trio
 
-from cfs.core.segment.stub import Stub
-from cfs.fs.store.peers import stub_among
 from cfs.core.api.cluster import ClusterMap, Profile
 from cfs.core.api.meta import Empty
 from cfs.core.api.moving import (
@@ -48,10 +46,12 @@ from cfs.core.errors import (
 )
 from cfs.core.ids import SEGMENT_ID_BYTES, SegmentId
 from cfs.core.place.group import placement_group_of
+from cfs.core.segment.stub import Stub
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.entry import Entry
 from cfs.fs.store.jobs import Delete
+from cfs.fs.store.peers import stub_among
 from cfs.net.handlers import Context, Handler
 from cfs.net.ports import Calls, Threads
 from cfs.net.tasks import open_tasks
@@ -205,7 +205,11 @@ class Transfers:
                 continue
             entry, damage = await self._threads.run(disk.damage_of, wanted.segment, wanted.index)
             if entry is not None and not damage:
-                if entry.stub and self._tier and not await self._tier.accepts(Stub.decode(entry.stub)):
+                if (
+                    entry.stub
+                    and self._tier
+                    and not await self._tier.accepts(Stub.decode(entry.stub))
+                ):
                     continue  # its object may be deleted, so it must not count as a copy
                 return digest_of(entry)
         return b""

@@ -279,6 +279,19 @@ NODE_EMPTY = Kind(
     action="fill it with cfs admin rebalance, or remove it with cfs admin node remove",
 )  # fmt: skip
 
+# --- tiering
+
+TIER_FAILING = Kind(
+    name="tier_failing", severity=CRITICAL, after_s=5 * MINUTE_S,
+    fact="the tier's bucket is slow or failing, so tiered data may be unreadable",
+    action="see the error in cfs tier status",
+)  # fmt: skip
+TIER_STALLED = Kind(
+    name="tier_stalled", severity=WARNING, after_s=15 * MINUTE_S,
+    fact="pinned data does not fit on the disks, or the tier's removal is unfinished",
+    action="follow the advice of cfs tier status",
+)  # fmt: skip
+
 # --- gateways
 
 ADDRESS_UNSERVED = Kind(

@@ -17,6 +17,7 @@ from cfs.core.api import meta, root
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Role
 from cfs.core.api.gateways import AddressStatus, GatewayStatus
 from cfs.core.api.root import NodeStatus, WorkerStatus
+from cfs.core.api.tier import TierSummary
 from cfs.core.errors import CfsError
 from cfs.core.ids import ShardId, group_of
 from cfs.core.root import records
@@ -73,6 +74,8 @@ class StatusBuilder:
         self._shards = shards
         self._workers = workers
         self._outgrown = outgrown
+        self.tier: Callable[[], TierSummary | None] = lambda: None
+        self.tier_problems: Callable[[], tuple[Problem, ...]] = tuple
         self._totals: dict[int, meta.StatFsReply] = {}
         self._silent: tuple[int, ...] = ()
         self._fetched_at = -TOTALS_AGE_S
@@ -96,7 +99,7 @@ class StatusBuilder:
             cluster_map, nodes
         )
         troubles += conditions.unreachable(nodes, unreached) + self._lagging(nodes)
-        troubles += conditions.open_findings(state)
+        troubles += conditions.open_findings(state) + self.tier_problems()
         troubles += conditions.missing_disks(node_records, nodes, settings)
         troubles += conditions.losses(node_records, nodes) + conditions.repairs(cluster_map)
         troubles += conditions.held_repairs(jobs)
@@ -135,6 +138,7 @@ class StatusBuilder:
             health=health(cluster_map, self._silent, troubles, absent),
             problems=tuple(map(str, self.problems)),
             workers=workers,
+            tier=self.tier(),
             sessions=records.get_counters(state).next_session - 1,
             survives=survival.data_survives(cluster_map, absent),
             meta_survives=min(survival.voters_left(cluster_map, nodes).values(), default=None),

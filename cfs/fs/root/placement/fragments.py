@@ -29,6 +29,7 @@ from cfs.core.ids import SegmentId
 from cfs.core.place import repair
 from cfs.core.place.group import placement_group_of
 from cfs.core.place.repair import Copies, owner_of
+from cfs.core.segment.record import ALIGNMENT
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.jobs.jobs import JobContext
 from cfs.net.ports import Calls
@@ -191,6 +192,8 @@ class Fragments:
                     node.node_id, "store.list", request, timeout_s=LIST_S
                 )
                 infos = [info for info in reply.fragments if info.segment == segment]
+                if any(info.tiered for info in infos):
+                    return False
                 held.update(info.index for info in infos)
                 data = max([data, *(info.data for info in infos)])
         return len(held) < data
@@ -272,7 +275,9 @@ class Fragments:
 
 
 def bytes_of(fetch: Fetch) -> int:
-    """Return the size of a fragment in bytes."""
+    """Return the size of a fragment, or of its stub, in bytes."""
+    if fetch.tiered:
+        return ALIGNMENT
     return fragment_length(fetch.segment_length, Profile(fetch.data, fetch.parity))
 
 

@@ -103,6 +103,8 @@ class Collector:
         self._period_s = period_s
         self._nearly_full = nearly_full
         self._held = held
+        self.on_collected: Callable[[Iterable[bytes]], None] | None = None
+        """Called with the segments that a round has deleted for good."""
         self._wake = trio.Event()
         self._freed = 0
         self._queued: dict[bytes, None] = {}
@@ -314,6 +316,8 @@ class Collector:
                 "run cfs admin fsck and report this"
             )
         self._freed += len(record.segments)
+        if self.on_collected is not None:
+            self.on_collected(record.segments)
 
     async def _settle(self, number: int) -> None:
         record = self._record(number)

@@ -66,7 +66,9 @@ class TierCommands:
 
         if not is_added(self._settings.get()):
             # Stubs without a tier, as after a metadata restore, need their own tier back.
-            new_id = b"" if self._nodes.stub_count() else self._entropy.random_bytes(tier.TIER_ID_BYTES)
+            new_id = (
+                b"" if self._nodes.stub_count() else self._entropy.random_bytes(tier.TIER_ID_BYTES)
+            )
             added = TierConfig(
                 state=TierState.ACTIVE, tier_id=await self._claim(target, new_id),
                 added_ms=self._replica.now_ms(), target=target, policy=policy,

@@ -19,7 +19,6 @@ from cfs.core.root.nodes import read_settings
 from cfs.fs.root.health.detector import Detector
 from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.jobs.progress import amount
-from cfs.fs.root.paths import Paths
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.segments.sweep import Shards, Sweep
 from cfs.fs.root.tier.audit import Audit
@@ -128,7 +127,9 @@ class TierJobs:
     async def _recall_segments(
         self, context: JobContext, segments: list[bytes], moved: Moved
     ) -> None:
-        for batch in self._moves.batches([s for s in await self._nodes.locate(segments) if s.stubs]):
+        for batch in self._moves.batches(
+            [s for s in await self._nodes.locate(segments) if s.stubs]
+        ):
             length = sum(located.length for located in batch)
             await context.pace(length)
             await self._moves.recall(self._settings.get(), batch, moved)

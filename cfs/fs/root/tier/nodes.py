@@ -140,6 +140,8 @@ def _merge(pages: Mapping[int, TierRows], until: bytes) -> list[Located]:
                 located = merged.setdefault(row.segment, first)
                 located.age_s = min(located.age_s, row.age_s)
                 if not row.tiered:
-                    located.idle_s = min(located.idle_s, row.idle_s) if located.local else row.idle_s
+                    located.idle_s = (
+                        min(located.idle_s, row.idle_s) if located.local else row.idle_s
+                    )
                 (located.stubs if row.tiered else located.local).append((node, row.index))
     return [merged[segment] for segment in sorted(merged)]

@@ -18,7 +18,7 @@ import trio
 from cfs.core.api.meta import Empty
 from cfs.core.api.store import StoreStat
 from cfs.core.api.tier import TierConfig, TierPolicy, TierState
-from cfs.core.errors import NoSpace, Unavailable
+from cfs.core.errors import NoSpace
 from cfs.core.root.nodes import read_settings
 from cfs.fs.root.health.detector import Detector, used_of
 from cfs.fs.root.replica import RootReplica
@@ -111,7 +111,9 @@ class Policy:
         state.pinned.add(segments)
         try:
             if state.pins_fit:
-                await self._moves.recall(state.config, await self._nodes.locate(segments), state.moved)
+                await self._moves.recall(
+                    state.config, await self._nodes.locate(segments), state.moved
+                )
         except NoSpace:
             state.pins_fit = False  # the eviction that follows may make room
 
@@ -121,7 +123,9 @@ class Policy:
         async def count(page: list[Located]) -> None:
             for located in filter(state.may_evict, page):
                 for node, _ in located.local:
-                    histograms[node][idle_class(located.idle_s)] += located.length // located.profile.data
+                    histograms[node][idle_class(located.idle_s)] += (
+                        located.length // located.profile.data
+                    )
 
         await self._nodes.scan(count, stubs=False)
         state.thresholds = {n: threshold(histograms[n], size) for n, size in self._excess.items()}

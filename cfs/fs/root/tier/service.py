@@ -24,7 +24,7 @@ from cfs.fs.root.segments.sweep import Shards, Sweep
 from cfs.fs.root.tier import problems
 from cfs.fs.root.tier.audit import Audit
 from cfs.fs.root.tier.commands import TierCommands
-from cfs.fs.root.tier.jobs import TierJobs, transition
+from cfs.fs.root.tier.jobs import TierJobs
 from cfs.fs.root.tier.moves import Moved, Moves
 from cfs.fs.root.tier.nodes import BUCKET_TIMEOUT_S, Located, StorageNodes
 from cfs.fs.root.tier.policy import Policy

@@ -1,7 +1,7 @@
 """The tier's configuration: one secret of the root group, wrapped under the master key.
 
-It is the msgpack array [1, `cfs.core.api.tier.TierConfig` as a map]. It is not replicated to another
-site, which may have a tier of its own.
+It is the msgpack array [1, `cfs.core.api.tier.TierConfig` as a map]. It is not replicated to
+another site, which may have a tier of its own.
 """
 
 from __future__ import annotations

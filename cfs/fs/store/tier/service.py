@@ -11,11 +11,10 @@ from contextlib import suppress
 import trio
 from msgspec.structs import replace
 
-from cfs.core.api.store import PutFragment
-from cfs.core.code import erasure
 from cfs.core.api import tier
 from cfs.core.api.meta import Empty
-from cfs.core.api.store import StoreStat
+from cfs.core.api.store import PutFragment, StoreStat
+from cfs.core.code import erasure
 from cfs.core.errors import BucketUnavailable, CfsError, Corrupt, Malformed, NotFound
 from cfs.core.ids import SEGMENT_ID_BYTES
 from cfs.core.segment.stub import Stub
