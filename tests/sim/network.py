@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from tests.sim.buckets import SimS3
 from cfs.core.errors import Refused, Unavailable
 from cfs.net import memory
 from cfs.net.tls import REACH_LIMIT_S
+from tests.sim.buckets import SimS3
 
 if TYPE_CHECKING:
     import random

@@ -18,9 +18,9 @@ from cfs.core.errors import CfsError
 from cfs.fs.root.tier.settings import Settings
 from cfs.fs.store.tier.mover import Mover
 from cfs.fs.store.tier.objects import Objects
-from tests.sim.machine import CURRENT
-from tests.sim.tier_scene import Scene, until
 from cfs.fs.store.tier.service import TierService
+from tests.sim.engine import CURRENT
+from tests.sim.tier_scene import Scene, until
 
 STEPS = {
     Mover: ("upload", "release", "recall", "restore"),
@@ -128,6 +128,8 @@ async def crash_at_every_step(scene: Scene, victims: str) -> None:
         await crashes.phase("collect", collect)
         await crashes.phase("remove", remove)
     assert (scene.counts(), scene.s3.objects) == ((8, 0), {})
-    steps = {f"{at} {name}" for names in STEPS.values() for name in names for at in ("before", "after")}
+    steps = {
+        f"{at} {name}" for names in STEPS.values() for name in names for at in ("before", "after")
+    }
     assert steps <= {step for _, step, _ in crashes.seen}
     print(f"{len(crashes.seen)} crashes of {victims}")

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 import trio
 
-from cfs.core.api.cluster import Profile
 from cfs.core.errors import CfsError, Refused, Unavailable
 from cfs.core.ids import ROOT_INO
 from cfs.fs.root.health.detector import used_of

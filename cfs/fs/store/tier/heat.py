@@ -23,7 +23,7 @@ class SegmentQueue:
     def __init__(self) -> None:
         self._segments: dict[bytes, None] = {}
 
-    def __contains__(self, segment: bytes) -> bool:
+    def __contains__(self, segment: object) -> bool:
         return segment in self._segments
 
     def add(self, segment: bytes) -> None:
