@@ -341,6 +341,20 @@ groups:
         annotations:
           summary: "A storage node holds no data"
           description: "fill it with cfs admin rebalance, or remove it with cfs admin node remove; cfs status shows the details"
+      - alert: CfsTierFailing
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="tier_failing"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="tier_failing"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The tier's bucket is slow or failing, so tiered data may be unreadable"
+          description: "see the error in cfs tier status; cfs status shows the details"
+      - alert: CfsTierStalled
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="tier_stalled"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="tier_stalled"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Pinned data does not fit on the disks, or the tier's removal is unfinished"
+          description: "follow the advice of cfs tier status; cfs status shows the details"
       - alert: CfsAddressUnserved
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="address_unserved"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="address_unserved"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 30s
