@@ -58,6 +58,8 @@ class Crashes:
             self._step(f"before {method.__name__}")
             await trio.lowlevel.checkpoint()
             result = await method(*arguments)
+            if self._victims == "leader":  # the step before may have left none to crash
+                await until(self._scene.cluster.root_server)
             self._step(f"after {method.__name__}")
             return result
 
@@ -131,5 +133,6 @@ async def crash_at_every_step(scene: Scene, victims: str) -> None:
     steps = {
         f"{at} {name}" for names in STEPS.values() for name in names for at in ("before", "after")
     }
-    assert steps <= {step for _, step, _ in crashes.seen}
+    missed = steps - {step for _, step, _ in crashes.seen}
+    assert not missed, missed
     print(f"{len(crashes.seen)} crashes of {victims}")

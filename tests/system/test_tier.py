@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import shutil
+from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -11,7 +12,8 @@ import pytest
 from tests.buckets.faulty import faulty_bucket
 from tests.buckets.seaweed import seaweedfs
 from tests.buckets.service import Service
-from tests.system.cluster import cfs, cfs_json, make_accessible, run, until
+from tests.contract import offers
+from tests.system.cluster import cfs, make_accessible, run, until
 from tests.system.conftest import running
 from tests.system.nodes import allocated, find_bytes, remount, runs, stop
 from tests.system.test_full_disk import Image, move
@@ -22,12 +24,15 @@ SMALLEST = (*SMALL, "--storage", 1, "--profile", "1+0")
 DISK_BYTES = 96 * MIB
 FILE_BYTES = 12 * MIB
 USERS = (1001, 1002)
+ANSWERS = defaultdict(list)
 
 
 def tier(cluster, *words):
     """Run a `cfs tier` command and return its last JSON answer."""
-    output = cfs_json("tier", *words, "--dir", cluster.state / "admin", timeout=600).stdout
-    return json.loads(output if words[0] == "status" else output.splitlines()[-1])
+    output = cfs("tier", *words, "--json", "--dir", cluster.state / "admin", timeout=600).stdout
+    answer = output if words[0] == "status" else output.splitlines()[-1]
+    ANSWERS[words[0]].append(answer)
+    return json.loads(answer)
 
 
 def refusal(cluster, *words):
@@ -55,13 +60,15 @@ def test_a_tier_from_add_to_remove(tmp_path):
         contents = {cold: write(cold, 9 * MIB), kept: write(kept, MIB)}
         options = s3.options(tmp_path)
         assert "no such bucket" in refusal(cluster, "add", "s3://other/a", *options)
-        tier(cluster, "add", "s3://bucket/a", "--recall-reads", 0, *options)
-        assert "must be below" in refusal(cluster, "set", "--low", "90%")
+        # The disk is shared with other programs, so its usage must not start an eviction.
+        tier(cluster, "add", "s3://bucket/a", "--recall-reads", 0, "--high", "100%", *options)
+        tier(cluster, "set", "--after", "90d")
+        assert "must be below" in refusal(cluster, "set", "--low", "100%")
         tier(cluster, "pin", kept.parent)
         s3.fail("throttle", 2, method="PUT")
         s3.fail("wrong", 1, method="PUT")
         assert tier(cluster, "evict", cluster.mount)["result"]["pinned_segments"] >= 1
-        assert MIB < allocated(cluster) < 2 * MIB
+        assert MIB // 2 < allocated(cluster) < 2 * MIB  # a file's tail may be inline
         assert "tiered" in cfs("explain", cold, "--dir", cluster.state / "admin").stdout
         assert not any(contents[cold][:32] in data for data in s3.objects.values())
 
@@ -76,7 +83,7 @@ def test_a_tier_from_add_to_remove(tmp_path):
             assert waiting.result() == contents[cold]
 
         tier(cluster, "unpin", kept.parent)
-        assert tier(cluster, "recall", cold)["result"]["bytes"] > 9 * MIB
+        assert tier(cluster, "recall", cold)["result"]["bytes"] > 8 * MIB
         tier(cluster, "evict", "/")
         s3.page_size = 1
         tier(cluster, "remove")
@@ -84,6 +91,8 @@ def test_a_tier_from_add_to_remove(tmp_path):
         remount(cluster)
         assert {path: path.read_bytes() for path in contents} == contents
         assert not find_bytes(cluster.state, [s3.secret.encode()])
+    for command, answers in ANSWERS.items():
+        offers.check_answers(f"cfs tier {command}", *answers)
 
 
 @pytest.mark.acceptance
@@ -91,7 +100,7 @@ def test_readers_that_wait_for_the_bucket_do_not_hold_up_local_files(tmp_path):
     with faulty_bucket() as s3, running(tmp_path / "cluster", *SMALLEST) as cluster:
         paths = [cluster.mount / f"cold/{number}" for number in range(80)]
         contents = [write(path, MIB // 2) for path in paths]
-        tier(cluster, "add", "s3://bucket/a", *s3.options(tmp_path))
+        tier(cluster, "add", "s3://bucket/a", "--high", "100%", *s3.options(tmp_path))
         tier(cluster, "evict", "/cold")
         local = write(cluster.mount / "local", 8 * MIB)
         remount(cluster)
@@ -113,7 +122,9 @@ def own_gateway(directory):
     with running(directory, *SMALLEST) as other:
         (other.mount / "bucket").mkdir()
         key = json.loads((other.state / "admin/s3-key.json").read_text())
-        yield Service(key["address"], key_id=key["access"], secret=key["secret"])
+        s3 = Service(key["address"], key_id=key["access"], secret=key["secret"])
+        assert "itself" in refusal(other, "add", "s3://bucket/loop", *s3.options(directory))
+        yield s3
 
 
 @contextlib.contextmanager

@@ -30,6 +30,7 @@ from cfs.core.raft.message import Entry, EntryKind
 from cfs.core.root import commands as root_commands
 from cfs.core.root import records as root_records
 from cfs.core.segment import container, record
+from cfs.core.segment.stub import Stub
 from cfs.fs.disk.memory import MemoryDirectory
 from cfs.fs.kv import lmdb_store
 from cfs.fs.membership.directory import NodeDirectory
@@ -41,7 +42,9 @@ from cfs.fs.root.commands import smb as smb_commands
 from cfs.fs.root.commands.nfs import read_exports
 from cfs.fs.root.gateways import read_registry
 from cfs.fs.root.keys.vault import Vault
+from cfs.fs.root.tier import settings as tier_settings
 from cfs.fs.store import identity, index, ledger
+from cfs.fs.store.tier.objects import decode_owner
 from cfs.net import frame, hello, token, wrapping
 
 ROOT = Path(__file__).parents[2]
@@ -266,7 +269,15 @@ SPECIMENS = {
         disk_identity,
         lambda data: identity._find(Memory("cfs-disk.json", data), "the disk"),
     ),
-    "cfs.fs.store.index": (lambda: kept(b"\x02"), fragments),
+    "cfs.fs.store.index": (lambda: kept(b"\x03"), fragments),
+    "cfs.core.segment.stub": (lambda: kept(b"\x02" + bytes(30)), stored(Stub.decode)),
+    "cfs.fs.root.tier.settings": secret_table(
+        "tier", lambda vault, _state: tier_settings.decode(vault.unwrap_named())
+    ),
+    "cfs.fs.store.tier.objects": (
+        lambda: with_check(b"CFSt\x02" + bytes(30)),
+        lambda data: decode_owner(data, "the bucket"),
+    ),
     "cfs.fs.store.ledger": (
         lambda: json(format=2, disks={}),
         lambda data: ledger.Ledger(Memory("note", data), "/node").read(),

@@ -208,7 +208,7 @@ def _access(
 ) -> dict[str, Any]:
     values: dict[str, Any] = {"endpoint": endpoint, "region": region}
     if credentials and metadata:
-        raise ConfigurationError("use either --s3-credentials or --s3-metadata-endpoint, not both")
+        raise ConfigurationError("--s3-credentials and --s3-metadata-endpoint conflict; use one")
     if metadata:
         values["credentials"] = BucketCredentials(metadata_endpoint=metadata)
     elif credentials:

@@ -90,7 +90,7 @@ class TierStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     downloaded_bytes: int = 0
     failures: int = 0
     error: str = ""
-    """What is currently wrong with the bucket, as seen from this node."""
+    """The bucket's current failure, as seen from this node."""
 
 
 class TierSummary(msgspec.Struct, frozen=True, kw_only=True):

@@ -199,6 +199,10 @@ class S3Bucket:
                 corrupt_reads += 1
             except (BaseError, OSError, ValueError) as error:
                 failure = translate(error, self.location, name)
+            except BaseException as error:
+                if type(error).__name__ != "PanicException":  # the class cannot be imported
+                    raise
+                failure = Refused(f"{self.location}: the S3 library failed; check the endpoint")
             pause_s = min(retries.backoff_max_s, retries.backoff_s * 2**attempts)
             attempts += 1
             retryable = (

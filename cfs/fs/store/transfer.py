@@ -75,7 +75,7 @@ _Key = tuple[bytes, int]
 
 
 class Tier(Protocol):
-    """What a move needs of tiering; implemented by `cfs.fs.store.tier.service.TierService`."""
+    """Tiering's part in a move; implemented by `cfs.fs.store.tier.service.TierService`."""
 
     async def accepts(self, stub: Stub) -> bool:
         """Return whether a stub may stand in for a fragment on this node."""

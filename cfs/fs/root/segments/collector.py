@@ -104,7 +104,7 @@ class Collector:
         self._nearly_full = nearly_full
         self._held = held
         self.on_collected: Callable[[Iterable[bytes]], None] | None = None
-        """Called with the segments that a round has deleted for good."""
+        """Called with the segments that a round has permanently deleted."""
         self._wake = trio.Event()
         self._freed = 0
         self._queued: dict[bytes, None] = {}

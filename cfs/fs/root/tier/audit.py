@@ -81,7 +81,7 @@ class Audit:
         return page
 
     async def delete(self, config: TierConfig, segments: tuple[bytes, ...]) -> None:
-        """Delete the objects of segments that are collected, or that have no stubs for good."""
+        """Delete the objects of collected segments, or of any once the tier is being purged."""
         for at in range(0, len(segments), DELETES):
             request = DeleteObjects(revision=config.revision, segments=segments[at : at + DELETES])
             deleted = await self._nodes.call_any("store.tier_delete", request)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from cfs.core import levels
 from cfs.core.api import admin, tier
 from cfs.core.api.tier import Claim, Pin, Target, TierConfig, TierPolicy, TierState
-from cfs.core.errors import DeadlineExceeded, NotFound, Refused, Unavailable
+from cfs.core.errors import DeadlineExceeded, FsError, NotFound, Refused, Unavailable
 from cfs.fs.bucket.port import parse_url
 from cfs.fs.root.commands.admin import Table
 from cfs.fs.root.jobs.runner import Jobs
@@ -18,6 +18,7 @@ from cfs.fs.root.paths import Paths, is_directory
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.tier.nodes import StorageNodes
 from cfs.fs.root.tier.settings import Settings, require_active, require_tier
+from cfs.fs.store.tier.objects import OWNER
 from cfs.net.ports import Entropy
 
 
@@ -73,8 +74,15 @@ class TierCommands:
                 state=TierState.ACTIVE, tier_id=await self._claim(target, new_id),
                 added_ms=self._replica.now_ms(), target=target, policy=policy,
             )  # fmt: skip
+            await self._refuse_own_gateway(url)
             await self._settings.change(lambda config: config if is_added(config) else added)
         return admin.Done()
+
+    async def _refuse_own_gateway(self, url: str) -> None:
+        """Raise Refused if the owner object has appeared in this cluster's own namespace."""
+        with suppress(NotFound, FsError):
+            await self._paths.resolve(f"{url.removeprefix('s3://')}/{OWNER}")
+            raise Refused(f"{url} is stored in this cluster itself; use another S3 service")
 
     async def _set(self, request: admin.TierSet, _by: str) -> admin.Done:
         def given(kind: type[Target | TierPolicy]) -> dict[str, object]:

@@ -6,6 +6,7 @@ They have no cursor: after an interruption they start again, and skip what has a
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
@@ -136,14 +137,14 @@ class TierJobs:
             context.advance(length)
 
     async def _remove(self, job: Job, context: JobContext) -> dict[str, Any]:
-        config = await self._settings.change(_transition(TierState.ACTIVE, TierState.RECALLING))
+        config = await self._settings.change(_start_recalling)
         if config.state == TierState.NONE:
             return {"bytes": context.done}
         if self._held():
             raise Unavailable("waiting until the data of restored files has been located")
         context.message, context.total = "recalling", context.done + self._tiered_bytes()
         await self._recall_everything(config, context)
-        config = await self._settings.change(_transition(TierState.RECALLING, TierState.PURGING))
+        config = await self._settings.change(partial(_start_purging, config.revision))
         if not _parse(job.spec, _Removal).keep_objects:
             context.message = "deleting objects"
             await self._purge(config)
@@ -199,9 +200,16 @@ class TierJobs:
         return sum(stat.segment_bytes for stat in self._nodes.stats().values())
 
 
-def _transition(old: TierState, new: TierState) -> Callable[[TierConfig], TierConfig]:
-    """Return a change of the tier's state that applies only in the state `old`."""
-    return lambda config: replace(config, state=new) if config.state == old else config
+def _start_recalling(config: TierConfig) -> TierConfig:
+    active = config.state == TierState.ACTIVE
+    return replace(config, state=TierState.RECALLING) if active else config
+
+
+def _start_purging(fenced_revision: int, config: TierConfig) -> TierConfig:
+    """Pass the point of no return, unless eviction may have resumed since the fence."""
+    if config.revision != fenced_revision:
+        raise Unavailable("the tier's configuration has changed: starting again")
+    return replace(config, state=TierState.PURGING)
 
 
 def _parse(spec: dict[str, Any], kind: type[_Spec]) -> _Spec:

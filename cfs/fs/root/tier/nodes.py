@@ -86,7 +86,7 @@ class StorageNodes:
     async def call_any(
         self, method: str, request: Any, among: Collection[int] | None = None
     ) -> Any:
-        """Have the next node in turn use the bucket, and another if that one cannot."""
+        """Call the next node in turn, and another if that one cannot use the bucket."""
         nodes = list(self.serving() if among is None else among)
         if not nodes:
             raise Unavailable("no storage node is running: start one")

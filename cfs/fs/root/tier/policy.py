@@ -18,7 +18,7 @@ import trio
 from cfs.core.api.meta import Empty
 from cfs.core.api.store import StoreStat
 from cfs.core.api.tier import TierConfig, TierPolicy, TierState
-from cfs.core.errors import NoSpace
+from cfs.core.errors import BucketUnavailable, NoSpace
 from cfs.core.root.nodes import read_settings
 from cfs.fs.root.health.detector import Detector, used_of
 from cfs.fs.root.replica import RootReplica
@@ -28,6 +28,7 @@ from cfs.fs.root.tier.nodes import Located, StorageNodes
 from cfs.fs.root.tier.trees import SegmentFilter, TreeWalk
 
 PERIOD_S_MIN, PERIOD_S_MAX = 2.0, 3600.0
+RETRY_S_MAX = 60.0
 REST = 10
 """The pause after a pass that moved nothing, as a multiple of the time that the pass took."""
 COMMIT_S = 2
@@ -78,7 +79,11 @@ class Policy:
         due = began >= self._rested_at and (self._excess or began >= self._due_at)
         if config.state != TierState.ACTIVE or not (due or config.revision != self._revision):
             return
-        moved = await self._run_pass(config)
+        try:
+            moved = await self._run_pass(config)
+        except BucketUnavailable:  # do not scan without pause for as long as the bucket is down
+            await trio.sleep(min(RETRY_S_MAX, trio.current_time() - began))
+            raise
         now = trio.current_time()
         period_s = min(PERIOD_S_MAX, max(PERIOD_S_MIN, policy.after_s / 10 or PERIOD_S_MAX))
         self._revision, self._due_at = config.revision, now + period_s

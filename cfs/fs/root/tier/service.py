@@ -161,7 +161,7 @@ class Tiering:
         return replace(config, state=TierState.ACTIVE)
 
     async def _probe(self, config: TierConfig) -> None:
-        """Have every node try the bucket, so that a failure shows before a reader meets it."""
+        """Probe the bucket from every node, so that a failure shows before a reader meets it."""
         request = AtRevision(revision=config.revision)
         await run_all(
             lambda node: self._nodes.call(node, "store.tier_probe", request, BUCKET_TIMEOUT_S),

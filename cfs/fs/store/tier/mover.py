@@ -75,7 +75,7 @@ class Mover:
 
     async def recall(self, request: Transfer) -> Empty:
         """Restore a segment's fragments. Raises NotFound or Corrupt if its data is lost."""
-        await self._link.require(request.revision)
+        config = await self._link.require(request.revision)
         stub = self.stub_of(request.segment)
         if stub is None:
             raise Unavailable(f"segment {request.segment.hex()} has just moved: trying again")
@@ -86,7 +86,8 @@ class Mover:
         except CfsError as error:
             if len({index for _, index in request.local}) < request.profile.data:
                 raise
-            if request.only_if_damaged and isinstance(error, Unavailable):
+            may_be_intact = isinstance(error, Unavailable) and stub.tier_id == config.tier_id
+            if request.only_if_damaged and may_be_intact:
                 raise
             data = await self._assemble(request)
         fragments = await self._threads.run(erasure.encode, data, request.profile)

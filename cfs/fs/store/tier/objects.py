@@ -132,7 +132,7 @@ class Objects:
         await self._link.run("request", config.target, lambda b: self._require_owner(b, config))
 
     async def disown(self, config: TierConfig) -> None:
-        """Give up the prefix, so that another cluster can use it."""
+        """Release the prefix, so that another cluster can use it."""
         await self.check_owner(config)
         await self._link.run("deletion", config.target, lambda bucket: bucket.delete([OWNER]))
 
@@ -156,17 +156,23 @@ class Objects:
                 raise
             ours = _owner.pack(_MAGIC, _FORMAT.version, self._cluster_id, claim)
             owner = bucket.create(OWNER, with_check(ours))
-        if not _is_intact(owner):
-            raise Unavailable(f"{bucket.location} returns short or wrong bytes for {OWNER}")
-        _, version, cluster_id, tier_id = _owner.unpack_from(owner)
-        if version != _FORMAT.version:
-            raise _FORMAT.later(version)
+        cluster_id, tier_id = decode_owner(owner, bucket.location)
         if cluster_id != self._cluster_id:
             raise Refused(
                 f"{bucket.location} is the tier of another cluster ({cluster_id.hex()}): use "
                 "another prefix"
             )
-        return bytes(tier_id)
+        return tier_id
+
+
+def decode_owner(owner: bytes, location: str) -> tuple[bytes, bytes]:
+    """Return the cluster id and tier id in an owner object. Raises Unavailable, Newer."""
+    if not _is_intact(owner):
+        raise Unavailable(f"{location} returns short or wrong bytes for {OWNER}")
+    _, version, cluster_id, tier_id = _owner.unpack_from(owner)
+    if version != _FORMAT.version:
+        raise _FORMAT.later(version)
+    return cluster_id, tier_id
 
 
 def _put_verified(bucket: Bucket, name: str, data: bytes) -> None:

@@ -9,9 +9,11 @@ from cfs.core.api.cluster import Profile
 from cfs.core.api.tier import Pin, TierConfig, TierState
 from cfs.core.code import erasure
 from cfs.core.errors import NoSpace, Refused, Tiered
+from cfs.core.formats import with_check
 from cfs.core.segment.stub import Stub
 from cfs.fs.root.tier import settings
 from cfs.fs.store.jobs import Delete, swap_of
+from cfs.fs.store.tier.objects import decode_owner
 from cfs.fs.store.transfer import digest_of
 from tests.unit.fs.store.rig import Rig, listing, make_put, read, segment_of, store
 
@@ -43,6 +45,11 @@ def test_golden_stub():
     stub = Stub.of(b"the-tier", b"123456789", Profile(1, 2)).for_fragment(2)
     golden = b"\x01the-tier" + bytes.fromhex("0002 0001 0002 00000009 e3069283")
     assert (stub.encode(), Stub.decode(golden)) == (golden, stub)
+
+
+def test_golden_owner():
+    golden = with_check(b"CFSt\x01a-cluster-id-16bthe-tier")
+    assert decode_owner(golden, "") == (b"a-cluster-id-16b", b"the-tier")
 
 
 def test_golden_configuration():
