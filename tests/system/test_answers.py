@@ -97,6 +97,8 @@ ELSEWHERE = {
     "cfs down", "cfs failback", "cfs failover", "cfs install-system-files", "cfs mount",
     "cfs node rebuild-meta", "cfs node readmit", "cfs node replace-disk", "cfs remount",
     "cfs site conflicts", "cfs site forget", "cfs site invite", "cfs site list", "cfs site status",
+    "cfs site apply", "cfs site discard", "cfs umount", "cfs up",
+    "cfs admin audit", "cfs admin token create", "cfs admin token list", "cfs admin token revoke",
     "cfs site apply", "cfs site discard", "cfs umount", "cfs up", "cfs warmup",
     "cfs tier add", "cfs tier set", "cfs tier status", "cfs tier pin", "cfs tier unpin",
     "cfs tier evict", "cfs tier recall", "cfs tier remove",
