@@ -45,6 +45,8 @@ SITES = 2
 """The cluster feature level that introduced replication to a secondary site."""
 SITE_CONTROLS = 4
 """The feature level for local snapshots, replication controls and secondary eviction."""
+LARGE_CLUSTERS = 4
+"""The feature level for `root.space` and the deletion of session records."""
 DRILLS = 4
 """Software that supports this level serves `node.crash`, whatever the cluster's level."""
 ROLLOUTS = 4

@@ -170,6 +170,7 @@ METHODS: tuple[Method, ...] = (
     _row(5, "root.renew", root.RenewCertificate, root.EnrolReply, _ANY, idempotent=True),
     _row(6, "root.heartbeat", root.Heartbeat, root.HeartbeatReply, _NODES, idempotent=True),
     _row(7, "root.status", root.GetStatus, root.Status, _ANY, idempotent=True),
+    _row(175, "root.space", _E, root.FreeSpace, _ANY, idempotent=True),
     _row(8, "root.admin", root.Admin, root.AdminReply, frozenset({_ADMIN}), idempotent=False),
     _row(10, "root.findings", scrub.ReportFindings, _E, _NODES, idempotent=True),
     _row(215, "root.rollout", rollout.Report, rollout.Order, _NODES | _USERS, idempotent=True),

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from cfs.core.api.cluster import ClusterMap
+from cfs.core.api.cluster import ClusterMap, MapDelta
 from cfs.core.api.gateways import AddressStatus, Exports, GatewayStatus
 from cfs.core.api.s3 import Access
 from cfs.core.api.smb import Table as SmbTable
@@ -27,12 +27,14 @@ class GetMap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     have_epoch: int = 0
     repairing: bytes = b""
+    accepts_delta: bool = False
+    """Whether the reply may hold only the changes since `have_epoch`."""
 
 
 class GetMapReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The reply with the cluster map, which is omitted if the caller's copy is current.
 
-    `map` is None if it is not newer than `have_epoch`.
+    `map` is None if it is not newer than `have_epoch`, or if `delta` replaces it.
     """
 
     map: ClusterMap | None
@@ -41,6 +43,7 @@ class GetMapReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The responder's wall-clock time, or 0 if not reported."""
     repairer: int = NOT_REPORTED
     """The storage node assigned to repair the requested segment, or 0."""
+    delta: MapDelta | None = None
 
 
 class NewSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -231,6 +234,19 @@ class NodeStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     seen_ms_ago: int | None
     """The age of the last heartbeat; None if there was none since the leader's election."""
     heartbeat: Heartbeat | None
+
+
+class FreeSpace(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The cluster's capacity and free space in logical bytes, and its number of inodes."""
+
+    capacity: int
+    free: int
+    inodes: int
+    known: bool
+    """Whether every serving storage node has reported, and enough are up to accept writes."""
+    age_ms: int
+    """The age of the oldest heartbeat that these figures include."""
+    full_nodes: tuple[int, ...]
 
 
 class GetStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -8,6 +8,7 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     InitShard          Done            initialise the shard; shard 0 creates the root directory
     OpenSession        Opened          open or reopen a session
     ExpireSession      Done            drop a session's WRITE leases and file locks
+    ForgetSession      Done            delete an expired session that no retry can need
     DropLeases         Done            drop recalled WRITE leases
     Replay             Done            apply a client's journalled writes to their file
     Refuse             Refused         record a refusal as an operation's reply
@@ -220,6 +221,18 @@ class ExpireSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True, 
     session: int
 
 
+class ForgetSession(
+    msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="forget_session"
+):
+    """Delete an expired session and its stored replies, if the client has received them all."""
+
+    LEVEL: ClassVar[int] = 4
+
+    session: int
+    answered: int
+    """The sequence number up to which the client has all replies."""
+
+
 class DropLeases(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="drop"):
     """Remove the WRITE leases that a client session gave up in response to a recall."""
 
@@ -413,6 +426,7 @@ Command: TypeAlias = (
     | InitShard
     | OpenSession
     | ExpireSession
+    | ForgetSession
     | DropLeases
     | Replay
     | Refuse

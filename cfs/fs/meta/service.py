@@ -345,8 +345,7 @@ class MetaService:
                 not_here.append(shard)
                 continue
             if request.end:
-                entry[0].check_owner(request.session, context.peer)
-                entry[0].background(entry[0].recalls.end, request.session)
+                entry[0].end_session(request.session, context.peer, request.answered.get(shard, 0))
                 continue
             drop = [h for h in request.drop if shard_of(Ino(h.ino)) == shard]
             if not entry[0].renew(request.session, context.peer, drop):

@@ -11,6 +11,7 @@ quota_share    requests more quota before an operation needs it
 full_disk      refuses operations while the metadata disks are full
 packer         moves small files into deduplicated segments
 reaper         reclaims unlinked inodes
+session_sweep  finds session records to expire or delete
 trash          lists, purges and expires the trash
 freezer        pauses mutations for a snapshot or recovery point
 read_barrier   blocks reads while a secondary site switches recovery points

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, Protocol
 
+import msgspec
 import trio
 
 from cfs.core.api import meta, root
@@ -19,6 +20,7 @@ from cfs.core.api.gateways import AddressStatus, GatewayStatus
 from cfs.core.api.root import NodeStatus, WorkerStatus
 from cfs.core.errors import CfsError
 from cfs.core.ids import ShardId, group_of
+from cfs.core.place.capacity import Capacity
 from cfs.core.root import records
 from cfs.core.root.jobs import read_jobs
 from cfs.core.root.nodes import read_settings
@@ -34,6 +36,8 @@ from cfs.fs.root.segments import relinker
 from cfs.net.tasks import open_tasks
 
 TOTALS_AGE_S = 1.0
+SPACE_AGE_S = 0.1
+"""How long the free space is cached, so that its cost does not grow with the number of clients."""
 CALL_TIMEOUT_S = 1.5
 CONCURRENT_CALLS = 16
 GatewayStates = tuple[tuple[GatewayStatus, ...], tuple[AddressStatus, ...]]
@@ -76,6 +80,8 @@ class StatusBuilder:
         self._totals: dict[int, meta.StatFsReply] = {}
         self._silent: tuple[int, ...] = ()
         self._fetched_at = -TOTALS_AGE_S
+        self._capacity = Capacity()
+        self._space: tuple[float, root.FreeSpace] | None = None
         self.problems: tuple[Problem, ...] = ()
         """The problems in the most recent status."""
         self.observed = replication_lag.Observed()
@@ -142,6 +148,27 @@ class StatusBuilder:
             gateways=gateways,
             addresses=addresses,
         )
+
+    def cached_space(self) -> root.FreeSpace | None:
+        """Return the cluster's free space if it was computed within `SPACE_AGE_S`."""
+        if self._space is None:
+            return None
+        computed_at, space = self._space
+        age_s = trio.current_time() - computed_at
+        if age_s >= SPACE_AGE_S:
+            return None
+        return msgspec.structs.replace(space, age_ms=space.age_ms + round(1000 * age_s))
+
+    async def space(self) -> root.FreeSpace:
+        """Compute and cache the cluster's free space. Raises NotLeader, Unavailable."""
+        await self._replica.read()
+        await self._fetch_totals()
+        space = self.cached_space()  # a concurrent request may have computed it
+        if space is None:
+            inodes = sum(totals.inodes for totals in self._totals.values())
+            space = self._capacity.measure(self._view.map, self.nodes(), inodes)
+            self._space = trio.current_time(), space
+        return space
 
     def replication(self) -> replication_lag.Replication | None:
         """Return the state of replication; None if there is no other site."""

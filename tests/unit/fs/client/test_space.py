@@ -26,6 +26,9 @@ class Root:
         self.states = states or {}
         self.devices = devices
 
+    def level(self):
+        return 1
+
     async def call(self, _group, _method, _request, *, deadline):
         ids = range(1, len(self.free) + 1)
         nodes = tuple(
