@@ -67,6 +67,8 @@ cfs admin node add d-disk
 cfs admin node drain b-disk
 # Show how much data each node stores
 cfs admin node list
+# Rebuild the data of the failed node b-disk now
+cfs admin node out b-disk
 # Remove b-disk after draining it
 cfs admin node remove b-disk
 # Preview the effect of a new failure domain
@@ -161,6 +163,8 @@ cfs node add d-disk --node-dir /srv/d/node --host d.example --port 7101 --disk /
 cfs node drain b-disk
 # Cancel the drain
 cfs node drain b-disk --undo
+# Rebuild the data of the failed node b-disk now
+cfs node out b-disk
 # Remove b-disk after draining it
 cfs node remove b-disk
 # Preview the effect of a new failure domain

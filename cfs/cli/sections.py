@@ -16,7 +16,7 @@ SECTIONS = {
         "System": ("serve", "remount", "install-system-files", "mount-helper", "bench", "debug"),
     },
     "node": {
-        "Membership": ("list", "usage", "token", "join", "add", "set", "drain", "remove"),
+        "Membership": ("list", "usage", "token", "join", "add", "set", "drain", "out", "remove"),
         "Access": ("tokens", "revoke", "lost", "readmit", "own"),
         "Repair and recovery": ("replace-disk", "rebuild-meta", "recover-meta", "recover-admin"),
     },

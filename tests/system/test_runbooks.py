@@ -184,9 +184,8 @@ def test_replace_a_node(tmp_path):
         stop(cluster, "storage3")
         wait_for_problem(cluster, "is down")
         step("status")
-        step("grace_s 10s")
+        step("node out")
         wait_for_problem(cluster, "is out and its data was rebuilt")
-        step("grace_s 10m")
         step("node remove")
         stop(cluster, "storage1")
         with cluster.mounted(tmp_path / "fresh") as fresh:

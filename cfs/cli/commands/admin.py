@@ -186,6 +186,7 @@ _MEANING = {
     "share_max": "fraction of a role offline beyond which no data is moved (a network fault)",
     "repair_rate": "rate limit of new repair jobs",
     "move_rate": "rate limit of new drain and rebalance jobs",
+    "node_rate": "rate limit of each node that receives repaired or moved data; 0 disables it",
     "warn_share": "storage disk usage that raises a warning",
     "critical_share": "storage disk usage that raises a critical alert",
     "uneven_share": "deviation from a node's fair share that triggers a rebalance; 0 disables it",

@@ -1,4 +1,4 @@
-"""`cfs node add`, `drain`, `remove`, `set` and `usage`: nodes and their share of the data."""
+"""`cfs node add`, `drain`, `out`, `remove`, `set` and `usage`: nodes and their data."""
 
 from __future__ import annotations
 
@@ -116,13 +116,26 @@ def drain(
 
 @app.command()
 @aliases.command()
+def out(name: Name, directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
+    """Rebuild a failed node's data now.
+
+    The node must be down. Without this command, the rebuild starts after the `grace_s` setting. If
+    the node comes back after all, it returns to service.
+    """
+    call_admin(directory, admin.NodeOut(node=name))
+    message = f"{name} is out, and its data is rebuilt on other nodes; see cfs status"
+    report("out", message, as_json=as_json, name=name)
+
+
+@app.command()
+@aliases.command()
 def remove(name: Name, directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
     """Remove a drained or failed node from the cluster.
 
     The node must be empty or in the state `out`. Its certificates are revoked.
 
     A dead node becomes `out`, and its data is rebuilt elsewhere, after the `grace_s` setting. To
-    rebuild sooner, lower that with `cfs admin set`, and restore it afterwards.
+    rebuild sooner, use `cfs node out`.
     """
     call_admin(directory, admin.NodeRemove(node=name))
     message = f"{name} was removed from the cluster: stop it and delete its directory"

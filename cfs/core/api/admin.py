@@ -213,6 +213,15 @@ class DrainUndo(Request[NodeName], frozen=True, kw_only=True):
     node: int | str
 
 
+class NodeOut(Request[NodeName], frozen=True, kw_only=True):
+    """End the grace period of a node that is down, so that its data is rebuilt now.
+
+    Raises NotFound, or Refused if the node is running or too few nodes remain.
+    """
+
+    node: int | str
+
+
 class NodeRemove(Request[NodeName], frozen=True, kw_only=True):
     """Remove a node from the cluster.
 
@@ -1231,6 +1240,7 @@ COMMANDS: tuple[Command, ...] = (
     _row("node_set", NodeSet, NodeId),
     _row("drain_check", DrainCheck, Done),
     _row("drain_undo", DrainUndo, NodeName),
+    _row("node_out", NodeOut, NodeName),
     _row("node_remove", NodeRemove, NodeName),
     _row("rebalance_plan", RebalancePlan, Plan),
     _row("profile_get", ProfileGet, CurrentProfile),

@@ -91,9 +91,14 @@ def is_unrecoverable(copies: Copies, index: int) -> bool:
 
 
 def fetch_of(copies: Copies, index: int) -> Fetch:
-    """Build a fetch request that prefers exact copies, then healthy disks."""
+    """Build a fetch request that prefers exact copies, then healthy disks.
+
+    Ties go by fragment index, which spreads the reads of a rebuild evenly over the nodes.
+    """
     geometry = copies.held[0][1]
-    ordered = sorted(copies.held, key=lambda pair: (pair[1].index != index, not pair[1].sound))
+    ordered = sorted(
+        copies.held, key=lambda pair: (pair[1].index != index, not pair[1].sound, pair[1].index)
+    )
     return Fetch(
         segment=geometry.segment,
         index=index,

@@ -34,6 +34,7 @@ _SETTINGS = {
     "share_max": (0.0, 1.0),
     "repair_rate": (0.0, float(1 << 40)),
     "move_rate": (0.0, float(1 << 40)),
+    "node_rate": (0.0, float(1 << 40)),
     "warn_share": (0.0, 1.0),
     "critical_share": (0.0, 1.0),
     "uneven_share": (0.0, 1.0),

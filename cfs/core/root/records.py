@@ -243,6 +243,8 @@ class SettingsRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     """The rate limit of an automatic rebalance, in bytes per second."""
     site_period_s: Annotated[float, Since(2)] = 15.0
     """The interval at which a secondary site fetches a recovery point."""
+    node_rate: Annotated[int, Since(4)] = 0
+    """The bytes per second that one node may receive from repairs and moves; 0 is unlimited."""
 
 
 class DegradedRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -55,6 +55,7 @@ from cfs.fs.root.placement.placer import Placer
 from cfs.fs.root.placement.plans import Plans
 from cfs.fs.root.placement.redundancy import Redundancy
 from cfs.fs.root.placement.shortener import Shortener
+from cfs.fs.root.placement.throttle import Throttle
 from cfs.fs.root.ports import Host
 from cfs.fs.root.quotas import Quotas
 from cfs.fs.root.replica import RootReplica
@@ -137,7 +138,7 @@ class RootServer:
         )
         """The runner of background jobs (`cfs.fs.root.jobs.jobs`); register job kinds first."""
         insight = self._build_checks(view, calls, shards, clock, scrub_days)
-        fragments = Fragments(view=view, calls=calls, unreferred=sweep_of_shards.unreferred)
+        fragments = self._build_fragments(view, calls, sweep_of_shards)
         mover = Mover(replica=self.replica, fragments=fragments)
         scheduler = self._build_scheduler(mover, clock)
         plans = Plans(replica=self.replica, mover=mover, detector=self.detector, threads=threads)
@@ -329,6 +330,12 @@ class RootServer:
         if self._replication is not None:
             self._replication.admin = admin
         return admin
+
+    def _build_fragments(self, view: ClusterView, calls: Calls, garbage: Sweep) -> Fragments:
+        throttle = Throttle(
+            lambda: read_settings(self.replica.state).node_rate, self.detector.clients_queue_at
+        )
+        return Fragments(view=view, calls=calls, unreferred=garbage.unreferred, throttle=throttle)
 
     def _build_scheduler(self, mover: Mover, clock: WallClock) -> RepairScheduler:
         return RepairScheduler(

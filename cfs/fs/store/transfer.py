@@ -109,8 +109,10 @@ class Transfers:
             raise Malformed("the list of placement groups is invalid")
         rows: dict[_Key, Held] = {}
         stops: list[_Key] = []
-        for committer in self._committers():
-            page, stop = await self._threads.run(page_of, committer.disk, request)
+        committers = self._committers()
+        limit = min(PAGE_ROWS, request.limit // len(committers) + 1) if request.limit else PAGE_ROWS
+        for committer in committers:
+            page, stop = await self._threads.run(page_of, committer.disk, request, limit)
             if stop is not None:
                 stops.append(stop)
             for row in page:
@@ -293,19 +295,20 @@ class Transfers:
             raise Refused(f"this node is a member of placement group {group}: nothing is dropped")
 
 
-def page_of(disk: Disk, request: ListHeld) -> tuple[list[Held], _Key | None]:
+def page_of(disk: Disk, request: ListHeld, limit: int) -> tuple[list[Held], _Key | None]:
     """List one batch of a disk's fragments in some placement groups, with the next cursor.
 
     The cursor is None at the end.
     """
     groups = frozenset(request.groups)
     rows: list[Held] = []
-    sound = disk.usable
+    sound, omit = disk.usable, request.omit
     entries: Iterator[tuple[bytes, int, Entry]] = disk.index.after(
         request.after, request.after_index
     )
     for scanned, (segment, index, entry) in enumerate(entries, start=1):
-        if placement_group_of(SegmentId(segment), request.group_count) in groups:
+        omitted = omit is not None and omit.matches(entry.data, entry.parity, entry.segment_length)
+        if not omitted and placement_group_of(SegmentId(segment), request.group_count) in groups:
             rows.append(
                 Held(
                     segment=segment,
@@ -318,9 +321,10 @@ def page_of(disk: Disk, request: ListHeld) -> tuple[list[Held], _Key | None]:
                     sealed_bytes=entry.sealed_bytes,
                     digest=digest_of(entry),
                     sound=sound,
+                    written_ms=entry.written_ns // 1_000_000,
                 )
             )
-        if len(rows) >= PAGE_ROWS or scanned >= PAGE_SCANNED_MAX:
+        if len(rows) >= limit or scanned >= PAGE_SCANNED_MAX:
             return rows, (segment, index)
     return rows, None
 

@@ -76,7 +76,7 @@ class Cluster:
     async def pace(self, _count: int) -> None:
         await trio.lowlevel.checkpoint()
 
-    async def listing(self, parties: dict[int, Any]) -> dict[int, dict[bytes, Copies]]:
+    async def window(self, parties: dict[int, Any], _after: bytes, _omit: object) -> Any:
         await trio.lowlevel.checkpoint()
         listing: dict[int, dict[bytes, Copies]] = {group: {} for group in parties}
         if GROUP in parties:
@@ -87,7 +87,7 @@ class Cluster:
                     raw_bytes=1, sealed_bytes=1, digest=b"",
                 )  # fmt: skip
                 listing[GROUP][OLD] = Copies(held=[(1, held)])
-        return listing
+        return listing, None
 
     async def garbage(self, segments: list[bytes]) -> set[bytes]:
         await trio.lowlevel.checkpoint()
