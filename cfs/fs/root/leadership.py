@@ -171,7 +171,8 @@ class RootLeadership:
         changes = self._detector.poll(now, self._replica.nodes(), domains_needed)
         for change in changes:
             _LOG.info("node_state", node=change.node_id, old=change.old, new=change.new)
-            await self._replica.propose(commands.SetStates(changes=(change,)))
+        if changes:  # together, so that a failed rack causes one new map
+            await self._replica.propose(commands.SetStates(changes=changes))
 
     async def _guarded(self, action: Callable[[], Awaitable[None]]) -> None:
         try:
