@@ -32,6 +32,7 @@ from cfs.core.errors import DeadlineExceeded, Retryable
 from cfs.core.kv import MemoryStore
 from cfs.core.root import commands, records
 from cfs.core.root.machine import RootMachine
+from cfs.fs.client.buffers.space import lifetime_factor
 from cfs.fs.client.limits import Limits
 from cfs.fs.membership import heartbeat
 from cfs.fs.membership.directory import NodeDirectory
@@ -119,8 +120,8 @@ class Member:
         return (await self.pool.call(LEADER, method, request, timeout_s=30))[0]
 
     async def poll(self, method, request, period_s):
-        """Repeat a request, and fetch every change of the cluster map."""
-        due = trio.current_time() + random.uniform(0, 1)
+        """Repeat a request, and fetch the cluster map whenever a reply shows that it changed."""
+        due = trio.current_time() + random.uniform(0, period_s)
         with self.scope:
             while True:
                 await trio.sleep_until(due)
@@ -216,10 +217,15 @@ class Driver:
             await member.call("root.space", meta.Empty())
         for node_id, member in self.nodes.items():
             beat = heartbeats(node_id, RAW_BYTES // len(self.nodes))
-            nursery.start_soon(member.poll, "root.heartbeat", beat, heartbeat.PERIOD_S)
+            nursery.start_soon(
+                member.poll, "root.heartbeat", beat, heartbeat.period_s(len(self.nodes))
+            )
         await self.until(lambda m: all(node.state == NodeState.IN for node in m.nodes))
+        await trio.sleep(1)
+        space = await self.operator.call("root.space", meta.Empty())
+        period_s = Limits().space_age_s * lifetime_factor(space.free)
         for member in self.clients:
-            nursery.start_soon(member.poll, "root.space", meta.Empty, Limits().space_age_s)
+            nursery.start_soon(member.poll, "root.space", meta.Empty, period_s)
         gc.freeze()
 
     async def measure(self):

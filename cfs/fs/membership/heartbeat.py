@@ -1,4 +1,4 @@
-"""Sends this node's liveness and statistics to the cluster leader twice a second.
+"""Sends this node's liveness and statistics to the cluster leader once or twice a second.
 
 A node whose software is too old for the cluster's feature level exits, because its peers no longer
 accept its connections.
@@ -23,6 +23,8 @@ from cfs.net.ports import WallClock
 from cfs.net.system import SystemClock
 
 PERIOD_S = 0.5
+MANY_NODES = 100
+"""The cluster size above which nodes send half as many heartbeats, to spare the leader."""
 TIMEOUT_S = 2.0
 ATTEMPT_S = 0.7
 """The timeout of one heartbeat; short, so that a stalled leader cannot get a node marked down."""
@@ -84,7 +86,7 @@ class HeartbeatSender:
         self._requests = requests
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Send a heartbeat every half second. A failed heartbeat is dropped, never queued.
+        """Send heartbeats periodically. A failed heartbeat is dropped, never queued.
 
         Raises Newer if the cluster's feature level is too high for this software.
         """
@@ -102,7 +104,7 @@ class HeartbeatSender:
                 self._on_reply()
             except (CfsError, OSError) as error:
                 self._on_failure(error)
-            due = max(due + PERIOD_S, trio.current_time())
+            due = max(due + period_s(len(self._view.map.nodes)), trio.current_time())
             await trio.sleep_until(due)
 
     @property
@@ -174,6 +176,11 @@ class HeartbeatSender:
             older_mounts=tuple(self._older_mounts()),
             requests=self._requests(),
         )
+
+
+def period_s(nodes: int) -> float:
+    """Return the interval between heartbeats in a cluster with this number of nodes."""
+    return 2 * PERIOD_S if nodes > MANY_NODES else PERIOD_S
 
 
 _VOTING = ("follower", "candidate")

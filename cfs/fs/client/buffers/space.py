@@ -30,7 +30,13 @@ from cfs.fs.client.shards.router import Router
 AMPLE = 4 << 30
 """Cluster free space above which writes need not wait for a refresh of free-space statistics."""
 STALE_S = 3.0
-"""Free-space statistics older than this never admit a write."""
+"""Free-space statistics older than this admit no write, unless they show `VAST` space."""
+VAST = 32 << 40
+VAST_FACTOR = 10
+"""How many times longer statistics admit writes while they show `VAST` free space.
+
+A thousand clients that each write 1 GB/s cannot fill that much before the statistics are stale.
+"""
 STORED_MAX = 1024
 """Maximum number of recent flushes that free-space accounting tracks individually.
 
@@ -66,6 +72,11 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True):
     """Whether every storage node has reported; unknown free space is not treated as zero."""
     age_s: float = 0.0
     """Age in seconds of the oldest storage node report in the free-space totals, on receipt."""
+
+
+def lifetime_factor(free: int) -> int:
+    """Return how many times longer than usual writes may rely on a free-space figure."""
+    return VAST_FACTOR if free >= VAST else 1
 
 
 class Space:
@@ -105,7 +116,7 @@ class Space:
     def admits(self, count: int) -> bool:
         """Return whether recent free-space statistics show space for `count` more bytes."""
         now = trio.current_time()
-        age_s = now - self._seen_at
+        age_s = (now - self._seen_at) / lifetime_factor(self._totals.free)
         if age_s >= STALE_S or now < self._full_until:
             return False
         self._forget_stored()

@@ -32,7 +32,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     """The timeouts and thresholds of the failure detector."""
 
     silence_s: float = 3.0
-    """Time without a heartbeat after which a node is down: six missed heartbeats."""
+    """Time without a heartbeat after which a node is down: three to six missed heartbeats."""
     grace_s: float = 600.0
     share_max: float = 0.34
     stall_s: float = 1.0

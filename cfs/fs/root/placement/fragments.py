@@ -44,6 +44,8 @@ DROP_S = 30.0
 CALL_FRAGMENTS = 128
 CALL_BYTES = 16 << 20
 """Maximum bytes per request, which is the unit of rate limiting and of retries."""
+FAST_CALL_BYTES = 64 << 20
+"""The limit instead for a job without a rate limit, whose many requests would load the leader."""
 SEGMENTS_PER_QUERY = 4096
 
 Wanted = tuple[int, Fetch]
@@ -123,9 +125,11 @@ class Fragments:
         """
         failed: dict[int, str] = {}
         lost: list[bytes] = []
+        per_second = min(self.throttle.rate() or FAST_CALL_BYTES, FAST_CALL_BYTES)
+        call_bytes = CALL_BYTES if context.rate else max(CALL_BYTES, per_second)
 
         async def serve(node: int, rows: Sequence[Wanted]) -> None:
-            for page in pages(rows):
+            for page in pages(rows, call_bytes):
                 left = [row for row in page if row[0] not in failed]
                 answers = await self._fetch_page(context, node, left)
                 for (group, fetch), done in zip(left, answers, strict=True):
@@ -285,13 +289,13 @@ def bytes_of(fetch: Fetch) -> int:
     return fragment_length(fetch.segment_length, Profile(fetch.data, fetch.parity))
 
 
-def pages(rows: Sequence[Wanted]) -> list[list[Wanted]]:
+def pages(rows: Sequence[Wanted], call_bytes: int) -> list[list[Wanted]]:
     """Split the fragments to fetch into batches that each fit in one request."""
     result: list[list[Wanted]] = []
     size = 0
     for row in rows:
         size += bytes_of(row[1])
-        if not result or size > CALL_BYTES or len(result[-1]) >= CALL_FRAGMENTS:
+        if not result or size > call_bytes or len(result[-1]) >= CALL_FRAGMENTS:
             result.append([])
             size = bytes_of(row[1])
         result[-1].append(row)
