@@ -24,7 +24,7 @@ SECTIONS = {
         ),
     },
     "node": {
-        "Membership": ("list", "usage", "token", "join", "add", "set", "drain", "remove"),
+        "Membership": ("list", "usage", "token", "join", "add", "set", "drain", "out", "remove"),
         "Access": ("tokens", "revoke", "lost", "readmit", "own"),
         "Repair and recovery": ("replace-disk", "rebuild-meta", "recover-meta", "recover-admin"),
     },
