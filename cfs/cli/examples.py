@@ -103,6 +103,8 @@ cfs admin node add d-disk
 cfs admin node drain b-disk
 # Show how much data each node stores
 cfs admin node list
+# Rebuild the data of the failed node b-disk now
+cfs admin node out b-disk
 # Remove b-disk after draining it
 cfs admin node remove b-disk
 # Preview the effect of a new failure domain
@@ -201,6 +203,8 @@ cfs node add d-disk --node-dir /srv/d/node --host d.example --port 7101 --disk /
 cfs node drain b-disk
 # Cancel the drain
 cfs node drain b-disk --undo
+# Rebuild the data of the failed node b-disk now
+cfs node out b-disk
 # Remove b-disk after draining it
 cfs node remove b-disk
 # Preview the effect of a new failure domain
@@ -257,6 +261,24 @@ cfs quota remove --user ann
 cfs quota set /cfs/home/ann --bytes 10G --soft-bytes 8G --grace 7d
 # Limit the number of a user's files
 cfs quota set --user ann --inodes 1M
+# Move data to a bucket once it has not been read for 90 days
+cfs tier add s3://archive/cfs --s3-region eu-west-1 --after 90d
+# Move a finished project to the bucket now
+cfs tier evict /cfs/projects/2024
+# Keep a database on the disks
+cfs tier pin /cfs/db
+# Bring a data set back before a job reads it
+cfs tier recall /cfs/datasets/images
+# Bring all data back, and stop using the bucket
+cfs tier remove
+# Evict only when the disks fill up
+cfs tier set --after never --high 70% --low 50%
+# Replace the access key
+cfs tier set --s3-credentials new-credentials
+# Show how much data is in the bucket
+cfs tier status
+# Allow a pinned directory to be evicted
+cfs tier unpin /cfs/db
 # Switch a mount to the newly installed release
 cfs remount /cfs
 # Create a bucket that ann owns

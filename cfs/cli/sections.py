@@ -10,7 +10,7 @@ SECTIONS = {
     "cfs": {
         "Common commands": ("status", "mount", "umount", "up", "down"),
         "Files": ("snapshot", "undelete", "trash", "clone", "quota", "sync", "explain"),
-        "Cluster administration": ("cluster", "node", "admin", "key"),
+        "Cluster administration": ("cluster", "node", "admin", "key", "tier"),
         "Gateways": ("s3", "nfs", "smb", "gateway"),
         "Replication and disaster recovery": ("backup", "site", "failover", "failback"),
         "System": (
@@ -24,7 +24,7 @@ SECTIONS = {
         ),
     },
     "node": {
-        "Membership": ("list", "usage", "token", "join", "add", "set", "drain", "remove"),
+        "Membership": ("list", "usage", "token", "join", "add", "set", "drain", "out", "remove"),
         "Access": ("tokens", "revoke", "lost", "readmit", "own"),
         "Repair and recovery": ("replace-disk", "rebuild-meta", "recover-meta", "recover-admin"),
     },

@@ -99,9 +99,11 @@ ELSEWHERE = {
     "cfs down", "cfs failback", "cfs failover", "cfs install-system-files", "cfs mount",
     "cfs node rebuild-meta", "cfs node readmit", "cfs node replace-disk", "cfs remount",
     "cfs site conflicts", "cfs site forget", "cfs site invite", "cfs site list", "cfs site status",
-    "cfs site apply", "cfs site discard", "cfs umount", "cfs up",
     "cfs admin audit", "cfs admin token create", "cfs admin token list", "cfs admin token revoke",
-    "cfs warmup",
+    "cfs admin node out", "cfs node out",
+    "cfs site apply", "cfs site discard", "cfs umount", "cfs up", "cfs warmup",
+    "cfs tier add", "cfs tier set", "cfs tier status", "cfs tier pin", "cfs tier unpin",
+    "cfs tier evict", "cfs tier recall", "cfs tier remove",
     # Checked through their aliases in `cfs admin node`:
     "cfs node add", "cfs node drain", "cfs node remove", "cfs node set", "cfs node usage",
     "cfs admin preflight", "cfs admin drill leader", "cfs admin drill node",

@@ -246,6 +246,8 @@ class SettingsRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     """The interval at which a secondary site fetches a recovery point."""
     audit_days: Annotated[float, Since(4)] = 365.0
     """How long entries stay in the audit log."""
+    node_rate: Annotated[int, Since(4)] = 0
+    """The bytes per second that one node may receive from repairs and moves; 0 is unlimited."""
 
 
 class DegradedRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -109,5 +109,7 @@ def show_status(page: Page, status: Status, problems: Iterable[Problem]) -> None
         page.put(table.GATEWAY_ADDRESSES, served[gateway.name], gateway.name)
         for service in gateway.services:
             page.put(table.GATEWAY_CLIENTS, len(service.clients), gateway.name, service.protocol)
+    page.put(table.TIER_EVICTED, status.tier.tiered_bytes if status.tier else 0)
+    page.put(table.TIER_BUCKET, status.tier.bucket_bytes if status.tier else 0)
     page.put(table.LOGICAL, status.logical_bytes)
     page.put(table.INODES, status.inodes)

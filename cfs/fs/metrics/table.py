@@ -188,6 +188,16 @@ SCRUB_REPAIRED = Metric(
     name="cfs_storage_scrub_repaired_total", type=COUNTER, exported_by=ExportedBy.STORAGE,
     meaning="damaged fragments that scrub repaired from other nodes",
 )  # fmt: skip
+TIER_TRAFFIC = Metric(
+    name="cfs_tier_transferred_bytes_total", type=COUNTER, unit="bytes", labels=("direction",),
+    exported_by=ExportedBy.STORAGE,
+    meaning="traffic with the tier's bucket, by direction: `upload` or `download`",
+)  # fmt: skip
+TIER_FAILURES = Metric(
+    name="cfs_tier_failures_total", type=COUNTER,
+    exported_by=ExportedBy.STORAGE,
+    meaning="requests to the tier's bucket that failed despite retries",
+)  # fmt: skip
 
 # --- mounts and gateways
 
@@ -377,6 +387,16 @@ SURVIVES = Metric(
         "some data may be unreadable"
     ),
 )
+TIER_EVICTED = Metric(
+    name="cfs_tier_evicted_bytes", type=GAUGE, unit="bytes",
+    exported_by=ExportedBy.LEADER,
+    meaning="size of the segments that are only in the tier's bucket",
+)  # fmt: skip
+TIER_BUCKET = Metric(
+    name="cfs_tier_bucket_bytes", type=GAUGE, unit="bytes",
+    exported_by=ExportedBy.LEADER,
+    meaning="size of the tier's objects, including those of recalled segments",
+)  # fmt: skip
 LOGICAL = Metric(
     name="cfs_cluster_logical_bytes", type=GAUGE, unit="bytes", exported_by=ExportedBy.LEADER,
     meaning="size of all files",

@@ -22,6 +22,7 @@ jobs/       the framework for long-running operations
 placement/  placement, repair and movement of fragments
 segments/   garbage collection, compaction and rewriting of segments
 backups/    keys, snapshots, schedules and status of full backups
+tier/       tiering of cold segments to an S3 bucket
 checks/     consistency checks: scrub and fsck
 rollout/    canary upgrades
 sites/      replication to a secondary site, failover and failback

@@ -62,6 +62,7 @@ from cfs.fs.root.placement.placer import Placer
 from cfs.fs.root.placement.plans import Plans
 from cfs.fs.root.placement.redundancy import Redundancy
 from cfs.fs.root.placement.shortener import Shortener
+from cfs.fs.root.placement.throttle import Throttle
 from cfs.fs.root.ports import Host
 from cfs.fs.root.quotas import Quotas
 from cfs.fs.root.replica import RootReplica
@@ -80,6 +81,7 @@ from cfs.fs.root.service import Number, RootService, plain_session_number
 from cfs.fs.root.sites.link import Links
 from cfs.fs.root.sites.replication import SiteReplication
 from cfs.fs.root.snapshots import Snapshots
+from cfs.fs.root.tier.service import Tiering
 from cfs.fs.root.upgrade import Upgrade
 from cfs.fs.root.workers import Worker
 from cfs.net.ports import Calls, Entropy, Threads, WallClock
@@ -144,7 +146,7 @@ class RootServer:
         )
         """The runner of background jobs (`cfs.fs.root.jobs.jobs`); register job kinds first."""
         insight = self._build_checks(view, calls, shards, clock, scrub_days)
-        fragments = Fragments(view=view, calls=calls, unreferred=sweep_of_shards.unreferred)
+        fragments = self._build_fragments(view, calls, sweep_of_shards)
         mover = Mover(replica=self.replica, fragments=fragments)
         scheduler = self._build_scheduler(mover, clock)
         plans = Plans(replica=self.replica, mover=mover, detector=self.detector, threads=threads)
@@ -178,6 +180,7 @@ class RootServer:
         self._master = self._build_master_key(home, node_id, calls, entropy, threads)
         if data is not None:
             self._register_reencryptor(shards, data, threads)
+        self._build_tiering(view, calls, shards, entropy)
         self.admin = self._admin(clock, entropy, redundancy, plans, insight)
         service = RootService(
             replica=self.replica, view=view, vault=self.vault, detector=self.detector,
@@ -195,6 +198,7 @@ class RootServer:
             **self._rollouts.handlers,
             **self._master.handlers,
             **self._backups.handlers,
+            **self.tiering.handlers,
             **self._smb.handlers,
             **self._quota_commands.handlers,
             **(self._trees.handlers if self._trees is not None else {}),
@@ -210,6 +214,17 @@ class RootServer:
         )  # fmt: skip
         self.jobs.register(master.kind)
         return master
+
+    def _build_tiering(
+        self, view: ClusterView, calls: Calls, shards: Shards, entropy: Entropy
+    ) -> None:
+        self.tiering: Tiering = Tiering(
+            replica=self.replica, view=view, vault=self.vault, calls=calls, shards=shards,
+            detector=self.detector, collector=self.collector, jobs=self.jobs, entropy=entropy,
+            workers=self.workers,
+        )  # fmt: skip
+        self._leadership.other_workers.append(self.tiering.run)
+        self.status.tier, self.status.tier_problems = self.tiering.summary, self.tiering.problems
 
     def _build_upgrades(self) -> None:
         self._rollouts: Rollouts = Rollouts(self.replica, self.jobs, self.status.build)
@@ -233,7 +248,10 @@ class RootServer:
         """Return this site's data capacity in bytes; None until all storage nodes report.
 
         Stored data counts as capacity too, because it is normally a copy of the other site's data.
+        With a tier, the disks do not limit the capacity, and the result is None as well.
         """
+        if self.tiering.summary() is not None:
+            return None
         nodes = [record.node for record in self.replica.nodes()]
         stores = [n.node_id for n in nodes if (n.role, n.state) == (Role.STORAGE, NodeState.IN)]
         free, profile = self.detector.free_bytes(stores), self.replica.cluster().profile
@@ -325,6 +343,7 @@ class RootServer:
                 **JobCommands(self.jobs).table,
                 **NodeCommands(self.replica, redundancy, plans, self.jobs).table,
                 **insight.table,
+                **self.tiering.table,
                 **self._smb.table,
                 **self._gateways.table,
                 **NfsCommands(
@@ -345,6 +364,12 @@ class RootServer:
         if self._replication is not None:
             self._replication.admin = admin
         return admin
+
+    def _build_fragments(self, view: ClusterView, calls: Calls, garbage: Sweep) -> Fragments:
+        throttle = Throttle(
+            lambda: read_settings(self.replica.state).node_rate, self.detector.clients_queue_at
+        )
+        return Fragments(view=view, calls=calls, unreferred=garbage.unreferred, throttle=throttle)
 
     def _build_scheduler(self, mover: Mover, clock: WallClock) -> RepairScheduler:
         return RepairScheduler(
