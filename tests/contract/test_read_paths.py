@@ -294,7 +294,7 @@ def test_invalid_extents_are_corrupt(run, path):
 def test_the_server_checks_ranges_counts_reads_and_follows_a_repair(run):
     async def test(storage):
         node, segments = storage.members[0], []
-        storage.servers[node].on_read.append(segments.append)
+        storage.services[node].note_read = segments.append
         request = GetFragment(segment=storage.segment, index=0)
         info, fragment = await storage.call(node, "store.get", request)
         async with storage.connected(storage.identity("reader", "r")) as get:

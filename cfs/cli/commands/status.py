@@ -92,6 +92,7 @@ def as_plain(cluster: Status) -> dict[str, Any]:
         "epoch": cluster.map.epoch,
         "level": cluster.map.level,
         "site": cluster.site,
+        "tier": msgspec.to_builtins(cluster.tier),
         "health": cluster.health,
         "problems": list(cluster.problems),
         "survives": {"storage_nodes": cluster.survives, "metadata_nodes": cluster.meta_survives},

@@ -7,5 +7,6 @@ watching    the --watch loop
 overview    the layout of the cluster status
 data_paths  which processes use the native engine
 placement   rebalance plans and failure domains
+backups     backup listings and destinations
 totals      cluster-wide sums and human-readable sizes
 """

@@ -103,7 +103,7 @@ class Fetcher:
         self.cache_hits = 0
         self.cache_misses = 0
         self._flights: dict[bytes, _Flight] = {}
-        self._ranges = trio.Semaphore(RANGES_IN_FLIGHT)
+        self._ranges = self._fragments.slots = trio.CapacityLimiter(RANGES_IN_FLIGHT)
         self._warmups = trio.Semaphore(WARMUP_RANGES)
 
     def use(self, native: NativeReader) -> None:
