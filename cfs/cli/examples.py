@@ -15,6 +15,28 @@ _TEXT = """
 cfs admin backup /mnt/elsewhere/cfs
 # Back up to S3, at up to 50 MiB/s
 cfs admin backup s3://backups/cfs --max-rate 50M
+# Back up all files to S3, at up to 50 MiB/s
+cfs backup create s3://backups/cfs --max-rate 50M
+# Back up to another disk from a daily cron job, with an alert if it stops
+cfs backup create /mnt/elsewhere/files --max-age 26h
+# List the backups
+cfs backup list s3://backups/cfs
+# List a directory in backup 12
+cfs backup list s3://backups/cfs --backup 12 --path /home/ada
+# Check the newest backup and the saved key, without a cluster
+cfs backup verify s3://backups/cfs --master-key /media/safe/master.key
+# Keep a week of daily backups and a year of monthly ones
+cfs backup prune s3://backups/cfs --keep daily=7,monthly=12
+# Restore a directory beside the original
+cfs backup restore s3://backups/cfs --path /home/ada --to /home/ada.restored
+# Restore everything into a new, empty cluster
+cfs backup restore s3://backups/cfs --master-key /media/safe/master.key
+# Back up and prune every day
+cfs backup schedule s3://backups/cfs --every 1d --keep daily=7,monthly=12
+# Show the age of the last good backup
+cfs backup status
+# Stop backing up to a disk that was archived
+cfs backup forget /mnt/elsewhere/files
 # Crash the root leader, and require service again within 10 s
 cfs admin drill leader --max-rto 10s
 # Crash one machine for 30 s
@@ -33,6 +55,20 @@ cfs admin preflight --backup s3://backups/cfs --skip keys --skip replication --s
 cfs bench /cfs
 # Measure a local disk with four threads, for comparison
 cfs bench /var/tmp --jobs 4
+# Show the latest administrative actions
+cfs admin audit
+# Check that no entry was altered or removed
+cfs admin audit --verify
+# Export the whole log
+cfs admin audit --after 0 --csv
+# Create a read-only token for a wall display
+cfs admin token create wall-display
+# Create a token for a script that takes snapshots
+cfs admin token create nightly --role operator --valid 90d
+# List tokens and console sessions
+cfs admin token list
+# Revoke a token
+cfs admin token revoke 5f0c2a91d47be836
 # Show the last 200 events
 cfs admin events -n 200
 # Print events as they happen
@@ -67,6 +103,8 @@ cfs admin node add d-disk
 cfs admin node drain b-disk
 # Show how much data each node stores
 cfs admin node list
+# Rebuild the data of the failed node b-disk now
+cfs admin node out b-disk
 # Remove b-disk after draining it
 cfs admin node remove b-disk
 # Preview the effect of a new failure domain
@@ -165,6 +203,8 @@ cfs node add d-disk --node-dir /srv/d/node --host d.example --port 7101 --disk /
 cfs node drain b-disk
 # Cancel the drain
 cfs node drain b-disk --undo
+# Rebuild the data of the failed node b-disk now
+cfs node out b-disk
 # Remove b-disk after draining it
 cfs node remove b-disk
 # Preview the effect of a new failure domain
@@ -221,6 +261,24 @@ cfs quota remove --user ann
 cfs quota set /cfs/home/ann --bytes 10G --soft-bytes 8G --grace 7d
 # Limit the number of a user's files
 cfs quota set --user ann --inodes 1M
+# Move data to a bucket once it has not been read for 90 days
+cfs tier add s3://archive/cfs --s3-region eu-west-1 --after 90d
+# Move a finished project to the bucket now
+cfs tier evict /cfs/projects/2024
+# Keep a database on the disks
+cfs tier pin /cfs/db
+# Bring a data set back before a job reads it
+cfs tier recall /cfs/datasets/images
+# Bring all data back, and stop using the bucket
+cfs tier remove
+# Evict only when the disks fill up
+cfs tier set --after never --high 70% --low 50%
+# Replace the access key
+cfs tier set --s3-credentials new-credentials
+# Show how much data is in the bucket
+cfs tier status
+# Allow a pinned directory to be evicted
+cfs tier unpin /cfs/db
 # Switch a mount to the newly installed release
 cfs remount /cfs
 # Create a bucket that ann owns

@@ -294,7 +294,7 @@ def test_invalid_extents_are_corrupt(run, path):
 def test_the_server_checks_ranges_counts_reads_and_follows_a_repair(run):
     async def test(storage):
         node, segments = storage.members[0], []
-        storage.servers[node].on_read.append(segments.append)
+        storage.services[node].note_read = segments.append
         request = GetFragment(segment=storage.segment, index=0)
         info, fragment = await storage.call(node, "store.get", request)
         async with storage.connected(storage.identity("reader", "r")) as get:
@@ -411,6 +411,19 @@ def test_a_read_in_flight_comes_back_when_its_loan_ends(run, end):
             tables.renew(INO, tables.now() + (3600 if end == "withdrawn" else 0))
             assert await returned(device) == [fuse_read(0, 10)]
             assert not kernel.is_readable()
+
+    run(test)
+
+
+def test_a_failed_read_comes_back_and_further_ones_are_declined(run):
+    async def test(storage):
+        storage.damage(0)
+        with lent(storage, storage.extents) as (tables, device, kernel):
+            assert device.offer(fuse_read(0, 10))
+            assert await returned(device) == [fuse_read(0, 10)]
+            assert not kernel.is_readable()
+            tables.set_map([], storage.map.placement)
+            assert not device.offer(fuse_read(0, 10))
 
     run(test)
 

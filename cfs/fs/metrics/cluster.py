@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from contextlib import suppress
 
 import structlog
 
@@ -70,6 +71,12 @@ class ClusterMetrics:
             page.put(table.JOBS, states[state], state)
         for worker in root_server.workers.values():
             page.put(table.WORKERS, int(bool(worker.last_error)), worker.name)
+        with suppress(CfsError):  # the status reports it
+            for backup in root_server.backup_catalog.read().destinations:
+                target = backup.target
+                page.put(
+                    table.BACKUP_TIME, backup.taken_ms // 1000, target.location, target.endpoint
+                )
         if (replication := root_server.status.replication()) is not None:
             show_replication(page, replication, root_server.status.observed.received_bytes)
 
@@ -102,5 +109,7 @@ def show_status(page: Page, status: Status, problems: Iterable[Problem]) -> None
         page.put(table.GATEWAY_ADDRESSES, served[gateway.name], gateway.name)
         for service in gateway.services:
             page.put(table.GATEWAY_CLIENTS, len(service.clients), gateway.name, service.protocol)
+    page.put(table.TIER_EVICTED, status.tier.tiered_bytes if status.tier else 0)
+    page.put(table.TIER_BUCKET, status.tier.bucket_bytes if status.tier else 0)
     page.put(table.LOGICAL, status.logical_bytes)
     page.put(table.INODES, status.inodes)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import resource
 import socket
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
@@ -43,8 +42,6 @@ class FragmentServer:
     ) -> None:
         import cfs_engine  # noqa: PLC0415 - optional
 
-        self.on_read: list[Callable[[bytes], None]] = []
-        """Callbacks for the id of each segment that was read since the last collection."""
         self._service = service
         self._counters = transport.counters
         self._usage = usage
@@ -70,9 +67,8 @@ class FragmentServer:
             self._usage.add_served(_METHOD, unquote(uri.rpartition("/")[2]), *totals)
         if refused:
             self._counters.add("engine_refused", refused)
-        for callback in self.on_read:
-            for segment in segments:
-                callback(segment)
+        for segment in segments:  # only clients read natively
+            self._service.note_read(segment)
 
     def _adopt(self, sock: socket.socket) -> None:
         try:

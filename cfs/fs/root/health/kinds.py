@@ -279,6 +279,19 @@ NODE_EMPTY = Kind(
     action="fill it with cfs admin rebalance, or remove it with cfs admin node remove",
 )  # fmt: skip
 
+# --- tiering
+
+TIER_FAILING = Kind(
+    name="tier_failing", severity=CRITICAL, after_s=5 * MINUTE_S,
+    fact="the tier's bucket is slow or failing, so tiered data may be unreadable",
+    action="see the error in cfs tier status",
+)  # fmt: skip
+TIER_STALLED = Kind(
+    name="tier_stalled", severity=WARNING, after_s=15 * MINUTE_S,
+    fact="pinned data does not fit on the disks, or the tier's removal is unfinished",
+    action="follow the advice of cfs tier status",
+)  # fmt: skip
+
 # --- gateways
 
 ADDRESS_UNSERVED = Kind(
@@ -303,6 +316,21 @@ JOB_FAILED = Kind(
     name="job_failed", severity=WARNING,
     fact="a job failed and is waiting for an operator",
     action="find the cause with cfs admin jobs, then run cfs admin job resume or cancel",
+)  # fmt: skip
+BACKUP_STALE = Kind(
+    name="backup_stale", severity=WARNING,
+    fact="the last good backup is too old",
+    action="see cfs backup status, then run cfs backup create",
+)  # fmt: skip
+BACKUP_FAILED = Kind(
+    name="backup_failed", severity=WARNING, after_s=15 * MINUTE_S,
+    fact="the last backup failed or is damaged",
+    action="see the error in cfs backup status",
+)  # fmt: skip
+BACKUP_RESTORING = Kind(
+    name="backup_restoring", severity=INFO,
+    fact="the file system is read-only while a backup is restored",
+    action="if cfs backup restore has stopped, run it again",
 )  # fmt: skip
 SNAPSHOTS_LATE = Kind(
     name="snapshots_late", severity=WARNING, after_s=15 * MINUTE_S,
