@@ -52,7 +52,7 @@ LINK_IDLE_S = 2.0
 
 
 class Grant(msgspec.Struct, frozen=True, kw_only=True):
-    """What the engine may do in one burst."""
+    """The limits of one burst."""
 
     journal: bytes
     """The encoded `JournalId`; `number` and `at` are those of the next `JournalRecord`."""
