@@ -25,7 +25,6 @@ class ReadReport:
 
     fetches: int
     fetched_bytes: int
-    segments: list[bytes]
     hits: int
     misses: int
     failures: int

@@ -52,7 +52,7 @@ class NativeReader:
         self.fetched_bytes = 0
         self.failures = 0
         self.on_report: list[Callable[[cfs_engine.ReadReport], None]] = []
-        """Callbacks for the engine's recent work, including the ids of the segments it read."""
+        """Callbacks for the statistics of the engine's recent work."""
         self._cipher = cipher
         self._keys: dict[int, cfs_engine.VolumeKey] = {}
         self._tickets = itertools.count()

@@ -13,7 +13,6 @@ use pyo3::prelude::*;
 use super::{Totals, Trust, duplicate, totals};
 use crate::cipher::VolumeKey;
 use crate::fuse::{self, Event};
-use crate::net::protocol::SegmentId;
 use crate::net::stream::Endpoint;
 use crate::pool::contain;
 use crate::read::disk_cache::{Activity, DiskCache};
@@ -114,7 +113,6 @@ impl Reader {
         ReadReport {
             fetches: report.fetches,
             fetched_bytes: report.fetched_bytes,
-            segments: Vec::from_iter(report.segments),
             hits: report.hits,
             misses: report.misses,
             failures: report.failures,
@@ -133,7 +131,6 @@ impl Reader {
 struct ReadReport {
     fetches: u64,
     fetched_bytes: usize,
-    segments: Vec<SegmentId>,
     hits: usize,
     misses: usize,
     failures: u64,

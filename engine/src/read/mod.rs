@@ -11,7 +11,7 @@ pub mod nodes;
 pub mod readahead;
 pub mod tables;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,7 +20,6 @@ use parking_lot::Mutex;
 
 use crate::events::Events;
 use crate::latency::Served;
-use crate::net::protocol::SegmentId;
 use crate::net::trust::Trust;
 use crate::pool::{Pool, contain};
 use extent::{ChunkId, Extent};
@@ -28,8 +27,6 @@ use fetch::{BeforeWait, Fetcher, Part};
 use nodes::Nodes;
 use readahead::{BLOCK_BYTES, Buffer, Source};
 use tables::{Table, Tables};
-
-const REPORTED_SEGMENTS_MAX: usize = 1 << 16;
 
 /// The ticket of a submitted fetch, and its plaintext unless it failed.
 pub type Completion = (u64, Option<Vec<Vec<u8>>>);
@@ -41,7 +38,6 @@ pub type Slice = (Option<Arc<Vec<u8>>>, Range<usize>);
 pub struct Report {
     pub fetches: u64,
     pub fetched_bytes: usize,
-    pub segments: HashSet<SegmentId>,
     /// Chunks that reads from tables found in the readahead buffer, and that they fetched.
     pub hits: usize,
     pub misses: usize,
@@ -192,9 +188,6 @@ impl Reader {
                 for span in spans {
                     report.fetches += 1;
                     report.fetched_bytes += span.range.len();
-                    if report.segments.len() < REPORTED_SEGMENTS_MAX {
-                        report.segments.insert(span.segment.id);
-                    }
                 }
             }
             Err(error) => {
