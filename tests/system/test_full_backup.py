@@ -24,6 +24,7 @@ from tests.system.redundancy import admin, jobs
 from tests.system.test_fsck import CHURN, fsck
 from tests.system.test_s3 import serving
 from tests.system.test_scrub import findings, scrub
+from tests.system.test_secondary import Site
 
 MIB = 1 << 20
 WAIT_S = 240
@@ -229,8 +230,9 @@ def test_killed_backups_and_restores_resume(tmp_path):
             with in_background(old, "create", place, *slow):
                 until(lambda: list(place.glob("progress/*[0-9]")), seconds=WAIT_S, what="progress")
         change(old)
-        leader = next(n for n in old.status()["nodes"] if n["node_id"] == old.status()["leader"])
-        old.kill(leader["name"])
+        for node in old.status()["nodes"]:
+            if any((g["group"], g["role"]) == (0, "leader") for g in node["heartbeat"]["groups"]):
+                old.kill(node["name"])
         old.kill("storage2")
         assert backup(old, "create", place)["number"] == 2
         assert sum(pack.stat().st_size for pack in place.glob("packs/*/*")) < 60 * MIB
@@ -311,3 +313,35 @@ def test_schedules_keys_and_damage(tmp_path):
         backup(old, "forget", DEST)
         assert not list((old.mount / ".snapshots").glob("backup-*"))
         assert "backup" not in str(old.status()["problems"])
+
+
+@pytest.mark.acceptance
+def test_tiered_data_is_backed_up_at_both_sites(tmp_path):
+    with faulty_bucket() as bucket, cluster_in(tmp_path / "a") as cluster:
+        primary, secondary = Site(tmp_path / "a", "local"), Site(tmp_path / "b", "b")
+        options = bucket.options(tmp_path)
+        populate(cluster)
+        run("chattr", "+i", cluster.mount / "c" / "file")
+        command(cluster, "tier", "add", "s3://bucket/tier", *options)
+        command(cluster, "tier", "evict", cluster.mount)
+        sent = bucket.bytes_sent
+        backup(cluster, "create", DEST, *options)
+        assert bucket.bytes_sent > sent + 3 * MIB
+        command(cluster, "tier", "remove")
+        expected = describe(cluster.mount, exact=False)
+        backup(cluster, "restore", DEST, *options, "--path", "/", "--to", "/all")
+        assert describe(cluster.mount / "all", exact=False) == expected
+        with pytest.raises(PermissionError):
+            (cluster.mount / "all" / "c" / "file").unlink()
+        try:
+            secondary.follow(primary)
+            backup(secondary, "create", tmp_path / "backups")
+            change(cluster)
+            secondary.catch_up(primary)
+            assert backup(secondary, "create", tmp_path / "backups")["added_bytes"] < MIB
+            key = save_key(secondary, tmp_path / "key")
+        finally:
+            secondary.down()
+        backup(cluster, "restore", tmp_path / "backups", *key, "--path", "/home", "--to", "/copy")
+        copy, home = (describe(cluster.mount / name, exact=False) for name in ("copy", "home"))
+        assert copy == home

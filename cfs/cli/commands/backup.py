@@ -241,7 +241,7 @@ def prune(
     result = run_once(run)
     message = (
         f"{'would delete' if dry_run else 'deleted'} backups: {_numbers(result.removed)} "
-        f"({amount(result.freed_bytes)}); kept: {_numbers(result.kept)}"
+        f"({amount(result.deleted_bytes)}); kept: {_numbers(result.kept)}"
     )
     if result.locked or result.locked_bytes:
         message += (

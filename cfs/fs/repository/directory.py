@@ -2,14 +2,15 @@
 
 All folders are created with the repository, so a write to a directory that is no longer mounted
 fails. Only the folders restrict access: the files are encrypted, and those that root adds must stay
-readable for the user that runs scheduled backups.
+readable for the user that runs scheduled backups. Since that user could redirect root, symbolic
+links in place of folders are refused.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from cfs.core.errors import Corrupt, NotFound, Refused, Unavailable
@@ -35,9 +36,9 @@ class LocalObjects:
 
     def create(self, name: str, data: bytes) -> bytes:
         """Write a file unless it exists; return the contents that it has now."""
+        if name == OWNER:
+            self._create_folders()
         with self._accessing(name) as path:
-            if name == OWNER:
-                self._create_folders()
             if not path.exists():
                 temporary = path.with_name(f"{path.name}.{os.urandom(8).hex()}")
                 write_whole(temporary, data, mode=0o644)
@@ -61,7 +62,7 @@ class LocalObjects:
             file.seek(offset)
             data = file.read(length)
         if len(data) != length or (verify is not None and not verify(data)):
-            raise Corrupt(f"{path} does not match its checksum")
+            raise Corrupt(f"{self._path / name} does not match its checksum")
         return data
 
     def size(self, name: str) -> int | None:
@@ -93,21 +94,39 @@ class LocalObjects:
     def _create_folders(self) -> None:
         """Create the missing folders; a copy of a repository may lack the empty ones."""
         fanned = [f"{folder}/{byte:02x}" for folder in (TREES, PACKS) for byte in range(256)]
-        paths = [self._path / name for name in ("", BACKUPS, PROGRESS, TREES, PACKS, *fanned)]
-        missing = [path for path in paths if not path.is_dir()]
-        for path in missing:
-            path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        for parent in {path.parent for path in missing}:
-            sync_directory(parent)
+        with _translating(self._path):
+            if not self._path.is_dir():
+                self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
+                sync_directory(self._path.parent)
+            names = (BACKUPS, PROGRESS, TREES, PACKS, *fanned)
+            missing = [name for name in names if not (self._path / name).is_dir()]
+            for name in missing:
+                with self._accessing(name) as path:
+                    path.mkdir(mode=0o700, exist_ok=True)
+            for parent in {(self._path / name).parent for name in missing}:
+                sync_directory(parent)
 
     @contextmanager
     def _accessing(self, name: str) -> Iterator[Path]:
-        path = self._path / name
-        try:
-            yield path
-        except FileNotFoundError as error:
-            raise NotFound(f"{path} does not exist") from error
-        except (PermissionError, NotADirectoryError, FileExistsError) as error:
-            raise Refused(f"{path}: {error.strerror}; check the directory and its owner") from error
-        except OSError as error:
-            raise Unavailable(f"{path}: {error.strerror}") from error
+        """Yield a path to an object that leads through no symbolic link in the repository."""
+        *folders, last = name.split("/")
+        flags = os.O_PATH | os.O_DIRECTORY
+        with _translating(self._path / name), ExitStack() as stack:
+            descriptor = os.open(self._path, flags)
+            stack.callback(os.close, descriptor)
+            for folder in folders:
+                descriptor = os.open(folder, flags | os.O_NOFOLLOW, dir_fd=descriptor)
+                stack.callback(os.close, descriptor)
+            yield Path(f"/proc/self/fd/{descriptor}/{last}")
+
+
+@contextmanager
+def _translating(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except FileNotFoundError as error:
+        raise NotFound(f"{path} does not exist") from error
+    except (PermissionError, NotADirectoryError, FileExistsError) as error:
+        raise Refused(f"{path}: {error.strerror}; check the directory and its owner") from error
+    except OSError as error:
+        raise Unavailable(f"{path}: {error.strerror}") from error

@@ -36,7 +36,8 @@ class Pruned:
     removed: list[int] = field(default_factory=list)
     locked: list[int] = field(default_factory=list)
     """The expired backups that the storage refused to delete. They stay complete."""
-    freed_bytes: int = 0
+    deleted_bytes: int = 0
+    """The size of the deleted objects. A versioned bucket keeps them as old versions."""
     locked_bytes: int = 0
 
 
@@ -79,7 +80,7 @@ async def _sweep(
         if object_id is None or object_id in used or backup_of(object_id) > newest:
             return
         if dry_run or await store.delete(row.name):
-            result.freed_bytes += row.size
+            result.deleted_bytes += row.size
         else:
             result.locked_bytes += row.size
 

@@ -173,7 +173,7 @@ async def test_damage_stops_prune_and_the_next_backup_starts_afresh():
         await prune(rig.store, KEYRING, {})
     with pytest.raises(Refused, match="newest"):
         await prune(rig.store, KEYRING, {}, remove=[2])
-    assert (await prune(rig.store, KEYRING, {}, remove=[1], dry_run=True)).freed_bytes
+    assert (await prune(rig.store, KEYRING, {}, remove=[1], dry_run=True)).deleted_bytes
     assert rig.objects.data == before
     await prune(rig.store, KEYRING, {}, remove=[1])
     await rig.assert_intact()
@@ -218,6 +218,19 @@ async def test_a_repository_of_format_1_stays_readable(tmp_path):
     assert list(chunks.values()) == [random.Random(0).randbytes(100)]
     with pytest.raises(Refused, match="another cluster"):
         await store.claim(b"other")
+
+
+def test_a_symbolic_link_cannot_redirect_writes_or_deletions(tmp_path):
+    objects, outside = LocalObjects(tmp_path / "backups"), tmp_path / "outside"
+    objects.create("backup-owner", b"rig")
+    objects.put("packs/00/kept", b"data")
+    (tmp_path / "backups" / "packs").rename(outside)
+    (tmp_path / "backups" / "packs").symlink_to(outside)
+    with pytest.raises(Refused):
+        objects.put("packs/00/new", b"data")
+    with pytest.raises(Refused):
+        objects.delete(["packs/00/kept"])
+    assert [path.name for path in outside.glob("*/*")] == ["kept"]
 
 
 def test_retention_keeps_the_newest_backup_of_each_period():
