@@ -29,6 +29,52 @@ cfs admin drill site --peer /root/site-b
 cfs admin preflight --backup /mnt/elsewhere/cfs --master-key /media/safe/master.key
 # Check a single site from cron, and fail on warnings too
 cfs admin preflight --backup s3://backups/cfs --skip keys --skip replication --strict
+# Sum the usage by file extension
+cfs admin query "SELECT split_part(name, '.', -1), sum(used) FROM files GROUP BY 1"
+# Export all setuid files
+cfs admin query "SELECT path, uid FROM files WHERE mode & 2048 > 0" --csv
+# Show who is filling the cluster
+cfs admin top-users
+# Show who is filling one directory
+cfs admin top-users /cfs/scratch
+# Show the largest top-level directories
+cfs admin top-dirs
+# Show where one user's data is
+cfs admin top-dirs /cfs/projects --depth 2 --user alice
+# Find large files written within a day
+cfs admin find --larger 10G --newer 1d
+# Find old logs below one directory
+cfs admin find /cfs/projects --name '*.log' --older 90d
+# Show the largest files that were not used for a year
+cfs admin stale --older 1y
+# Export all of one user's unused files
+cfs admin stale --user alice --limit 0 --csv
+# Show how far the index is behind
+cfs admin index
+# Rebuild the index right after a leader change, before the first query
+cfs admin index --mode on
+# Report at the stored prices
+cfs admin cost
+# Try other prices, and export the cost of each project
+cfs admin cost /cfs/projects --prices offer.toml --limit 1000 --csv
+# Store prices and budgets
+cfs admin prices set prices.toml
+# Print the stored price file
+cfs admin prices show
+# Stop checking budgets
+cfs admin prices remove
+# Extrapolate the last 30 days
+cfs admin forecast
+# Ignore an import that ended a week ago
+cfs admin forecast --window 7d
+# Send warnings and critical alerts to a chat channel
+cfs admin webhook set https://chat.example/hooks/abc123
+# Show the alerts that are firing
+cfs admin webhook show
+# Check that the receiver is reachable
+cfs admin webhook test
+# Stop sending alerts
+cfs admin webhook remove
 # Measure a mount
 cfs bench /cfs
 # Measure a local disk with four threads, for comparison

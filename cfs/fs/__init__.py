@@ -8,6 +8,7 @@ store       the storage node
 meta        the metadata node: Raft host and shard service
 data        uploads and downloads of segments
 client      `Files`, the VFS: sessions, leases, caches and write-back
+index       the file index: names and attributes in Parquet, queried with DuckDB
 root        the root group's service: placement, repair, jobs and site replication
 gateway     protocol servers on top of `Files`
 metrics     Prometheus metrics and alert rules

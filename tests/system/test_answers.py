@@ -102,6 +102,11 @@ ELSEWHERE = {
     "cfs node add", "cfs node drain", "cfs node remove", "cfs node set", "cfs node usage",
     "cfs admin preflight", "cfs admin drill leader", "cfs admin drill node",
     "cfs admin drill restore", "cfs admin drill site", "cfs bench",
+    "cfs admin query", "cfs admin top-users", "cfs admin top-dirs", "cfs admin find",
+    "cfs admin stale", "cfs admin index", "cfs admin cost", "cfs admin forecast",
+    "cfs admin prices set", "cfs admin prices show", "cfs admin prices remove",
+    "cfs admin webhook set", "cfs admin webhook show", "cfs admin webhook test",
+    "cfs admin webhook remove",
 }  # fmt: skip
 """The `cfs` commands whose JSON output is checked in other test modules."""
 

@@ -10,7 +10,19 @@ from typing import Annotated
 import typer
 
 from cfs.cli.calls import call_admin
-from cfs.cli.commands import admin_node, backup, events, jobs, restore, scrub, top, upgrade
+from cfs.cli.commands import (
+    admin_node,
+    backup,
+    cost,
+    events,
+    index,
+    jobs,
+    restore,
+    scrub,
+    top,
+    upgrade,
+    webhook,
+)
 from cfs.cli.commands.drill import app as drill_app
 from cfs.cli.commands.jobs import (
     ADMIN,
@@ -42,6 +54,9 @@ app.command("findings")(scrub.findings)
 app.command("fsck")(scrub.fsck)
 app.command("events")(events.events)
 app.command("top")(top.top)
+app.add_typer(index.app)
+app.add_typer(cost.app)
+app.add_typer(webhook.app, name="webhook")
 app.command("backup")(backup.backup)
 app.command("restore")(restore.restore)
 app.command("preflight")(preflight)

@@ -21,10 +21,11 @@ a missing, unknown or invalid argument, and the errors of any call to a leader.
 
 from __future__ import annotations
 
-from typing import Any, Generic, Literal, TypeVar, cast
+from typing import Annotated, Any, ClassVar, Generic, Literal, TypeVar, cast
 
 import msgspec
 
+from cfs.core.api import reports
 from cfs.core.api.gateways import Export
 from cfs.core.api.root import Admin, AdminReply
 from cfs.core.errors import Malformed
@@ -916,6 +917,108 @@ class Resolve(Request[Resolved], frozen=True, kw_only=True):
     path: str
 
 
+# --- the file index, cost, forecast and webhook
+
+_Limit = Annotated[int, msgspec.Meta(ge=0, le=reports.ROWS_MAX)]
+
+
+class IndexRequest(Request[A], frozen=True, kw_only=True):
+    """A request that reads the file index. Raises Refused; see `reports.BUILDING`."""
+
+    READ_ONLY: ClassVar[bool] = True
+    timeout_s: Annotated[int, msgspec.Meta(ge=1, le=reports.QUERY_S_MAX)] = reports.QUERY_S
+
+
+class Query(IndexRequest[reports.Rows], frozen=True, kw_only=True):
+    """Run one SELECT statement."""
+
+    sql: str
+
+
+class Find(IndexRequest[reports.Rows], frozen=True, kw_only=True):
+    """List the matching files below a directory, sorted by path. Raises NotFound."""
+
+    path: str = "/"
+    where: reports.Filter = reports.Filter()
+    largest_first: bool = False
+    limit: Annotated[int, msgspec.Meta(ge=0)] | None = None
+
+
+class QueryPage(Request[reports.Rows], frozen=True, kw_only=True):
+    """Fetch a further page of a result. Raises NotFound once it has expired."""
+
+    READ_ONLY: ClassVar[bool] = True
+    result_id: str
+    page: int
+
+
+class TopUsers(IndexRequest[reports.Consumers], frozen=True, kw_only=True):
+    """Rank the users by their usage of a directory tree. Raises NotFound."""
+
+    path: str = "/"
+    limit: _Limit = 20
+    where: reports.Filter = reports.Filter()
+
+
+class TopDirs(IndexRequest[reports.Consumers], frozen=True, kw_only=True):
+    """Rank the directory trees `depth` levels below a path. Raises NotFound."""
+
+    path: str = "/"
+    depth: Annotated[int, msgspec.Meta(ge=1, le=2048)] = 1
+    limit: _Limit = 20
+    where: reports.Filter = reports.Filter()
+
+
+class IndexStatus(Request[reports.IndexState], frozen=True, kw_only=True):
+    """Describe the file index without starting it."""
+
+
+class IndexSet(Request[reports.IndexState], frozen=True, kw_only=True):
+    """Choose when the file index runs."""
+
+    mode: reports.IndexMode
+
+
+class Cost(IndexRequest[reports.CostReport], frozen=True, kw_only=True):
+    """Report the cost at the given prices, or else the stored ones. Raises NotFound."""
+
+    path: str = "/"
+    limit: _Limit = 20
+    prices: reports.Prices | None = None
+
+
+class PricesSet(Request[Done], frozen=True, kw_only=True):
+    """Replace the stored prices and budgets; None removes them."""
+
+    prices: reports.Prices | None
+
+
+class PricesShow(Request[reports.Prices], frozen=True, kw_only=True):
+    """Return the stored prices and budgets. Raises NotFound."""
+
+
+class Forecast(Request[reports.ForecastReport], frozen=True, kw_only=True):
+    """Estimate when the disks will be full, from the history of the last `window_s` seconds."""
+
+    READ_ONLY: ClassVar[bool] = True
+    window_s: Annotated[int, msgspec.Meta(ge=0, le=reports.WINDOW_S_MAX)] = reports.WINDOW_S_MAX
+
+
+class WebhookSet(Request[reports.WebhookState], frozen=True, kw_only=True):
+    """Send the alerts of at least this severity to a URL; None removes the webhook."""
+
+    webhook_url: str | None
+    severity: reports.Severity = "warning"
+
+
+class WebhookShow(Request[reports.WebhookState], frozen=True, kw_only=True):
+    """Describe the webhook."""
+
+
+class WebhookTest(Request[reports.WebhookState], frozen=True, kw_only=True):
+    """Send a test alert. Raises NotFound, or Refused if the webhook does not accept it."""
+
+
 # --- SMB
 
 
@@ -1274,6 +1377,20 @@ COMMANDS: tuple[Command, ...] = (
     _row("findings", FindingList, Findings),
     _row("events", EventList, Events),
     _row("top", Top, Usage),
+    _row("query", Query, reports.Rows),
+    _row("find", Find, reports.Rows),
+    _row("query_page", QueryPage, reports.Rows),
+    _row("top_users", TopUsers, reports.Consumers),
+    _row("top_dirs", TopDirs, reports.Consumers),
+    _row("index_status", IndexStatus, reports.IndexState),
+    _row("index_set", IndexSet, reports.IndexState),
+    _row("cost", Cost, reports.CostReport),
+    _row("prices_set", PricesSet, Done),
+    _row("prices_show", PricesShow, reports.Prices),
+    _row("forecast", Forecast, reports.ForecastReport),
+    _row("webhook_set", WebhookSet, reports.WebhookState),
+    _row("webhook_show", WebhookShow, reports.WebhookState),
+    _row("webhook_test", WebhookTest, reports.WebhookState),
     _row("explain", Explain, Explained),
     _row("resolve", Resolve, Resolved),
     _row("upgrade_status", UpgradeStatus, UpgradeProgress),

@@ -25,6 +25,7 @@ from cfs.core.api import (
     meta,
     moving,
     quota,
+    reports,
     rollout,
     root,
     scrub,
@@ -237,6 +238,7 @@ METHODS: tuple[Method, ...] = (
     _row(43, "meta.lockgraph", LockGraph, LockGraphReply, _metas, idempotent=True),
     _row(44, "meta.digest", scrub.DigestOf, scrub.DigestReply, _metas | {_ADMIN}, idempotent=True),
     _row(45, "meta.rebuild", scrub.RebuildReplica, _E, _metas | {_ADMIN}, idempotent=True),
+    _row(130, "meta.changes", reports.GetChanges, reports.Changes, _metas, idempotent=True),
     _row(
         46,
         "meta.export",

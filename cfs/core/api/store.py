@@ -6,6 +6,7 @@ success, other bytes under the same name are refused.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated
 
 import msgspec
@@ -195,3 +196,15 @@ class StoreStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     def usable_disks(self) -> tuple[bytes, ...]:
         """The ids of the disks that accept fragments."""
         return tuple(d.disk_id for d in self.disks if d.usable)
+
+
+def disk_space(stores: Iterable[StoreStat]) -> dict[str, int]:
+    """Sum capacity and free space in bytes, counting a shared file system once."""
+    by_device: dict[str, tuple[int, int]] = {}
+    for disk in (d for s in stores for d in s.disks if d.usable):
+        size_of, free = by_device.get(disk.device, (disk.size, disk.free))
+        by_device[disk.device] = (max(size_of, disk.size), min(free, disk.free))
+    return {
+        "capacity": sum(size_of for size_of, _ in by_device.values()),
+        "free": sum(free for _, free in by_device.values()),
+    }

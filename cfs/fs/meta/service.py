@@ -26,6 +26,7 @@ from cfs.core.api.locking import LockGraph, LockGraphReply
 from cfs.core.api.meta import Lease
 from cfs.core.api.methods import Internal, InternalReply
 from cfs.core.api.quota import GetLimits
+from cfs.core.api.reports import GetChanges
 from cfs.core.api.snapshots import RunStage, Stage
 from cfs.core.api.trash import ListTrash, PurgeTrash
 from cfs.core.errors import FsError, Malformed, Retryable, Unavailable
@@ -36,7 +37,7 @@ from cfs.fs.meta.leases import lock_graph
 from cfs.fs.meta.leases.holders import holders
 from cfs.fs.meta.leases.leases import Session
 from cfs.fs.meta.replicas.host import Group, Host
-from cfs.fs.meta.shard import access_times, layouts, snapshot_view, trash, xattrs
+from cfs.fs.meta.shard import access_times, changes, layouts, snapshot_view, trash, xattrs
 from cfs.fs.meta.shard.full_disk import check_replication
 from cfs.fs.meta.shard.leader import Belongs, MustWaitError, ShardLeader, not_leader
 from cfs.fs.meta.shard.mutation import Mutations
@@ -115,6 +116,7 @@ class MetaService:
             "meta.getxattr": self._getxattr,
             "meta.listxattr": self._listxattr,
             "meta.statfs": self._statfs,
+            "meta.changes": self._changes,
             "meta.getlock": self._getlock,
             "meta.lockwait": self._lockwait,
             "meta.lockgraph": self._lockgraph,
@@ -287,6 +289,10 @@ class MetaService:
             )
 
         return leader.serve_read(now)
+
+    def _changes(self, _context: Context, request: GetChanges, _payload: Any) -> Any:
+        leader = self.shard_leader(request.shard)
+        return leader.serve_read(lambda: changes.page(leader.group.state, request))
 
     def _limits(self, _context: Context, request: GetLimits, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)

@@ -17,7 +17,7 @@ from cfs.core.errors import CfsError
 from cfs.core.root.jobs import read_jobs
 from cfs.core.root.records import JobState
 from cfs.core.root.sites import SiteRole
-from cfs.fs.metrics import table
+from cfs.fs.metrics import reports, table
 from cfs.fs.metrics.page import Page
 from cfs.fs.root.health.kinds import KINDS, Problem
 from cfs.fs.root.health.replication_lag import Replication
@@ -65,6 +65,7 @@ class ClusterMetrics:
         if self._status is None or not root_server.replica.leads:
             return
         show_status(page, self._status, self._problems)
+        reports.show(page, root_server.reports)
         states = Counter(job.state for job in read_jobs(root_server.replica.state))
         for state in (JobState.RUNNING, JobState.PAUSED, JobState.FAILED):
             page.put(table.JOBS, states[state], state)

@@ -1,7 +1,7 @@
 """The definition of every metric, used by `/metrics`, the manual and the alert rules.
 
 A name ends in its base unit, and a counter's name ends in `_total`. Labels have low cardinality and
-never contain text chosen by clients: only node names, disk names and fixed keywords.
+never contain text chosen by clients: only names that administrators chose, and fixed keywords.
 """
 
 from __future__ import annotations
@@ -359,6 +359,41 @@ WORKERS = Metric(
     exported_by=ExportedBy.LEADER,
     meaning="1 if a background worker's last attempt failed",
 )
+INDEX_AGE = Metric(
+    name="cfs_index_age_seconds", type=GAUGE, unit="seconds",
+    exported_by=ExportedBy.LEADER,
+    meaning="how far the file index is behind; absent while it is not in use",
+)  # fmt: skip
+UNTIL_FULL = Metric(
+    name="cfs_forecast_full_seconds", type=GAUGE, unit="seconds",
+    exported_by=ExportedBy.LEADER,
+    meaning="estimated time until the disks are full; absent without growth or history",
+)  # fmt: skip
+COST = Metric(
+    name="cfs_cost_monthly", type=GAUGE, labels=("component", "currency"),
+    exported_by=ExportedBy.LEADER,
+    meaning="monthly cost of `disks_used`, `disks_free`, `bucket` and `fixed`, once prices are set",
+)  # fmt: skip
+UNIT_COST = Metric(
+    name="cfs_cost_unit_monthly", type=GAUGE, labels=("basis", "currency"),
+    exported_by=ExportedBy.LEADER,
+    meaning="monthly cost of one TB of files: of the stored `data` only, or in `total`",
+)  # fmt: skip
+SAVINGS = Metric(
+    name="cfs_cost_saved_monthly", type=GAUGE, labels=("method", "currency"),
+    exported_by=ExportedBy.LEADER,
+    meaning="monthly cost avoided by `deduplication` and `compression`",
+)  # fmt: skip
+BUDGET_COST = Metric(
+    name="cfs_budget_cost_monthly", type=GAUGE, labels=("budget", "currency"),
+    exported_by=ExportedBy.LEADER,
+    meaning="monthly cost of the files that a budget covers",
+)  # fmt: skip
+BUDGET_LIMIT = Metric(
+    name="cfs_budget_limit_monthly", type=GAUGE, labels=("budget", "currency"),
+    exported_by=ExportedBy.LEADER,
+    meaning="monthly limit of a budget",
+)  # fmt: skip
 SITE_ROLE = Metric(
     name="cfs_site_role", type=GAUGE, labels=("role",), exported_by=ExportedBy.LEADER,
     meaning="with a second site, 1 for this site's role: `writes` (primary), `follows` (secondary) "

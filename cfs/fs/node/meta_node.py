@@ -42,7 +42,7 @@ from cfs.fs.metrics import nodes
 from cfs.fs.metrics.cluster import ClusterMetrics
 from cfs.fs.metrics.page import Page
 from cfs.fs.node.client_node import connect
-from cfs.fs.node.ports import Ports
+from cfs.fs.node.ports import Ports, SystemPorts
 from cfs.fs.node.process import Process
 from cfs.fs.node.site_link import SiteLinks
 from cfs.fs.node.version import VERSION
@@ -229,6 +229,8 @@ class MetaNode:
         await nursery.start(self.service.run)
         await nursery.start(self.root_server.run)
         await nursery.start(self._heartbeat.run)
+        if isinstance(process.ports, SystemPorts):
+            nursery.start_soon(self.root_server.reports.run)
         if process.metrics:
             nursery.start_soon(self._cluster.run)
         nursery.start_soon(process.renew)

@@ -21,6 +21,7 @@ jobs/       the framework for long-running operations
 placement/  placement, repair and movement of fragments
 segments/   garbage collection, compaction and rewriting of segments
 checks/     consistency checks: scrub and fsck
+reports/    index queries, cost, the capacity forecast and the alert webhook
 rollout/    canary upgrades
 sites/      replication to a secondary site, failover and failback
 """

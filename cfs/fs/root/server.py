@@ -58,6 +58,7 @@ from cfs.fs.root.placement.shortener import Shortener
 from cfs.fs.root.ports import Host
 from cfs.fs.root.quotas import Quotas
 from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.reports.service import Reports
 from cfs.fs.root.rollout.service import Rollouts
 from cfs.fs.root.segments import relinker, sweep
 from cfs.fs.root.segments.collector import Collector
@@ -155,6 +156,7 @@ class RootServer:
         self._paths = Paths(view=view, shards=shards)
         self._gateways = Gateways(self.replica, self.vault)
         self.status = self._status(node_id, view, shards, outgrown)
+        self.reports = self._build_reports(name, home, shards)
         self._replication = self._build_replication(links, shards, all_shards, data)
         self._build_upgrades()
         self._leadership = RootLeadership(
@@ -200,6 +202,12 @@ class RootServer:
         )  # fmt: skip
         self.jobs.register(master.kind)
         return master
+
+    def _build_reports(self, name: str, home: NodeDirectory, shards: Shards) -> Reports:
+        return Reports(
+            node=name, directory=home.path, replica=self.replica, vault=self.vault, shards=shards,
+            status=self.status,
+        )  # fmt: skip
 
     def _build_upgrades(self) -> None:
         self._rollouts: Rollouts = Rollouts(self.replica, self.jobs, self.status.build)
@@ -311,6 +319,7 @@ class RootServer:
                 **JobCommands(self.jobs).table,
                 **NodeCommands(self.replica, redundancy, plans, self.jobs).table,
                 **insight.table,
+                **self.reports.table,
                 **self._smb.table,
                 **self._gateways.table,
                 **NfsCommands(
@@ -457,4 +466,5 @@ class RootServer:
         return await self._quota_commands.miscounted(shard)
 
     def _worker_states(self) -> list[WorkerStatus]:
-        return [w.status() for w in self.workers.values()] + self.jobs.worker_states()
+        own = [worker.status() for worker in self.workers.values()]
+        return [*own, *self.reports.workers(), *self.jobs.worker_states()]

@@ -6,6 +6,7 @@ readers        restricts read-only clients and secondary sites
 layouts        reads file extents
 xattrs         reads extended attributes
 snapshot_view  reads from snapshots
+changes        feeds the file index
 access_times   stores the access times that clients report
 quota_share    requests more quota before an operation needs it
 full_disk      refuses operations while the metadata disks are full

@@ -41,6 +41,11 @@ class Kind(msgspec.Struct, frozen=True, kw_only=True):
     after_s: int = MINUTE_S
     """Seconds for which a cluster problem must last before its alert fires."""
 
+    @property
+    def alert(self) -> str:
+        """The name of this kind's alert, such as `CfsNodeDown`."""
+        return "Cfs" + "".join(word.capitalize() for word in self.name.split("_"))
+
 
 class Problem(str):
     """A problem's message, tagged with its kind. Use `str(problem)` to serialise it."""
@@ -295,6 +300,34 @@ GATEWAY_FAILING = Kind(
     name="gateway_failing", severity=WARNING,
     fact="a gateway cannot serve one of its protocols or service addresses",
     action="read the gateway's log",
+)  # fmt: skip
+
+# --- reports
+
+FULL_SOON = Kind(
+    name="full_soon", severity=WARNING, after_s=HOUR_S,
+    fact="at the current rate of growth, the cluster will be full within 14 days",
+    action="add storage, or find data to delete with cfs admin top-dirs and cfs admin stale",
+)  # fmt: skip
+BUDGET_EXCEEDED = Kind(
+    name="budget_exceeded", severity=WARNING, after_s=0,
+    fact="a monthly cost exceeds its budget",
+    action="find the cause with cfs admin cost, then delete data or raise the budget",
+)  # fmt: skip
+BUDGETS_UNCHECKED = Kind(
+    name="budgets_unchecked", severity=WARNING, after_s=15 * MINUTE_S,
+    fact="a budget cannot be checked",
+    action="see the error in cfs admin cost",
+)  # fmt: skip
+INDEX_FAILING = Kind(
+    name="index_failing", severity=WARNING, after_s=15 * MINUTE_S,
+    fact="the file index is not being updated",
+    action="see the error in cfs admin index",
+)  # fmt: skip
+WEBHOOK_FAILING = Kind(
+    name="webhook_failing", severity=WARNING, after_s=15 * MINUTE_S,
+    fact="alerts cannot be delivered to the webhook",
+    action="check the receiver, then run cfs admin webhook test",
 )  # fmt: skip
 
 # --- background work

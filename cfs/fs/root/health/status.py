@@ -78,6 +78,8 @@ class StatusBuilder:
         self._fetched_at = -TOTALS_AGE_S
         self.problems: tuple[Problem, ...] = ()
         """The problems in the most recent status."""
+        self.note_sources: list[Callable[[], Iterable[Problem]]] = []
+        """Further sources of problems that do not lower the health."""
         self.observed = replication_lag.Observed()
         """The in-memory replication state, which the site's workers update."""
 
@@ -118,6 +120,7 @@ class StatusBuilder:
         notes += replication_lag.notes(replication, settings.site_period_s)
         notes += conditions.checksum_errors(nodes) + conditions.watermarks(nodes, settings)
         notes += conditions.stopped_jobs(jobs) + missing
+        notes += tuple(problem for source in self.note_sources for problem in source())
         if self._replica.degraded():
             notes += (conditions.reencoding_pending(cluster_map),)
         gateways, addresses = self._gateways()
