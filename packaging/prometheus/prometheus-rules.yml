@@ -362,6 +362,40 @@ groups:
         annotations:
           summary: "A gateway cannot serve one of its protocols or service addresses"
           description: "read the gateway's log; cfs status shows the details"
+      - alert: CfsFullSoon
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="full_soon"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="full_soon"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "At the current rate of growth, the cluster will be full within 14 days"
+          description: "add storage, or find data to delete with cfs admin top-dirs and cfs admin stale; cfs status shows the details"
+      - alert: CfsBudgetExceeded
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="budget_exceeded"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="budget_exceeded"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A monthly cost exceeds its budget"
+          description: "find the cause with cfs admin cost, then delete data or raise the budget; cfs status shows the details"
+      - alert: CfsBudgetsUnchecked
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="budgets_unchecked"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="budgets_unchecked"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A budget cannot be checked"
+          description: "see the error in cfs admin cost; cfs status shows the details"
+      - alert: CfsIndexFailing
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="index_failing"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="index_failing"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The file index is not being updated"
+          description: "see the error in cfs admin index; cfs status shows the details"
+      - alert: CfsWebhookFailing
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="webhook_failing"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="webhook_failing"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Alerts cannot be delivered to the webhook"
+          description: "check the receiver, then run cfs admin webhook test; cfs status shows the details"
       - alert: CfsJobFailed
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="job_failed"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="job_failed"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1m

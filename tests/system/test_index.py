@@ -1,6 +1,7 @@
 """The file index, cost reports and the webhook on a real cluster, compared with du and find."""
 
 import csv
+import glob
 import json
 import os
 import shutil
@@ -14,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from bench.index import index_processes
 from tests.receiver import receiving
 from tests.system.cluster import cfs, cfs_json, make_accessible, run, until
 from tests.system.conftest import running
@@ -49,7 +51,11 @@ def du(path, unit="-B1"):
 
 
 def found(cluster, *words):
-    return sorted(row[0] for row in ask(cluster, *words)["rows"])
+    return sorted(row["path"] for row in ask(cluster, *words)["rows"])
+
+
+def select(cluster, sql):
+    return json.loads(text(cluster, "query", sql, "--json").stdout)["rows"]
 
 
 def assert_equals_the_tree(cluster):
@@ -60,15 +66,14 @@ def assert_equals_the_tree(cluster):
         epoch_us(mtime) // 1000000 FROM files WHERE depth > 0"""
 
     def indexed():
-        return sorted(" ".join(map(str, row)) for row in ask(cluster, "query", sql)["rows"])
+        return sorted(" ".join(map(str, row)) for row in select(cluster, sql))
 
     until(lambda: indexed() == expected, seconds=120, what=lambda: {*indexed()} ^ {*expected})
 
 
 def children(cluster, node="meta1"):
     """Return the pids of a node's index processes, by name."""
-    listing = run("ps", "-ww", "-o", "pid=,args=", "--ppid", cluster.pid(node), check=False).stdout
-    return {line.split()[-1]: int(line.split()[0]) for line in listing.splitlines()}
+    return index_processes(cluster.state / node)
 
 
 @pytest.fixture(scope="module")
@@ -78,11 +83,11 @@ def tree(cluster):
         (top / name).mkdir(parents=True)
     for name in HOSTILE:
         (top / "names" / name / name).write_text("x")
-    data = os.urandom(1 << 20).hex().encode()
+    (top / "a/big.bin").write_text(os.urandom(1 << 20).hex())
+    cfs("sync", top)
+    cfs("clone", top / "a/big.bin", top / "a/deep/er/copy.log")
     for name, uid in (("a/big.bin", 1001), ("a/deep/er/copy.log", 1002)):
-        (top / name).write_bytes(data)
         os.chown(top / name, uid, uid)
-        cfs("sync", top)
     for name in ("a/deep/link", "ab/link"):
         os.link(top / "a/big.bin", top / name)
     for name, read_at in (("old.log", 1e9), ("ab/read.log", time.time())):
@@ -122,12 +127,14 @@ def test_searches_equal_find(tree):
     assert found(tree, "stale", "--older", "1y") == ["/old.log"]
     assert "512 B in 1 file" in text(tree, "stale").stdout
     assert "not a directory" in text(tree, "find", "/sparse", check=False).stderr
-    assert found(tree, "query", "FROM range(50000)") == list(range(50000))
+    assert select(tree, "FROM range(50000)") == [[n] for n in range(50000)]
+    assert ask(tree, "query", "SELECT ino FROM files LIMIT 0")["columns"] == ["ino"]
 
 
 def test_hostile_names_stay_text(tree):
     for name in HOSTILE:
-        assert found(tree, "find", f"/names/{name}", "--name", name) == [f"/names/{name}/{name}"]
+        paths = found(tree, "find", f"/names/{name}", "--name", glob.escape(name))
+        assert paths == [f"/names/{name}/{name}"]
     sql = "SELECT name, size FROM files WHERE path LIKE '/names/%/%'"
     for words, extra in ((("query", sql), 1), (("top-dirs", "/names"), 2)):
         lines = text(tree, *words).stdout.splitlines()

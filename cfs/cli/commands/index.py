@@ -58,11 +58,14 @@ def query(
     """
     one_format(csv=as_csv, json=as_json)
     result = ask(directory, admin.Query(sql=stored_path(sql), timeout_s=timeout_s(timeout)))
-    if as_csv or as_json:
-        _export(directory, result, as_json=as_json)
-        return
-    numbers = {n for row in result.rows for n, v in enumerate(row) if isinstance(v, int | float)}
-    print_table(result.columns, pages(directory, result), numbers)
+    columns, rows = result.columns, pages(directory, result)
+    if as_json:  # rows are arrays, because column names need not be unique
+        print_json(chain.from_iterable(rows), columns=columns, age_s=result.age_s)
+    elif as_csv:
+        print_csv(columns, rows)
+    else:
+        right = {n for row in result.rows for n, v in enumerate(row) if isinstance(v, int | float)}
+        print_table(columns, rows, right)
 
 
 @app.command()
@@ -215,7 +218,9 @@ def _number(text: str | None, parse: Callable[[str], int]) -> int | None:
 
 def _export(directory: Path, result: Rows, *, as_json: bool, **fields: object) -> None:
     if as_json:
-        print_json(result.columns, pages(directory, result), age_s=result.age_s, **fields)
+        rows = chain.from_iterable(pages(directory, result))
+        files = (dict(zip(result.columns, row, strict=True)) for row in rows)
+        print_json(files, age_s=result.age_s, **fields)
     else:
         print_csv(result.columns, pages(directory, result))
 

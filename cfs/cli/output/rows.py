@@ -61,10 +61,10 @@ def print_csv(columns: Sequence[str], pages: Iterable[Page]) -> None:
     writer.writerows(map(_csv_value, row) for row in chain([columns], chain.from_iterable(pages)))
 
 
-def print_json(columns: Sequence[str], pages: Iterable[Page], **fields: object) -> None:
-    """Print one JSON object with `fields`, `columns`, and `rows` as arrays."""
-    sys.stdout.write(json.dumps({**fields, "columns": columns})[:-1] + ', "rows": [')
-    for number, row in enumerate(chain.from_iterable(pages)):
+def print_json(rows: Iterable[object], **fields: object) -> None:
+    """Print one JSON object with at least one field, followed by `rows`."""
+    sys.stdout.write(json.dumps(fields)[:-1] + ', "rows": [')
+    for number, row in enumerate(rows):
         sys.stdout.write((",\n" if number else "\n") + json.dumps(row, default=os.fsdecode))
     sys.stdout.write("\n]}\n")
 

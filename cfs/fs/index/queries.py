@@ -6,6 +6,7 @@ Paths, patterns and other values reach DuckDB only as bound parameters.
 from __future__ import annotations
 
 import math
+import re
 import time
 from collections.abc import Iterator
 from decimal import Decimal
@@ -28,7 +29,7 @@ _NATIVE_TYPES = {
 }  # fmt: skip
 """The column types that are returned as values. All others are returned as text."""
 _CONDITIONS = {
-    "name": "name GLOB $name",
+    "name": "regexp_full_match(name, $name, 's')",
     "type": "type = $type",
     "uid": "uid = $uid",
     "gid": "gid = $gid",
@@ -38,6 +39,8 @@ _CONDITIONS = {
     "newer_s": "epoch(mtime) > $newer_s",
     "unused_s": "epoch(greatest(atime, mtime)) < $unused_s",
 }
+_PATTERN_TOKEN = re.compile(r"\[([!^]?+)(\]?+(?:\[:[a-z]+:\]|[^\]])*+)\]|\\([][*?\\])|.", re.DOTALL)
+"""A bracket expression with its negation, an escaped wildcard, or any other character."""
 _GROUPS = {"user": "uid::VARCHAR", "directory": "subtree"}
 _SCOPE = """
     CREATE TEMP TABLE scope AS
@@ -157,7 +160,17 @@ def _conditions(where: Filter) -> tuple[str, dict[str, Any]]:
         for name in _CONDITIONS
         if (value := getattr(where, name)) is not None
     }
+    if where.name is not None:
+        parameters["name"] = _PATTERN_TOKEN.sub(_translate, where.name)
     return " AND ".join(_CONDITIONS[name] for name in parameters) or "true", parameters
+
+
+def _translate(token: re.Match[str]) -> str:
+    """Convert part of a shell pattern to RE2. DuckDB's GLOB would match bytes, not characters."""
+    negation, members, escaped = token.groups()
+    if members:
+        return f"[{negation and '^'}{members}]"
+    return {"*": ".*", "?": "."}.get(token[0]) or f"\\x{{{ord(escaped or token[0]):x}}}"
 
 
 def _fetch(source: Connection | duckdb.DuckDBPyRelation) -> Iterator[results.Row]:

@@ -59,6 +59,7 @@ class Index:
         self._next_update = trio.Event()
         """Set at the end of the first update that has not started yet."""
         self._failure = ""
+        """Why the last update failed; cleared as soon as another one makes progress."""
         self._queried_at = -math.inf
         self._running = False
 
@@ -152,7 +153,7 @@ class Index:
     async def _step(self) -> None:
         with trio.move_on_after(REBUILD_PAUSE_S if self._feeder is None else PERIOD_S):
             await self._wake.wait()
-        self._wake, self._failure = trio.Event(), ""
+        self._wake = trio.Event()
         done, self._next_update = self._next_update, trio.Event()
         try:
             mode, in_use = self._mode(), trio.current_time() < self._queried_at + UNUSED_S
@@ -161,13 +162,15 @@ class Index:
             elif self._feeder is not None:
                 await self.discard()
         except (CfsError, OSError) as error:
-            self._failure = str(error)
+            self._failure, self._wake = str(error), trio.Event()
+            self._next_update.set()  # waiting queries get the error, and start no further attempt
+            self._next_update = trio.Event()
             feeder = self._feeder
             if feeder is not None and feeder.broken:
-                await self.discard()
                 if feeder.manifest is not None:  # it worked before, so a rebuild should
                     self._failure = ""
                     self._wake.set()
+                await self.discard()
             raise Refused(str(error)) from error
         finally:
             done.set()
@@ -185,7 +188,9 @@ class Index:
 
     async def _fetch_page(self, request: GetChanges) -> Changes:
         self._require_enabled()  # switching the index off interrupts a long scan
-        return await self._fetch(request)
+        page = await self._fetch(request)
+        self._failure = ""
+        return page
 
 
 def _age_s(feeder: Feeder) -> float:

@@ -2,6 +2,7 @@
 
 import random
 import stat
+import subprocess
 from pathlib import Path
 
 import duckdb
@@ -9,7 +10,7 @@ import pytest
 import trio
 
 from cfs.core.api.annex import ANNEX
-from cfs.core.api.reports import GetChanges
+from cfs.core.api.reports import Filter, GetChanges
 from cfs.core.errors import Corrupt, NotFound, Refused, Unavailable
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import keys, records
@@ -126,6 +127,18 @@ def test_half_moved_directories_and_hidden_ones_add_no_paths(rig):
         rig.state.fold(inode(ino, stat.S_IFDIR, parent=parent) | entry(parent, name, ino))
     rig.state.fold(entry(3, b"cycle", 2))
     assert rig.sql("SELECT prefix FROM directories ORDER BY 1") == [("/",), ("/a/",), ("/a/b/",)]
+
+
+def test_patterns_match_as_in_find(rig):
+    Path("tree").mkdir()
+    for ino, name in enumerate(("日本", "a\nb", "a.b", "*", "[", "]", "7", "[]"), 2):
+        Path("tree", name).touch()
+        rig.state.fold(inode(ino) | entry(1, name.encode(), ino))
+    for pattern in ("??", "a*", "a.b", r"\*", "[", "[]", "[]7]", "[!0-9]", "[^*]", "[[:digit:]]"):
+        command = ["find", "tree", "-type", "f", "-name", pattern, "-printf", r"/%P\0"]
+        expected = subprocess.check_output(command, env={"LC_ALL": "C.UTF-8"}).split(b"\0")[:-1]
+        rows = rig.ask(tasks.Search(where=Filter(name=pattern))).rows
+        assert [row[0] for row in rows] == sorted(expected) != [], pattern
 
 
 def test_extreme_attributes_are_indexed(rig):
