@@ -96,13 +96,14 @@ def tree(cluster):
     run("truncate", "-s", "1T", top / "sparse")
     (top / "symlink").symlink_to("a")
     os.mkfifo(top / "fifo")
-    assert ask(cluster, "index")["state"] == "stopped"
+    assert text(cluster, "index").stdout.startswith("stopped")
     assert_equals_the_tree(cluster)
     return cluster
 
 
 def test_rankings_equal_du(tree):
-    for path, depth, count in (("/", 1, 4), (tree.mount / "a", 2, 1), ("/empty", 1, 0)):
+    assert text(tree, "top-dirs", "/empty").stdout.split()[4:] == ["0", "B", "0%", "0", "total"]
+    for path, depth, count in (("/", 1, 4), (tree.mount / "a", 2, 1)):
         top = ask(tree, "top-dirs", path, "--depth", depth)
         assert len(top["rows"]) == count
         for row in (top["total"], *top["rows"]):
@@ -156,7 +157,8 @@ def test_an_exceeded_budget_reaches_the_webhook(tree, tmp_path):
         ask(tree, "webhook", "test")
         ask(tree, "prices", "set", prices)
         until(lambda: ("CfsBudgetExceeded", "firing") in receiver.alerts, seconds=150, what="alert")
-        until(lambda: ask(tree, "webhook", "show")["firing"], seconds=60, what="not recorded")
+        until(lambda: "Budget" in text(tree, "webhook", "show").stdout, seconds=60, what="show")
+        assert "CfsBudgetExceeded" in ask(tree, "webhook", "show")["firing"]
         ask(tree, "webhook", "remove")
     report = ask(tree, "cost")
     disks = report["components"][0]
@@ -197,7 +199,7 @@ def test_runaway_queries_and_killed_processes_harm_nothing(tree):
     before = ask(tree, "index")["changed_records"]
     (tree.mount / "unasked").touch()
     until(lambda: ask(tree, "index")["changed_records"] > before, seconds=60, what="no update")
-    assert ask(tree, "index", "--mode", "off")["state"] == "stopped"
+    assert text(tree, "index", "--mode", "off").stdout.startswith("stopped")
     assert "switched off" in text(tree, "top-users", check=False).stderr
     assert not children(tree)
     assert not (tree.state / "meta1/file-index").exists()

@@ -64,6 +64,7 @@ LITERAL = re.compile(
 """Matches a version constant that a module defines as a literal."""
 ELSEWHERE = {
     "cfs.fs.gateway.fuse.kernel.handover": "test_relay",
+    "cfs.fs.root.reports.stored": "test_reports",
     "cfs.fs.gateway.nfs.handles": "test_nfs_formats",
 }
 """The stored formats whose version handling is tested elsewhere, and the test for each."""

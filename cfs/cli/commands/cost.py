@@ -19,7 +19,15 @@ from cfs.cli.output.report import Json, report
 from cfs.cli.output.rows import Csv, one_format, print_csv, print_table
 from cfs.cli.output.totals import size
 from cfs.core.api import admin
-from cfs.core.api.reports import WINDOW_S_MAX, WINDOW_S_MIN, Budget, CostReport, CostRow, Prices
+from cfs.core.api.reports import (
+    WINDOW_S_MAX,
+    WINDOW_S_MIN,
+    Budget,
+    CostReport,
+    CostRow,
+    PriceFile,
+    Prices,
+)
 from cfs.fs.node.quantity import ConfigurationError, parse_duration
 
 FILE_BYTES_MAX = 1 << 20
@@ -116,14 +124,14 @@ def remove(*, directory: Directory = ADMIN, as_json: Json = False) -> None:
     report("prices_removed", "prices and budgets removed", as_json=as_json)
 
 
-def read_prices(path: Path) -> Prices:
+def read_prices(path: Path) -> PriceFile:
     """Read a price file. Raises ConfigurationError."""
     with path.open("rb") as file:
         data = file.read(FILE_BYTES_MAX + 1)
     if len(data) > FILE_BYTES_MAX:
         raise ConfigurationError(f"{path} is too large for a price file; check its name")
     try:
-        return msgspec.convert(tomllib.loads(data.decode("utf-8-sig")), Prices)
+        return msgspec.convert(tomllib.loads(data.decode("utf-8-sig")), PriceFile)
     except (ValueError, RecursionError, msgspec.ValidationError) as error:
         raise ConfigurationError(f"{path}: {error}; see cfs admin prices set --help") from None
 

@@ -984,13 +984,13 @@ class Cost(IndexRequest[reports.CostReport], frozen=True, kw_only=True):
 
     path: str = "/"
     limit: _Limit = 20
-    prices: reports.Prices | None = None
+    prices: reports.PriceFile | None = None
 
 
 class PricesSet(Request[Done], frozen=True, kw_only=True):
     """Replace the stored prices and budgets; None removes them."""
 
-    prices: reports.Prices | None
+    prices: reports.PriceFile | None
 
 
 class PricesShow(Request[reports.Prices], frozen=True, kw_only=True):

@@ -111,7 +111,7 @@ class Consumers(msgspec.Struct, frozen=True, kw_only=True):
     age_s: float = 0.0
 
 
-class Budget(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Budget(msgspec.Struct, frozen=True, kw_only=True):
     """A monthly cost limit for a user, a directory tree, both, or else the whole cluster."""
 
     name: str
@@ -120,7 +120,7 @@ class Budget(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     directory: str | None = None
 
 
-class Prices(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Prices(msgspec.Struct, frozen=True, kw_only=True):
     """The contents of a price file. A TB is 10^12 bytes."""
 
     currency: str = "USD"
@@ -128,6 +128,16 @@ class Prices(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     bucket_tb_month: Amount | None = None
     fixed_month: Amount = 0.0
     budget: tuple[Budget, ...] = ()
+
+
+class BudgetEntry(Budget, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A budget as input, where an unknown key is an error."""
+
+
+class PriceFile(Prices, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Prices as input, where an unknown key is an error."""
+
+    budget: tuple[BudgetEntry, ...] = ()
 
 
 class CostRow(msgspec.Struct, frozen=True, kw_only=True):
