@@ -4,6 +4,7 @@ import csv
 import glob
 import json
 import os
+import random
 import shutil
 import signal
 import subprocess
@@ -78,12 +79,14 @@ def children(cluster, node="meta1"):
 
 @pytest.fixture(scope="module")
 def tree(cluster):
-    top = cluster.mount
+    top, chance = cluster.mount, random.Random(1)
     for name in ("a/deep/er", "ab", "empty", *(f"names/{name}" for name in HOSTILE)):
         (top / name).mkdir(parents=True)
     for name in HOSTILE:
         (top / "names" / name / name).write_text("x")
-    (top / "a/big.bin").write_text(os.urandom(1 << 20).hex())
+    (top / "a/big.bin").write_bytes(
+        b"".join(chance.randbytes(2048) + b"x" * 2048 for _ in range(512))
+    )
     cfs("sync", top)
     cfs("clone", top / "a/big.bin", top / "a/deep/er/copy.log")
     for name, uid in (("a/big.bin", 1001), ("a/deep/er/copy.log", 1002)):

@@ -23,6 +23,8 @@ from cfs.cli.commands import (
     upgrade,
     webhook,
 )
+from cfs.cli.commands.api_token import app as token_app
+from cfs.cli.commands.audit import audit
 from cfs.cli.commands.drill import app as drill_app
 from cfs.cli.commands.jobs import (
     ADMIN,
@@ -52,6 +54,8 @@ app.add_typer(jobs.app, name="job")
 app.command("scrub")(scrub.scrub)
 app.command("findings")(scrub.findings)
 app.command("fsck")(scrub.fsck)
+app.command("audit")(audit)
+app.add_typer(token_app, name="token")
 app.command("events")(events.events)
 app.command("top")(top.top)
 app.add_typer(index.app)
@@ -206,4 +210,5 @@ _MEANING = {
     "uneven_share": "deviation from a node's fair share that triggers a rebalance; 0 disables it",
     "quiet_rate": "rate limit of automatic rebalancing and compaction",
     "site_period_s": "seconds between recovery points fetched by the secondary site",
+    "audit_days": "days that entries stay in the audit log",
 }

@@ -50,7 +50,8 @@ def main(directory: str, name: str) -> None:
             message = "the query exceeds the index's limits on memory or temporary space; narrow it"
             reply = tasks.Reply(error=Refused(message).to_wire())
         except (duckdb.Error, OSError) as error:
-            reply = tasks.Reply(error=Refused(str(error)[:ERROR_LENGTH_MAX]).to_wire())
+            message = str(error).partition("\n\nLINE ")[0].replace("\n", " ")  # drop the excerpt
+            reply = tasks.Reply(error=Refused(message[:ERROR_LENGTH_MAX]).to_wire())
         replies.write(tasks.frame(reply))
         replies.flush()
 

@@ -12,6 +12,7 @@ Assembly
     cache_settings the directory and size of a client's disk cache
     volume_keys    fetches a client's encryption keys
     s3_identity    looks up local users and groups for S3
+    audited_methods  audits operators' RPCs other than `root.admin`
     metrics        serves /metrics and /health
 
 Configuration

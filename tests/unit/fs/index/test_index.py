@@ -168,6 +168,14 @@ def test_sql_reaches_nothing_outside_the_index(rig, sql):
     assert {path: path.read_bytes() for path in Path().iterdir()} == before
 
 
+def test_functions_that_bypass_the_locked_configuration_write_no_file(rig):
+    logging = "enable_logging(storage='file', storage_path='escape.csv', storage_buffer_size=0)"
+    rig.sql(f"SELECT write_log('x', level := 'error') FROM range(9) LEFT JOIN {logging} ON true")
+    rig.sql("FROM enable_profiling(format='json', save_location='escape.json')")
+    rig.sql("FROM files")
+    assert not list(Path().glob("escape*"))
+
+
 def test_every_sql_type_has_a_portable_value(rig):
     values = "1.5, 'inf'::DOUBLE, 1::HUGEINT << 70, [1], to_timestamp(0), NULL, 1 AS a, 2 AS a"
     assert rig.sql(f"SELECT {values}; -- comment") == [
