@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from bench.index import index_processes
+from tests.buckets.faulty import faulty_bucket
 from tests.receiver import receiving
 from tests.system.cluster import cfs, cfs_json, make_accessible, run, until
 from tests.system.conftest import running
@@ -185,6 +186,32 @@ def test_changes_are_followed_and_a_damaged_index_is_rebuilt(tree):
         file.write_bytes(b"damaged")
     assert_equals_the_tree(tree)
     assert "duckdb" not in Path(f"/proc/{tree.pid('meta1')}/maps").read_text()
+
+
+@pytest.mark.acceptance
+def test_the_cost_follows_data_into_the_bucket_and_through_garbage_collection(tmp_path):
+    (prices := tmp_path / "prices").write_text("bucket_tb_month = 2e6" + PRICES)
+    with faulty_bucket() as s3, running(tmp_path / "c", *OPTIONS, "--groups", GROUPS) as cluster:
+
+        def costs():
+            report = json.loads(text(cluster, "cost", "--prices", prices, "--json").stdout)
+            return [row["per_month"] for row in report["components"]][::2]
+
+        def expect(disks, bucket):
+            until(
+                lambda: costs() == pytest.approx([disks, bucket], abs=0.5), seconds=180, what=costs
+            )
+
+        for name in ("kept", "deleted"):
+            (cluster.mount / name).write_bytes(os.urandom(4_000_000))
+            cfs("sync", cluster.mount)
+        expect(8, 0)
+        (cluster.mount / "deleted").unlink()
+        expect(4, 0)
+        admin = ("--dir", cluster.state / "admin")
+        cfs("tier", "add", "s3://bucket/a", "--high", "100%", *s3.options(tmp_path), *admin)
+        cfs("tier", "evict", "/", *admin)
+        expect(0, 8)
 
 
 @pytest.mark.acceptance

@@ -11,8 +11,8 @@ import typer
 
 from cfs.cli.calls import call_admin
 from cfs.cli.commands import (
+    admin_backup,
     admin_node,
-    backup,
     cost,
     events,
     index,
@@ -61,7 +61,7 @@ app.command("top")(top.top)
 app.add_typer(index.app)
 app.add_typer(cost.app)
 app.add_typer(webhook.app, name="webhook")
-app.command("backup")(backup.backup)
+app.command("backup")(admin_backup.backup)
 app.command("restore")(restore.restore)
 app.command("preflight")(preflight)
 app.add_typer(drill_app, name="drill")
@@ -205,6 +205,7 @@ _MEANING = {
     "share_max": "fraction of a role offline beyond which no data is moved (a network fault)",
     "repair_rate": "rate limit of new repair jobs",
     "move_rate": "rate limit of new drain and rebalance jobs",
+    "node_rate": "rate limit of each node that receives repaired or moved data; 0 disables it",
     "warn_share": "storage disk usage that raises a warning",
     "critical_share": "storage disk usage that raises a critical alert",
     "uneven_share": "deviation from a node's fair share that triggers a rebalance; 0 disables it",

@@ -34,6 +34,7 @@ from cfs.core.api.audit import Actor
 from cfs.core.api.audit import Entry as AuditEntry
 from cfs.core.api.gateways import Export
 from cfs.core.api.root import Admin, AdminReply
+from cfs.core.api.tier import BucketCredentials, Target, TierPolicy, TierSummary
 from cfs.core.errors import Malformed
 from cfs.core.ids import ROOT_INO
 
@@ -91,6 +92,61 @@ class Tokens(msgspec.Struct, frozen=True, kw_only=True):
 
 class TokenList(Request[Tokens], frozen=True, kw_only=True):
     """List the join tokens."""
+
+
+# --- full backups
+
+
+class BackupDestination(msgspec.Struct, frozen=True, kw_only=True):
+    """A backup destination. `number` and `taken_ms` describe its last good backup, or are 0."""
+
+    location: str
+    endpoint: str
+    number: int
+    taken_ms: int
+    max_age_s: int
+    stale: bool
+    running: bool
+    error: str
+    every_s: int
+    keep: dict[str, int]
+    needs_old_key: dict[str, tuple[int, int]]
+    """The first and last backup under each former master key, by its fingerprint."""
+
+
+class BackupDestinations(msgspec.Struct, frozen=True, kw_only=True):
+    """All backup destinations, and the description of a backup that is being restored."""
+
+    destinations: tuple[BackupDestination, ...]
+    restoring: str
+
+
+class BackupStatus(Request[BackupDestinations], frozen=True, kw_only=True):
+    """List the backup destinations."""
+
+
+class BackupSchedule(Request[Done], frozen=True, kw_only=True):
+    """Set a destination's backup schedule, or without `every_s` remove it. Raises Refused."""
+
+    location: str
+    endpoint: str = ""
+    every_s: int = 0
+    keep: dict[str, int] = {}
+    full_every_s: int = 0
+    max_age_s: int = 0
+    rate: int = 0
+    region: str = "us-east-1"
+    key_id: str = ""
+    secret: str = ""
+    token: str = ""
+    ca_certificate: str = ""
+
+
+class BackupForget(Request[Done], frozen=True, kw_only=True):
+    """Remove a backup destination's record and snapshot. Raises NotFound, Refused."""
+
+    location: str
+    endpoint: str = ""
 
 
 # --- API tokens and the audit log
@@ -303,6 +359,15 @@ class DrainCheck(Request[Done], frozen=True, kw_only=True):
 
 class DrainUndo(Request[NodeName], frozen=True, kw_only=True):
     """Cancel a node's drain and return it to service. Raises Refused unless it is draining."""
+
+    node: int | str
+
+
+class NodeOut(Request[NodeName], frozen=True, kw_only=True):
+    """End the grace period of a node that is down, so that its data is rebuilt now.
+
+    Raises NotFound, or Refused if the node is running or too few nodes remain.
+    """
 
     node: int | str
 
@@ -950,6 +1015,66 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     silent_s: float
 
 
+class TierReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of the tier; `tier` and `policy` are None if there is none."""
+
+    tier: TierSummary | None
+    endpoint: str
+    policy: TierPolicy | None
+    pins: tuple[str, ...]
+    problems: tuple[str, ...]
+
+
+class TierStatus(Request[TierReport], frozen=True, kw_only=True):
+    """Describe the tier."""
+
+
+class TierAdd(Request[Done], frozen=True, kw_only=True):
+    """Claim a prefix and make it the cluster's tier. Repeating it changes nothing."""
+
+    target: Target
+    policy: TierPolicy = TierPolicy()
+
+
+class TierSet(Request[Done], frozen=True, kw_only=True):
+    """Change the given fields of the tier's `TierPolicy` and `Target`."""
+
+    after_s: int | None = None
+    high_percent: int | None = None
+    low_percent: int | None = None
+    recall_reads: int | None = None
+    endpoint: str | None = None
+    region: str | None = None
+    ca_certificate: str | None = None
+    credentials: BucketCredentials | None = None
+
+
+class TierPin(Request[JobId], frozen=True, kw_only=True):
+    """Keep a directory tree on the disks, and start a job that recalls it."""
+
+    path: str
+
+
+class TierUnpin(Request[Done], frozen=True, kw_only=True):
+    """Remove a directory's pin."""
+
+    path: str
+
+
+class TierEvict(Request[JobId], frozen=True, kw_only=True):
+    """Start a job that moves a file or tree to the bucket."""
+
+    path: str
+    rate: int | None = None
+
+
+class TierRecall(Request[JobId], frozen=True, kw_only=True):
+    """Start a job that brings a file or tree back to the disks."""
+
+    path: str
+    rate: int | None = None
+
+
 class SegmentRow(msgspec.Struct, frozen=True, kw_only=True):
     """A data segment that stores part of a file."""
 
@@ -964,6 +1089,8 @@ class SegmentRow(msgspec.Struct, frozen=True, kw_only=True):
     belongs_on: tuple[str, ...]
     survives: int
     """How many more fragments may be lost; negative if the segment is unreadable now."""
+    tiered: bool = False
+    """Whether the data is in the tier's bucket, with stubs in place of fragments."""
 
 
 class Explained(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -1434,6 +1561,7 @@ COMMANDS: tuple[Command, ...] = (
     _row("node_set", NodeSet, NodeId),
     _row("drain_check", DrainCheck, Done),
     _row("drain_undo", DrainUndo, NodeName),
+    _row("node_out", NodeOut, NodeName),
     _row("node_remove", NodeRemove, NodeName),
     _row("rebalance_plan", RebalancePlan, Plan),
     _row("profile_get", ProfileGet, CurrentProfile),
@@ -1455,6 +1583,9 @@ COMMANDS: tuple[Command, ...] = (
     _row("quota_remove", QuotaRemove, QuotaJob),
     _row("quota_list", QuotaList, Quotas),
     _row("quota_check", QuotaCheck, QuotaCounts),
+    _row("backup_status", BackupStatus, BackupDestinations),
+    _row("backup_schedule", BackupSchedule, Done),
+    _row("backup_forget", BackupForget, Done),
     _row("snapshot_create", SnapshotCreate, SnapshotCreated),
     _row("snapshot_delete", SnapshotDelete, Done),
     _row("snapshot_schedule", SnapshotSchedule, ScheduleReply),
@@ -1497,6 +1628,13 @@ COMMANDS: tuple[Command, ...] = (
     _row("upgrade_plan", UpgradePlan, UpgradeWaves),
     _row("upgrade_abort", UpgradeAbort, JobId),
     _row("upgrade_finish", UpgradeFinish, UpgradeProgress),
+    _row("tier_add", TierAdd, Done),
+    _row("tier_set", TierSet, Done),
+    _row("tier_status", TierStatus, TierReport),
+    _row("tier_pin", TierPin, JobId),
+    _row("tier_unpin", TierUnpin, Done),
+    _row("tier_evict", TierEvict, JobId),
+    _row("tier_recall", TierRecall, JobId),
     _row("site_status", SiteStatus, SiteStatusReply),
     _row("site_replication", SiteReplication, SiteStatusReply),
     _row("site_invite", SiteInvite, Token),

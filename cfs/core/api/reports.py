@@ -27,7 +27,7 @@ Amount = Annotated[float, msgspec.Meta(ge=0, le=1e15)]
 
 
 class GetChanges(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask a shard leader for the next inode and directory entry records (`meta.changes`)."""
+    """Ask a shard leader for the next inode and directory entry records (`meta.feed`)."""
 
     shard: int
     log_id: bytes

@@ -1,4 +1,4 @@
-"""Feeds the file index with a shard's inodes and directory entries (`meta.changes`).
+"""Feeds the file index with a shard's inodes and directory entries (`meta.feed`).
 
 The scan reads live state a page at a time, and the change log starts before its first page. Any
 record that the scan misses, or that changes afterwards, is therefore in the log. A caller that

@@ -137,7 +137,9 @@ class Costs:
     async def _summarise(self, prices: Prices, rank: Rank) -> CostReport:
         files = (await rank(Ranking(by="user"))).total
         status = await self._status()
-        report = pricing.summarise(prices, space.measure(status.nodes), files, status.inline_bytes)
+        bucket = status.tier.bucket_bytes if status.tier else 0
+        totals = replace(space.measure(status.nodes), bucket=bucket)
+        report = pricing.summarise(prices, totals, files, status.inline_bytes)
         budgets = [await _assess(budget, report, rank) for budget in prices.budget]
         return replace(report, budgets=tuple(budgets))
 
