@@ -74,7 +74,7 @@ def read_account(
     if ca and "BEGIN CERTIFICATE" not in certificate:
         raise ConfigurationError(f"{ca} holds no certificate; give a PEM file with --s3-ca")
     return Account(
-        endpoint=endpoint or configured.endpoint or _endpoint_from_environment(),
+        endpoint=endpoint or configured.endpoint or endpoint_from_environment(),
         region=region or configured.region,
         key_id=read["aws_access_key_id"],
         secret=read["aws_secret_access_key"],
@@ -90,7 +90,7 @@ def report_proxy(objects: Objects) -> None:
         typer.echo(message, err=True)
 
 
-def _endpoint_from_environment() -> str:
+def endpoint_from_environment() -> str:
     """Return the S3 endpoint from the standard AWS variables, and print a notice if set."""
     for variable in ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"):
         if endpoint := os.environ.get(variable):

@@ -77,6 +77,7 @@ def test_a_tier_from_add_to_remove(tmp_path):
         with ThreadPoolExecutor() as pool:
             waiting = pool.submit(cold.read_bytes)
             until_reported(cluster, "expired")
+            assert cluster.status()["tier"]["tiered_bytes"] > 8 * MIB
             assert kept.read_bytes() == contents[kept]
             s3.fail("short", 2, method="GET", containing="/00000000")
             tier(cluster, "set", *s3.options(tmp_path))
@@ -115,6 +116,35 @@ def test_readers_that_wait_for_the_bucket_do_not_hold_up_local_files(tmp_path):
             finally:
                 s3.heal()
             assert [read.result() for read in waiting] == contents
+
+
+@pytest.mark.acceptance
+def test_a_restored_cluster_deletes_no_object_before_it_takes_over(tmp_path):
+    with faulty_bucket() as s3, running(tmp_path / "cluster", *SMALLEST) as cluster:
+        tier(cluster, "add", "s3://bucket/a", *s3.options(tmp_path))
+        old = write(cluster.mount / "old", MIB)
+        tier(cluster, "evict", "/")
+        cfs("admin", "backup", tmp_path / "backup", "--with-key", "--dir", cluster.state / "admin")
+        older = set(s3.objects)
+        write(cluster.mount / "new", MIB)
+        tier(cluster, "evict", "/new")
+        newer = set(s3.objects) - older
+        cfs("umount", cluster.mount)
+        stop(cluster, "meta1")
+        shutil.rmtree(cluster.state / "meta1")
+        cfs("admin", "restore", tmp_path / "backup", "--dir", cluster.state / "meta1")
+        cluster.up()
+        assert (cluster.mount / "old").read_bytes() == old
+        until(
+            lambda: cluster.status()["tier"]["tiered_bytes"] < 1.5 * MIB,
+            seconds=180,
+            what="garbage collection",
+        )
+        assert "--take-over" in refusal(cluster, "remove")
+        assert newer
+        assert older | newer <= set(s3.objects)
+        tier(cluster, "set", "--take-over")
+        until(lambda: not newer & set(s3.objects), seconds=60, what="the orphans are deleted")
 
 
 @contextlib.contextmanager
@@ -185,7 +215,7 @@ def test_a_cluster_holds_three_times_its_disks(tmp_path, server):
             for output in pool.map(lambda user: as_user(cluster, user, "md5sum -c sums"), USERS):
                 assert output.count(": OK") == files
         cluster.up()
-        print(cfs("status", "--dir", cluster.state / "admin").stdout)
+        print(cfs("tier", "status", "--dir", cluster.state / "admin").stdout)
         for user in USERS:
             as_user(cluster, user, f"rm $(seq 1 {files - 1})")
         until(

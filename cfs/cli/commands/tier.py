@@ -9,7 +9,14 @@ from typing import Annotated, Any
 
 import typer
 
-from cfs.cli.backup_store import Credentials, Endpoint, Region, read_credentials
+from cfs.cli.backup_store import (
+    CaFile,
+    Credentials,
+    Endpoint,
+    Region,
+    endpoint_from_environment,
+    read_credentials,
+)
 from cfs.cli.calls import call_admin
 from cfs.cli.commands import jobs
 from cfs.cli.commands.jobs import ADMIN, Detach, Directory, MaxRate
@@ -42,8 +49,8 @@ RecallReads = Annotated[
         min=0, max=1000, help="Recall after this many reads in a day; initially 3. 0: never."
     ),
 ]
-Authority = Annotated[
-    Path | None, typer.Option("--s3-ca", help="PEM file of a private CA that the service uses.")
+TakeOver = Annotated[
+    bool, typer.Option("--take-over", help="Resume deleting objects after a metadata restore.")
 ]
 Metadata = Annotated[
     str,
@@ -60,7 +67,7 @@ def add(
     *,
     after: After = "", high: High = "", low: Low = "", recall_reads: RecallReads = None,
     endpoint: Endpoint = "", region: Region = "", credentials: Credentials = None,
-    authority: Authority = None, metadata: Metadata = "", directory: Directory = ADMIN,
+    authority: CaFile = None, metadata: Metadata = "", directory: Directory = ADMIN,
     as_json: Json = False,
 ) -> None:  # fmt: skip
     """Add a bucket as the cluster's tier.
@@ -72,6 +79,7 @@ def add(
     policy = TierPolicy(**_policy(after, high, low, recall_reads))
     if credentials is None and not metadata:
         credentials = Path("~/.aws/credentials").expanduser()
+    endpoint = endpoint or endpoint_from_environment()
     target = Target(url=url, **_access(endpoint, region, credentials, authority, metadata))
     call_admin(directory, admin.TierAdd(target=target, policy=policy), timeout_s=CLAIM_S)
     _report_change("added", directory, as_json=as_json)
@@ -86,8 +94,8 @@ def set_tier(
     credentials: Annotated[
         Path | None, typer.Option("--s3-credentials", help="AWS credentials file with a new key.")
     ] = None,
-    authority: Authority = None, metadata: Metadata = "", directory: Directory = ADMIN,
-    as_json: Json = False,
+    authority: CaFile = None, metadata: Metadata = "", directory: Directory = ADMIN,
+    take_over: TakeOver = False, as_json: Json = False,
 ) -> None:  # fmt: skip
     """Change the tier's policy or credentials.
 
@@ -95,9 +103,9 @@ def set_tier(
     """
     changes = _policy(after, high, low, recall_reads)
     changes |= _access(endpoint, region, credentials, authority, metadata)
-    if not changes:
+    if not (changes or take_over):
         raise ConfigurationError("there is nothing to set; see cfs tier set --help")
-    call_admin(directory, admin.TierSet(**changes), timeout_s=CLAIM_S)
+    call_admin(directory, admin.TierSet(take_over=take_over, **changes), timeout_s=CLAIM_S)
     _report_change("set", directory, as_json=as_json)
 
 

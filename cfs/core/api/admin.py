@@ -1047,6 +1047,8 @@ class TierSet(Request[Done], frozen=True, kw_only=True):
     region: str | None = None
     ca_certificate: str | None = None
     credentials: BucketCredentials | None = None
+    take_over: bool = False
+    """Whether to clear `TierConfig.restored`."""
 
 
 class TierPin(Request[JobId], frozen=True, kw_only=True):

@@ -77,6 +77,11 @@ class TierConfig(msgspec.Struct, frozen=True, kw_only=True):
     target: Target = Target()
     policy: TierPolicy = TierPolicy()
     pins: tuple[Pin, ...] = ()
+    restored: bool = False
+    """Whether this cluster comes from a metadata backup, and has not taken over the tier yet.
+
+    It may be a copy of a cluster that still needs the objects, so it deletes none.
+    """
 
 
 class TierStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -293,7 +293,7 @@ TIER_FAILING = Kind(
 )  # fmt: skip
 TIER_STALLED = Kind(
     name="tier_stalled", severity=WARNING, after_s=15 * MINUTE_S,
-    fact="pinned data does not fit on the disks, or the tier's removal is unfinished",
+    fact="pinned data does not fit on the disks, or the tier's removal or takeover is unfinished",
     action="follow the advice of cfs tier status",
 )  # fmt: skip
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 import trio
 
 from cfs.core.api.tier import DeleteObjects, ListObjects, ObjectSizes, TierConfig
+from cfs.core.errors import Refused
 from cfs.fs.root.segments.sweep import Sweep
 from cfs.fs.root.tier.moves import Moved, Moves
 from cfs.fs.root.tier.nodes import Located, StorageNodes
@@ -66,7 +67,7 @@ class Audit:
         """Compare the next page of the bucket if that is due, and delete the queued objects."""
         if trio.current_time() >= self._due_at:
             await self._compare_page(config)
-        while segments := self.collected.take(DELETES):
+        while not config.restored and (segments := self.collected.take(DELETES)):
             try:
                 await self.delete(config, segments)
             except BaseException:
@@ -82,6 +83,8 @@ class Audit:
 
     async def delete(self, config: TierConfig, segments: tuple[bytes, ...]) -> None:
         """Delete the objects of collected segments, or of any once the tier is being purged."""
+        if config.restored:
+            raise Refused("a restored cluster deletes no objects: run cfs tier set --take-over")
         for at in range(0, len(segments), DELETES):
             request = DeleteObjects(revision=config.revision, segments=segments[at : at + DELETES])
             deleted = await self._nodes.call_any("store.tier_delete", request)

@@ -91,7 +91,9 @@ class TierCommands:
 
         def change(config: TierConfig) -> TierConfig:
             policy = _checked(replace(require_tier(config).policy, **given(TierPolicy)))
-            return replace(config, policy=policy, target=replace(config.target, **given(Target)))
+            target = replace(config.target, **given(Target))
+            restored = config.restored and not request.take_over
+            return replace(config, policy=policy, target=target, restored=restored)
 
         before = self._settings.get()
         target = change(before).target

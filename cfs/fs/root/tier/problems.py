@@ -43,7 +43,12 @@ def lost_objects(state: Reader, config: TierConfig) -> tuple[Problem, ...]:
 
 def stalled(config: TierConfig, *, removing: bool, pins_fit: bool) -> tuple[Problem, ...]:
     """Report work that cannot finish without the operator."""
-    if config.state == TierState.PURGING and not removing:
+    if config.restored:
+        message = (
+            f"this restored cluster deletes nothing from {config.target.url}: if the original "
+            "cluster is gone, run cfs tier set --take-over"
+        )
+    elif config.state == TierState.PURGING and not removing:
         message = f"the removal of {config.target.url} is unfinished: run cfs tier remove again"
     elif not pins_fit:
         message = "the pinned directories do not fit on the disks: add storage, or unpin some"

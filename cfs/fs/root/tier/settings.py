@@ -7,6 +7,7 @@ another site, which may have a tier of its own.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 
 import msgspec
 import trio
@@ -15,7 +16,8 @@ from cfs.core import levels
 from cfs.core.api.tier import TierConfig, TierState
 from cfs.core.errors import NotFound, Refused
 from cfs.core.formats import Format
-from cfs.core.root import commands
+from cfs.core.kv import Writer
+from cfs.core.root import commands, records
 from cfs.fs.root.keys.vault import Vault
 from cfs.fs.root.replica import RootReplica
 
@@ -59,6 +61,15 @@ class Settings:
         self.changed.set()
         self.changed = trio.Event()
         return after
+
+
+def mark_restored(state: Writer, vault: Vault, now_ms: int) -> None:
+    """Stop a root group that is being restored from a backup from deleting the tier's objects."""
+    with suppress(NotFound):
+        config = require_tier(decode(vault.unwrap_named(state, SECRET)))
+        revision = max(config.revision + 1, now_ms)
+        config = msgspec.structs.replace(config, restored=True, revision=revision)
+        records.put_secret(state, SECRET, vault.wrap_named(SECRET, encode(config)))
 
 
 def require_tier(config: TierConfig) -> TierConfig:

@@ -55,11 +55,11 @@ def test_golden_owner():
 def test_golden_configuration():
     config = TierConfig(revision=1, state=TierState.ACTIVE, pins=(Pin(ino=2, path="/a"),))
     golden = (
-        b"\x92\x01\x87\xa8revision\x01\xa5state\xa6active\xa7tier_id\xc4\x00\xa8added_ms\x00"
+        b"\x92\x01\x88\xa8revision\x01\xa5state\xa6active\xa7tier_id\xc4\x00\xa8added_ms\x00"
         b"\xa6target\x85\xa3url\xa0\xa8endpoint\xa0\xa6region\xa9us-east-1\xaeca_certificate\xa0"
         b"\xabcredentials\x84\xa6key_id\xa0\xa6secret\xa0\xa5token\xa0\xb1metadata_endpoint\xa0"
         b"\xa6policy\x84\xa7after_s\xce\x00\x27\x8d\x00\xachigh_percent\x4b\xablow_percent\x3c"
-        b"\xacrecall_reads\x03\xa4pins\x91\x82\xa3ino\x02\xa4path\xa2/a"
+        b"\xacrecall_reads\x03\xa4pins\x91\x82\xa3ino\x02\xa4path\xa2/a\xa8restored\xc2"
     )
     assert (settings.encode(config), settings.decode(golden)) == (golden, config)
 
