@@ -103,7 +103,7 @@ def test_the_first_run_builds_two_sites_without_a_compiler(sites):
 
 def test_a_second_run_changes_nothing(sites):
     before = invocations(sites)
-    assert sites.playbook.changed_hosts(sites.playbook.run()) == set()
+    assert sites.playbook.changed_hosts(sites.playbook.make_deploy()) == set()
     assert invocations(sites) == before
 
 
