@@ -4,6 +4,7 @@ Commands and output
     main            the entry point, command tree and exit codes
     commands/       one module per command or command group
     output/         tables, progress bars, JSON events and escaping
+    console/        the web console and the admin API
     audit_log       verifies and formats the audit log
 
 Reaching the cluster

@@ -33,6 +33,12 @@ cfs admin preflight --backup s3://backups/cfs --skip keys --skip replication --s
 cfs bench /cfs
 # Measure a local disk with four threads, for comparison
 cfs bench /var/tmp --jobs 4
+# Sign in to the web console
+cfs console --open
+# Make a link for a colleague, valid for one shift
+cfs console --name ann --role operator --valid 8h
+# Serve the console to the network, with a certificate from the cluster's CA
+cfs serve console --dir /var/lib/cfs/admin --listen :7480
 # Show the latest administrative actions
 cfs admin audit
 # Check that no entry was altered or removed

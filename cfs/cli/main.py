@@ -41,7 +41,7 @@ COMMANDS = {
     "remount": "remount", "sync": "sync", "status": "status", "explain": "explain",
     "up": "up", "down": "down", "install-system-files": "system_files", "failover": "site",
     "failback": "site", "bench": "bench",
-    "mount-helper": "mount_helper", "warmup": "warmup",
+    "mount-helper": "mount_helper", "console": "console", "warmup": "warmup",
 }  # fmt: skip
 """The Python module that implements each top-level `cfs` command.
 

@@ -8,7 +8,7 @@ from typer.core import TyperCommand, TyperGroup
 
 SECTIONS = {
     "cfs": {
-        "Common commands": ("status", "mount", "umount", "up", "down"),
+        "Common commands": ("status", "console", "mount", "umount", "up", "down"),
         "Files": ("snapshot", "undelete", "trash", "clone", "quota", "sync", "explain"),
         "Cluster administration": ("cluster", "node", "admin", "key"),
         "Gateways": ("s3", "nfs", "smb", "gateway"),

@@ -98,8 +98,9 @@ ELSEWHERE = {
     "cfs node rebuild-meta", "cfs node readmit", "cfs node replace-disk", "cfs remount",
     "cfs site conflicts", "cfs site forget", "cfs site invite", "cfs site list", "cfs site status",
     "cfs site apply", "cfs site discard", "cfs umount", "cfs up",
+    "cfs console",
     "cfs admin audit", "cfs admin token create", "cfs admin token list", "cfs admin token revoke",
-    "cfs site apply", "cfs site discard", "cfs umount", "cfs up", "cfs warmup",
+    "cfs warmup",
     # Checked through their aliases in `cfs admin node`:
     "cfs node add", "cfs node drain", "cfs node remove", "cfs node set", "cfs node usage",
     "cfs admin preflight", "cfs admin drill leader", "cfs admin drill node",

@@ -8,6 +8,7 @@ backup            admin backup
 bench             bench
 clone             clone
 cluster           cluster init, rotate-ca
+console           console
 debug             debug bundle
 down              down
 drill             admin drill

@@ -158,6 +158,44 @@ def gateway(
         run_until_signal(directory, run, name="gateway")
 
 
+@app.command()
+def console(
+    directory: Annotated[Path, typer.Option("--dir", help="An administrator's directory.")],
+    listen: Annotated[
+        str, typer.Option(help="HOST:PORT, or :PORT for all addresses.")
+    ] = "127.0.0.1:7480",
+    certificate: Annotated[
+        Path | None, typer.Option(help="Serve HTTPS with this PEM certificate; see also --key.")
+    ] = None,
+    key: Annotated[Path | None, typer.Option(help="PEM file with the certificate's key.")] = None,
+    domain: Annotated[
+        list[str] | None,
+        typer.Option(help="A further host name under which users reach it. Repeatable."),
+    ] = None,
+    socket: Annotated[
+        int | None, typer.Option(hidden=True, help="An inherited listening socket.")
+    ] = None,
+) -> None:
+    """Run the web console and the admin API.
+
+    Only loopback is served without TLS. Elsewhere the cluster's CA issues the certificate, unless
+    you supply one. Users sign in with `cfs console`, and scripts with `cfs admin token create`.
+    """
+    if key and not certificate:
+        raise ConfigurationError("--key belongs to a certificate; add --certificate")
+    host, port = parse_address(listen)
+    if NodeDirectory(directory).membership().role != Role.ADMIN:
+        raise Refused(f"{directory} is not an administrator's directory; specify one with --dir")
+    server = importlib.import_module("cfs.cli.console.server")
+    endpoint = server.Endpoint(
+        host=host, port=port, domains=tuple(parse_host(name).rstrip(".") for name in domain or ()),
+        tls=None if certificate is None else _read(certificate, key).context, descriptor=socket,
+    )  # fmt: skip
+    run = partial(server.serve, directory, endpoint)
+    with _without_traceback(directory):
+        run_until_signal(directory, run, name="console", claim=False)
+
+
 def _nfs(listen: str, *, portmapper: bool) -> Builder:
     host, port = parse_address(listen)
     build = importlib.import_module("cfs.fs.node.nfs_service").build

@@ -23,6 +23,7 @@ from cfs.cli.commands import cluster, mount, node
 from cfs.cli.commands.status import fetch, show
 from cfs.cli.commands.umount import is_gone
 from cfs.cli.commands.upgrade import raise_level
+from cfs.cli.console import launcher
 from cfs.cli.location import UpState
 from cfs.cli.mount_check import smoke_test
 from cfs.cli.output.report import Json, report
@@ -209,14 +210,17 @@ def _report(
         show(status)
     for line in warnings:
         typer.echo(f"! {line}", err=True)
+    console = launcher.ensure_running(state / "admin")
     lines = [
         f"mounted at {mountpoint}", test_result, embedded_s3.connection_hint(state).strip(),
+        f"web:   {console}  sign in with: cfs console --dir {quoted(state / 'admin')}",
         f"check: cfs status --dir {quoted(state / 'admin')} --watch",
         f"stop:  cfs down --state {quoted(state)}", *last,
     ]  # fmt: skip
     report(
         "started", "\n".join(filter(None, lines)), as_json=as_json, mountpoint=mountpoint,
         state=state.absolute(), health=status.health, problems=status.problems, trial=test_result,
+        console=console,
     )  # fmt: skip
 
 
