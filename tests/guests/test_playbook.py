@@ -107,6 +107,12 @@ def test_a_second_run_changes_nothing(sites):
     assert invocations(sites) == before
 
 
+def test_each_site_serves_the_console(sites):
+    for guest in (sites.a1, sites.b1):
+        guest.run("systemctl is-active cfs-console")
+        assert json.loads(guest.output("cfs console --json"))["url"].endswith(":7480")
+
+
 def test_the_gateway_serves_every_protocol(sites):
     sites.a2.run(f"apt-get install -qy --no-install-recommends {' '.join(CLIENTS)}")
     write_through_gateway(sites, sites.a2.address, sites.a1, "before")

@@ -321,3 +321,6 @@ def test_other_addresses_get_tls_and_only_the_audit_log_needs_level_4(tmp_path):
         assert "upgrade finish" in api.get("/audit", expect=409)["error"]
         assert "action=snapshot_create" in (cluster.state / "meta1/log/node.log").read_text()
         assert sign_in_link(cluster, "ann", "viewer")["url"].startswith("https://")
+        cluster.join("stolen", role="admin")
+        admin(cluster, "node", "lost", "stolen")
+        api.get("/status", expect=401)

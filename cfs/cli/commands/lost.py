@@ -129,9 +129,27 @@ def _steps(directory: Path, name: str, role: Role) -> Iterator[str]:
         for token in open_tokens:
             call_admin(directory, admin.TokenRevoke(token_id=token.token_id))
         yield f"{len(open_tokens)} unused tokens are revoked"
+        if count := _revoke_api_tokens(directory):
+            yield f"{count} API tokens and console sessions are revoked"
     if role != Role.STORAGE:
         version = call_admin(directory, admin.KeyRotate()).version
         yield f"volume key {version} encrypts all new data"
+
+
+def _revoke_api_tokens(directory: Path) -> int:
+    """Revoke all API tokens, because the lost member could create them; return their number."""
+    count = 0
+    for _ in range(ROUNDS_MAX):  # one token may create another meanwhile
+        try:
+            listed = call_admin(directory, admin.ApiTokenList()).tokens
+        except Refused:  # the root leader's release has no API tokens
+            return count
+        if not (valid := [token for token in listed if token.state == "valid"]):
+            return count
+        for token in valid:
+            call_admin(directory, admin.ApiTokenRevoke(token_id=token.token_id))
+        count += len(valid)
+    raise Refused("new API tokens keep appearing; stop the consoles, and run this command again")
 
 
 @app.command()

@@ -69,3 +69,28 @@ async def get_forecast(call: Call, _request: Input) -> Forecast:
         return Forecast(report=await call.command(admin.Forecast()))
     except Refused as error:
         return Forecast(report=None, reason=str(error))
+
+
+class Backup(msgspec.Struct, frozen=True, kw_only=True):
+    """A backup destination. `taken_ms` and `every_s` are 0 without a backup or a schedule."""
+
+    location: str
+    taken_ms: int
+    every_s: int
+    stale: bool
+    running: bool
+    failing: bool
+    error: str
+
+
+class Backups(msgspec.Struct, frozen=True, kw_only=True):
+    """The backup destinations, and whether a restore is unfinished."""
+
+    destinations: list[Backup]
+    restoring: bool
+
+
+@routes.query("/backups", "viewer")
+async def list_backups(call: Call, _request: Input) -> Backups:
+    """List the backup destinations and the age of their latest backups."""
+    return Backups(destinations=[], restoring=False)  # WIRE

@@ -178,9 +178,11 @@ async def browse_snapshot(call: Call, request: SnapshotDirectory) -> Listing:
             raise Refused(f"{request.path} is not a directory; list its parent")
         async with aclosing(files.pages(directory.ino)) as pages:
             async for page in pages:
-                for listed in page:
-                    if search in (name := os.fsdecode(listed.name)).casefold():
-                        entries.append(_file(name, listed.attr or await files.getattr(listed.ino)))
+                entries += [
+                    _file(name, listed.attr or await files.getattr(listed.ino))
+                    for listed in page
+                    if search in (name := os.fsdecode(listed.name)).casefold()
+                ]
                 scanned += len(page)
                 if len(entries) > ROWS_MAX or scanned > SCAN_MAX:
                     break
