@@ -55,7 +55,10 @@ VIEWS = (*OPEN_VIEWS, "usage", "snapshots", "trash", "audit", "tokens")
 
 
 def admin(cluster, *words):
-    return cfs_json(*words, "--dir", cluster.state / "admin").stdout
+    """Run a command with --json, and check the published fields of tokens and audit entries."""
+    arguments = (*words, "--dir", cluster.state / "admin")
+    checked = words[:2] == ("admin", "token") or words == ("admin", "audit")
+    return (cfs_json(*arguments) if checked else cfs(*arguments, "--json")).stdout
 
 
 def connect(cluster):

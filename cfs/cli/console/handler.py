@@ -49,6 +49,10 @@ _HEADERS = {
     "referrer-policy": "same-origin",
     "x-content-type-options": "nosniff",
 }
+_NO_LEADER = (
+    "no root leader answers, so the metadata quorum may be lost: start the metadata nodes that are "
+    "down (cfs status names them)"
+)
 _HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([\w.-]+?)\.?)(?::\d+)?")
 
 
@@ -131,7 +135,7 @@ class Handler:
             if isinstance(error, Refused) and "user" in error.detail:
                 raise deny(401, audit.SIGN_IN, error.detail["user"], str(error)) from None
             LOG.warning("token_not_checked", error=str(error))
-            raise BadRequest(503, "the metadata nodes do not answer: run cfs status") from None
+            raise BadRequest(503, _NO_LEADER) from None
         if token.link and route.run is not access.sign_in:
             raise deny(401, audit.SIGN_IN, token.name, "a sign-in link is not an API token")
         call = Call(cluster=self._cluster, token=token, secret=secret, actor=actor(token.name))

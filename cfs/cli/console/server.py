@@ -5,11 +5,10 @@ from __future__ import annotations
 import socket
 import ssl
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import ip_address
 from pathlib import Path
 
-import msgspec
 import trio
 
 from cfs.cli.console import launcher
@@ -49,7 +48,7 @@ async def serve(directory: Path, endpoint: Endpoint, nursery: trio.Nursery) -> N
     cluster = Cluster(directory)
     host, port, listener = endpoint.host, endpoint.port, None
     if endpoint.descriptor is not None:
-        section = msgspec.structs.replace(cluster.process.configuration.log, file="console.log")
+        section = replace(cluster.process.configuration.log, file="console.log")
         logs.configure(section, run)
         listener = socket.socket(fileno=endpoint.descriptor)
         listener.setblocking(False)
