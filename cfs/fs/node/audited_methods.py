@@ -37,6 +37,8 @@ _SELECTED: dict[str, tuple[str, _Select]] = {
         "job_control",
         lambda r: None if r.caller else {"id": r.number, "action": r.action},
     ),
+    "site.yield": ("site_demote", lambda _: {}),
+    "site.take": ("site_promote", lambda _: {}),
     "meta.purge": ("trash_purge", lambda r: {"entries": len(r.inos)}),
     "meta.rebuild": ("replica_rebuild", msgspec.structs.asdict),
     "meta.export": (
@@ -72,8 +74,9 @@ def report_denial(reporter: AuditReporter, peer: Peer) -> None:
 def _wrap(handler: Handler, name: str, select: _Select, reporter: AuditReporter) -> Handler:
     async def run(context: Context, request: Any, payload: Any, arguments: dict[str, Any]) -> Any:
         peer = context.peer
+        identity = f"join token {peer.name}" if peer.role == Role.ENROL else peer.name
         action = audit.Action(
-            name=name, outcome=audit.OK, identity=peer.name, arguments=audit.describe(arguments)
+            name=name, outcome=audit.OK, identity=identity, arguments=audit.describe(arguments)
         )
         report = reporter.report if peer.role in _TRUSTED else reporter.report_limited
         try:

@@ -48,10 +48,10 @@ export function render({ status }) {
     (domains.get(domain).length > 1 ? domain : "One node per failure domain");
   const groups = [...Map.groupBy(status.nodes, groupOf)];
   groups.sort(([a], [b]) => a.localeCompare(b, "en", { numeric: true }));
-  return groups.map(([name, nodes]) => {
+  return h("div.columns", groups.map(([name, nodes]) => {
     const online = nodes.filter((node) => ["in", "draining"].includes(node.state)).length;
     return h("section.domain",
       h("header", h("h2", name), note(`${online} of ${nodes.length} online`)),
       h("div.cards", nodes.map(nodeCard)));
-  });
+  }));
 }

@@ -11,7 +11,7 @@ export const title = "Overview";
 export const everyS = 1;
 /** The health must show even if the charts cannot be loaded. */
 export const optionalData = true;
-const EVENTS_SHOWN = 5;
+const EVENTS_SHOWN = 4;
 
 export async function load() {
   const replies = await Promise.all([get("/performance"), may("operator") && get("/events")]);
@@ -63,7 +63,7 @@ const charts = (samples) =>
     card("Mean latency", chart(samples,
       { read_ms: "Read", write_ms: "Write", metadata_ms: "Metadata" }, { format: milliseconds })),
     card("Metadata", chart(samples, { metadata_ops: "Requests" },
-      { format: (value) => `${number(value)}/s` })));
+      { format: (value) => `${number(value, value < 10 ? 1 : 0)}/s` })));
 
 export function render({ status, data: { samples = [], events } = {} }) {
   const { tone, text } = healthOf(status);

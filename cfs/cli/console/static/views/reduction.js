@@ -25,11 +25,12 @@ function stages(bytes, profile) {
   ];
 }
 
-const forecast = ({ report, reason }) => [
-  report?.history.length > 1 &&
-    chart(report.history, { used: "Used" }, { format: size, binary: true, when: day, gapMs: Infinity }),
-  note(sentence(report?.summary ?? reason)),
-];
+function forecast({ report, reason }) {
+  const summary = sentence(report?.summary ?? reason);
+  if (!report || report.history.length < 2) return empty("overview", "No forecast yet", summary);
+  const axes = { format: size, binary: true, when: day, gapMs: Infinity };
+  return [chart(report.history, { used: "Used" }, axes), note(summary)];
+}
 
 const tiering = (tier) =>
   tier

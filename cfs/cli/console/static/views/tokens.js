@@ -39,7 +39,7 @@ export const render = ({ data }) =>
     Name: ({ name, token_id: id }) =>
       [h("strong", name), note(id, id === session.current.token.token_id && " · this session")],
     Role: (token) => token.role,
-    State: (token) => badge(token.state),
+    State: (token) => badge(token.link && token.state === "valid" ? "unused link" : token.state),
     Expires: (token) => dateTime(token.expires_ms),
     Actions: revoke,
   }), h("a.button", { href: "openapi.json" }, "OpenAPI description"), create());
