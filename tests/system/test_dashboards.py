@@ -82,7 +82,8 @@ def prometheus(directory, sites):
     (directory / "prometheus.yml").write_text(json.dumps({"scrape_configs": [job]}))
     listen = f"127.0.0.1:{free_port()}"
     command = [EXECUTABLE.replace("promtool", "prometheus"), f"--web.listen-address={listen}"]
-    with subprocess.Popen(command, cwd=directory, stderr=subprocess.DEVNULL) as process:
+    command += ["--config.file=prometheus.yml", "--storage.tsdb.path=data"]
+    with subprocess.Popen(command, cwd=directory) as process:
         try:
             yield listen
         finally:

@@ -4,6 +4,7 @@ import csv
 import glob
 import json
 import os
+import random
 import shutil
 import signal
 import subprocess
@@ -16,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from bench.index import index_processes
+from tests.buckets.faulty import faulty_bucket
 from tests.receiver import receiving
 from tests.system.cluster import cfs, cfs_json, make_accessible, run, until
 from tests.system.conftest import running
@@ -78,12 +80,14 @@ def children(cluster, node="meta1"):
 
 @pytest.fixture(scope="module")
 def tree(cluster):
-    top = cluster.mount
+    top, chance = cluster.mount, random.Random(1)
     for name in ("a/deep/er", "ab", "empty", *(f"names/{name}" for name in HOSTILE)):
         (top / name).mkdir(parents=True)
     for name in HOSTILE:
         (top / "names" / name / name).write_text("x")
-    (top / "a/big.bin").write_text(os.urandom(1 << 20).hex())
+    (top / "a/big.bin").write_bytes(
+        b"".join(chance.randbytes(2048) + b"x" * 2048 for _ in range(512))
+    )
     cfs("sync", top)
     cfs("clone", top / "a/big.bin", top / "a/deep/er/copy.log")
     for name, uid in (("a/big.bin", 1001), ("a/deep/er/copy.log", 1002)):
@@ -96,13 +100,14 @@ def tree(cluster):
     run("truncate", "-s", "1T", top / "sparse")
     (top / "symlink").symlink_to("a")
     os.mkfifo(top / "fifo")
-    assert ask(cluster, "index")["state"] == "stopped"
+    assert text(cluster, "index").stdout.startswith("stopped")
     assert_equals_the_tree(cluster)
     return cluster
 
 
 def test_rankings_equal_du(tree):
-    for path, depth, count in (("/", 1, 4), (tree.mount / "a", 2, 1), ("/empty", 1, 0)):
+    assert text(tree, "top-dirs", "/empty").stdout.split()[4:] == ["0", "B", "0%", "0", "total"]
+    for path, depth, count in (("/", 1, 4), (tree.mount / "a", 2, 1)):
         top = ask(tree, "top-dirs", path, "--depth", depth)
         assert len(top["rows"]) == count
         for row in (top["total"], *top["rows"]):
@@ -156,7 +161,8 @@ def test_an_exceeded_budget_reaches_the_webhook(tree, tmp_path):
         ask(tree, "webhook", "test")
         ask(tree, "prices", "set", prices)
         until(lambda: ("CfsBudgetExceeded", "firing") in receiver.alerts, seconds=150, what="alert")
-        until(lambda: ask(tree, "webhook", "show")["firing"], seconds=60, what="not recorded")
+        until(lambda: "Budget" in text(tree, "webhook", "show").stdout, seconds=60, what="show")
+        assert "CfsBudgetExceeded" in ask(tree, "webhook", "show")["firing"]
         ask(tree, "webhook", "remove")
     report = ask(tree, "cost")
     disks = report["components"][0]
@@ -183,6 +189,32 @@ def test_changes_are_followed_and_a_damaged_index_is_rebuilt(tree):
 
 
 @pytest.mark.acceptance
+def test_the_cost_follows_data_into_the_bucket_and_through_garbage_collection(tmp_path):
+    (prices := tmp_path / "prices").write_text("bucket_tb_month = 2e6" + PRICES)
+    with faulty_bucket() as s3, running(tmp_path / "c", *OPTIONS, "--groups", GROUPS) as cluster:
+
+        def costs():
+            report = json.loads(text(cluster, "cost", "--prices", prices, "--json").stdout)
+            return [row["per_month"] for row in report["components"]][::2]
+
+        def expect(disks, bucket):
+            until(
+                lambda: costs() == pytest.approx([disks, bucket], abs=0.5), seconds=180, what=costs
+            )
+
+        for name in ("kept", "deleted"):
+            (cluster.mount / name).write_bytes(os.urandom(4_000_000))
+            cfs("sync", cluster.mount)
+        expect(8, 0)
+        (cluster.mount / "deleted").unlink()
+        expect(4, 0)
+        admin = ("--dir", cluster.state / "admin")
+        cfs("tier", "add", "s3://bucket/a", "--high", "100%", *s3.options(tmp_path), *admin)
+        cfs("tier", "evict", "/", *admin)
+        expect(0, 8)
+
+
+@pytest.mark.acceptance
 def test_runaway_queries_and_killed_processes_harm_nothing(tree):
     endless = "SELECT sum(hash(range)) FROM range(1000000000000)"
     assert "within 2 s" in text(tree, "query", endless, "--timeout", "2s", check=False).stderr
@@ -197,7 +229,7 @@ def test_runaway_queries_and_killed_processes_harm_nothing(tree):
     before = ask(tree, "index")["changed_records"]
     (tree.mount / "unasked").touch()
     until(lambda: ask(tree, "index")["changed_records"] > before, seconds=60, what="no update")
-    assert ask(tree, "index", "--mode", "off")["state"] == "stopped"
+    assert text(tree, "index", "--mode", "off").stdout.startswith("stopped")
     assert "switched off" in text(tree, "top-users", check=False).stderr
     assert not children(tree)
     assert not (tree.state / "meta1/file-index").exists()

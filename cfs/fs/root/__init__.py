@@ -21,6 +21,8 @@ health/     failure detection and `cfs status`
 jobs/       the framework for long-running operations
 placement/  placement, repair and movement of fragments
 segments/   garbage collection, compaction and rewriting of segments
+backups/    keys, snapshots, schedules and status of full backups
+tier/       tiering of cold segments to an S3 bucket
 checks/     consistency checks: scrub and fsck
 reports/    index queries, cost, the capacity forecast and the alert webhook
 rollout/    canary upgrades

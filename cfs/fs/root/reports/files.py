@@ -94,12 +94,12 @@ class FileCommands:
         if self._replica.require().level < REPORTS_LEVEL:
             require_support(self._nodes())
         group = group_of(ShardId(request.shard))
-        page: Changes = await self._shards.call(group, "meta.changes", request, timeout_s=FETCH_S)
+        page: Changes = await self._shards.call(group, "meta.feed", request, timeout_s=FETCH_S)
         return page
 
 
 def require_support(nodes: Iterable[NodeStatus]) -> None:
-    """Raise Refused if a running metadata node might close its connection on `meta.changes`."""
+    """Raise Refused if a running metadata node might close its connection on `meta.feed`."""
     for node in nodes:
         if node.role != Role.META or node.state == NodeState.OUT:
             continue
