@@ -99,6 +99,7 @@ ELSEWHERE = {
     "cfs down", "cfs failback", "cfs failover", "cfs install-system-files", "cfs mount",
     "cfs node rebuild-meta", "cfs node readmit", "cfs node replace-disk", "cfs remount",
     "cfs site conflicts", "cfs site forget", "cfs site invite", "cfs site list", "cfs site status",
+    "cfs console",
     "cfs admin audit", "cfs admin token create", "cfs admin token list", "cfs admin token revoke",
     "cfs admin node out", "cfs node out",
     "cfs site apply", "cfs site discard", "cfs umount", "cfs up", "cfs warmup",

@@ -111,7 +111,7 @@ def test_every_route_with_every_role(api):
 
 
 def test_a_viewer_sees_no_file_names_or_secrets(cluster, api):
-    secret = json.loads(admin(cluster, "s3", "key", "create", "root"))["secret"]
+    secret = json.loads(admin(cluster, "s3", "key", "create", "--user", "root"))["secret"]
     job = api.post("/snapshots/restore", name=PRIVATE, path=f"/{PRIVATE}")["id"]
 
     def finished():

@@ -31,6 +31,8 @@ from cfs.net.log import LOG
 ROUTES = (*health.routes, *operations.routes, *files.routes, *data.routes, *access.routes)
 STATIC = Path(__file__).with_name("static")
 BODY_MAX = 64 << 10
+CHECK_S = 30.0
+"""How long the check of a token waits for a root leader, except for the polled status."""
 JSON = "application/json"
 _TYPES = {
     ".html": "text/html",
@@ -130,7 +132,8 @@ class Handler:
 
         try:
             check = admin.ApiTokenCheck(secret=secret)
-            token = await self._cluster.command(check, actor(""), QUICK_S)
+            timeout_s = QUICK_S if route.run is health.get_status else CHECK_S
+            token = await self._cluster.command(check, actor(""), timeout_s)
         except CfsError as error:
             if isinstance(error, Refused) and "user" in error.detail:
                 raise deny(401, audit.SIGN_IN, error.detail["user"], str(error)) from None

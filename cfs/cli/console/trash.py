@@ -59,7 +59,7 @@ class DeletedTrees:
     def tree(self, top: Entry) -> list[Entry]:
         """Return an entry and the newest version of everything below it, parents first."""
         entries = [top]
-        for entry in entries:
+        for entry in entries:  # it ends: each entry has one parent, and a top has none in the trash
             entries.extend(self._children.get(entry.ino, {}).values())
         return entries
 

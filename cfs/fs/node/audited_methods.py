@@ -37,6 +37,10 @@ _SELECTED: dict[str, tuple[str, _Select]] = {
         "job_control",
         lambda r: None if r.caller else {"id": r.number, "action": r.action},
     ),
+    "root.restore_advance": (
+        "restore_finish",
+        lambda r: {"backup": r.backup} if r.finish else None,
+    ),
     "site.yield": ("site_demote", lambda _: {}),
     "site.take": ("site_promote", lambda _: {}),
     "meta.purge": ("trash_purge", lambda r: {"entries": len(r.inos)}),

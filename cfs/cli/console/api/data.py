@@ -93,4 +93,12 @@ class Backups(msgspec.Struct, frozen=True, kw_only=True):
 @routes.query("/backups", "viewer")
 async def list_backups(call: Call, _request: Input) -> Backups:
     """List the backup destinations and the age of their latest backups."""
-    return Backups(destinations=[], restoring=False)  # WIRE
+    status = await call.command(admin.BackupStatus())
+    destinations = [
+        Backup(
+            location=d.location, taken_ms=d.taken_ms, every_s=d.every_s, stale=d.stale,
+            running=d.running, failing=bool(d.error), error=call.private(d.error),
+        )
+        for d in status.destinations
+    ]  # fmt: skip
+    return Backups(destinations=destinations, restoring=bool(status.restoring))

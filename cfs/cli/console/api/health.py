@@ -12,6 +12,7 @@ from cfs.cli.console.routing import Call, Input, Routes
 from cfs.cli.output.totals import totals, with_domains
 from cfs.core.api import admin, root
 from cfs.core.api.gateways import AddressStatus, GatewayStatus
+from cfs.core.api.tier import TierSummary
 from cfs.fs.root.health import kinds
 
 routes = Routes()
@@ -94,6 +95,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     workers: list[Worker]
     gateways: list[GatewayStatus]
     service_addresses: tuple[AddressStatus, ...]
+    tier: TierSummary | None
 
 
 class Performance(msgspec.Struct, frozen=True, kw_only=True):
@@ -124,6 +126,7 @@ async def get_status(call: Call, _request: Input) -> Status:
         workers=[_worker(call, worker) for worker in status.workers],
         gateways=[_gateway(call, gateway) for gateway in status.gateways],
         service_addresses=status.addresses,
+        tier=status.tier,
     )
 
 

@@ -60,7 +60,9 @@ function replication(site, problems) {
   ], !diverged && actions(site, secondary));
 }
 
-const stateOf = (b) => (b.running ? "running" : b.failing ? "failing" : b.stale ? "stale" : "current");
+const stateOf = (backup) =>
+  ["running", "failing", "stale"].find((state) => backup[state]) ??
+  (backup.taken_ms ? "current" : "waiting");
 
 export const render = ({ status, data: { site, backups } }) => [
   replication(site, status.problems),
