@@ -281,7 +281,7 @@ def test_schemathesis_finds_no_server_error(tmp_path):
             Path(sys.prefix, "clients/bin/schemathesis"), "run", f"{api.url}/openapi.json",
             "--header", f"Authorization: Bearer {api.token}", "--checks", checks,
             "--phases", "coverage,fuzzing", "--max-examples", 25, "--seed", 1,
-            "--exclude-path-regex", "/revoke$",  # it would find and revoke its own token
+            "--exclude-path-regex", "/revoke$",  # it would revoke its own token
             "--request-timeout", 120, "--suppress-health-check", "all", cwd=tmp_path, timeout=1800,
         )  # fmt: skip
         print(done.stdout)

@@ -195,6 +195,15 @@ def _gateway(state: Path, protocols: list[str], addresses: Addresses | NoMetrics
     return up_gateway.start(state, protocols, lambda: free_port(_ports(state)), metrics)
 
 
+def _console(state: Path) -> str:
+    """Start the web console and return its URL. The cluster also works without it."""
+    try:
+        return launcher.ensure_running(state / "admin")
+    except (OSError, processes.ProcessError) as error:
+        typer.echo(f"! the web console did not start ({error}); run cfs console later", err=True)
+        return ""
+
+
 def _report(
     status: Status,
     state: Path,
@@ -210,10 +219,10 @@ def _report(
         show(status)
     for line in warnings:
         typer.echo(f"! {line}", err=True)
-    console = launcher.ensure_running(state / "admin")
+    console = _console(state)
     lines = [
         f"mounted at {mountpoint}", test_result, embedded_s3.connection_hint(state).strip(),
-        f"web:   {console}  sign in with: cfs console --dir {quoted(state / 'admin')}",
+        console and f"web:   {console}  sign in: cfs console --dir {quoted(state / 'admin')}",
         f"check: cfs status --dir {quoted(state / 'admin')} --watch",
         f"stop:  cfs down --state {quoted(state)}", *last,
     ]  # fmt: skip

@@ -64,7 +64,11 @@ def _start(directory: Path, run: Path) -> None:
             pass_fds=[listener.fileno()], start_new_session=True,
             env={**os.environ, supervisor.BACKGROUND: "1"},
         )  # fmt: skip
-    processes.claim(run, process.pid)
+    try:
+        processes.claim(run, process.pid)
+    except BaseException:
+        process.kill()
+        raise
 
 
 def _listen(run: Path) -> socket.socket:
