@@ -9,6 +9,7 @@ backup            backup create, list, verify, prune, restore, schedule, status,
 bench             bench
 clone             clone
 cluster           cluster init, rotate-ca
+console           console
 debug             debug bundle
 down              down
 drill             admin drill
