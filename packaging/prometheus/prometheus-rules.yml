@@ -353,7 +353,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Pinned data does not fit on the disks, or the tier's removal is unfinished"
+          summary: "Pinned data does not fit on the disks, or the tier's removal or takeover is unfinished"
           description: "follow the advice of cfs tier status; cfs status shows the details"
       - alert: CfsAddressUnserved
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="address_unserved"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="address_unserved"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
