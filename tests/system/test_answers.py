@@ -99,6 +99,7 @@ ELSEWHERE = {
     "cfs down", "cfs failback", "cfs failover", "cfs install-system-files", "cfs mount",
     "cfs node rebuild-meta", "cfs node readmit", "cfs node replace-disk", "cfs remount",
     "cfs site conflicts", "cfs site forget", "cfs site invite", "cfs site list", "cfs site status",
+    "cfs console",
     "cfs admin audit", "cfs admin token create", "cfs admin token list", "cfs admin token revoke",
     "cfs admin node out", "cfs node out",
     "cfs site apply", "cfs site discard", "cfs umount", "cfs up", "cfs warmup",
@@ -108,6 +109,11 @@ ELSEWHERE = {
     "cfs node add", "cfs node drain", "cfs node remove", "cfs node set", "cfs node usage",
     "cfs admin preflight", "cfs admin drill leader", "cfs admin drill node",
     "cfs admin drill restore", "cfs admin drill site", "cfs bench",
+    "cfs admin query", "cfs admin top-users", "cfs admin top-dirs", "cfs admin find",
+    "cfs admin stale", "cfs admin index", "cfs admin cost", "cfs admin forecast",
+    "cfs admin prices set", "cfs admin prices show", "cfs admin prices remove",
+    "cfs admin webhook set", "cfs admin webhook show", "cfs admin webhook test",
+    "cfs admin webhook remove",
 }  # fmt: skip
 """The `cfs` commands whose JSON output is checked in other test modules."""
 

@@ -70,6 +70,7 @@ LITERAL = re.compile(
 ELSEWHERE = {
     "cfs.fs.repository.manifest": "test_repository",
     "cfs.fs.gateway.fuse.kernel.handover": "test_relay",
+    "cfs.fs.root.reports.stored": "test_reports",
     "cfs.fs.gateway.nfs.handles": "test_nfs_formats",
 }
 """The stored formats whose version handling is tested elsewhere, and the test for each."""

@@ -24,6 +24,7 @@ segments/   garbage collection, compaction and rewriting of segments
 backups/    keys, snapshots, schedules and status of full backups
 tier/       tiering of cold segments to an S3 bucket
 checks/     consistency checks: scrub and fsck
+reports/    index queries, cost, the capacity forecast and the alert webhook
 rollout/    canary upgrades
 sites/      replication to a secondary site, failover and failback
 """
