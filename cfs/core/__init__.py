@@ -7,7 +7,6 @@ ids              identifier types and their bit layouts
 errors           the exception hierarchy
 levels           feature levels, which let two releases run in one cluster
 formats          format versions; distinguishing newer data from corrupt data
-native           access to the optional native engine
 releases         validation of release versions and locations
 session_numbers  generation of unique session ids
 kv               the ordered key-value interface

@@ -12,9 +12,10 @@ from importlib import metadata
 
 import msgspec
 
-from cfs.core import levels, native
+from cfs.core import levels
 from cfs.core.errors import Malformed, Refused
 from cfs.core.formats import UNREADABLE, Format
+from cfs.net import native
 from cfs.net.frame import Buffer
 
 _FORMAT = Format("the protocol of a connection", "the connection is refused")

@@ -21,7 +21,7 @@ mod serve;
 
 use pyo3::prelude::*;
 
-/// Must equal `cfs.core.native.INTERFACE`.
+/// Must equal `cfs.net.native.INTERFACE`.
 const INTERFACE: u32 = 1;
 
 #[pymodule]

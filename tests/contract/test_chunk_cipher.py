@@ -14,12 +14,12 @@ import cfs_engine
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from cfs.core import native
 from cfs.core.data import digest, encryption, frames
 from cfs.core.data.chunking import CHUNK_BYTES_MAX
 from cfs.core.data.frames import FRAME_BYTES
 from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import Corrupt, Refused
+from cfs.net import native
 from tests.unit.chunks import KEY, KEYS, Engine, Python, mixed
 
 PATHS = [Python, Engine]
@@ -118,7 +118,7 @@ def test_different_encodings_of_a_chunk_never_share_a_nonce() -> None:
 @pytest.mark.parametrize("seed", [0, 1, 0xA5_5A_F0_0F_12_34_56, (1 << 56) - 1])
 def test_both_paths_find_the_same_chunks(seed, monkeypatch) -> None:
     monkeypatch.setenv(native.SWITCH, "off")
-    python = ChunkCipher({1: KEY}, 1, cuts=seed)
+    python = ChunkCipher({1: KEY}, 1, cuts=seed, engine=native.volume_key)
     assert not python.native
     data = memoryview(random.Random(seed).randbytes(8 << 20) + mixed(2 << 20, 1) + bytes(1 << 20))
     boundary = next(python.chunker.cut(data))
@@ -140,7 +140,7 @@ def test_python_repeats_a_call_that_panicked() -> None:
 
 def test_the_engine_is_the_default_and_a_mistyped_switch_is_refused(monkeypatch) -> None:
     monkeypatch.delenv(native.SWITCH, raising=False)
-    assert ChunkCipher({1: KEY}, 1).native
+    assert ChunkCipher({1: KEY}, 1, engine=native.volume_key).native
     monkeypatch.setenv(native.SWITCH, "of")
     with pytest.raises(Refused, match="set it to on or off"):
         native.available()

@@ -14,7 +14,7 @@ import msgspec
 import pytest
 import trio
 
-from cfs.core import levels, native
+from cfs.core import levels
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role
 from cfs.core.api.meta import Extent
 from cfs.core.api.store import DeleteSegments, GetFragment, PutFragment
@@ -30,6 +30,7 @@ from cfs.fs.data.uploader import Run, Uploader
 from cfs.fs.disk.real import RealDirectory
 from cfs.fs.store.fragment_server import FragmentServer
 from cfs.fs.store.service import DiskHandle, StorageService
+from cfs.net import native
 from cfs.net.certificates import Authority, make_request, new_key
 from cfs.net.histogram import BOUNDS_S
 from cfs.net.identity import Identity
@@ -58,7 +59,7 @@ class Storage:
     def __init__(self, nursery):
         self.nursery = nursery
         self.authority = Authority.create(CLUSTER, now_s=int(time.time()))
-        self.cipher = ChunkCipher({1: bytes(32)}, 1)
+        self.cipher = ChunkCipher({1: bytes(32)}, 1, engine=native.volume_key)
         self.services, self.servers, self.trusts, self.identities, self.scopes = {}, {}, {}, {}, {}
         self.usage = Usage()
         self.map = None

@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from cfs.core import native
+from cfs.net import native
 from tests.system.cluster import cfs, cfs_json, make_accessible, run, until
 
 GROUPS = 16

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from cfs.cli.up_metrics import TARGETS
-from cfs.core import native
+from cfs.net import native
 from tests.system.cluster import cfs, run, until
 from tests.system.test_metrics import metric_value
 

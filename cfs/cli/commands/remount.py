@@ -20,12 +20,12 @@ import typer
 from cfs.cli import units
 from cfs.cli.location import ImpliedByPath
 from cfs.cli.output.report import Json, report
-from cfs.core import native
 from cfs.core.api.cluster import Role
 from cfs.core.errors import Refused
 from cfs.fs.gateway import supervisor
 from cfs.fs.node import processes
 from cfs.fs.node.daemons import Daemon, daemons, is_own
+from cfs.net import native
 
 HANDOVER_TIMEOUT_S = 180.0
 """Timeout of a mount handover, during which the old daemon commits all dirty data."""

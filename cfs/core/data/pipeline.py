@@ -9,12 +9,11 @@ either succeeds or reports the exact error.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, cast
 
-from cfs.core import native
 from cfs.core.api.meta import Extent
 from cfs.core.api.store import ChunkRef
 from cfs.core.data import digest, encryption, proof
@@ -41,11 +40,19 @@ class EncryptedChunk:
 class ChunkCipher:
     """Encrypts and decrypts the chunks of one volume."""
 
-    def __init__(self, keys: Mapping[int, bytes], current: int, *, cuts: int = 0) -> None:
+    def __init__(
+        self,
+        keys: Mapping[int, bytes],
+        current: int,
+        *,
+        cuts: int = 0,
+        engine: Callable[[bytes], VolumeKey | None] = lambda _key: None,
+    ) -> None:
         """Set up chunk encryption from the versioned keys and the version for new data.
 
-        `cuts` is the chunking seed.
+        `cuts` is the chunking seed. `engine` loads a key into the native engine.
         """
+        self._engine = engine
         self.chunker = Chunker(cuts)
         self._subkeys: dict[int, digest.Subkeys] = {}
         self.native: dict[int, VolumeKey] = {}
@@ -171,10 +178,8 @@ class ChunkCipher:
         """Add key versions for decrypting chunks, without changing the key for new data."""
         for version in keys.keys() - self._subkeys.keys():
             self._subkeys[version] = digest.derive(keys[version])
-            if native.available():
-                import cfs_engine  # noqa: PLC0415
-
-                self.native[version] = cfs_engine.VolumeKey(keys[version])
+            if key := self._engine(keys[version]):
+                self.native[version] = key
 
     def knows(self, key_version: int) -> bool:
         """Return whether chunks of this key version can be decrypted."""

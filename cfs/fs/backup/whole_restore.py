@@ -201,6 +201,7 @@ class WholeRestore:
         return replace(
             extent, segment=ref.segment, data=ref.data, parity=ref.parity, at=ref.at,
             segment_length=ref.segment_length, stored=ref.stored, key_version=ref.key_version,
+            frames=ref.frames,
         )  # fmt: skip
 
 

@@ -65,7 +65,7 @@ class NativeReader:
         await engine_events.follow(self.engine, self._complete, self.collect)
 
     def set_map(self, cluster_map: ClusterMap) -> None:
-        """Give the engine the serving storage nodes and the placement groups."""
+        """Update the engine's storage nodes and placement groups."""
         nodes = [
             (n.node_id, n.host, n.port, member_uri(cluster_map.cluster_id, n.role, n.name))
             for n in cluster_map.nodes
@@ -74,7 +74,7 @@ class NativeReader:
         self.engine.set_map(nodes, cluster_map.placement)
 
     def share_keys(self) -> None:
-        """Give the engine the client's current volume keys."""
+        """Pass the client's current volume keys to the engine."""
         keys = self.cipher().native
         if keys != self._keys:
             self._keys = dict(keys)

@@ -12,13 +12,14 @@ from typing import Any, Protocol
 
 import trio
 
-from cfs.core import levels, native
+from cfs.core import levels
 from cfs.core.api.cluster import Role
 from cfs.core.api.root import GroupLoad, Heartbeat, RequestTotals
 from cfs.core.api.store import StoreStat
 from cfs.core.errors import CfsError
 from cfs.fs.membership.leader import RootLeader
 from cfs.fs.membership.view import ClusterView
+from cfs.net import native
 from cfs.net.log import LOG
 from cfs.net.peer import Peer
 from cfs.net.ports import WallClock

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from cfs.core import native
 from cfs.core.errors import NotFound, Unavailable, cause_of
 from cfs.fs.membership.directory import Membership
 from cfs.fs.membership.leader import RootLeader
@@ -29,6 +28,7 @@ from cfs.fs.node.configuration import FILE_NAME, Configuration, load
 from cfs.fs.node.malloc import DATA, Memory, keep_freed, trim_periodically
 from cfs.fs.node.ports import Ports, SystemPorts
 from cfs.fs.node.stopping import wait_for_mounts
+from cfs.net import native
 from cfs.net.counters import Counters
 from cfs.net.handlers import Handler
 from cfs.net.log import LOG

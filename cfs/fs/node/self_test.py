@@ -16,8 +16,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable
 
-from cfs.core import native
 from cfs.fs.node.processes import ProcessError
+from cfs.net import native
 
 _CHECK_INPUT = b"123456789"
 """The input for which CRC specifications publish a check value."""

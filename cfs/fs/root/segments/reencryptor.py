@@ -45,6 +45,7 @@ from cfs.fs.root.keys.vault import Vault
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.segments.relocator import DataPath, Relocator
 from cfs.fs.root.segments.sweep import Shards
+from cfs.net import native
 from cfs.net.ports import Threads
 
 LEVEL = 2
@@ -108,7 +109,7 @@ class Reencryptor:
         current = int(job.cursor or 0) or await self._new_key()
         context.advance(0, cursor=b"%d" % current)
         keys = self._vault.volume_keys(await self._replica.read())
-        work = _Work(context, ChunkCipher(keys, current))
+        work = _Work(context, ChunkCipher(keys, current, engine=native.volume_key))
         while True:
             while await self._pass(work, current):  # noqa: ASYNC110 - mounts switch keys
                 await trio.sleep(PAUSE_S)

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 from storage_twin import KEY, Cluster, noise, run
 
-from cfs.core import levels, native
+from cfs.core import levels
 from cfs.core.api.cluster import Profile
 from cfs.core.api.meta import Extent
 from cfs.core.data.frames import FRAME_BYTES
@@ -14,6 +14,7 @@ from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.meta import pages
 from cfs.core.meta.extents import cut
 from cfs.fs.data.uploader import Run, extent_of
+from cfs.net import native
 
 DATA = noise(900_000)
 AT = FRAME_BYTES + 4096

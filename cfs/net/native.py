@@ -8,8 +8,12 @@ from __future__ import annotations
 
 import functools
 import os
+from typing import TYPE_CHECKING
 
 from cfs.core.errors import Refused
+
+if TYPE_CHECKING:
+    from cfs_engine import VolumeKey
 
 SWITCH = "CFS_ENGINE"
 INTERFACE = 1
@@ -27,6 +31,15 @@ def why_unavailable() -> str | None:
     if setting not in ("on", "off"):
         raise Refused(f"{SWITCH} is {setting!r}: set it to on or off")
     return f"{SWITCH}=off" if setting == "off" else _load()
+
+
+def volume_key(key: bytes) -> VolumeKey | None:
+    """Load a volume key into the engine, if this process uses it."""
+    if not available():
+        return None
+    import cfs_engine  # noqa: PLC0415
+
+    return cfs_engine.VolumeKey(key)
 
 
 @functools.cache
