@@ -21,7 +21,7 @@ import trio
 
 from cfs.core.api.meta import Attr, Extent
 from cfs.core.errors import CfsError
-from cfs.fs.client.buffers.file import File, clip
+from cfs.fs.client.buffers.file import File, LentExtents, clip
 from cfs.fs.client.client import Client
 from cfs.net.tasks import try_start
 
@@ -129,7 +129,7 @@ class Loans:
             file.loan.fetching = True
             try_start(self._client.nursery, self._extend, file, file.loan, offset)
 
-    async def _extend(self, file: File, loan: Loan, offset: int) -> None:
+    async def _extend(self, file: File, loan: LentExtents, offset: int) -> None:
         attr = self.renew(file) if file.loan is loan else None
         if attr is not None and attr.size:
             offset = min(offset, attr.size - 1)

@@ -164,7 +164,6 @@ async def connect(
     to take over the session of another process.
     """
     section = process.configuration.client
-
     keys = VolumeKeys(process)
     cipher = await keys.cipher()
     session = await process.leader.call(
@@ -207,8 +206,7 @@ async def connect(
         ),
     )
     # Calling a method that the role may not use closes the connection.
-    may_report = process.member.role in BY_NAME["meta.accessed"].callers
-    files.client.access_times.enabled = may_report
+    files.client.access_times.enabled = process.member.role in BY_NAME["meta.accessed"].callers
     nursery.start_soon(keys.follow, uploader, fetcher)
     register(files)
     handed = await adopt() if adopt is not None else None

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from operator import attrgetter
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import msgspec
 
@@ -30,9 +30,6 @@ from cfs.fs.client.buffers.fifo_lock import FifoLock
 from cfs.fs.client.buffers.journal import Journal
 from cfs.fs.client.inodes.inode import Inode
 from cfs.fs.client.receive_buffer import SlabSlice
-
-if TYPE_CHECKING:
-    from cfs.fs.client.loans import Loan
 
 TILES_MAX = 16_384
 """Maximum extents cached per file (about 1 GiB of chunks, 8 MiB of memory)."""
@@ -52,6 +49,17 @@ class Streaming(Protocol):
 
     def wrote(self) -> None:
         """Notify the running flush that the file has more dirty data."""
+
+
+class LentExtents(Protocol):
+    """The interface of `loans.Loan`, which documents it."""
+
+    reads_ahead: bool
+    fetching: bool
+
+    def cover(self, start: int, stop: int) -> None: ...
+    def withdraw_range(self, start: int, stop: int) -> None: ...
+    def withdraw(self) -> None: ...
 
 
 class File:
@@ -168,7 +176,7 @@ class File:
         self.tiles_start = self.tiles_end = 0
         self.tiles_epoch = -1
         self.next_offset = self.window = self.ahead_until = 0
-        self.loan: Loan | None = None
+        self.loan: LentExtents | None = None
         """The extents that the native engine may read; see `loans`."""
         self.lend_after = 0.0
 
