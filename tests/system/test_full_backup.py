@@ -259,7 +259,7 @@ def test_killed_backups_and_restores_resume(tmp_path):
 
 
 @pytest.mark.acceptance
-def test_schedules_keys_and_damage(tmp_path):
+def test_schedules_and_key_rotations(tmp_path):
     with faulty_bucket() as bucket, cluster_in(tmp_path / "old") as old:
         place = (DEST, *bucket.options(tmp_path))
         populate(old)
@@ -292,6 +292,13 @@ def test_schedules_keys_and_damage(tmp_path):
         checked = admin(old, "preflight", "--backup", *place, *key, check=False).stdout
         assert "PASS  backup" in checked
 
+
+@pytest.mark.acceptance
+def test_a_damaged_backup_is_reported_salvaged_and_replaced(tmp_path):
+    with faulty_bucket() as bucket, cluster_in(tmp_path / "old") as old:
+        place, key = (DEST, *bucket.options(tmp_path)), save_key(old, tmp_path / "key")
+        populate(old)
+        backup(old, "create", *place)
         largest = max(bucket.objects, key=lambda name: len(bucket.objects[name]))
         bucket.objects[largest] = bucket.objects[largest][:MIB].ljust(len(bucket.objects[largest]))
         assert "damaged" in refusal(old, "verify", *place)

@@ -23,6 +23,7 @@ from cfs.core.ids import ROOT_INO, ChunkId, ShardId, group_of
 from cfs.core.kv import prefix_end
 from cfs.core.meta import keys, pages
 from cfs.core.meta.records import INODE, PAGE, Inode
+from cfs.core.segment.container import SEGMENT_BYTES_MAX
 from cfs.fs.backup.connection import cluster_of
 from cfs.fs.data.uploader import Uploader
 from cfs.fs.node.process import Process
@@ -195,7 +196,7 @@ class WholeRestore:
             return extent
         if ref is None:  # reading it fails, and scrub names the file
             return replace(
-                extent, segment=packs.LOST, data=1, at=0, segment_length=extent.stored,
+                extent, segment=packs.LOST, data=1, at=0, segment_length=SEGMENT_BYTES_MAX,
                 key_version=max(self._versions.values()),
             )  # fmt: skip
         return replace(
