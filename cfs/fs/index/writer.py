@@ -122,7 +122,9 @@ def _stage(table: schema.Table, records: Records) -> str:
     """Write records as JSON lines, DuckDB's fastest input without Arrow; return the relation."""
     encoder = msgspec.json.Encoder()
     with Path(_STAGED).open("wb") as file:
-        file.writelines(encoder.encode_lines(table.rows(*record)) for record in records.items())
+        rows = (row for record in records.items() for row in table.rows(*record))
+        # Encoder.encode_lines leaks memory when it is given a generator.
+        file.writelines(encoder.encode(row) + b"\n" for row in rows)
     return f"read_ndjson('{_STAGED}', columns = {table.columns})"
 
 

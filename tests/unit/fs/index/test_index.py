@@ -1,8 +1,10 @@
 """The file index from a shard's records to query results, with the writer in this process."""
 
+import gc
 import random
 import stat
 import subprocess
+import sys
 from pathlib import Path
 
 import duckdb
@@ -120,6 +122,18 @@ def test_files_are_deleted_only_when_no_query_reads_them(rig):
     database.verify(held.files)
     with pytest.raises(Corrupt, match="No such file"):
         database.verify(obsolete.files)
+
+
+def test_the_writer_retains_nothing_per_record(rig):
+    for ino in range(2, 10_000):
+        rig.state.fold(inode(ino))
+    blocks = []
+    for _ in range(2):
+        rig.state.change_log = None  # forces a scan
+        trio.run(rig.feeder.update)
+        gc.collect()
+        blocks.append(sys.getallocatedblocks())
+    assert blocks[1] - blocks[0] < 5000
 
 
 def test_half_moved_directories_and_hidden_ones_add_no_paths(rig):
