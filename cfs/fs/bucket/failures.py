@@ -14,6 +14,7 @@ from cfs.core.errors import CfsError, Corrupt, NotFound, Refused, Unavailable
 
 _CODE = re.compile(r"<Code>(\w{1,64})</Code>")
 _STATUS = re.compile(r"status code: (\d{3})")
+_METADATA_REQUEST = re.compile(r"/latest/(api/token|meta-data/iam/security-credentials/)")
 _EXPIRED = {"ExpiredToken", "TokenRefreshRequired"}
 _TRANSIENT = {"RequestTimeout", "IncompleteBody", "BadDigest", "XAmzContentSHA256Mismatch"}
 _WRONG_REGION = "the bucket is in another region; set --s3-region"
@@ -32,6 +33,8 @@ _LIBRARY_MESSAGES = {
 def translate(error: Exception, location: str, name: str) -> CfsError:
     """Return the CFS error for a failed request. Only Unavailable and Corrupt merit a retry."""
     text = str(error)
+    if _METADATA_REQUEST.search(text):  # its 404 says nothing about the object
+        return Unavailable(f"{location}: the instance metadata service provides no IAM role")
     code = match[1] if (match := _CODE.search(text)) else ""
     status = int(match[1]) if (match := _STATUS.search(text)) else 0
     advice = _PERMANENT.get(code) or next(

@@ -7,6 +7,7 @@ import pytest
 from cfs.core.errors import Corrupt, NotFound, Refused, Unavailable
 from cfs.fs.bucket import client
 from cfs.fs.bucket.client import Retries, S3Bucket
+from cfs.fs.bucket.failures import translate
 from cfs.fs.bucket.port import parse_url
 from tests.buckets.faulty import faulty_bucket
 from tests.buckets.seaweed import seaweedfs
@@ -123,3 +124,8 @@ def test_only_a_configured_metadata_service_is_passed_on(server, monkeypatch):
 def test_an_invalid_url_is_refused(url):
     with pytest.raises(Refused):
         parse_url(url)
+
+
+def test_a_missing_iam_role_is_not_a_missing_object():
+    error = OSError("GET /latest/meta-data/iam/security-credentials/ - status code: 404 Not Found")
+    assert isinstance(translate(error, "s3://bucket", "a"), Unavailable)
