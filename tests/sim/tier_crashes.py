@@ -40,6 +40,8 @@ class Crashes:
         self._victims = victims
         self._phase = ""
         self._rng = random.Random(scene.cluster.seed)
+        if victims == "leader":
+            patch.setattr("cfs.fs.store.peers.CALL_TIMEOUT_S", 120.0)
         scene.s3.on_step = self._step
         for owner, names in STEPS.items():
             for name in names:
@@ -55,12 +57,15 @@ class Crashes:
 
     def _around(self, method: Any) -> Any:
         async def wrapped(*arguments: Any) -> Any:
-            self._step(f"before {method.__name__}")
-            await trio.lowlevel.checkpoint()
-            result = await method(*arguments)
-            if self._victims == "leader":  # the step before may have left none to crash
-                await until(self._scene.cluster.root_server)
-            self._step(f"after {method.__name__}")
+            # A request outlives the leader that sent it, and each step waits for a new victim.
+            outlives = self._victims == "leader" and CURRENT.get().role == "storage"
+            with trio.CancelScope(shield=outlives):
+                await until(lambda: not outlives or self._scene.cluster.root_server())
+                self._step(f"before {method.__name__}")
+                await trio.lowlevel.checkpoint()
+                result = await method(*arguments)
+                await until(lambda: not outlives or self._scene.cluster.root_server())
+                self._step(f"after {method.__name__}")
             return result
 
         return wrapped
