@@ -156,9 +156,7 @@ class RootServer:
             self._register_rewriter(mover, fragments, shards, data)
             self._register_relinker(view, calls, shards, data)
         all_shards = AllShards(shards, lambda: view.map.shard_count)
-        self.snapshots = Snapshots(
-            replica=self.replica, shards=all_shards, worker=self.workers["snapshots"],
-        )  # fmt: skip
+        self.snapshots = self._build_snapshots(all_shards)
         quotas = self._build_quotas(view, shards, clock)
         self._build_backups(view, calls, shards, quotas)
         self._trees = self._build_tree_jobs(connect)
@@ -216,6 +214,9 @@ class RootServer:
         )  # fmt: skip
         self.jobs.register(master.kind)
         return master
+
+    def _build_snapshots(self, shards: AllShards) -> Snapshots:
+        return Snapshots(replica=self.replica, shards=shards, worker=self.workers["snapshots"])
 
     def _build_reports(self, name: str, home: NodeDirectory, shards: Shards) -> Reports:
         return Reports(
