@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from cfs.core.kv import ViewableStore
 from cfs.fs.disk.port import Directory
@@ -23,11 +23,13 @@ from cfs.fs.node.address import NodeTransport
 from cfs.fs.node.buckets import SystemBuckets
 from cfs.fs.node.configuration import FILE_NAME, Configuration, load
 from cfs.fs.store.layout import DiskHandle, DiskPath, path_of
-from cfs.fs.store.tier.link import Buckets
 from cfs.net.counters import Counters
 from cfs.net.identity import Identity
 from cfs.net.ports import Entropy, Threads, Transport, WallClock
 from cfs.net.system import SystemClock, SystemEntropy, TrioThreads
+
+if TYPE_CHECKING:  # commands need not import the storage node
+    from cfs.fs.store.tier.link import Buckets
 
 
 class Network(Transport, Protocol):

@@ -182,13 +182,17 @@ class RootServer:
             self._register_reencryptor(shards, data, threads)
         self._build_tiering(view, calls, shards, entropy)
         self.admin = self._admin(clock, entropy, redundancy, plans, insight)
-        service = RootService(
+        self.handlers = self._all_handlers(self._build_service(home, view, clock, number))
+
+    def _build_service(
+        self, home: NodeDirectory, view: ClusterView, clock: WallClock, number: Number
+    ) -> RootService:
+        return RootService(
             replica=self.replica, view=view, vault=self.vault, detector=self.detector,
             status=self.status, admin=self.admin,
             clock=clock, repairer=self._stripes.repairer, number=number,
             session_key=home.session_key(), avoid_leaders=self._rollouts.avoid_leaders,
         )  # fmt: skip
-        self.handlers = self._all_handlers(service)
 
     def _all_handlers(self, service: RootService) -> Mapping[str, Handler]:
         return {

@@ -16,7 +16,6 @@ import msgspec
 
 from cfs.core.api.meta import Caller
 from cfs.core.errors import CfsError, FsError, Refused
-from cfs.net.tasks import open_tasks
 
 if TYPE_CHECKING:  # the command need not import the client
     from cfs.fs.client.files import Files
@@ -51,6 +50,8 @@ async def warm_up(
     files: Files, directory: int, caller: Caller | None, parts: Sequence[Part]
 ) -> WarmupReply:
     """Load parts of files concurrently. Raises Refused if the cache is missing or unwritable."""
+    from cfs.net.tasks import open_tasks  # noqa: PLC0415 - commands need not import trio
+
     disk = files.client.fetches.disk
     if disk is None:
         raise Refused("this mount has no disk cache; mount it with --cache-dir")
