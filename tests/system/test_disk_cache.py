@@ -108,7 +108,9 @@ def test_two_mounts_share_a_directory_that_is_too_small(cluster, tmp_path):
         until(lambda: set(cache.glob("*/*-*")) - before, seconds=60, what="the warmup writes")
         cluster.kill("client-one")
         assert "Traceback" not in interrupted.result().stderr
-        assert not warm_up(two / "big")["fits"]
+        result = warm_up(two / "big")
+        assert (result["fetched_bytes"] + result["cached_bytes"]) // MIB == 100
+        assert not result["fits"]
         assert 32 * MIB < sum(p.stat().st_blocks * 512 for p in cache.glob("*/*-*")) <= 64 * MIB
         shutil.rmtree(cache)
         warm_up(two / "shared")

@@ -610,7 +610,7 @@ class Files:
         return await self._reader.read_to_end(fh, offset, length)
 
     async def warm_up(self, fh: int, offset: int, length: int) -> tuple[int, int]:
-        """Load a file range into the disk cache; return the stored bytes fetched and found."""
+        """Cache on disk the extents that start in a range; return the bytes fetched and found."""
         return await self._reader.warm_up(fh, offset, length)
 
     # --- ranges

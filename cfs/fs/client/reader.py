@@ -107,7 +107,11 @@ class Reader:
         return data
 
     async def warm_up(self, fh: int, offset: int, length: int) -> tuple[int, int]:
-        """Load a file range into the disk cache; return the stored bytes fetched and found."""
+        """Cache on disk the extents that start in a range; return the bytes fetched and found."""
+
+        async def load(tiles: list[Extent]) -> tuple[int, int]:
+            return await self.client.fetches.warm_up([t for t in tiles if t.offset >= offset])
+
         file = self._handles.handle(fh).file
         if file.ino >= SNAPSHOT_BIT:
             stop = min(offset + length, (await self._snapshot_view.attr(file.ino)).size)
@@ -116,10 +120,10 @@ class Reader:
             await self.client.commit(file.ino)
             tiles, _ = await self.tiles(file, offset, offset + length)
             with suppress(NotFound):
-                return await self.client.fetches.warm_up(tiles)
+                return await load(tiles)
             file.tiles_epoch = -1  # packed or compacted meanwhile: fetch the layout again
             tiles, _ = await self.tiles(file, offset, offset + length)
-        return await self.client.fetches.warm_up(tiles)
+        return await load(tiles)
 
     async def _fetch(self, tiles: list[Extent], offset: int, length: int) -> bytes:
         if not length:
