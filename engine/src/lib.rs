@@ -9,6 +9,9 @@ mod chunk;
 mod cipher;
 mod events;
 mod fuse;
+#[cfg(test)]
+mod fuzz;
+mod journal;
 mod latency;
 mod net;
 mod pool;
@@ -18,7 +21,7 @@ mod serve;
 
 use pyo3::prelude::*;
 
-/// Must equal `cfs.core.native.INTERFACE`.
+/// Must equal `cfs.net.native.INTERFACE`.
 const INTERFACE: u32 = 1;
 
 #[pymodule]

@@ -14,7 +14,7 @@ import msgspec
 import pytest
 import trio
 
-from cfs.core import levels, native
+from cfs.core import levels
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role
 from cfs.core.api.meta import Extent
 from cfs.core.api.store import DeleteSegments, GetFragment, PutFragment
@@ -30,6 +30,7 @@ from cfs.fs.data.uploader import Run, Uploader
 from cfs.fs.disk.real import RealDirectory
 from cfs.fs.store.fragment_server import FragmentServer
 from cfs.fs.store.service import DiskHandle, StorageService
+from cfs.net import native
 from cfs.net.certificates import Authority, make_request, new_key
 from cfs.net.histogram import BOUNDS_S
 from cfs.net.identity import Identity
@@ -58,7 +59,7 @@ class Storage:
     def __init__(self, nursery):
         self.nursery = nursery
         self.authority = Authority.create(CLUSTER, now_s=int(time.time()))
-        self.cipher = ChunkCipher({1: bytes(32)}, 1)
+        self.cipher = ChunkCipher({1: bytes(32)}, 1, engine=native.volume_key)
         self.services, self.servers, self.trusts, self.identities, self.scopes = {}, {}, {}, {}, {}
         self.usage = Usage()
         self.map = None
@@ -294,7 +295,7 @@ def test_invalid_extents_are_corrupt(run, path):
 def test_the_server_checks_ranges_counts_reads_and_follows_a_repair(run):
     async def test(storage):
         node, segments = storage.members[0], []
-        storage.servers[node].on_read.append(segments.append)
+        storage.services[node].note_read = segments.append
         request = GetFragment(segment=storage.segment, index=0)
         info, fragment = await storage.call(node, "store.get", request)
         async with storage.connected(storage.identity("reader", "r")) as get:
@@ -411,6 +412,19 @@ def test_a_read_in_flight_comes_back_when_its_loan_ends(run, end):
             tables.renew(INO, tables.now() + (3600 if end == "withdrawn" else 0))
             assert await returned(device) == [fuse_read(0, 10)]
             assert not kernel.is_readable()
+
+    run(test)
+
+
+def test_a_failed_read_comes_back_and_further_ones_are_declined(run):
+    async def test(storage):
+        storage.damage(0)
+        with lent(storage, storage.extents) as (tables, device, kernel):
+            assert device.offer(fuse_read(0, 10))
+            assert await returned(device) == [fuse_read(0, 10)]
+            assert not kernel.is_readable()
+            tables.set_map([], storage.map.placement)
+            assert not device.offer(fuse_read(0, 10))
 
     run(test)
 

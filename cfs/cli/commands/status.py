@@ -92,6 +92,7 @@ def as_plain(cluster: Status) -> dict[str, Any]:
         "epoch": cluster.map.epoch,
         "level": cluster.map.level,
         "site": cluster.site,
+        "tier": msgspec.to_builtins(cluster.tier),
         "health": cluster.health,
         "problems": list(cluster.problems),
         "survives": {"storage_nodes": cluster.survives, "metadata_nodes": cluster.meta_survives},
@@ -122,7 +123,7 @@ def _plain_node(node: NodeStatus) -> dict[str, Any]:
 
 def _plain_store(store: StoreStat) -> dict[str, Any]:
     disks = [{**_as_dict(d), "disk_id": d.disk_id.hex()} for d in store.disks]
-    return {**_as_dict(store), "disks": disks}
+    return {**_as_dict(store), "disks": disks, "tier": store.tier and _as_dict(store.tier)}
 
 
 def _as_dict(value: msgspec.Struct) -> dict[str, Any]:

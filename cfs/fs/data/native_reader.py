@@ -52,8 +52,9 @@ class NativeReader:
         self.fetched_bytes = 0
         self.failures = 0
         self.on_report: list[Callable[[cfs_engine.ReadReport], None]] = []
-        """Callbacks for the engine's recent work, including the ids of the segments it read."""
-        self._cipher = cipher
+        """Callbacks for the statistics of the engine's recent work."""
+        self.trust = trust
+        self.cipher = cipher
         self._keys: dict[int, cfs_engine.VolumeKey] = {}
         self._tickets = itertools.count()
         self._fetches: dict[int, _Fetch] = {}
@@ -64,7 +65,7 @@ class NativeReader:
         await engine_events.follow(self.engine, self._complete, self.collect)
 
     def set_map(self, cluster_map: ClusterMap) -> None:
-        """Give the engine the serving storage nodes and the placement groups."""
+        """Update the engine's storage nodes and placement groups."""
         nodes = [
             (n.node_id, n.host, n.port, member_uri(cluster_map.cluster_id, n.role, n.name))
             for n in cluster_map.nodes
@@ -73,8 +74,8 @@ class NativeReader:
         self.engine.set_map(nodes, cluster_map.placement)
 
     def share_keys(self) -> None:
-        """Give the engine the client's current volume keys."""
-        keys = self._cipher().native
+        """Pass the client's current volume keys to the engine."""
+        keys = self.cipher().native
         if keys != self._keys:
             self._keys = dict(keys)
             self.engine.set_keys(list(keys.items()))

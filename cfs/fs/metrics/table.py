@@ -1,7 +1,7 @@
 """The definition of every metric, used by `/metrics`, the manual and the alert rules.
 
 A name ends in its base unit, and a counter's name ends in `_total`. Labels have low cardinality and
-never contain text chosen by clients: only node names, disk names and fixed keywords.
+never contain text chosen by clients: only names that administrators chose, and fixed keywords.
 """
 
 from __future__ import annotations
@@ -188,6 +188,16 @@ SCRUB_REPAIRED = Metric(
     name="cfs_storage_scrub_repaired_total", type=COUNTER, exported_by=ExportedBy.STORAGE,
     meaning="damaged fragments that scrub repaired from other nodes",
 )  # fmt: skip
+TIER_TRAFFIC = Metric(
+    name="cfs_tier_transferred_bytes_total", type=COUNTER, unit="bytes", labels=("direction",),
+    exported_by=ExportedBy.STORAGE,
+    meaning="traffic with the tier's bucket, by direction: `upload` or `download`",
+)  # fmt: skip
+TIER_FAILURES = Metric(
+    name="cfs_tier_failures_total", type=COUNTER,
+    exported_by=ExportedBy.STORAGE,
+    meaning="requests to the tier's bucket that failed despite retries",
+)  # fmt: skip
 
 # --- mounts and gateways
 
@@ -265,6 +275,10 @@ ENGINE_FETCHED = Metric(
 ENGINE_FAILURES = Metric(
     name="cfs_client_engine_failures_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
     meaning="fetches that failed in the native engine and were left to Python",
+)  # fmt: skip
+ENGINE_FSYNCS = Metric(
+    name="cfs_client_engine_fsyncs_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
+    meaning="small fsyncs that the native engine made durable",
 )  # fmt: skip
 DEGRADED = Metric(
     name="cfs_client_degraded_reads_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
@@ -385,6 +399,16 @@ SURVIVES = Metric(
         "some data may be unreadable"
     ),
 )
+TIER_EVICTED = Metric(
+    name="cfs_tier_evicted_bytes", type=GAUGE, unit="bytes",
+    exported_by=ExportedBy.LEADER,
+    meaning="size of the segments that are only in the tier's bucket",
+)  # fmt: skip
+TIER_BUCKET = Metric(
+    name="cfs_tier_bucket_bytes", type=GAUGE, unit="bytes",
+    exported_by=ExportedBy.LEADER,
+    meaning="size of the tier's objects, including those of recalled segments",
+)  # fmt: skip
 LOGICAL = Metric(
     name="cfs_cluster_logical_bytes", type=GAUGE, unit="bytes", exported_by=ExportedBy.LEADER,
     meaning="size of all files",
@@ -404,6 +428,41 @@ WORKERS = Metric(
     exported_by=ExportedBy.LEADER,
     meaning="1 if a background worker's last attempt failed",
 )
+INDEX_AGE = Metric(
+    name="cfs_index_age_seconds", type=GAUGE, unit="seconds",
+    exported_by=ExportedBy.LEADER,
+    meaning="how far the file index is behind; absent while it is not in use",
+)  # fmt: skip
+UNTIL_FULL = Metric(
+    name="cfs_forecast_full_seconds", type=GAUGE, unit="seconds",
+    exported_by=ExportedBy.LEADER,
+    meaning="estimated time until the disks are full; absent without growth or history",
+)  # fmt: skip
+COST = Metric(
+    name="cfs_cost_monthly", type=GAUGE, labels=("component", "currency"),
+    exported_by=ExportedBy.LEADER,
+    meaning="monthly cost of `disks_used`, `disks_free`, `bucket` and `fixed`, once prices are set",
+)  # fmt: skip
+UNIT_COST = Metric(
+    name="cfs_cost_unit_monthly", type=GAUGE, labels=("basis", "currency"),
+    exported_by=ExportedBy.LEADER,
+    meaning="monthly cost of one TB of files: of the stored `data` only, or in `total`",
+)  # fmt: skip
+SAVINGS = Metric(
+    name="cfs_cost_saved_monthly", type=GAUGE, labels=("method", "currency"),
+    exported_by=ExportedBy.LEADER,
+    meaning="monthly cost avoided by `deduplication` and `compression`",
+)  # fmt: skip
+BUDGET_COST = Metric(
+    name="cfs_budget_cost_monthly", type=GAUGE, labels=("budget", "currency"),
+    exported_by=ExportedBy.LEADER,
+    meaning="monthly cost of the files that a budget covers",
+)  # fmt: skip
+BUDGET_LIMIT = Metric(
+    name="cfs_budget_limit_monthly", type=GAUGE, labels=("budget", "currency"),
+    exported_by=ExportedBy.LEADER,
+    meaning="monthly limit of a budget",
+)  # fmt: skip
 SITE_ROLE = Metric(
     name="cfs_site_role", type=GAUGE, labels=("role",), exported_by=ExportedBy.LEADER,
     meaning="with a second site, 1 for this site's role: `writes` (primary), `follows` (secondary) "
@@ -412,6 +471,11 @@ SITE_ROLE = Metric(
 SITE_TERM = Metric(
     name="cfs_site_term", type=GAUGE, exported_by=ExportedBy.LEADER,
     meaning="the site term, which increases with every failover",
+)  # fmt: skip
+BACKUP_TIME = Metric(
+    name="cfs_backup_last_success_timestamp_seconds", type=GAUGE, unit="seconds",
+    exported_by=ExportedBy.LEADER, labels=("destination", "endpoint"),
+    meaning="Unix time of the last good full backup; 0 if there is none",
 )  # fmt: skip
 SITE_LAG = Metric(
     name="cfs_site_lag_seconds", type=GAUGE, unit="seconds", exported_by=ExportedBy.LEADER,

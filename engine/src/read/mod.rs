@@ -11,7 +11,7 @@ pub mod nodes;
 pub mod readahead;
 pub mod tables;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,7 +20,6 @@ use parking_lot::Mutex;
 
 use crate::events::Events;
 use crate::latency::Served;
-use crate::net::protocol::SegmentId;
 use crate::net::trust::Trust;
 use crate::pool::{Pool, contain};
 use extent::{ChunkId, Extent};
@@ -28,8 +27,6 @@ use fetch::{BeforeWait, Fetcher, Part};
 use nodes::Nodes;
 use readahead::{BLOCK_BYTES, Buffer, Source};
 use tables::{Table, Tables};
-
-const REPORTED_SEGMENTS_MAX: usize = 1 << 16;
 
 /// The ticket of a submitted fetch, and its plaintext unless it failed.
 pub type Completion = (u64, Option<Vec<Vec<u8>>>);
@@ -41,7 +38,6 @@ pub type Slice = (Option<Arc<Vec<u8>>>, Range<usize>);
 pub struct Report {
     pub fetches: u64,
     pub fetched_bytes: usize,
-    pub segments: HashSet<SegmentId>,
     /// Chunks that reads from tables found in the readahead buffer, and that they fetched.
     pub hits: usize,
     pub misses: usize,
@@ -79,6 +75,12 @@ impl Reader {
         let (reader, accepted) = (self.clone(), self.fetcher.accepts(&parts));
         let job = move || reader.completions.post((ticket, reader.fetch(&parts, &mut |_| {}).ok()));
         accepted && self.pool.run(job).is_ok()
+    }
+
+    /// Return false if reading a file range needs a node or segment that is known to fail.
+    pub fn accepts(&self, extents: &[Extent], range: &Range<u64>) -> bool {
+        let parts = extents.iter().filter_map(|extent| extent.trim(range)?.part());
+        self.fetcher.accepts(&parts.collect::<Vec<_>>())
     }
 
     /// Read a file range that `extents` cover. A `sequential` read buffers the rest of its chunks.
@@ -186,9 +188,6 @@ impl Reader {
                 for span in spans {
                     report.fetches += 1;
                     report.fetched_bytes += span.range.len();
-                    if report.segments.len() < REPORTED_SEGMENTS_MAX {
-                        report.segments.insert(span.segment.id);
-                    }
                 }
             }
             Err(error) => {
