@@ -121,6 +121,7 @@ def main():
         cpu, began = cpu_s(cluster), time.monotonic()
         yield
         samples[step, program].append((time.monotonic() - began, cpu_s(cluster) - cpu))
+        print(f"{step}, {program}: {samples[step, program][-1][0]:.1f} s", flush=True)
 
     for _ in range(options.rounds):
         with tempfile.TemporaryDirectory(prefix="cfs-bench-") as base:
