@@ -152,6 +152,13 @@ def test_other_hosts_origins_and_files_are_refused(api):
 
 
 def test_a_deleted_tree_returns_with_its_owners_links_and_attributes(cluster, api):
+    def links_reach_the_trash():  # a mount learns of the trash when it next renews its session
+        (cluster.mount / "probe").touch()
+        (cluster.mount / "probe-link").hardlink_to(cluster.mount / "probe")
+        (cluster.mount / "probe-link").unlink()
+        return api.get("/trash", search="probe-link")["entries"]
+
+    until(links_reach_the_trash, seconds=90, what="a removed hard link in the trash")
     top = cluster.mount / "tree"
     (top / "inner").mkdir(parents=True)
     (top / "inner/file").write_text("kept")
@@ -184,7 +191,11 @@ def test_the_audit_log_covers_every_caller_and_keeps_names_as_text(cluster, api)
     assert cfs("admin", "settings", "--dir", cluster.state / "client", check=False).returncode
     recorded(api, action="sign_in", identity="client", outcome="denied")
     cluster.join("newcomer")
-    assert "newcomer" in recorded(api, action="node_join", outcome="ok")["arguments"]
+    until(
+        lambda: "newcomer" in recorded(api, action="node_join", outcome="ok")["arguments"],
+        seconds=90,
+        what="the audit entry of the join",
+    )
     for name in HOSTILE:
         api.post("/trash/restore", path=f"/{name}", expect=404)
         entry = recorded(api, action="undelete", outcome="failed")

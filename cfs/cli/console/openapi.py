@@ -31,7 +31,7 @@ class ActionOptions(Input, frozen=True, kw_only=True):
 
 def describe(routes: Sequence[Route]) -> dict[str, Any]:
     """Return the OpenAPI document."""
-    types = [Explanation, Failure, ActionOptions]
+    types: list[type] = [Explanation, Failure, ActionOptions]
     types += [kind for route in routes for kind in (route.request, route.reply)]
     references, components = msgspec.json.schema_components(
         types, ref_template="#/components/schemas/{name}"
