@@ -269,7 +269,8 @@ FETCHED = Metric(
     meaning="data fetched from storage nodes",
 )
 ENGINE_FETCHED = Metric(
-    name="cfs_client_engine_fetched_bytes_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
+    name="cfs_client_engine_fetched_bytes_total", type=COUNTER, unit="bytes",
+    exported_by=ExportedBy.CLIENT,
     meaning="the part of the fetched bytes that the native engine read",
 )  # fmt: skip
 ENGINE_FAILURES = Metric(
