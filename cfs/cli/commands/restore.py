@@ -124,7 +124,7 @@ def _recover(directory: Path, *, confirmed: bool, as_json: bool) -> None:
             term = replayed.state.term
             message = f"  group {number}: up to entry {last} of term {term}"
             report("found", message, as_json=as_json, group=number, last=last, term=term)
-        if (cluster_map := home.load_map()) is not None:
+        if log.replayed and (cluster_map := home.load_map()) is not None:
             require_all_groups(member.name, log.replayed, cluster_map.shard_count)
         if not confirmed:
             raise Refused(
