@@ -29,6 +29,7 @@ from cfs.fs.root.sites.differences import ANNEX_PART, Permissions, Tree, is_dire
 
 STAGING = b".cfs-restore-"
 TREE = b"tree"
+DISCARDED = b"discarded"
 MARK = b"trusted.cfs.restore"
 """The attribute of a staging directory. Only root can set it."""
 
@@ -95,8 +96,10 @@ class PathRestore:
                 raise Refused(f"{name.decode()} is in the way beside the destination: remove it")
             # Renaming the tree first keeps a concurrent run from publishing half of it.
             if await self._live.child(old, TREE) is not None:
-                await files.rename(old.ino, TREE, old.ino, b"discarded")
-            await copying.remove(files, parent, name)
+                await files.rename(old.ino, TREE, old.ino, DISCARDED)
+            # By inode, because the parent's owner may have given `name` to another tree by now.
+            await copying.remove(files, old.ino, DISCARDED)
+            await files.rmdir(parent, name)
         created = await files.mkdir(parent, name, 0o700)
         await copying.set_permissions(files, created.ino, Permissions(0o700, 0, 0, {MARK: b""}))
         return created.ino
