@@ -3,15 +3,17 @@
 All folders are created with the repository, so a write to a directory that is no longer mounted
 fails. Only the folders restrict access: the files are encrypted, and those that root adds must stay
 readable for the user that runs scheduled backups. Since that user could redirect root, symbolic
-links in place of folders are refused.
+links in place of folders or files are refused.
 """
 
 from __future__ import annotations
 
 import os
+import stat
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import BinaryIO
 
 from cfs.core.errors import Corrupt, NotFound, Refused, Unavailable
 from cfs.fs.bucket.port import Listed, Verify
@@ -58,7 +60,7 @@ class LocalObjects:
 
     def get_range(self, name: str, offset: int, length: int, verify: Verify | None = None) -> bytes:
         """Read part of a file. Raises NotFound, Corrupt."""
-        with self._accessing(name) as path, path.open("rb") as file:
+        with self._accessing(name) as path, self._open_regular(name, path) as file:
             file.seek(offset)
             data = file.read(length)
         if len(data) != length or (verify is not None and not verify(data)):
@@ -105,6 +107,16 @@ class LocalObjects:
                     path.mkdir(mode=0o700, exist_ok=True)
             for parent in {(self._path / name).parent for name in missing}:
                 sync_directory(parent)
+
+    def _open_regular(self, name: str, path: Path) -> BinaryIO:
+        """Check the type first: opening a FIFO blocks, and opening a device can have effects."""
+        descriptor = os.open(path, os.O_PATH | os.O_NOFOLLOW)
+        try:
+            if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+                raise Corrupt(f"{self._path / name} is not a regular file")
+            return Path(f"/proc/self/fd/{descriptor}").open("rb")
+        finally:
+            os.close(descriptor)
 
     @contextmanager
     def _accessing(self, name: str) -> Iterator[Path]:

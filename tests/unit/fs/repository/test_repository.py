@@ -4,6 +4,7 @@ import calendar
 import contextlib
 import functools
 import json
+import os
 import random
 from pathlib import Path
 
@@ -14,7 +15,7 @@ from cfs.core import formats
 from cfs.core.api.backup import LoadRecords, Target
 from cfs.core.api.meta import SetAttr
 from cfs.core.api.store import ChunkRef
-from cfs.core.errors import Malformed, Refused, Unavailable
+from cfs.core.errors import Corrupt, Malformed, Refused, Unavailable
 from cfs.core.kv import prefix_end
 from cfs.core.levels import Newer
 from cfs.core.meta import keys, loading, snapshot_records
@@ -231,6 +232,17 @@ def test_a_symbolic_link_cannot_redirect_writes_or_deletions(tmp_path):
     with pytest.raises(Refused):
         objects.delete(["packs/00/kept"])
     assert [path.name for path in outside.glob("*/*")] == ["kept"]
+
+
+def test_only_regular_files_are_read(tmp_path):
+    objects = LocalObjects(tmp_path)
+    objects.put("file", b"data")
+    (tmp_path / "link").symlink_to("file")
+    os.mkfifo(tmp_path / "fifo")
+    assert objects.get("file") == b"data"
+    for name in ("link", "fifo"):
+        with pytest.raises(Corrupt, match="not a regular file"):
+            objects.get(name)
 
 
 def test_retention_keeps_the_newest_backup_of_each_period():
