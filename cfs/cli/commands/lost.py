@@ -37,23 +37,35 @@ _KEYS = (
 )
 _MEMBERS = "check 'cfs node list' for unknown members, and revoke them"
 _S3 = "replace the S3 keys that it had access to"
+_SMB = "if you use SMB, change all passwords, because it had their hashes: cfs smb user add"
+_HTTPS = (
+    "its HTTPS certificates stay valid: if browsers or S3 clients trust the cluster's CA, run "
+    "cfs cluster rotate-ca and replace the CA there"
+)
+_TIER = "if you use a tier, replace its access key with cfs tier set, and revoke the old one"
+_EXTERNAL = "replace the webhook URL and the credentials of scheduled backups, if you use them"
 REMAINS = {
     Role.CLIENT: (_READ,),
     Role.READER: (_READ,),
-    Role.GATEWAY: (_READ, _S3),
+    Role.GATEWAY: (_READ, _S3, _SMB, _HTTPS),
     Role.STORAGE: (
         "its disks hold ciphertext only; their data is rebuilt on other nodes (cfs status)",
+        _TIER,
     ),
     Role.ADMIN: (
         _MEMBERS,
         "if one of them is a metadata node, run cfs node lost for it too",
         _READ,
+        _HTTPS,
     ),
     Role.META: (
         "cfs node remove {name}",
         _KEYS,
         _MEMBERS,
         _S3,
+        _SMB,
+        _TIER,
+        _EXTERNAL,
     ),
 }
 
