@@ -199,8 +199,9 @@ def test_any_range_reads_back(run, path, profile, level):
         return not storage.rpc_reads
 
     async def test(storage):
-        # on a stalled machine the engine may time out and fall back
-        natively = await read_all(storage) or await read_all(storage) or await read_all(storage)
+        # on a stalled machine the engine may time out and fall back; `run` has a timeout
+        while not (natively := await read_all(storage)) and path == "engine":
+            await trio.lowlevel.checkpoint()
         assert natively == (path == "engine")
 
     run(test, path, profile, level)
@@ -355,7 +356,9 @@ def test_the_client_refuses_a_revoked_or_different_node(run):
             storage.trusts[node].replace(storage.identity(role, name), ())
             assert await storage.reader().read(parts) is None
         storage.trusts[node].replace(storage.identities[node], ())
-        assert [DATA[:10]] in [await storage.reader().read(parts) for _ in range(3)]
+        while (plains := await storage.reader().read(parts)) is None:  # noqa: ASYNC110
+            await trio.sleep(1)  # on a stalled machine the engine may time out
+        assert plains == [DATA[:10]]
 
     run(test)
 

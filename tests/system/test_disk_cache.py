@@ -6,7 +6,6 @@ import os
 import random
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import urllib.request
@@ -14,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from cfs.cli.commands.up import free_port
 from cfs.net import native
 from tests.system.cluster import cfs, cfs_json, make_accessible, run, until
 
@@ -23,8 +23,7 @@ MIB = 1 << 20
 
 
 def free_address():
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return f"127.0.0.1:{probe.getsockname()[1]}"
+    return f"127.0.0.1:{free_port()}"
 
 
 def get(address, path):

@@ -91,6 +91,7 @@ def test_a_tier_from_add_to_remove(tmp_path):
         assert (s3.objects, tier(cluster, "status")["tier"]) == ({}, None)
         remount(cluster)
         assert {path: path.read_bytes() for path in contents} == contents
+        cluster.down()  # running nodes rename and delete files during the search
         assert not find_bytes(cluster.state, [s3.secret.encode()])
     for command, answers in ANSWERS.items():
         offers.check_answers(f"cfs tier {command}", *answers)
