@@ -64,8 +64,10 @@ function ask(label, { title, text, path, body = {}, fields, danger, confirm, don
     const turn = ++latest;
     submit.disabled = busy || Boolean(confirm && values().confirm !== confirm);
     if (!form.checkValidity()) return;
-    const reply = await post(`${path}?explain=true`, request()).catch(() => ({ command: "" }));
-    if (turn === latest) command.textContent = reply.command;
+    const reply = await post(`${path}?explain=true`, request()).catch((failure) => failure);
+    if (turn !== latest) return;
+    command.textContent = reply.command ?? "";
+    if (reply.status === 503 && dialog.open) setTimeout(oninput, 1000); // a leader election
   }
 
   async function onsubmit(event) {
