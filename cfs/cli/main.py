@@ -32,9 +32,8 @@ GC_THRESHOLDS = 200_000, 20, 50
 Long-running processes set their own.
 """
 GROUPS = (
-    "gateway", "nfs", "smb", "tier",
+    "gateway", "nfs", "smb",
     "cluster", "node", "serve", "debug", "key", "admin", "snapshot", "trash", "quota", "s3", "site",
-    "backup",
 )  # fmt: skip
 """The command groups; each is a module with its own Typer `app`."""
 COMMANDS = {
@@ -42,7 +41,7 @@ COMMANDS = {
     "remount": "remount", "sync": "sync", "status": "status", "explain": "explain",
     "up": "up", "down": "down", "install-system-files": "system_files", "failover": "site",
     "failback": "site", "bench": "bench",
-    "mount-helper": "mount_helper", "console": "console", "warmup": "warmup",
+    "mount-helper": "mount_helper",
 }  # fmt: skip
 """The Python module that implements each top-level `cfs` command.
 

@@ -69,8 +69,6 @@ class Server:
     ) -> None:
         self.counters = counters or Counters()
         self.peers: set[Peer] = set()
-        self.on_denied: Callable[[Peer], None] = lambda _peer: None
-        """Called when a connection has ended because of the peer's role or certificate."""
         self.outgrown = OutdatedPeers() if outgrown is None else outgrown
         self._listener = listener
         self._accounts = Accounts()
@@ -111,12 +109,9 @@ class Server:
             Peer(connection, self._service, self.counters).refuse(error)
             return
         try:
-            peer = Peer(connection, self._service, self.counters, account)
-            await self._serve_peer(peer)
+            await self._serve_peer(Peer(connection, self._service, self.counters, account))
         finally:
             account.connections -= 1
-        if peer.denied:
-            self.on_denied(peer)
 
     async def _serve_peer(self, peer: Peer) -> None:
         if self._refused(peer.serial):

@@ -28,7 +28,6 @@ LASTING = {
     "root/jobs/runner.py",
     "root/leadership.py",
     "root/members.py",
-    "root/reports/service.py",
     "root/server.py",
     "store/scrubber.py",
     "store/service.py",

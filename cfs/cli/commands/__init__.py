@@ -1,15 +1,11 @@
 """The commands of `cfs`, which `cfs.cli.main` imports on demand.
 
 admin             admin rebalance, settings, set, profile
-admin_backup      admin backup
 admin_node        node add, drain, remove, set, usage, and their `admin node` aliases
-api_token         admin token
-audit             admin audit
-backup            backup create, list, verify, prune, restore, schedule, status, forget
+backup            admin backup
 bench             bench
 clone             clone
 cluster           cluster init, rotate-ca
-console           console
 debug             debug bundle
 down              down
 drill             admin drill
@@ -43,5 +39,4 @@ trash             trash, undelete
 umount            umount
 up                up
 upgrade           admin upgrade
-warmup            warmup
 """

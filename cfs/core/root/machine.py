@@ -23,7 +23,6 @@ from cfs.core.kv import Reader, Writer
 from cfs.core.levels import Newer
 from cfs.core.machine import decode_committed
 from cfs.core.root import (
-    audit,
     commands,
     events,
     findings,
@@ -388,7 +387,6 @@ _APPLY: dict[type, Any] = {
     commands.NoteFindings: findings.note,
     commands.CloseFindings: findings.close,
     commands.NoteEvent: events.note_event,
-    commands.Audit: audit.append,
     commands.StartJob: jobs.start,
     commands.ReportJob: jobs.report,
     commands.ControlJob: jobs.control,

@@ -193,7 +193,6 @@ class Locking:
         client = self.client
         file.opens -= 1
         if file.opens == 0:
-            file.end_loan()
             if file.pinned:
                 file.pinned = False
                 client.session.drop_pin(file.ino)

@@ -21,7 +21,6 @@ import trio
 from cfs.core.api.cluster import Profile
 from cfs.core.api.store import ChunkRef, PutFragment
 from cfs.core.code import erasure
-from cfs.core.data.encryption import frame_index
 from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import (
     CfsError,
@@ -156,9 +155,8 @@ class Sender:
                 stored=row.stored,
                 raw=row.raw,
                 key_version=row.key_version,
-                frames=frame_index(chunk.blob),
             )
-            for chunk, row in zip(chunks, encoded.rows, strict=True)
+            for row in encoded.rows
         ]
 
     def _plan(self, segment_length: int) -> _Plan | None:

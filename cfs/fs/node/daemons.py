@@ -11,9 +11,9 @@ from pathlib import Path
 from cfs.fs.gateway.fuse.mount_table import resolved
 from cfs.fs.node import processes
 
-_PATHS = ("--dir", "--cache-dir", "")
+_PATHS = ("--dir", "")
 """Options of `cfs mount` that take a local path; `""` stands for the mount point."""
-_VALUED = ("--dir", "--subdir", "--binding", "--metrics", "--wait", "--cache-dir", "--cache-size")
+_VALUED = ("--dir", "--subdir", "--binding", "--metrics", "--wait")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -57,9 +57,7 @@ class Journal:
         self.closed = trio.Event()
         self.ended = trio.Event()
         """Set when the fsync journal's final commit is done and the flush lock is released."""
-        self.quorum: dict[int, RecordKept] = {}
-        """The acknowledgements that made the last record durable, by node."""
-        self.at = at
+        self._at = at
         self._router = router
         self._group = group_of(shard_of(Ino(name.ino)))
         self._commit = commit
@@ -84,16 +82,6 @@ class Journal:
                 self.close()
         return self.whole
 
-    @property
-    def bytes_left(self) -> int:
-        """The bytes of data that still fit."""
-        return BYTES_MAX - self._bytes
-
-    def count_durable(self, size: int) -> None:
-        """Count a record with `size` bytes of data that the native engine made durable."""
-        self._bytes += size
-        self.durable_count += 1
-
     def close(self) -> PendingOp:
         """Close a file's fsync journal, and return the queued operation that commits its data.
 
@@ -107,7 +95,7 @@ class Journal:
 
     async def _send(self, commit: Commit) -> None:
         record = JournalRecord(
-            journal=self.name, number=self.durable_count, at=self.at, commit=commit
+            journal=self.name, number=self.durable_count, at=self._at, commit=commit
         )
         decided = self._decided = trio.Event()
         acks: dict[int, RecordKept] = {}
@@ -123,7 +111,6 @@ class Journal:
                 outstanding.clear()
             if nodes := majority(acks):
                 self._nodes, self.whole = nodes, True
-                self.quorum = {node: acks[node] for node in nodes}
                 self.durable_count += 1
             if nodes or not outstanding:
                 decided.set()

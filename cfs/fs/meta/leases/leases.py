@@ -108,10 +108,8 @@ class LeaseTable:
 
     # --- sessions
 
-    def require_session(self, session: int, peer: Peer, *, bind: bool = True) -> Session:
+    def require_session(self, session: int, peer: Peer) -> Session:
         """Return a client session that is open with this leader.
-
-        With `bind`, its recalls go to this connection from now on.
 
         Raises SessionUnknown, SessionExpired, or Refused if it belongs to another member.
         """
@@ -119,10 +117,7 @@ class LeaseTable:
         if entry is None:
             message = f"session {session} is not open with this leader; open it, then retry"
             raise SessionUnknown(message)
-        if bind:
-            entry.bind(peer)
-        elif (peer.role, peer.name) != entry.owner:
-            raise not_owned(session, peer)
+        entry.bind(peer)
         if entry.doomed:
             raise SessionExpired(f"session {session} did not answer a recall in time")
         return entry

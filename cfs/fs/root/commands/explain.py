@@ -42,7 +42,6 @@ class _Segment(msgspec.Struct, kw_only=True):
     length: int
     bytes_here: int = 0
     extents: int = 0
-    stubs: int = 0
     held: dict[int, list[int]] = {}
     """The storage nodes that hold each fragment of a data segment, by fragment index."""
 
@@ -148,7 +147,6 @@ class Explainer:
                 for info in reply.fragments:
                     if info.segment == segment:
                         state.held.setdefault(info.index, []).append(node)
-                        state.stubs += info.tiered
             latencies[node] = round(slowest, 1)
 
         async with open_tasks() as nursery:
@@ -172,10 +170,7 @@ class Explainer:
                 str(i): tuple(self._name(n) for n in state.held.get(i, ())) for i in range(total)
             },
             belongs_on=tuple(self._name(n) for n in members),
-            survives=max(available - state.data, state.stubs - 1)
-            if state.stubs
-            else available - state.data,
-            tiered=bool(state.stubs),
+            survives=available - state.data,
         )
 
     def _described(self, node: int) -> str:

@@ -24,21 +24,17 @@ class Pace:
     """
 
     def __init__(self, rate: Callable[[], int], busy: Callable[[], bool]) -> None:
-        self.rate = rate
+        self._rate = rate
         self._busy = busy
-        self._turn = trio.StrictFIFOLock()
         self._left = 0.0
         self._at = trio.current_time()
 
     async def spend(self, count: int) -> None:
         """Wait until the rate limit allows transferring `count` bytes.
 
-        An overdraft delays the next call. Concurrent callers are served in order.
+        An overdraft delays the next call.
         """
-        async with self._turn:
-            await self._spend(count)
-
-    async def _spend(self, count: int) -> None:
+        await trio.lowlevel.checkpoint()
         while True:
             rate = self.allowed()
             now = trio.current_time()
@@ -54,4 +50,4 @@ class Pace:
 
     def allowed(self) -> float:
         """Return the current rate limit in bytes per second, reduced while clients are waiting."""
-        return self.rate() * (YIELDING if self._busy() else 1.0)
+        return self._rate() * (YIELDING if self._busy() else 1.0)

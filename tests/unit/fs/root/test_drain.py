@@ -15,10 +15,8 @@ from cfs.core.errors import Refused
 from cfs.core.root import commands
 from cfs.core.root.records import NodeRecord
 from cfs.fs.root.jobs.jobs import JobContext
-from cfs.fs.root.placement.batches import BATCH_GROUPS
 from cfs.fs.root.placement.plans import Plans
-from cfs.fs.root.placement.redundancy import DOWN_WAIT_S, Redundancy
-from cfs.fs.root.placement.throttle import Throttle
+from cfs.fs.root.placement.redundancy import BATCH_GROUPS, DOWN_WAIT_S, Redundancy
 
 
 class Cluster:
@@ -36,13 +34,13 @@ class Cluster:
         self.redundancy = Redundancy(
             replica=cast("Any", self),
             mover=cast("Any", self),
-            fragments=cast("Any", SimpleNamespace(throttle=Throttle())),
+            fragments=cast("Any", None),
             plans=self.plans,
             detector=detector,
             threads=threads,
             store_of=lambda _node: None,
         )
-        self.context = cast("JobContext", SimpleNamespace(message="", done=0, total=0, rate=0))
+        self.context = cast("JobContext", SimpleNamespace(message="", done=0, total=0))
 
     def nodes(self) -> list[NodeRecord]:
         return [

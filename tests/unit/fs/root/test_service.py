@@ -8,7 +8,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import msgspec
 import pytest
 import trio
 import trio.testing
@@ -65,10 +64,9 @@ class FakeShards:
 class Cluster:
     """A one-node test cluster that runs only the cluster management components."""
 
-    def __init__(self, path: Path, groups: int = PLAN.placement_count) -> None:
-        plan = msgspec.structs.replace(PLAN, placement_count=groups)
+    def __init__(self, path: Path) -> None:
         self.clock, self.entropy = FixedClock(), SeededEntropy()
-        self.member = create_cluster(path, plan, clock=self.clock, entropy=self.entropy)
+        self.member = create_cluster(path, PLAN, clock=self.clock, entropy=self.entropy)
         self.home = NodeDirectory(path)
         cluster_map = self.home.load_map()
         assert cluster_map is not None
@@ -143,13 +141,9 @@ class Cluster:
             await self.placer.poll()
 
 
-def run(
-    tmp_path: Path,
-    scenario: Callable[[Cluster], Awaitable[None]],
-    groups: int = PLAN.placement_count,
-) -> None:
+def run(tmp_path: Path, scenario: Callable[[Cluster], Awaitable[None]]) -> None:
     async def main() -> None:
-        cluster = Cluster(tmp_path / "m1", groups)
+        cluster = Cluster(tmp_path / "m1")
         await cluster.make()
         await scenario(cluster)
 

@@ -1,1 +1,0 @@
-"""S3 services for tests, all on loopback: a faulty one, and SeaweedFS."""
