@@ -19,7 +19,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: up down sites setup packages test check bench acceptance guests crash chaos soak clean man offers lock
 
-setup: packages $(VENV)/.installed
+setup: packages $(VENV)/.installed engine
 
 packages:
 	@sh packaging/packages.sh
@@ -29,6 +29,14 @@ $(VENV)/.installed: requirements.lock pyproject.toml
 	$(BIN)/pip install -qq --require-virtualenv --require-hashes -r requirements.lock
 	$(BIN)/pip install -qq --no-deps --no-build-isolation --editable .
 	$(BIN)/python -m compileall -q cfs tests
+	touch $@
+
+# The native engine: see docs/design/engine.md.
+.PHONY: engine
+engine: $(VENV)/.engine
+
+$(VENV)/.engine: $(VENV)/.installed $(wildcard engine/*.*) $(shell find engine/src) | packages
+	sh engine/build.sh install $(VENV)
 	touch $@
 
 $(VENV)/clients/.installed: tests/system/clients.lock
@@ -46,7 +54,9 @@ down:
 sites: setup
 	@sh packaging/sites.sh $(BIN)/cfs .sites
 
-check: $(VENV)/.installed
+check: setup
+	sh engine/build.sh check $(VENV)
+	sh engine/build.sh test $(VENV)
 	$(BIN)/ruff format --check cfs tests bench tools
 	$(BIN)/ruff check cfs tests bench tools
 	$(BIN)/mypy
@@ -59,6 +69,7 @@ test: setup $(VENV)/clients/.installed actionlint
 	@sh packaging/packages.sh test
 	$(BIN)/ruff check cfs tests bench tools
 	@{ export PYTEST_DEBUG_TEMPROOT=$$(mktemp -dt b.XXXX); $(BIN)/mypy; others=$$?; \
+	  sh engine/build.sh check $(VENV) && sh engine/build.sh test $(VENV); others=$$((others | $$?)); \
 	  nice -n 15 $(PYTEST) -p no:cacheprovider $(BESIDE); others=$$((others | $$?)); \
 	  $(PYTEST) -p no:cacheprovider $(THEN); others=$$((others | $$?)); \
 	  rm -rf "$$PYTEST_DEBUG_TEMPROOT"; exit $$others; } \
@@ -69,7 +80,7 @@ test: setup $(VENV)/clients/.installed actionlint
 	exit $$((mounts | others))
 
 # Every test that `make test` leaves out, and all system and upgrade tests at full size: hours.
-acceptance: release-tools $(VENV)/clients/.installed
+acceptance: release-tools seaweedfs $(VENV)/clients/.installed
 	@sh packaging/packages.sh test
 	@sh packaging/packages.sh guests
 	export CFS_FULL_SIZE=1; $(BIN)/pytest -m acceptance $(BESIDE); others=$$?; \
@@ -91,6 +102,7 @@ sim: setup
 
 # The decoder tests with new random input, and FUZZ times as many examples.
 fuzz: setup
+	CFS_FUZZ=$(FUZZ) sh engine/build.sh test $(VENV)
 	CFS_FUZZ=$(FUZZ) $(BIN)/pytest $$(find tests/unit -name 'test_*decoders.py')
 
 # Faults on real processes in network namespaces, a minute each: make chaos SCENARIOS="partition kill"
@@ -142,4 +154,4 @@ offers: $(VENV)/.installed
 clean:
 	@if mountpoint -q $(MOUNT); then \
 	  echo "$(MOUNT) is mounted: run 'make down' first, then 'make clean'" >&2; exit 1; fi
-	rm -rf $(VENV) build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) engine/target build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis

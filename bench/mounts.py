@@ -161,6 +161,7 @@ class Cfs:
         self._given, self._mount = Path(state), Path(mount)
         self._own = Path(state).absolute() / "bench" / self.key
         self.state = self._given
+        self._cache = self._own.with_name("cache")
         self._more = []
 
     def start(self):
@@ -170,7 +171,13 @@ class Cfs:
             run(*CFS, "up", "--newest-level", *words, timeout_s=150)
         return self._mount
 
-    def another(self, number):
+    def warmed_up(self, path):
+        """Load a file into the disk cache of a new mount; return its path there, and the pid."""
+        mount = self.another("-cache", "--cache-dir", self._cache)
+        run(*CFS, "warmup", mount / path, timeout_s=600)
+        return mount / path, self.pids()[mount.name]
+
+    def another(self, number, *options):
         name = f"bench{number}"
         home, mount = self.state / name, self._mount.absolute().with_name(name)
         if not home.exists():
@@ -178,7 +185,7 @@ class Cfs:
             words = ("--dir", home, "--name", name, "--token", token.strip())
             run(*CFS, "node", "join", *words)
         mount.mkdir(exist_ok=True)
-        run(*CFS, "mount", "--dir", home, mount)
+        run(*CFS, "mount", "--dir", home, *options, mount)
         self._more.append(mount)
         return mount
 
@@ -186,6 +193,7 @@ class Cfs:
         while self._more:
             run(*CFS, "umount", self._more[-1])
             self._more.pop().rmdir()
+        shutil.rmtree(self._cache, ignore_errors=True)
         if self.state == self._own:
             run(*CFS, "down", "--state", self.state, timeout_s=180)
             shutil.rmtree(self._own, ignore_errors=True)

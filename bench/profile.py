@@ -23,7 +23,7 @@ from pathlib import Path
 
 from bench import stacks
 from bench.mounts import Cfs
-from bench.tables import ROWS, markdown, number, with_needs
+from bench.tables import FSBENCH_ROWS, markdown, number, with_needs
 
 FSBENCH = Path(__file__).with_name("fsbench.py")
 SAMPLES_PER_S = 100
@@ -117,9 +117,13 @@ def _measure(row, mount, scale, pids, kept):
 def _with_a_row_before(row):
     """Return the rows to run, including an earlier one after which fsbench can be paused."""
     rows = with_needs([row])
-    if rows[0] != row or row == ROWS[0]:
+    if rows[0] != row or row == FSBENCH_ROWS[0]:
         return rows
-    first = "sync_write_4k" if ROWS.index(row) > ROWS.index("sync_write_4k") else ROWS[0]
+    first = (
+        "sync_write_4k"
+        if FSBENCH_ROWS.index(row) > FSBENCH_ROWS.index("sync_write_4k")
+        else FSBENCH_ROWS[0]
+    )
     return [first, *rows]
 
 
@@ -190,7 +194,7 @@ def _cpu_s(pid):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("rows", nargs="+", choices=ROWS, metavar="ROW")
+    parser.add_argument("rows", nargs="+", choices=FSBENCH_ROWS, metavar="ROW")
     parser.add_argument("--state", type=Path, required=True)
     parser.add_argument("--mount", type=Path, required=True)
     parser.add_argument("--scale", type=float, default=0.1)

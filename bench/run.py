@@ -1,7 +1,7 @@
 """Benchmarks CFS against the local disk, a FUSE pass-through, GlusterFS and MooseFS.
 
     python -m bench.run --state STATE --mount MOUNT [--scale 1] [--rounds 3] [--only ROW,ROW]
-                        [--peers gluster,gluster-replica,moosefs] [--clients 1]
+                        [--peers gluster,gluster-replica,moosefs] [--clients 1] [--minutes 5]
 
 Systems run one at a time, each started for its run and stopped after it, in an order that rotates
 with every round; a probe of the machine runs before and after each. Results are medians. The
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 import platform
 import shutil
@@ -26,6 +27,7 @@ from bench import gluster, moosefs, tables
 from bench.mounts import Cfs, Local, OneMaster, PassthroughMount, SystemFailedError
 from bench.probe import probe
 from bench.profile import FSBENCH, profile
+from bench.programs import Programs, mount_pid
 
 TREE = Path(__file__).parents[1]
 BEGIN, END = "<!-- bench: begin -->", "<!-- bench: end -->"
@@ -36,11 +38,9 @@ PEERS = ("gluster", "gluster-replica", "moosefs")
 def systems_of(options):
     """Return the file systems to compare, including the selected peers."""
     own = options.state.absolute() / "bench"
-    systems = [
-        Cfs(options.state, options.mount),
-        Local(own / "local"),
-        PassthroughMount(own / "pass"),
-    ]
+    systems = [Cfs(options.state, options.mount)]
+    if not options.no_baselines:
+        systems += [Local(own / "local"), PassthroughMount(own / "pass")]
     for peer in options.peers:
         if peer == "moosefs":
             systems += [OneMaster(options.state, own / "mnt1"), moosefs.MooseFs(own / "moosefs")]
@@ -50,9 +50,10 @@ def systems_of(options):
     return systems
 
 
-def fsbench(directory, options):
+def fsbench(directory, options, pid):
     """Run fsbench in a directory, and return its rates."""
     words = [sys.executable, str(FSBENCH), str(directory), "--scale", str(options.scale)]
+    words += ["--file-scale", str(options.file_scale), "--pid", str(pid)]
     if options.only:
         words += ["--only", ",".join(options.only)]
     done = subprocess.run(words, stdout=subprocess.PIPE, text=True, timeout=RUN_S_MAX, check=True)
@@ -67,8 +68,17 @@ def run_once(system, options):
         directories += [system.another(number) for number in range(1, options.clients)]
         os.sync()
         before = probe(own)
+        pid = mount_pid(system)
         with ThreadPoolExecutor(len(directories)) as clients:
-            runs = list(clients.map(lambda directory: fsbench(directory, options), directories))
+            runs = list(clients.map(lambda mount: fsbench(mount, options, pid), directories))
+        rates, cpu = tables.added(runs), {}
+        if options.clients == 1:
+            rows = [row for row in options.only or tables.ROWS if row in tables.PROGRAM_ROWS]
+            programs = Programs(
+                system, directories[0], scale=options.scale, seconds=options.seconds
+            )
+            more, cpu = programs.measure(rows)
+            rates, cpu = rates | more, runs[0]["cpu"] | cpu
         after = probe(own)
     finally:
         system.stop()
@@ -76,7 +86,12 @@ def run_once(system, options):
         "key": system.key,
         "taken": time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime()),
         "scale": options.scale,
-        "rates": tables.added(runs),
+        "sizes": (
+            f"--scale {options.scale:g} --file-scale {options.file_scale:g} "
+            f"--seconds {options.seconds}"
+        ),
+        "rates": rates,
+        "cpu": cpu,
         "before": before,
         "after": after,
     }
@@ -85,7 +100,10 @@ def run_once(system, options):
 def run_rounds(systems, options):
     """Run all rounds interleaved; a system that fails is reported and then skipped."""
     records, failed = [], {}
+    began = time.monotonic()
     for index in range(options.rounds):
+        if index and (time.monotonic() - began) * (index + 1) / index > options.minutes * 60:
+            break
         turn = index % len(systems)
         for system in systems[turn:] + systems[:turn]:
             if system.key in failed:
@@ -113,11 +131,11 @@ def summary(systems, records):
     labels = {s.key: s.label for s in systems}
     runs = runs_of(systems, records)
     rounds = max((len(mine) for mine in runs.values()), default=0)
-    caption = (
-        f"{machine()} All systems with all their nodes on one disk; medians of {rounds} "
-        "interleaved rounds.\n"
-    )
-    return f"{caption}\n{tables.rates_table(runs, labels)}"
+    sizes = f" with `{records[0]['sizes']}`" if records and "sizes" in records[0] else ""
+    taken = "one round" if rounds == 1 else f"medians of {rounds} interleaved rounds"
+    caption = f"{machine()} All systems with all their nodes on one disk; {taken}{sizes}.\n"
+    compared = {key: label for key, label in labels.items() if key not in {"local", "pass"}}
+    return f"{caption}\n{tables.rates_table(runs, labels)}\n{tables.cpu_table(records, compared)}"
 
 
 def report(systems, records, failed, profiles):
@@ -180,7 +198,8 @@ def profiles_of(systems, records, options):
         system.key: tables.medians([r["rates"] for r in records if r["key"] == system.key])
         for system in systems
     }
-    rows = tables.worst(medians, options.profiles)
+    ranked = tables.worst(medians, len(tables.ROWS))
+    rows = [row for row in ranked if row in tables.FSBENCH_ROWS][: options.profiles]
     sections = []
     cluster = systems[0]
     try:
@@ -208,6 +227,12 @@ def parse():
     parser.add_argument("--mount", type=Path, default=Path("mnt"))
     parser.add_argument("--scale", type=float, default=1.0)
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--file-scale", type=float, help="of file counts; default: --scale")
+    parser.add_argument("--seconds", type=int, default=5, help="of a fio job; pgbench takes twice")
+    parser.add_argument(
+        "--minutes", type=float, default=math.inf, help="omit rounds that end later"
+    )
+    parser.add_argument("--no-baselines", action="store_true", help="omit disk and pass-through")
     parser.add_argument("--only", default="", help="comma-separated rows; prerequisites run too")
     parser.add_argument("--clients", type=int, default=1, help="number of concurrent mounts")
     default = ",".join(p for p in PEERS if (moosefs if p == "moosefs" else gluster).installed())
@@ -220,6 +245,9 @@ def parse():
     options.peers = [p for p in options.peers.split(",") if p]
     rows = [r for r in options.only.split(",") if r]
     options.only = tables.with_needs(rows) if rows else []
+    options.file_scale = options.file_scale or options.scale
+    if options.clients > 1 and set(rows) & set(tables.PROGRAM_ROWS):
+        parser.error("the fio and pgbench rows use one client; omit --clients")
     options.profile_scale = options.profile_scale or min(options.scale, 0.5)
     for name, valid in ((rows, tables.ROWS), (options.peers, PEERS)):
         if unknown := set(name) - set(valid):
@@ -238,7 +266,9 @@ def main():
         records, failed = run_rounds(systems, options)
         for name in ("local", "pass", "gluster", "moosefs"):
             shutil.rmtree(own / name, ignore_errors=True)
-    write(summary(systems, records), options)
+    text = summary(systems, records)
+    print(text)
+    write(text, options)
     whole = own / "report.md"
     whole.write_text(report(systems, records, failed, []))
     if options.profiles:

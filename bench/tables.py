@@ -14,12 +14,17 @@ import math
 import statistics
 from collections.abc import Sequence
 
-ROWS = (
+FSBENCH_ROWS = (
     "seq_write", "seq_read", "warm_read", "rand_read_4k", "sync_write_4k", "rand_write_4k",
     "create", "stat_cold", "ls_l", "rename", "unlink", "create_par8", "small_write", "small_read",
     "untar", "grep_r", "rm_rf",
 )  # fmt: skip
-BULK = {"seq_write", "seq_read", "warm_read"}
+PROGRAM_ROWS = (
+    "direct_read_qd1", "direct_read_qd16", "cached_seq_read", "cached_direct_read_qd1",
+    "cached_direct_read_qd16", "pgbench",
+)  # fmt: skip
+ROWS = (*FSBENCH_ROWS, *PROGRAM_ROWS)
+BULK = {"seq_write", "seq_read", "warm_read", "cached_seq_read"}
 NEEDS = {
     "seq_read": ("seq_write",),
     "warm_read": ("seq_write",),
@@ -187,6 +192,23 @@ def rates_table(runs_by_key, labels):
                 for row in rows
             ]
     return markdown(list(columns), zip(*columns.values(), strict=True))
+
+
+def cpu_table(records, labels):
+    """Format the median microseconds of CPU per operation, or per MiB in the bulk rows."""
+    columns = {}
+    for key, label in labels.items():
+        runs = [record.get("cpu", {}) for record in records if record["key"] == key]
+        for part, title in (("machine", label), ("loop", f"{label}: mount's event loop")):
+            times = medians([{row: t[part] for row, t in run.items() if part in t} for run in runs])
+            if times:
+                columns[title] = times
+    lines = [
+        [row + " (MiB)" * (row in BULK), *(number(times.get(row)) for times in columns.values())]
+        for row in ROWS
+        if any(row in times for times in columns.values())
+    ]
+    return markdown(["CPU per operation (µs)", *columns], lines) if lines else ""
 
 
 def spread_table(runs_by_key, labels):

@@ -3,12 +3,20 @@
 # tools for tests/guests. Prints nothing if all are installed. Uses sudo when not root.
 set -eu
 packages="python3 python3-venv python3-dev gcc pkg-config libfuse3-dev fuse3"
+# The engine needs Rust 1.85, which Debian 12 packages under other names than later releases.
+# Other distributions may have only an older one, so a toolchain from rustup is accepted there.
+if grep -qs '^VERSION_CODENAME=bookworm' /etc/os-release; then
+  packages="$packages ca-certificates rustc-web cargo-web rust-web-clippy rustfmt-web"
+elif ! command -v cargo >/dev/null; then
+  packages="$packages ca-certificates rustc cargo rust-clippy rustfmt"
+fi
 [ "${1:-}" = test ] && packages="$packages git make tar rsync acl attr ccache dbench e2fsprogs mount iproute2 nftables xfsprogs rclone restic s3cmd awscli s3fs"
 [ "${1:-}" = guests ] && packages="$packages git iproute2 mmdebstrap nftables systemd-container"
 case "${1:-}" in dist | guests | test) packages="$packages git openssl patchelf" ;; esac
 [ "${1:-}" = lintian ] && packages=lintian
+[ "${1:-}" = test ] && packages="$packages chromium"
 samba="samba samba-vfs-modules libnss-wrapper smbclient"
-[ "${1:-}" = test ] && packages="$packages $samba libnfs13"
+[ "${1:-}" = test ] && packages="$packages $samba libnfs13 libnfs-utils"
 [ "${1:-}" = guests ] && packages="$packages $samba samba-testsuite user-mode-linux kmod rpcbind nfs-common cifs-utils nfs-ganesha nfs-ganesha-vfs acl rsync sqlite3"
 case "${1:-}" in deploy | guests) packages="$packages ansible-core dpkg-dev openssh-client openssl" ;; esac
 as_root=""

@@ -4,7 +4,7 @@ KEY ?= cosign.key
 # Only `make dist VERSION=1.4.0` sets it: the name is too common to take from the environment.
 VERSION :=
 
-.PHONY: dist-tools release-tools actionlint dist lintian release publish download verify ci
+.PHONY: dist-tools release-tools actionlint seaweedfs dist lintian release publish download verify ci
 
 dist-tools: setup
 	@sh packaging/packages.sh dist
@@ -15,6 +15,10 @@ release-tools: dist-tools
 # Without actionlint its test is skipped, except on GitHub.
 actionlint: setup
 	@sh packaging/conda-tool.sh actionlint 1.7.12 || [ -z "$$GITHUB_ACTIONS" ]
+
+# The independent S3 server of the acceptance tests.
+seaweedfs: setup
+	@sh packaging/conda-tool.sh weed 4.18 seaweedfs
 
 dist: dist-tools
 	rm -rf dist

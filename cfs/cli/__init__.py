@@ -4,6 +4,8 @@ Commands and output
     main            the entry point, command tree and exit codes
     commands/       one module per command or command group
     output/         tables, progress bars, JSON events and escaping
+    console/        the web console and the admin API
+    audit_log       verifies and formats the audit log
 
 Reaching the cluster
     location        finds the identity directory that a command uses
@@ -29,7 +31,9 @@ Nodes
     node_files      safe access by root to an unprivileged node's files
     units           starts, finds and reloads systemd units
     backup_store    opens the destination of a backup
+    repository      opens the destination of `cfs backup`, with its keys
     saved_key       reads a saved master key or its shares
+    cache_options   the --cache-dir and --cache-size options
     metrics_option  the shared --metrics option
     client_node     the former location of `open_files`
 

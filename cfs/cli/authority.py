@@ -13,6 +13,7 @@ from pathlib import Path
 
 import trio
 
+from cfs.cli.calls import actor
 from cfs.core.api import admin
 from cfs.core.errors import CfsError, DeadlineExceeded, Refused, Retryable
 from cfs.fs.node import logs
@@ -67,7 +68,7 @@ async def _call_until_accepted(
         failure: CfsError
         try:
             reply = await process.leader.call(
-                "root.admin", admin.pack(command), timeout_s=CALL_TIMEOUT_S
+                "root.admin", admin.pack(command, actor()), timeout_s=CALL_TIMEOUT_S
             )
         except (Refused, Retryable) as error:
             failure = error

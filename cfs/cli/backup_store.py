@@ -13,6 +13,7 @@ import typer
 
 from cfs.fs.backup.directory import Directory
 from cfs.fs.backup.port import Objects
+from cfs.fs.bucket.port import Account
 from cfs.fs.node.configuration import ConfigurationError, S3Section
 from cfs.fs.node.saved_text import read_secret
 
@@ -27,42 +28,69 @@ Credentials = Annotated[
     Path | None,
     typer.Option("--s3-credentials", help="AWS credentials file. Default: ~/.aws/credentials."),
 ]
+CaFile = Annotated[
+    Path | None, typer.Option("--s3-ca", help="PEM file with the CA of the S3 service.")
+]
 
 
 def open_store(
     place: str, endpoint: str = "", region: str = "", credentials: Path | None = None,
-    section: S3Section | None = None,
+    section: S3Section | None = None, ca: Path | None = None,
 ) -> Objects:  # fmt: skip
     """Open a backup destination, taking omitted options from the `[s3]` configuration.
 
     The environment only supplies the endpoint, and only if neither of those sets one.
     """
     if not place.startswith("s3://"):
-        if _FOREIGN.match(place) and not Path(place).exists():
-            raise ConfigurationError(
-                f"{place} is neither a directory nor s3://BUCKET/PREFIX; the address of an S3 "
-                "service is given by --s3-endpoint"
-            )
+        check_directory(place)
         return Directory(Path(place))
-    from cfs.fs.backup.s3 import Account, Bucket  # noqa: PLC0415 - 5 MB that few commands need
+    from cfs.fs.bucket.client import S3Bucket  # noqa: PLC0415 - 5 MB that few commands need
 
-    configured = section or S3Section()
     bucket, _, prefix = place.removeprefix("s3://").partition("/")
     if not bucket:
         raise ConfigurationError(f"{place} names no bucket; write s3://BUCKET/PREFIX")
+    account = read_account(endpoint, region, credentials, section, ca)
+    return S3Bucket(bucket, prefix.strip("/"), account)
+
+
+def check_directory(place: str) -> None:
+    """Raise ConfigurationError for a destination that looks like a URL or a remote path."""
+    if _FOREIGN.match(place) and not Path(place).exists():
+        raise ConfigurationError(
+            f"{place} is neither a directory nor s3://BUCKET/PREFIX; the address of an S3 "
+            "service is given by --s3-endpoint"
+        )
+
+
+def read_account(
+    endpoint: str, region: str, credentials: Path | None, section: S3Section | None,
+    ca: Path | None = None,
+) -> Account:  # fmt: skip
+    """Combine the `--s3` options with the `[s3]` configuration, and read the files they name."""
+    configured = section or S3Section()
     file = credentials or Path(configured.credentials or "~/.aws/credentials").expanduser()
-    read = _credentials(file)
-    account = Account(
-        endpoint=endpoint or configured.endpoint or _endpoint_from_environment(),
+    read = read_credentials(file)
+    certificate = ca.read_text(errors="replace") if ca else ""
+    if ca and "BEGIN CERTIFICATE" not in certificate:
+        raise ConfigurationError(f"{ca} holds no certificate; give a PEM file with --s3-ca")
+    return Account(
+        endpoint=endpoint or configured.endpoint or endpoint_from_environment(),
         region=region or configured.region,
         key_id=read["aws_access_key_id"],
         secret=read["aws_secret_access_key"],
         token=read.get("aws_session_token", ""),
+        ca_certificate=certificate,
     )
-    return Bucket(bucket, prefix.strip("/"), account)
 
 
-def _endpoint_from_environment() -> str:
+def report_proxy(objects: Objects) -> None:
+    """Print a notice if traffic to the object store goes through a proxy."""
+    if objects.proxy:
+        message = f"{objects.location} is reached through the environment's proxy {objects.proxy}"
+        typer.echo(message, err=True)
+
+
+def endpoint_from_environment() -> str:
     """Return the S3 endpoint from the standard AWS variables, and print a notice if set."""
     for variable in ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"):
         if endpoint := os.environ.get(variable):
@@ -71,7 +99,8 @@ def _endpoint_from_environment() -> str:
     return ""
 
 
-def _credentials(file: Path) -> dict[str, str]:
+def read_credentials(file: Path) -> dict[str, str]:
+    """Read the default section of an AWS credentials file. Raises ConfigurationError."""
     parser = ConfigParser(interpolation=None, default_section="")
     message = (
         f"{file} holds no credentials: it needs a section [default] with aws_access_key_id and "

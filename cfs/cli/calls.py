@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pwd
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 import typer
 
+from cfs.core.api.audit import Actor
 from cfs.core.errors import Malformed, Refused
 
 if TYPE_CHECKING:
@@ -81,8 +83,17 @@ def call_admin(
     """Send an admin command to the root Raft group's leader and return the typed reply."""
     from cfs.core.api import admin  # noqa: PLC0415 - slow, and `cfs status` does not need it
 
-    reply = call_root(directory, "root.admin", admin.pack(command), timeout_s=timeout_s)
+    reply = call_root(directory, "root.admin", admin.pack(command, actor()), timeout_s=timeout_s)
     return admin.unpack(command, reply)
+
+
+def actor() -> Actor:
+    """Return the user who runs this command and the host's name, for the audit log."""
+    try:
+        user = os.environ.get("SUDO_USER") or pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:
+        user = str(os.getuid())
+    return Actor(user=stored_path(user), via="cli", address=stored_path(os.uname().nodename))
 
 
 def run_once(main: Callable[..., Awaitable[_T]], *arguments: Any) -> _T:

@@ -15,6 +15,28 @@ _TEXT = """
 cfs admin backup /mnt/elsewhere/cfs
 # Back up to S3, at up to 50 MiB/s
 cfs admin backup s3://backups/cfs --max-rate 50M
+# Back up all files to S3, at up to 50 MiB/s
+cfs backup create s3://backups/cfs --max-rate 50M
+# Back up to another disk from a daily cron job, with an alert if it stops
+cfs backup create /mnt/elsewhere/files --max-age 26h
+# List the backups
+cfs backup list s3://backups/cfs
+# List a directory in backup 12
+cfs backup list s3://backups/cfs --backup 12 --path /home/ada
+# Check the newest backup and the saved key, without a cluster
+cfs backup verify s3://backups/cfs --master-key /media/safe/master.key
+# Keep a week of daily backups and a year of monthly ones
+cfs backup prune s3://backups/cfs --keep daily=7,monthly=12
+# Restore a directory beside the original
+cfs backup restore s3://backups/cfs --path /home/ada --to /home/ada.restored
+# Restore everything into a new, empty cluster
+cfs backup restore s3://backups/cfs --master-key /media/safe/master.key
+# Back up and prune every day
+cfs backup schedule s3://backups/cfs --every 1d --keep daily=7,monthly=12
+# Show the age of the last good backup
+cfs backup status
+# Stop backing up to a disk that was archived
+cfs backup forget /mnt/elsewhere/files
 # Crash the root leader, and require service again within 10 s
 cfs admin drill leader --max-rto 10s
 # Crash one machine for 30 s
@@ -29,10 +51,76 @@ cfs admin drill site --peer /root/site-b
 cfs admin preflight --backup /mnt/elsewhere/cfs --master-key /media/safe/master.key
 # Check a single site from cron, and fail on warnings too
 cfs admin preflight --backup s3://backups/cfs --skip keys --skip replication --strict
+# Sum the usage by file extension
+cfs admin query "SELECT split_part(name, '.', -1), sum(used) FROM files GROUP BY 1"
+# Export all setuid files
+cfs admin query "SELECT path, uid FROM files WHERE mode & 2048 > 0" --csv
+# Show who is filling the cluster
+cfs admin top-users
+# Show who is filling one directory
+cfs admin top-users /cfs/scratch
+# Show the largest top-level directories
+cfs admin top-dirs
+# Show where one user's data is
+cfs admin top-dirs /cfs/projects --depth 2 --user alice
+# Find large files written within a day
+cfs admin find --larger 10G --newer 1d
+# Find old logs below one directory
+cfs admin find /cfs/projects --name '*.log' --older 90d
+# Show the largest files that were not used for a year
+cfs admin stale --older 1y
+# Export all of one user's unused files
+cfs admin stale --user alice --limit 0 --csv
+# Show how far the index is behind
+cfs admin index
+# Rebuild the index right after a leader change, before the first query
+cfs admin index --mode on
+# Report at the stored prices
+cfs admin cost
+# Try other prices, and export the cost of each project
+cfs admin cost /cfs/projects --prices offer.toml --limit 1000 --csv
+# Store prices and budgets
+cfs admin prices set prices.toml
+# Print the stored price file
+cfs admin prices show
+# Stop checking budgets
+cfs admin prices remove
+# Extrapolate the last 30 days
+cfs admin forecast
+# Ignore an import that ended a week ago
+cfs admin forecast --window 7d
+# Send warnings and critical alerts to a chat channel
+cfs admin webhook set https://chat.example/hooks/abc123
+# Show the alerts that are firing
+cfs admin webhook show
+# Check that the receiver is reachable
+cfs admin webhook test
+# Stop sending alerts
+cfs admin webhook remove
 # Measure a mount
 cfs bench /cfs
 # Measure a local disk with four threads, for comparison
 cfs bench /var/tmp --jobs 4
+# Sign in to the web console
+cfs console --open
+# Make a link for a colleague, valid for one shift
+cfs console --name ann --role operator --valid 8h
+# Serve the console to the network, with a certificate from the cluster's CA
+cfs serve console --dir /var/lib/cfs/admin --listen :7480
+# Show the latest administrative actions
+cfs admin audit
+# Check that no entry was altered or removed
+cfs admin audit --verify
+# Export the whole log
+cfs admin audit --after 0 --csv
+# Create a read-only token for a wall display
+cfs admin token create wall-display
+# Create a token for a script that takes snapshots
+cfs admin token create nightly --role operator --valid 90d
+# List tokens and console sessions
+cfs admin token list
+# Revoke a token
+cfs admin token revoke 5f0c2a91d47be836
 # Show the last 200 events
 cfs admin events -n 200
 # Print events as they happen
@@ -67,6 +155,8 @@ cfs admin node add d-disk
 cfs admin node drain b-disk
 # Show how much data each node stores
 cfs admin node list
+# Rebuild the data of the failed node b-disk now
+cfs admin node out b-disk
 # Remove b-disk after draining it
 cfs admin node remove b-disk
 # Preview the effect of a new failure domain
@@ -151,6 +241,10 @@ cfs key split --dir /var/lib/cfs/meta --keepers 5 --threshold 3 --out /root/shar
 cfs mount /cfs
 # Mount one directory, read-only
 cfs mount /mnt/photos --subdir /photos --read-only
+# Keep up to 500 GiB of the data that is read on a local disk
+cfs mount /cfs --cache-dir /var/cache/cfs --cache-size 500G
+# Load a data set into the mount's disk cache
+cfs warmup /cfs/datasets/images
 # Mount with options in fstab syntax
 cfs mount-helper /var/lib/cfs/client /mnt/photos -o ro,noexec,subdir=/photos
 # Print the commands to run on a new storage machine
@@ -161,6 +255,8 @@ cfs node add d-disk --node-dir /srv/d/node --host d.example --port 7101 --disk /
 cfs node drain b-disk
 # Cancel the drain
 cfs node drain b-disk --undo
+# Rebuild the data of the failed node b-disk now
+cfs node out b-disk
 # Remove b-disk after draining it
 cfs node remove b-disk
 # Preview the effect of a new failure domain
@@ -217,6 +313,24 @@ cfs quota remove --user ann
 cfs quota set /cfs/home/ann --bytes 10G --soft-bytes 8G --grace 7d
 # Limit the number of a user's files
 cfs quota set --user ann --inodes 1M
+# Move data to a bucket once it has not been read for 90 days
+cfs tier add s3://archive/cfs --s3-region eu-west-1 --after 90d
+# Move a finished project to the bucket now
+cfs tier evict /cfs/projects/2024
+# Keep a database on the disks
+cfs tier pin /cfs/db
+# Bring a data set back before a job reads it
+cfs tier recall /cfs/datasets/images
+# Bring all data back, and stop using the bucket
+cfs tier remove
+# Evict only when the disks fill up
+cfs tier set --after never --high 70% --low 50%
+# Replace the access key
+cfs tier set --s3-credentials new-credentials
+# Show how much data is in the bucket
+cfs tier status
+# Allow a pinned directory to be evicted
+cfs tier unpin /cfs/db
 # Switch a mount to the newly installed release
 cfs remount /cfs
 # Create a bucket that ann owns

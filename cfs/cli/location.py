@@ -15,6 +15,7 @@ from typing import Annotated, Any
 import typer
 
 from cfs.cli.output.screen import quoted
+from cfs.core.errors import CfsError
 from cfs.fs.node.configuration import FILE_NAME, ConfigurationError
 from cfs.fs.node.discovery import (
     ADMINISTRATORS,
@@ -66,6 +67,18 @@ def _finder(roles: tuple[str, ...]) -> Callable[[typer.Context, typer.CallbackPa
     return directory_of
 
 
+def _administrator_if_any(
+    context: typer.Context, option: typer.CallbackParam, value: Path | None
+) -> Path | None:
+    """Resolve --dir for a command that also works where there is no cluster."""
+    try:
+        return _finder(ADMINISTRATORS)(context, option, value or ADMIN)
+    except CfsError:
+        if value is not None:
+            raise
+        return None
+
+
 def _state_of(context: typer.Context, option: typer.CallbackParam, value: Path) -> Path:
     """Resolve --state, defaulting to the state directory that `cfs up` used here."""
     source = context.get_parameter_source(str(option.name))
@@ -106,6 +119,13 @@ OneAdministrator = Annotated[
     _option("The administrator's directory.", ADMINISTRATORS, default_factory=lambda: ADMIN),
 ]
 """The --dir option that names an administrator's credentials, without a default."""
+OptionalAdministrator = Annotated[
+    Path | None,
+    typer.Option(
+        "--dir", "--state", help="The administrator's directory, if there is a cluster.",
+        callback=_administrator_if_any, show_default=DEFAULT_TEXT, readable=False,
+    ),
+]  # fmt: skip
 AnyMember = Annotated[Path, _option("Directory of any identity of the cluster.", ALL_ROLES)]
 Client = Annotated[
     Path, _option("Directory of the client.", CLIENTS, default_factory=lambda: STATE / "client")

@@ -32,8 +32,9 @@ GC_THRESHOLDS = 200_000, 20, 50
 Long-running processes set their own.
 """
 GROUPS = (
-    "gateway", "nfs", "smb",
+    "gateway", "nfs", "smb", "tier",
     "cluster", "node", "serve", "debug", "key", "admin", "snapshot", "trash", "quota", "s3", "site",
+    "backup",
 )  # fmt: skip
 """The command groups; each is a module with its own Typer `app`."""
 COMMANDS = {
@@ -41,7 +42,7 @@ COMMANDS = {
     "remount": "remount", "sync": "sync", "status": "status", "explain": "explain",
     "up": "up", "down": "down", "install-system-files": "system_files", "failover": "site",
     "failback": "site", "bench": "bench",
-    "mount-helper": "mount_helper",
+    "mount-helper": "mount_helper", "console": "console", "warmup": "warmup",
 }  # fmt: skip
 """The Python module that implements each top-level `cfs` command.
 

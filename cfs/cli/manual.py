@@ -17,7 +17,7 @@ from cfs.cli import completion, formats, reference
 from cfs.cli.examples import examples_of
 from cfs.cli.main import tree
 from cfs.fs.gateway.s3 import manual as s3_manual
-from cfs.fs.metrics import alerts
+from cfs.fs.metrics import alerts, grafana
 from cfs.fs.metrics.manual import page as metrics_page
 
 SECTION = "1"
@@ -180,6 +180,8 @@ if __name__ == "__main__":
     Path("docs/configuration.md").write_text(reference.page())
     Path("docs/metrics.md").write_text(metrics_page())
     Path("packaging/prometheus/prometheus-rules.yml").write_text(alerts.text())
+    for name, text in grafana.files().items():
+        Path("packaging/grafana", name).write_text(text)
     s3_manual.PAGE.write_text(s3_manual.page(s3_manual.PAGE.read_text()))
     formats.PAGE.write_text(formats.page(formats.PAGE.read_text()))
     completion.FILE.write_text(completion.text_of(typer.main.get_command(tree())))

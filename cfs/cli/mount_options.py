@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 
 from cfs.fs.gateway.fuse.attachment import KERNEL_FLAGS
+from cfs.fs.node.cache_settings import CacheSettings
 from cfs.fs.node.quantity import ConfigurationError, parse_duration
 
 VARIABLE = "CFS_MOUNT_OPTIONS"
@@ -26,7 +27,7 @@ WAIT_S = 60
 
 
 class View(msgspec.Struct, frozen=True, kw_only=True):
-    """The mount options that determine the visible tree and the permitted operations."""
+    """The mount options that determine the visible tree, permitted operations and caching."""
 
     read_only: bool = False
     root_squash: bool = False
@@ -35,6 +36,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
     dev: bool = False
     subdir: str = ""
     exclusive: bool = False
+    cache: CacheSettings = CacheSettings()
 
     def words(self) -> list[str]:
         """Return these options as arguments for `cfs mount`."""
@@ -44,6 +46,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
         words += ["--suid"] if self.suid else []
         words += ["--dev"] if self.dev else []
         words += ["--exclusive"] if self.exclusive else []
+        words += self.cache.words()
         return [*words, "--subdir", self.subdir] if self.subdir else words
 
 
@@ -133,6 +136,7 @@ def parse(text: str, *, sloppy: bool = False, seal: bool = False, others: bool =
     if unsupported and not sloppy:
         advice = _ALTERNATIVES.get(unsupported[0], "see cfs-mount-helper(1) for the options")
         raise ConfigurationError(f"the mount option {unsupported[0]} is not supported; {advice}")
+    values["cache"] = CacheSettings.parse(values.get("cache_dir", ""), values.get("cache_size", ""))
     return Options(
         view=View(**_select(values, View.__struct_fields__)),
         startup=Startup(**_select(values, Startup.__struct_fields__)),
@@ -166,9 +170,10 @@ def _apply(option: str, values: dict[str, Any]) -> bool:
     name, has_value, value = option.partition("=")
     if len(value) > 1 and value[0] == value[-1] == '"':
         value = value[1:-1]
-    if not has_value and (switch := _SWITCHES.get(name.replace("-", "_"))):
+    name = name.replace("-", "_")
+    if not has_value and (switch := _SWITCHES.get(name)):
         values[switch[0]] = switch[1]
-    elif name in {"subdir", "metrics", "binding", "wait"}:
+    elif name in {"subdir", "metrics", "binding", "wait", "cache_dir", "cache_size"}:
         if not value:
             raise ConfigurationError(f"the mount option {name} needs a value; write {name}=VALUE")
         values.update({"wait_s": parse_wait(value)} if name == "wait" else {name: value})

@@ -8,15 +8,23 @@ from typer.core import TyperCommand, TyperGroup
 
 SECTIONS = {
     "cfs": {
-        "Common commands": ("status", "mount", "umount", "up", "down"),
+        "Common commands": ("status", "console", "mount", "umount", "up", "down"),
         "Files": ("snapshot", "undelete", "trash", "clone", "quota", "sync", "explain"),
-        "Cluster administration": ("cluster", "node", "admin", "key"),
+        "Cluster administration": ("cluster", "node", "admin", "key", "tier"),
         "Gateways": ("s3", "nfs", "smb", "gateway"),
-        "Replication and disaster recovery": ("site", "failover", "failback"),
-        "System": ("serve", "remount", "install-system-files", "mount-helper", "bench", "debug"),
+        "Replication and disaster recovery": ("backup", "site", "failover", "failback"),
+        "System": (
+            "serve",
+            "remount",
+            "warmup",
+            "install-system-files",
+            "mount-helper",
+            "bench",
+            "debug",
+        ),
     },
     "node": {
-        "Membership": ("list", "usage", "token", "join", "add", "set", "drain", "remove"),
+        "Membership": ("list", "usage", "token", "join", "add", "set", "drain", "out", "remove"),
         "Access": ("tokens", "revoke", "lost", "readmit", "own"),
         "Repair and recovery": ("replace-disk", "rebuild-meta", "recover-meta", "recover-admin"),
     },

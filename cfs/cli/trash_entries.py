@@ -102,7 +102,7 @@ def _read_entries(trash_path: Path, among: str = "") -> Iterator[Entry]:
     while position:
         page = json.loads(os.getxattr(trash_path, f"user.cfs.entries.{position}"))
         for fields in page["entries"]:
-            yield _entry(trash_path / fields["entry"], fields)
+            yield parse_entry(trash_path / fields["entry"], fields)
         position = page["next"]
 
 
@@ -110,12 +110,13 @@ def _read_entries_singly(trash_path: Path) -> Iterator[Entry]:
     """Yield the trash entries of a mount whose older release does not support paging."""
     for name in sorted(path.name for path in trash_path.iterdir()):
         with contextlib.suppress(OSError):  # purged since the listing
-            yield _entry(
+            yield parse_entry(
                 trash_path / name, json.loads(os.getxattr(trash_path, f"user.cfs.entry.{name}"))
             )
 
 
-def _entry(trash_path: Path, fields: dict[str, Any]) -> Entry:
+def parse_entry(trash_path: Path, fields: dict[str, Any]) -> Entry:
+    """Build a trash entry from the JSON fields with which a client describes it."""
     path = fields["directory"].rstrip("/") + "/" + fields["name"]
     return Entry(
         trash_path,

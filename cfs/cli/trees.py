@@ -6,14 +6,23 @@ import errno
 import os
 import stat
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
+from cfs.cli.mount_control import open_control
 from cfs.cli.mounted import SNAPSHOTS
+from cfs.core.errors import Refused
 from cfs.fs.client.numbers import identity
+from cfs.fs.gateway.fuse.orders import ControlRequest, bit_of
 
 COMPARE_BYTES = 1 << 20
+WALKED_ENTRIES = 256
+"""The number of entries compared before the cluster is asked where the changes are.
+
+The cost of its answer depends on the changes everywhere, so a small tree is faster without it.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +68,36 @@ def differences(old: Path, new: Path, *, removals: bool = True) -> Iterator[Chan
     but its contents are cached. Both trees are therefore held open, and all paths start from there.
     """
     with _opened(old) as old_top, _opened(new) as new_top:
-        yield from _differences(old_top, new_top, "", removals=removals)
+        yield from _differences(
+            old_top, new_top, "", _Shortcut(old_top, new_top), removals=removals
+        )
+
+
+class _Shortcut:
+    """Tells which subtrees are identical. Without an answer from the cluster, it skips none."""
+
+    def __init__(self, old: Path, new: Path) -> None:
+        self.walked = 0
+        self._old = old
+        self._new = new
+
+    def skips(self, old_stat: os.stat_result, new_stat: os.stat_result) -> bool:
+        """Return whether nothing differs below two directories."""
+        if self.walked < WALKED_ENTRIES or not untouched(old_stat, new_stat) or not self._changed:
+            return False
+        byte, bit = bit_of(old_stat.st_ino)
+        return not self._changed[byte] >> bit & 1
+
+    @cached_property
+    def _changed(self) -> bytes:
+        other = self._old.stat().st_ino
+        if identity(other) == identity(self._new.stat().st_ino):
+            with suppress(Refused), open_control(self._new) as mount:
+                mount.flush()
+                # Older mounts ignore `compare`, and without `sync` would start a clone.
+                reply = mount.call(ControlRequest(compare=other, sync=True))
+                return bytes(reply.get("changed", b""))
+        return b""
 
 
 @contextmanager
@@ -71,8 +109,11 @@ def _opened(top: Path) -> Iterator[Path]:
         os.close(descriptor)
 
 
-def _differences(old: Path, new: Path, inside: str, *, removals: bool) -> Iterator[Change]:
+def _differences(
+    old: Path, new: Path, inside: str, shortcut: _Shortcut, *, removals: bool
+) -> Iterator[Change]:
     before, after = _entries(old), _entries(new)
+    shortcut.walked += len(after)
     for name in sorted(before.keys() | after.keys() if removals else after):
         path = f"{inside}/{name}"
         old_stat, new_stat = before.get(name), after.get(name)
@@ -87,7 +128,8 @@ def _differences(old: Path, new: Path, inside: str, *, removals: bool) -> Iterat
         elif stat.S_ISDIR(old_stat.st_mode):
             if _attributes(old_stat) != _attributes(new_stat):
                 yield Change("m", path + "/")
-            yield from _differences(old / name, new / name, path, removals=removals)
+            if not shortcut.skips(old_stat, new_stat):
+                yield from _differences(old / name, new / name, path, shortcut, removals=removals)
         elif not untouched(old_stat, new_stat):
             attributes_only = identity(old_stat.st_ino) == identity(new_stat.st_ino) and (
                 old_stat.st_size,

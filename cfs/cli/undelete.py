@@ -31,7 +31,7 @@ from cfs.fs.gateway.fuse.orders import ControlRequest
 POLL_S = 0.1
 _SCRATCH = ".cfs-taking-over-"
 """Prefix of the temporary files of restores and clones (`cfs.fs.client.tree_copy`)."""
-_ONLY_BY_NAME = (_SCRATCH, TRASHED_PREFIX.decode())
+ONLY_BY_NAME = (_SCRATCH, TRASHED_PREFIX.decode())
 """Prefixes of temporary and hidden S3 files, which are not restored with their directory."""
 
 _Names = tuple[str, ...]
@@ -115,7 +115,7 @@ class _Undelete:
             for entry in self._entries
             if entry.path.startswith("/")
             and (names := _names(entry.path))[: len(top)] == top
-            and not any(name.startswith(_ONLY_BY_NAME) for name in names[len(top) :])
+            and not any(name.startswith(ONLY_BY_NAME) for name in names[len(top) :])
         }
         for entry in self._entries:
             if (

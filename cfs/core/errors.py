@@ -9,6 +9,8 @@
     │   │   ├── SessionUnknown  the session must be opened with the leader first
     │   │   ├── TooSlow         connecting timed out; a longer timeout might help
     │   │   ├── Revoked         the node permanently rejects this certificate
+    │   │   ├── Tiered          the node has only a stub; read the segment from the bucket
+    │   │   ├── BucketUnavailable  the node works, but the tier's bucket does not
     │   │   └── Answered        an operation with that number already has a result
     │   └── Locked       a cross-shard transaction holds the entry; resolve `txid`, then retry
     │       └── PlanAgain       directory entries changed, and no transaction holds them
@@ -129,6 +131,18 @@ class Revoked(Unavailable):
     """The error raised when a node permanently rejects the caller's TLS certificate."""
 
     marks: ClassVar[Mapping[str, Any]] = {"revoked": True}
+
+
+class Tiered(Unavailable):
+    """A fragment's data is in the tier's bucket; `detail["stub"]` is the encoded stub."""
+
+    marks: ClassVar[Mapping[str, Any]] = {"tiered": True}
+
+
+class BucketUnavailable(Unavailable):
+    """A storage node cannot use the tier's bucket now. The node itself is healthy."""
+
+    marks: ClassVar[Mapping[str, Any]] = {"bucket": True}
 
 
 class Answered(Unavailable):

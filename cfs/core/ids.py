@@ -32,6 +32,8 @@ SERIAL_BITS = 47
 SHARD_COUNT_MAX = 1 << SHARD_BITS
 SERIAL_MAX = (1 << SERIAL_BITS) - 1
 SEGMENT_ID_BYTES = 16
+FRAME_INDEX_BYTES_MAX = 28
+"""The frame index of the largest chunk: a nonce and eight lengths (`cfs.core.data.frames`)."""
 CHUNK_ID_BYTES = 32
 
 ROOT_INO = Ino(1)

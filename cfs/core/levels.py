@@ -45,12 +45,20 @@ SITES = 2
 """The cluster feature level that introduced replication to a secondary site."""
 SITE_CONTROLS = 4
 """The feature level for local snapshots, replication controls and secondary eviction."""
+LARGE_CLUSTERS = 4
+"""The feature level for `root.space` and the deletion of session records."""
+TIERING = 4
+"""The cluster feature level that introduced tiering to an S3 bucket."""
 DRILLS = 4
 """Software that supports this level serves `node.crash`, whatever the cluster's level."""
 ROLLOUTS = 4
 """Software that supports this level serves canary upgrades, at any level of the cluster."""
 JOURNALS = 3
 """The cluster feature level that introduced fsync journals."""
+FRAMES = 4
+"""The cluster feature level from which chunks are encrypted in frames."""
+JOURNAL_LINKS = 4
+"""From this level, journal records may use a connection that does not answer recalls."""
 REMEDY = "install the release that the other nodes run (cfs status)"
 """The remedy shown to the operator when this software is too old for the cluster's formats."""
 

@@ -6,6 +6,8 @@ hello         version negotiation at the start of a connection
 handlers      the dispatch table of this process's RPC methods
 tasks         concurrent tasks that raise one error instead of a group
 periodic      the loop that runs periodic background workers
+native        access to the optional native engine
+engine_events delivers the events and statistics of native threads
 silence       keepalive: when a silent peer is pinged and when it is disconnected
 calls         pending outgoing calls
 accounts      per-member resource and rate limits of a server

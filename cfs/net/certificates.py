@@ -67,6 +67,11 @@ class Subject(NamedTuple):
         return now_s > self.not_after_s
 
 
+def member_uri(cluster_id: bytes, role: str, name: str) -> str:
+    """Return the URI that identifies a cluster member in its certificate."""
+    return f"cfs://{cluster_id.hex()}/{role}/{quote(name, safe='')}"
+
+
 def subject_of(certificate: bytes) -> Subject:
     """Read a cluster member's identity from its certificate, in DER or PEM format.
 
@@ -170,7 +175,7 @@ class Authority:
         usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
         if role in _SERVING:
             usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
-        uri = f"cfs://{self.cluster_id.hex()}/{role}/{quote(name, safe='')}"
+        uri = member_uri(self.cluster_id, role, name)
         return self._sign(request, _uri(uri), usages, now_s, valid_s)
 
     def issue_web(self, request: bytes, *, names: Sequence[str], now_s: int) -> bytes:

@@ -1,9 +1,9 @@
 """Version negotiation through the HELLO frame that starts every connection.
 
 The message is a msgpack array `[protocol_min, protocol_max, format_min, format_max, software,
-now_ms]`; new fields are appended. Both sides use the highest common protocol. If there is none, or
-the feature levels (`format_*`) do not overlap, the connection is refused with an error that names
-both ranges.
+now_ms, native]`; new fields are appended. Both sides use the highest common protocol. If there is
+none, or the feature levels (`format_*`) do not overlap, the connection is refused with an error
+that names both ranges.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import msgspec
 from cfs.core import levels
 from cfs.core.errors import Malformed, Refused
 from cfs.core.formats import UNREADABLE, Format
+from cfs.net import native
 from cfs.net.frame import Buffer
 
 _FORMAT = Format("the protocol of a connection", "the connection is refused")
@@ -44,6 +45,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     software: str = SOFTWARE
     now_ms: int = 0
     """The sender's wall time, or 0 if unknown."""
+    native: bool = False
+    """Whether the sender uses the native engine."""
 
 
 _DECODER = msgspec.msgpack.Decoder(Hello)
@@ -53,7 +56,9 @@ OURS = Hello(format_max=levels.newest())
 
 def ours(*, level: int = levels.OLDEST, now_ms: int = 0) -> Hello:
     """Return this process's HELLO message for a cluster at feature level `level`."""
-    return Hello(format_min=level, format_max=levels.newest(), now_ms=now_ms)
+    return Hello(
+        format_min=level, format_max=levels.newest(), now_ms=now_ms, native=native.available()
+    )
 
 
 def decode(message: Buffer) -> Hello:

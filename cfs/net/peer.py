@@ -79,9 +79,13 @@ class Peer:
         self.now_ms: int = getattr(connection, "now_ms", 0)
         self.clock_ms = 0
         self.software = ""
+        self.native = False
+        """Whether the peer uses the native engine."""
         self.newest = levels.OLDEST
         """The highest cluster feature level that the peer's software supports."""
         self.protocol = 0
+        self.denied = ""
+        """Why this side refused the peer's role or certificate; empty if it did not."""
         self.closed = trio.Event()
         self.counters = counters
         self._connection = connection
@@ -204,7 +208,8 @@ class Peer:
 
     def close_revoked(self) -> None:
         """Close the connection, notifying the peer that its certificate is revoked."""
-        self._reject(Refused(f"certificate {self.serial:x} is revoked", reason="revoked"))
+        self.denied = f"certificate {self.serial:x} is revoked"
+        self._reject(Refused(self.denied, reason="revoked"))
 
     @property
     def is_old(self) -> bool:
@@ -302,6 +307,7 @@ class Peer:
         theirs = hello.decode(message)
         self.newest = theirs.format_max
         self.software = theirs.software
+        self.native = theirs.native
         self.protocol = hello.agree(theirs, ours)
         self.clock_ms = theirs.now_ms
         self._greeted = True
@@ -417,7 +423,8 @@ class Peer:
             if served is None:
                 raise Malformed(f"method {header.method} is unknown", reason="method")
             if self.role not in served.callers:
-                raise Refused(f"role {self.role} may not call {served.name}", reason="role")
+                self.denied = f"role {self.role} may not call {served.name}"
+                raise Refused(self.denied, reason="role")
             if self._service.refused(self.serial):
                 raise Refused(f"certificate {self.serial:x} is revoked", reason="revoked")
         elif self._greeted:

@@ -40,7 +40,9 @@ GRACE_S = 0.1
 A broken link must not delay callers that could use another node, and a recovered node responds
 within this time.
 """
-BULK_METHODS = frozenset({"store.put", "store.get", "raft.snapshot"})
+BULK_METHODS = frozenset(
+    {"store.put", "store.get", "store.tier_read", "store.tier_restore", "raft.snapshot"}
+)
 POSTS_MAX = 256
 """One-way messages kept per node while its connection is being made."""
 _SERVING = ("meta", "storage")

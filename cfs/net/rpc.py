@@ -69,6 +69,8 @@ class Server:
     ) -> None:
         self.counters = counters or Counters()
         self.peers: set[Peer] = set()
+        self.on_denied: Callable[[Peer], None] = lambda _peer: None
+        """Called when a connection has ended because of the peer's role or certificate."""
         self.outgrown = OutdatedPeers() if outgrown is None else outgrown
         self._listener = listener
         self._accounts = Accounts()
@@ -109,9 +111,12 @@ class Server:
             Peer(connection, self._service, self.counters).refuse(error)
             return
         try:
-            await self._serve_peer(Peer(connection, self._service, self.counters, account))
+            peer = Peer(connection, self._service, self.counters, account)
+            await self._serve_peer(peer)
         finally:
             account.connections -= 1
+        if peer.denied:
+            self.on_denied(peer)
 
     async def _serve_peer(self, peer: Peer) -> None:
         if self._refused(peer.serial):

@@ -73,6 +73,9 @@ _ENROL = "enrol"
 _META = "meta"
 _CLIENTS = frozenset({"client", "gateway", "reader"})
 
+Adopt = Callable[[socket.socket], None]
+"""Takes over an accepted socket by duplicating it."""
+
 
 class ExpiredAccess(enum.Enum):
     """The access that an expired certificate still grants."""
@@ -293,7 +296,8 @@ class TlsListener:
         self._handshakes[scope] = host
         try:
             with scope:
-                connection = await self._transport.authenticate(sock, server=True)
+                if not await _divert(sock, self._transport.protocols):
+                    connection = await self._transport.authenticate(sock, server=True)
         except Refused:
             counters.add("handshake_refused")
         except Unavailable:
@@ -321,6 +325,10 @@ class TlsTransport:
     ) -> None:
         self.counters = counters or Counters()
         self.clock = clock or SystemClock()
+        self.protocols: dict[bytes, Adopt] = {}
+        """Servers that share the listener's port and perform their own handshakes, by ALPN name."""
+        self.on_reload: list[Callable[[], None]] = []
+        """Callbacks for each replacement of `identity`."""
         self._standing = standing
         self._opened_while_expired: weakref.WeakSet[TlsConnection] = weakref.WeakSet()
         self._open: weakref.WeakSet[TlsConnection] = weakref.WeakSet()
@@ -347,6 +355,8 @@ class TlsTransport:
         self._client = identity.context(server=False)
         self._server = identity.context(server=True)
         self.identity = identity
+        for callback in self.on_reload:
+            callback()
 
     async def connect(self, host: str, port: int) -> TlsConnection:
         """Open a mutually authenticated TLS connection. Raises Unavailable or Refused."""
@@ -456,6 +466,27 @@ async def handshake(sock: ssl.SSLSocket) -> None:
             await trio.lowlevel.wait_writable(sock)
         else:
             return
+
+
+async def _divert(sock: socket.socket, protocols: dict[bytes, Adopt]) -> bool:
+    """Pass on and close a socket whose ClientHello names one of `protocols`.
+
+    The bytes are only searched, not parsed: either server authenticates the peer itself. A client
+    whose hello arrives in pieces reaches the RPC server, which does not confirm its protocol.
+    """
+    if not protocols:
+        return False
+    with contextlib.ExitStack() as closing:
+        closing.enter_context(sock)
+        await trio.lowlevel.wait_readable(sock)
+        with contextlib.suppress(OSError):  # the handshake reports it
+            hello = sock.recv(RECORD_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+            for name, adopt in protocols.items():
+                if name in hello:
+                    adopt(sock)
+                    return True
+        closing.pop_all()
+    return False
 
 
 async def _send_refusal(sock: ssl.SSLSocket, refusal: Refused) -> None:

@@ -69,6 +69,22 @@ class Usage:
         counted = {name: self._counted(name, handler) for name, handler in handlers.items()}
         return {**counted, "node.usage": self._report}
 
+    def add_served(
+        self, name: str, client: str, counts: Sequence[int], seconds: float, sent: int
+    ) -> None:
+        """Count requests that the native engine served; `counts` is their latency histogram."""
+        self._advance(trio.current_time())
+        self.answered[name].add(counts, seconds)
+        self.sent_bytes += sent
+        self._add("method", name, 0, sent, seconds, sum(counts))
+        self._add("client", client, 0, sent, seconds, sum(counts))
+
+    def _advance(self, now: float) -> None:
+        if now - self._began >= WINDOW_S:
+            fresh = now - self._began < 2 * WINDOW_S
+            self._previous = self._current if fresh else {}
+            self._current, self._sizes, self._began = {}, {}, now
+
     def _counted(self, name: str, handler: Handler) -> Handler:
         self.answered[name] = Histogram()
 
@@ -105,10 +121,7 @@ class Usage:
         self, name: str, context: Context, request: Any, payload: Any, answer: Any, began: float
     ) -> None:
         now = trio.current_time()
-        if now - self._began >= WINDOW_S:
-            fresh = now - self._began < 2 * WINDOW_S
-            self._previous = self._current if fresh else {}
-            self._current, self._sizes, self._began = {}, {}, now
+        self._advance(now)
         elapsed_s = now - began
         received = len(payload) if payload else 0
         sent = len(answer[1]) if isinstance(answer, tuple) else 0

@@ -341,6 +341,20 @@ groups:
         annotations:
           summary: "A storage node holds no data"
           description: "fill it with cfs admin rebalance, or remove it with cfs admin node remove; cfs status shows the details"
+      - alert: CfsTierFailing
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="tier_failing"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="tier_failing"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The tier's bucket is slow or failing, so tiered data may be unreadable"
+          description: "see the error in cfs tier status; cfs status shows the details"
+      - alert: CfsTierStalled
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="tier_stalled"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="tier_stalled"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Pinned data does not fit on the disks, or the tier's removal or takeover is unfinished"
+          description: "follow the advice of cfs tier status; cfs status shows the details"
       - alert: CfsAddressUnserved
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="address_unserved"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="address_unserved"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 30s
@@ -362,6 +376,40 @@ groups:
         annotations:
           summary: "A gateway cannot serve one of its protocols or service addresses"
           description: "read the gateway's log; cfs status shows the details"
+      - alert: CfsFullSoon
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="full_soon"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="full_soon"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "At the current rate of growth, the cluster will be full within 14 days"
+          description: "add storage, or find data to delete with cfs admin top-dirs and cfs admin stale; cfs status shows the details"
+      - alert: CfsBudgetExceeded
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="budget_exceeded"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="budget_exceeded"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A monthly cost exceeds its budget"
+          description: "find the cause with cfs admin cost, then delete data or raise the budget; cfs status shows the details"
+      - alert: CfsBudgetsUnchecked
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="budgets_unchecked"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="budgets_unchecked"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A budget cannot be checked"
+          description: "see the error in cfs admin cost; cfs status shows the details"
+      - alert: CfsIndexFailing
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="index_failing"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="index_failing"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The file index is not being updated"
+          description: "see the error in cfs admin index; cfs status shows the details"
+      - alert: CfsWebhookFailing
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="webhook_failing"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="webhook_failing"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Alerts cannot be delivered to the webhook"
+          description: "check the receiver, then run cfs admin webhook test; cfs status shows the details"
       - alert: CfsJobFailed
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="job_failed"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="job_failed"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1m
@@ -369,6 +417,27 @@ groups:
         annotations:
           summary: "A job failed and is waiting for an operator"
           description: "find the cause with cfs admin jobs, then run cfs admin job resume or cancel; cfs status shows the details"
+      - alert: CfsBackupStale
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="backup_stale"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="backup_stale"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last good backup is too old"
+          description: "see cfs backup status, then run cfs backup create; cfs status shows the details"
+      - alert: CfsBackupFailed
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="backup_failed"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="backup_failed"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last backup failed or is damaged"
+          description: "see the error in cfs backup status; cfs status shows the details"
+      - alert: CfsBackupRestoring
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="backup_restoring"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="backup_restoring"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1m
+        labels: {severity: info}
+        annotations:
+          summary: "The file system is read-only while a backup is restored"
+          description: "if cfs backup restore has stopped, run it again; cfs status shows the details"
       - alert: CfsSnapshotsLate
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="snapshots_late"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="snapshots_late"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 15m

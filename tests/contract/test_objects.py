@@ -15,7 +15,8 @@ from cfs.cli.commands.up import free_port
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.backup.directory import Directory
 from cfs.fs.backup.port import Objects
-from cfs.fs.backup.s3 import Account, Bucket
+from cfs.fs.bucket.client import S3Bucket
+from cfs.fs.bucket.port import Account
 
 
 @pytest.fixture(scope="module")
@@ -46,7 +47,7 @@ def place(request: pytest.FixtureRequest, tmp_path: Path) -> Objects:
         return Directory(tmp_path / "deep" / "er")
     address = request.getfixturevalue("server")
     account = Account(endpoint=address, key_id="someone", secret="whispered")
-    return Bucket("bucket", "part/of it" * (request.param == "bucket"), account)
+    return S3Bucket("bucket", "part/of it" * (request.param == "bucket"), account)
 
 
 def test_objects_are_stored_and_replaced_completely(place: Objects) -> None:
@@ -73,5 +74,5 @@ def test_secrets_are_not_shown_when_something_fails(server: str) -> None:
     account = Account(endpoint=server, key_id="someone", secret="whispered")
     assert "whispered" not in repr(account)
     with pytest.raises((NotFound, Refused)) as failed:
-        Bucket("no-such-bucket", "", account).put("a", b"x")
+        S3Bucket("no-such-bucket", "", account).put("a", b"x")
     assert "whispered" not in str(failed.value)

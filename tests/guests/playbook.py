@@ -47,18 +47,34 @@ class Playbook:
 
     def run(self, *options: str, succeeds: bool = True) -> str:
         """Run the playbook inside the guests' network, and return its output."""
-        self._runs += 1
-        inventory, log = self._directory / "inventory.json", self._directory / f"{self._runs}.log"
+        command = ["ansible-playbook", "--inventory", self._inventory(), *options, "site.yml"]
+        return self._run(command, TOP / "deploy/ansible", succeeds=succeeds)
+
+    def make_deploy(self) -> str:
+        """Run the playbook as the deploy workflow does, and return its output."""
+        command = [
+            "make", "deploy", f"INVENTORY={self._inventory()}",
+            f"RELEASE={Path(self.variables['cfs_package']).parent}",
+            f"RELEASE_KEY={self.variables['cfs_release_key']}",
+        ]  # fmt: skip
+        return self._run(command, TOP, succeeds=True)
+
+    def _inventory(self) -> Path:
+        inventory = self._directory / "inventory.json"
         inventory.write_text(json.dumps({"cfs": {"vars": self.variables, "hosts": self.hosts}}))
+        return inventory
+
+    def _run(self, command: list, directory: Path, *, succeeds: bool) -> str:
+        self._runs += 1
+        log = self._directory / f"{self._runs}.log"
         environment = {
             "PATH": os.environ["PATH"], "LC_ALL": "C.UTF-8", "ANSIBLE_TIMEOUT": "120",
             "ANSIBLE_HOME": str(self._directory),
             "ANSIBLE_SSH_CONTROL_PATH_DIR": str(self._directory),
         }  # fmt: skip
-        command = ["ansible-playbook", "--inventory", inventory, *options, "site.yml"]
         with log.open("w") as output:
             done = subprocess.run(
-                [*self._machines[0].in_network, *command], cwd=TOP / "deploy/ansible",
+                [*self._machines[0].in_network, *command], cwd=directory,
                 env=environment, stdin=subprocess.DEVNULL, stdout=output, stderr=output,
                 timeout=RUN_S, check=False,
             )  # fmt: skip

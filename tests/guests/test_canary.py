@@ -1,4 +1,6 @@
-"""Canary upgrades of three machines under load, with signed Debian packages and real systemd.
+"""Canary upgrades of four machines under load, with signed Debian packages and real systemd.
+
+Machines a, b and c run nodes and a mount. Machine d runs only a gateway and a mount.
 
 The tests share one cluster, and only the last one changes its version. Throughout, two users copy,
 compare and append with coreutils on every machine, and any error ends their unit.
@@ -22,6 +24,7 @@ pytestmark = pytest.mark.acceptance
 OLD, BROKEN, GOOD = "1.0.0", "1.0.1", "1.1.0"
 RELEASES = "var/cache/cfs/releases"
 UNITS = ("cfs-meta", "cfs-storage", "cfs-mount", "cfs-upgrade")
+GATEWAY_UNITS = ("cfs-gateway", "cfs-mount", "cfs-upgrade")
 USERS = ("daemon", "games")
 UPGRADE_S = 1200
 LOAD = """
@@ -54,7 +57,7 @@ def build_releases(directory, key):
         sign_directory(directory / version, key)
 
 
-def create_cluster(a, b, c):
+def create_cluster(a, b, c, d):
     a.run(
         "cfs cluster init --dir /var/lib/cfs/meta --admin /var/lib/cfs/admin --node a "
         "--host a.example --port 7001 --shards 2 --groups 16 --start"
@@ -66,6 +69,8 @@ def create_cluster(a, b, c):
             f"--host {guest.name}.example --disk /srv/cfs --start",
             stdin=token,
         )
+    token = a.output("cfs node token --role gateway,client")
+    d.run("cfs node join --token-file - --dir /var/lib/cfs --name d --start", stdin=token)
     wait_for_health(a)
 
 
@@ -73,7 +78,7 @@ def create_cluster(a, b, c):
 def cluster(tmp_path_factory):
     directory, key = tmp_path_factory.mktemp("canary"), new_key()
     build_releases(directory, key)
-    with guests(directory / "guests", "a", "b", "c") as machines:
+    with guests(directory / "guests", "a", "b", "c", "d") as machines:
         for guest in machines:
             assert not guest.succeeds("command -v gcc")
             install(guest, next((directory / OLD).glob("*.deb")))
@@ -103,7 +108,7 @@ def rounds(guest, user):
 def assert_serving(machines, version):
     """Assert that all processes run a given release, no upgrade is pending and no I/O failed."""
     for guest in machines:
-        until(lambda g=guest: {running(g, u) for u in UNITS} == {version}, seconds=60, what=version)
+        until(lambda g=guest: versions(g) == {version}, seconds=60, what=version)
         assert guest.output("readlink /opt/cfs/current") == version
         assert guest.output("dpkg-query --show cfs").split() == ["cfs", version]
         left = set(guest.output("ls -A /opt/cfs").split()) - {"bin", "current", "previous"}
@@ -112,6 +117,14 @@ def assert_serving(machines, version):
     for load, count in done.items():
         until(lambda load=load, count=count: rounds(*load) > count, seconds=60, what="progress")
     wait_for_health(machines[0])
+
+
+def units(guest):
+    return GATEWAY_UNITS if guest.name == "d" else UNITS
+
+
+def versions(guest):
+    return {running(guest, unit) for unit in units(guest)}
 
 
 def running(guest, unit):
@@ -125,7 +138,7 @@ def upgrade(guest, arguments):
     return done
 
 
-def set_defect(machines, defect, where="abc"):
+def set_defect(machines, defect, where="abcd"):
     for guest in machines:
         guest.write("/etc/defect", defect if guest.name in where else "")
 
@@ -141,17 +154,17 @@ def wait_until_active(guest):
 @pytest.mark.parametrize(
     ("defect", "where", "options", "reason"),
     [
-        ("program", "abc", "", "--version' failed: a deliberate defect"),
-        ("start", "abc", "", "on b, cfs-meta.service did not start"),
-        ("mount", "abc", "", "on b, a test mount failed: Input/output error"),
-        ("slow", "abc", "--soak 30s", "storage node b-disk took"),
-        ("errors", "abc", "--soak 60s", "storage node b-disk failed"),
+        ("program", "abcd", "", "--version' failed: a deliberate defect"),
+        ("start", "abcd", "", "on b, cfs-meta.service did not start"),
+        ("mount", "abcd", "", "on b, a test mount failed: Input/output error"),
+        ("slow", "abcd", "--soak 30s", "storage node b-disk took"),
+        ("errors", "abcd", "--soak 60s", "storage node b-disk failed"),
         ("crash", "a", "--soak 3s", "on a, cfs-storage.service stopped or restarted"),
     ],
     ids=["program", "start", "mount", "slow", "errors", "crash-in-second-wave"],
 )
 def test_a_broken_version_is_rolled_back(cluster, defect, where, options, reason):
-    a, _, c = cluster
+    a, _, c, _ = cluster
     set_defect(cluster, defect, where)
     untouched = [c.show(unit, "MainPID") for unit in UNITS]
     done = upgrade(a, f"{BROKEN} --canary b {options}")
@@ -163,7 +176,7 @@ def test_a_broken_version_is_rolled_back(cluster, defect, where, options, reason
 
 
 def test_a_canary_that_boots_into_a_dead_version_recovers(cluster):
-    a, b, _ = cluster
+    a, b, *_ = cluster
     set_defect(cluster, "")
     started = upgrade(a, f"{BROKEN} --canary b --detach --json")
     job = json.loads(started.stdout.splitlines()[-1])["id"]
@@ -183,7 +196,7 @@ def test_a_canary_that_boots_into_a_dead_version_recovers(cluster):
 
 
 def test_an_operator_aborts_a_paused_upgrade(cluster):
-    a, b, _ = cluster
+    a, b, *_ = cluster
     set_defect(cluster, "")
     started = upgrade(a, f"{BROKEN} --canary b --detach --json")
     job = json.loads(started.stdout.splitlines()[-1])["id"]
@@ -195,20 +208,20 @@ def test_an_operator_aborts_a_paused_upgrade(cluster):
 
 
 def test_a_changed_package_restarts_nothing(cluster):
-    a, _, c = cluster
+    a, _, c, _ = cluster
     set_defect(cluster, "")
-    untouched = [guest.show(unit, "MainPID") for guest in cluster for unit in UNITS]
+    untouched = [g.show(unit, "MainPID") for g in cluster for unit in units(g)]
     c.run(f"truncate --size=+1 /{RELEASES}/{BROKEN}/*.deb")
     done = upgrade(a, BROKEN)
     c.run(f"truncate --size=-1 /{RELEASES}/{BROKEN}/*.deb")
     assert done.returncode == 1
     assert "does not match its signed checksum" in done.stderr
-    assert [guest.show(unit, "MainPID") for guest in cluster for unit in UNITS] == untouched
+    assert [g.show(unit, "MainPID") for g in cluster for unit in units(g)] == untouched
     assert_serving(cluster, OLD)
 
 
 def test_a_good_version_rolls_out_although_the_leader_and_an_agent_are_killed(cluster):
-    a, b, c = cluster
+    a, b, c, _ = cluster
     arguments = f"{GOOD} --from http://a.example:8000 --canary b --soak 30s --wave-soak 5s"
     assert upgrade(a, f"{arguments} --detach").stdout.startswith("canary: b\nwave 1: a\nwave 2: c")
     wait_until_active(b)
@@ -224,7 +237,7 @@ def test_a_good_version_rolls_out_although_the_leader_and_an_agent_are_killed(cl
 
     done = upgrade(a, arguments)  # attaches to the job
     assert done.returncode == 0
-    assert f"upgraded 3 of 3 machines to {GOOD}" in done.stdout
+    assert f"upgraded 4 of 4 machines to {GOOD}" in done.stdout
     assert_serving(cluster, GOOD)
     assert json.loads(a.output("cfs admin upgrade status --json"))["level"] == 1
     assert "never downgrade" in upgrade(a, BROKEN).stderr

@@ -103,8 +103,14 @@ def test_the_first_run_builds_two_sites_without_a_compiler(sites):
 
 def test_a_second_run_changes_nothing(sites):
     before = invocations(sites)
-    assert sites.playbook.changed_hosts(sites.playbook.run()) == set()
+    assert sites.playbook.changed_hosts(sites.playbook.make_deploy()) == set()
     assert invocations(sites) == before
+
+
+def test_each_site_serves_the_console(sites):
+    for guest in (sites.a1, sites.b1):
+        guest.run("systemctl is-active cfs-console")
+        assert json.loads(guest.output("cfs console --json"))["url"].endswith(":7480")
 
 
 def test_the_gateway_serves_every_protocol(sites):

@@ -27,7 +27,11 @@ SUITES = {
     "smb-only": ("lease", "durable-open", "durable-v2-open"),
 }  # fmt: skip
 """The smbtorture suites by kind of share; those with no passing test on ext4 are left out."""
-DOCUMENTED = {"timestamps": {"time_t_10000000000", "time_t_15032385535"}, "ioctl": {"shadow_copy"}}
+DOCUMENTED = {
+    "timestamps": {"time_t_10000000000", "time_t_15032385535"},
+    "ioctl": {"shadow_copy"},
+    "durable-open": {"alloc-size"},
+}
 """The smbtorture tests whose results differ from ext4, as docs/smb.md explains."""
 _RESULT = re.compile(r"^(success|failure|error|skip): (.+?)(?: \[)?$", re.MULTILINE)
 

@@ -42,6 +42,14 @@ try:
 finally:
     open("/root/written", "w").write(str(count))
 """
+CONSOLE_CLIENT = """
+import ssl, sys, urllib.request
+trust = ssl.create_default_context(cafile="/var/lib/cfs/admin/identity/ca.pem")
+for path in ("", "views/overview.js", "api/v1/status", "api/v1/trash"):
+    headers = {"Authorization": "Bearer " + sys.argv[1]}
+    request = urllib.request.Request("https://localhost:7480/" + path, headers=headers)
+    print(urllib.request.urlopen(request, context=trust).status)
+"""
 
 
 @pytest.fixture(scope="module")
@@ -80,6 +88,17 @@ def fstab(guest):
     guest.write("/etc/fstab", "")
     guest.run("systemctl stop elsewhere.mount; systemctl daemon-reload", check=False)
     guest.run(f"systemctl enable --quiet --now {UNITS}")
+
+
+def test_the_console_unit_replaces_a_loopback_console_and_serves_https(guest):
+    assert "http://127.0.0.1:" in guest.output("cfs console")
+    guest.run("systemctl start cfs-console || { journalctl -u cfs-console >&2; false; }")
+    guest.write("/root/console.py", CONSOLE_CLIENT)
+    token = guest.output("cfs admin token create test --role operator")
+    statuses = guest.output(f"/opt/cfs/current/bin/python /root/console.py {token}")
+    assert statuses.split() == ["200"] * 4
+    assert ":7480/#token=" in guest.output("cfs console")
+    guest.run("systemctl stop cfs-console")
 
 
 def assert_order(journal, *messages):

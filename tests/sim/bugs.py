@@ -38,6 +38,8 @@ from cfs.fs.client.buffers.writeback import Writeback
 from cfs.fs.client.client import Client
 from cfs.fs.client.files import Files
 from cfs.fs.client.leases.recall import Recalls as ClientRecalls
+from cfs.fs.client.leases.states import Leases as ClientLeases
+from cfs.fs.client.loans import Loan
 from cfs.fs.client.shards.session import Session
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.data.sender import Sender
@@ -558,6 +560,26 @@ def unknown_entry_applied() -> None:
             return []
 
     shard.Shard.apply = apply  # type: ignore[method-assign]
+
+
+# --- the native engine
+
+
+@bug("extents stay lent to the engine after their lease is lost")
+def loan_outlives_lease() -> None:
+    original = ClientLeases.lost
+
+    def lost(self: Any, inode: Any) -> None:
+        file, inode.file = inode.file, None
+        original(self, inode)
+        inode.file = file
+
+    ClientLeases.lost = lost  # type: ignore[method-assign]
+
+
+@bug("a write leaves its range lent to the engine")
+def loan_hides_write() -> None:
+    Loan.withdraw_range = lambda *_: None  # type: ignore[method-assign]
 
 
 # --- two sites

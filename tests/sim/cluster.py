@@ -27,6 +27,7 @@ from cfs.fs.root.jobs.repair_scheduler import lacks_fragments
 from cfs.fs.root.keys.vault import Vault
 from tests.sim.clocks import EPOCH_NS
 from tests.sim.engine import inside
+from tests.sim.loans import FakeEngine
 from tests.sim.machine import Incarnation, Machine
 from tests.sim.network import Network
 from tests.sim.operator import Operator
@@ -287,6 +288,8 @@ class Cluster:
             node = life.process(machine, "client_node.ClientNode")
             async with trio.open_nursery() as nursery:
                 files = await node.start(nursery)
+                if hasattr(files, "lend_to"):  # older releases have no engine
+                    FakeEngine(self, files)
                 life.node = node
                 await work(files, life)
                 nursery.cancel_scope.cancel()

@@ -10,6 +10,7 @@ import os
 import random
 from collections.abc import Awaitable, Callable
 from typing import Any
+from unittest import mock
 
 import pytest
 import trio
@@ -318,6 +319,31 @@ async def a_member_adds_to_no_other_journal_and_takes_only_its_share(scene: Scen
     assert await scene.read() == CONTENTS
 
 
+async def a_burst_that_ends_in_doubt_is_committed(scene: Scene) -> None:
+    """Test the client's side of a native burst, given an outcome in place of the engine."""
+    durable = {"offset": len(CONTENTS), "data": b"durable", "time_ns": 1}
+    doubtful = {"offset": len(CONTENTS) + 7, "data": b"doubtful", "time_ns": 2}
+    outcome = mock.Mock(durable=[durable], pending=doubtful, in_doubt=True, error="timed out")
+    expected = CONTENTS + b"durabledoubtful"
+
+    async def then(files: Any, fh: int) -> None:
+        journal, bursts = files.handle(fh).file.journal, files.bursts(mock.MagicMock())
+        bursts._links = dict.fromkeys(journal.quorum)
+        with mock.patch("cfs_engine.serve_burst", return_value=outcome) as engine:
+            assert bursts.serve(-1, fh, b"") is outcome
+            assert bursts.serve(-1, fh, b"") is None
+        _, _, grant, _, quorum = engine.call_args.args
+        assert (grant.number, grant.size, len(quorum)) == (len(PAGES) - 1, len(CONTENTS), 2)
+        assert (journal.durable_count, journal.whole) == (len(PAGES), False)
+        await files.fsync(fh)
+        assert (scene.committed(), files.client.buffer.used) == (len(expected), 0)
+        scene.writer.kill()
+
+    await scene.raise_level()
+    await scene.write(then)
+    assert await scene.read() == expected
+
+
 SCENARIOS = (
     below_its_level_every_fsync_commits,
     session_expiry_replays_and_drops_records,
@@ -325,6 +351,7 @@ SCENARIOS = (
     the_lead_goes_to_a_replica_without_the_records,
     a_replica_that_lost_its_records_does_not_count,
     voters_change,
+    a_burst_that_ends_in_doubt_is_committed,
     a_backup_begins,
     a_recovery_point_is_marked,
     the_encryption_key_is_retired,

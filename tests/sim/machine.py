@@ -24,6 +24,7 @@ from cfs.fs.meta.log.log_owner import NOTE_NAME
 from cfs.fs.node.configuration import ClientSection, Configuration, MetaSection, StorageSection
 from cfs.fs.store.ledger import FILE_NAME as DISKS
 from cfs.fs.store.ledger import Ledger
+from tests.sim.buckets import SimBuckets
 from tests.sim.clocks import Monotonic, SimWall
 from tests.sim.disks import Pairs, ProcessDirectory, SimDisk, SimStore
 from tests.sim.engine import CURRENT, thaw
@@ -147,6 +148,9 @@ class SimPorts:
         directory = ProcessDirectory(machine.disk, life)
         place = life.version.module("cfs.fs.store.layout").DiskHandle
         return [place(name=machine.name, directory=directory, open_store=open_store)]
+
+    def buckets(self) -> SimBuckets:
+        return SimBuckets(self._machine, self._life)
 
     def note(self, name: str) -> MemoryNote:
         return MemoryNote(self._machine.notes, name)

@@ -17,6 +17,7 @@ import trio
 from cfs.core.errors import Refused, Unavailable
 from cfs.net import memory
 from cfs.net.tls import REACH_LIMIT_S
+from tests.sim.buckets import SimS3
 
 if TYPE_CHECKING:
     import random
@@ -168,6 +169,7 @@ class Network:
         self.clock = clock
         self.rng = rng
         self.trace = trace
+        self.s3 = SimS3()
         self.listeners: dict[tuple[str, int], SimListener] = {}
         self.connections: dict[SimPipe, tuple[SimPipe, SimPipe]] = {}
         self.blocked: dict[tuple[str, str], int] = {}

@@ -199,6 +199,8 @@ class Run:
             THIN_BYTES=rng.choice((1, 100_000)),
         )
         set_in_all_versions("cfs.fs.root.segments.sweep", AGE_MIN_S=rng.choice((1, 5)))
+        # Small windows make the few segments of a simulation span several of them.
+        set_in_all_versions("cfs.fs.root.placement.listing", MEMBER_ROWS_MAX=rng.choice((2, 512)))
 
     async def run(self) -> None:
         cluster, report = self.cluster, self.report
@@ -373,6 +375,9 @@ class Run:
             await self.cluster.wait_healthy(30)
         self.report.violations += await self.nemesis.limits.check()
         await self._wait_for_reclamation()
+        with trio.move_on_after(SETTLE_S):  # the checks read each shard at its leader
+            while len(checks.leaders(self.cluster)) < self.shape.shards:  # noqa: ASYNC110 - a poll
+                await trio.sleep(0.1)
 
     async def _wait_for_reclamation(self) -> None:
         """Wait until unused space has been reclaimed."""

@@ -344,6 +344,12 @@ def test_bad_input_costs_only_its_connection(ann, wire, top):
     assert wire.call(NFS, rpc.PATHCONF, top)[-20:] == pack(255, 1, 1, 0, 1)
 
 
+def listed_clients(rig):
+    """Return the clients of each gateway with a floating address, as of its last heartbeat."""
+    gateways = json.loads(rig.admin("gateway", "list", "--json"))
+    return [g["services"][0]["clients"] for g in gateways if g["addresses"] and g["services"]]
+
+
 def work(here, uid, done, rounds):
     """Change names and data until `done`, and count the rounds in a shared file under a lock."""
     locker = Locker(SERVICE, f"host{uid}")
@@ -390,10 +396,7 @@ def test_failover_under_load_loses_no_request_and_no_lock(rig, ann, here, wire, 
             until(reached, seconds=90, what=lambda: rounds)
 
         progress()
-        (listed,) = (
-            g for g in json.loads(rig.admin("gateway", "list", "--json")) if g["addresses"]
-        )
-        assert listed["services"][0]["clients"] == [rig.hub.address]
+        until(lambda: listed_clients(rig) == [[rig.hub.address]], seconds=60, what="the client")
         began = time.monotonic()
         getattr(failed, failure)()
         stack.callback(failed.start)

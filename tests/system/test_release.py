@@ -34,6 +34,7 @@ def offline(line, directory, *, check=True):
 def dist(tmp_path_factory):
     tree = tmp_path_factory.mktemp("release")
     run("cp", "-a", *SOURCES, "tools", "Makefile", ".gitignore", tree, cwd=TOP)
+    shutil.copytree(TOP / "engine", tree / "engine", ignore=shutil.ignore_patterns("target"))
     offline("cosign generate-key-pair; git init; git add .", tree)
     offline("git -c user.name=A -c user.email=a@example.org commit -m Start; git tag v7.8.9", tree)
     offline(f"make -o release-tools release verify VENV={sys.prefix} RELEASE_KEY=cosign.pub", tree)
@@ -73,5 +74,6 @@ def test_the_bill_of_materials_has_embedded_libraries_and_no_development_tools(d
     versions = {component["name"]: component.get("version") for component in components}
     for name in ("aws-lc", "isa-l", "liberasurecode", "liblmdb", "libssl3", "openssl", "trio"):
         assert re.match(r"\d+\.\d+", versions[name]), name
+    assert {"cfs-engine", "ring", "rustls"} <= set(versions)
     assert versions["zstd"] == "{}.{}.{}".format(*zstandard.ZSTD_VERSION)
     assert not {"boto3", "mypy", "pip", "pytest"} & set(versions)

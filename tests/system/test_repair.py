@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from tests.system.cluster import FEW_GROUPS, Cluster, full, run, until
+from tests.system.cluster import FEW_GROUPS, Cluster, cfs_json, full, run, until
 from tests.system.nodes import assert_same, configure, runs, stop, storage_status, write_tree
 from tests.system.redundancy import Load, admin, jobs, nodes, remount, start, state_of
 
@@ -115,3 +115,34 @@ def test_a_lost_disk_is_rebuilt(cluster):
     cluster.kill("storage3")
     remount(cluster)
     assert_same(tree, cluster.mount)
+
+
+@pytest.mark.acceptance
+def test_thirty_nodes_lose_one_and_recover_under_load(cluster):
+    cluster.up(
+        "--meta", 1, "--storage", 30, "--profile", "2+1", "--groups", 128, "--shards", 1,
+        "--newest-level",
+    )  # fmt: skip
+    admin(cluster, "set", "node_rate", "20M")
+    admin(cluster, "set", "repair_rate", "none")
+    tree = write_tree(cluster.mount, seed=4, small=40, medium=40, large_bytes=200 << 20)
+    run("sync", "-f", cluster.mount)
+    load = Load(cluster.mount / "load", seed=5)
+    load.start()
+    lost = max(nodes(cluster).values(), key=lambda node: node["stored"])["name"]
+    cluster.kill(lost)
+    until(lambda: state_of(cluster, lost) == "down", seconds=180, what=f"{lost} is down")
+    cfs_json("admin", "node", "out", lost, "--dir", cluster.state / "admin")
+    (repair,) = until(
+        lambda: [job for job in jobs(cluster, "repair") if job["state"] == "done"],
+        seconds=300,
+        what=lambda: jobs(cluster),
+    )
+    assert repair["done"] > 0
+    assert (repair["findings"], group_count(cluster, lost)) == (0, 0)
+    admin(cluster, "node", "remove", lost)
+    load.end()
+    cluster.kill(max(nodes(cluster).values(), key=lambda node: node["stored"])["name"])
+    remount(cluster)
+    assert_same(tree, cluster.mount)
+    load.verify()

@@ -60,9 +60,33 @@ def office(cluster):
 
 
 def test_status_settings_and_backup(office):
-    for page, command in ("operate.md", "status"), ("settings.md", "set"), ("backup.md", "backup"):
+    for page, command in (
+        ("operate.md", "status"),
+        ("settings.md", "set"),
+        ("backup-metadata.md", "backup"),
+    ):
         with runbook(page, office) as step:
             step(command)
+
+
+@pytest.mark.acceptance
+def test_back_up_and_restore(tmp_path):
+    options = ("--meta", 1, "--storage", 1, "--profile", "1+0", *OPTIONS)
+    with running(tmp_path / "old", *options) as old, running(tmp_path / "new", *options) as new:
+        write_thesis(old)
+        shutil.copy(old.state / "meta1" / "master.key", paths_of(old)["/media/usb/master.key"])
+        with runbook("backup.md", old) as step:
+            for command in ("create", "verify", "schedule", "status", "prune"):
+                step(command)
+        for path in ("/mnt/elsewhere/cfs", "/media/usb/master.key"):
+            paths_of(new)[path].symlink_to(paths_of(old)[path])
+        cfs("umount", new.mount)
+        with runbook("backup-restore.md", old) as step:
+            step("list")
+            step("--path")
+            step("--master-key", at=new)
+        new.up()
+        assert_intact(new.mount)
 
 
 def test_replace_a_disk(office):
@@ -184,9 +208,8 @@ def test_replace_a_node(tmp_path):
         stop(cluster, "storage3")
         wait_for_problem(cluster, "is down")
         step("status")
-        step("grace_s 10s")
+        step("node out")
         wait_for_problem(cluster, "is out and its data was rebuilt")
-        step("grace_s 10m")
         step("node remove")
         stop(cluster, "storage1")
         with cluster.mounted(tmp_path / "fresh") as fresh:

@@ -15,7 +15,9 @@ import pytest
 from tests.system.cluster import cfs, full, run
 
 OPTIONS = ("--newest-level",)
-FILES = 4
+VARIANTS = ((), (), ("-l", "4000000"), ("-l", "4000000", "-Z", "-r", "4096", "-w", "4096"))
+"""Further options of each fsx process. Only large files are lent to the native engine."""
+FILES = len(VARIANTS)
 OPERATIONS = full(1_000_000, 4_000)
 LIMIT_S = full(3 * 3600, 600)
 
@@ -55,7 +57,7 @@ def fsx(program, directory, logs):
     try:
         for number, output in enumerate(outputs):
             with output.open("wb") as log:
-                command = [*args, "-S", str(number + 1), str(directory / str(number))]
+                command = [*args, *VARIANTS[number], "-S", str(number + 1), directory / str(number)]
                 running.append(subprocess.Popen(command, stdout=log, stderr=log))
         codes = [process.wait(LIMIT_S) for process in running]
     finally:

@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 
 from cfs.cli import formats as table
 from cfs.core.data import encryption
+from cfs.core.data.digest import chunk_id, derive
 from cfs.core.data.pipeline import ChunkCipher, EncryptedChunk
 from cfs.core.errors import CfsError
 from cfs.core.formats import check_of, with_check
@@ -30,18 +31,23 @@ from cfs.core.raft.message import Entry, EntryKind
 from cfs.core.root import commands as root_commands
 from cfs.core.root import records as root_records
 from cfs.core.segment import container, record
+from cfs.core.segment.stub import Stub
 from cfs.fs.disk.memory import MemoryDirectory
 from cfs.fs.kv import lmdb_store
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.meta.log import log_owner
 from cfs.fs.meta.log.wal import Wal
 from cfs.fs.meta.log.wal_format import Kind, Record, encode_batch, segment_header
+from cfs.fs.root.backups.catalog import read_contents
 from cfs.fs.root.commands import s3 as s3_commands
 from cfs.fs.root.commands import smb as smb_commands
+from cfs.fs.root.commands.api_tokens import read_tokens
 from cfs.fs.root.commands.nfs import read_exports
 from cfs.fs.root.gateways import read_registry
 from cfs.fs.root.keys.vault import Vault
+from cfs.fs.root.tier import settings as tier_settings
 from cfs.fs.store import identity, index, ledger
+from cfs.fs.store.tier.objects import decode_owner
 from cfs.net import frame, hello, token, wrapping
 
 ROOT = Path(__file__).parents[2]
@@ -63,7 +69,9 @@ LITERAL = re.compile(
 )
 """Matches a version constant that a module defines as a literal."""
 ELSEWHERE = {
+    "cfs.fs.repository.manifest": "test_repository",
     "cfs.fs.gateway.fuse.kernel.handover": "test_relay",
+    "cfs.fs.root.reports.stored": "test_reports",
     "cfs.fs.gateway.nfs.handles": "test_nfs_formats",
 }
 """The stored formats whose version handling is tested elsewhere, and the test for each."""
@@ -198,11 +206,16 @@ def secret_table(name, read):
     return lambda: Vault(KEY, ENTROPY).wrap_named(name, b"\x92\x02\xa5later"), read_blob
 
 
+def later_chunk():
+    keys = derive(KEY)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(encryption, "_WHOLE", encryption.VERSION + 1)
+        return encryption.encrypt(keys, chunk_id(keys, b"plain"), b"plain")
+
+
 SPECIMENS = {
     "cfs.core.data.encryption": (
-        lambda: (
-            later(encryption, "VERSION", lambda: ChunkCipher({1: KEY}, 1).encrypt(b"plain")).blob
-        ),
+        later_chunk,
         lambda blob: ChunkCipher({1: KEY}, 1).decrypt(
             ChunkCipher({1: KEY}, 1).chunk_id(b"plain"), 1, 5, blob
         ),
@@ -248,7 +261,9 @@ SPECIMENS = {
     ),
     "cfs.fs.meta.log.wal_format": (lambda: log(Record(9, 1, ["later"])), replay),
     "cfs.fs.root.gateways": secret_table("gateways", read_registry),
+    "cfs.fs.root.commands.api_tokens": secret_table("api-tokens", read_tokens),
     "cfs.fs.root.commands.nfs": secret_table("nfs", read_exports),
+    "cfs.fs.root.backups.catalog": secret_table("backups", read_contents),
     "cfs.fs.root.commands.s3": (
         lambda: Vault(KEY, ENTROPY).wrap_named("s3", b"\x92\x02\xa5later"),
         s3_table,
@@ -266,7 +281,15 @@ SPECIMENS = {
         disk_identity,
         lambda data: identity._find(Memory("cfs-disk.json", data), "the disk"),
     ),
-    "cfs.fs.store.index": (lambda: kept(b"\x02"), fragments),
+    "cfs.fs.store.index": (lambda: kept(b"\x03"), fragments),
+    "cfs.core.segment.stub": (lambda: kept(b"\x02" + bytes(30)), stored(Stub.decode)),
+    "cfs.fs.root.tier.settings": secret_table(
+        "tier", lambda vault, _state: tier_settings.decode(vault.unwrap_named())
+    ),
+    "cfs.fs.store.tier.objects": (
+        lambda: with_check(b"CFSt\x02" + bytes(30)),
+        lambda data: decode_owner(data, "the bucket"),
+    ),
     "cfs.fs.store.ledger": (
         lambda: json(format=2, disks={}),
         lambda data: ledger.Ledger(Memory("note", data), "/node").read(),

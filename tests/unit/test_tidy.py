@@ -28,6 +28,7 @@ LASTING = {
     "root/jobs/runner.py",
     "root/leadership.py",
     "root/members.py",
+    "root/reports/service.py",
     "root/server.py",
     "store/scrubber.py",
     "store/service.py",

@@ -10,7 +10,7 @@ import zipfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from tools.dist import runtime
+from tools.dist import engine, runtime
 from tools.shell import run
 
 SOURCES = (
@@ -71,6 +71,7 @@ def build_python_package(source: Source, kind: str, directory: Path) -> Path:
 def build(source: Source, wheel: Path, bundle: Path) -> None:
     """Build a self-contained CFS installation, and test its imports and native libraries."""
     runtime_digest = runtime.copy_to(bundle, source.path)
+    library = engine.copy_to(bundle)
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(bundle / runtime.PACKAGES)  # noqa: S202 - built a moment ago
     runtime.compile_modules(bundle, f"{runtime.PACKAGES}/cfs")
@@ -79,7 +80,7 @@ def build(source: Source, wheel: Path, bundle: Path) -> None:
     for name in ("cfs", "python"):
         (bundle / "bin" / name).write_text(source.template(f"bundle/{name}"))
         (bundle / "bin" / name).chmod(0o755)
-    digest = hashlib.sha256(runtime_digest.encode() + wheel.read_bytes()).hexdigest()[:16]
+    digest = hashlib.sha256(runtime_digest.encode() + library + wheel.read_bytes()).hexdigest()[:16]
     (bundle / "VERSION").write_text(f"{source.version}\n")
     (bundle / "BUILD").write_text(f"{digest}\n")
     run(bundle / "bin/python", "-m", "cfs.fs.node.self_test")

@@ -73,7 +73,7 @@ def copy_to(bundle: Path, source: Path) -> str:
             _add_python(partial, python, standard_library)
             _add_libraries(partial, libraries, debian)
             for distribution in distributions:
-                _add_distribution(partial / PACKAGES, distribution)
+                add_distribution(partial / PACKAGES, distribution)
             compile_modules(partial, "lib")
             partial.rename(cache / digest)
         (cache / digest).touch()
@@ -139,7 +139,8 @@ def _add_libraries(runtime: Path, libraries: list[Path], debian: str) -> None:
     (runtime / DEBIAN_LIST).write_text(debian)
 
 
-def _add_distribution(packages: Path, distribution: metadata.Distribution) -> None:
+def add_distribution(packages: Path, distribution: metadata.Distribution) -> None:
+    """Copy an installed Python distribution, checking that its files are unchanged."""
     for file in _files(distribution):
         content = file.read_binary()
         if file.hash is not None:

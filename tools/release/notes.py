@@ -19,6 +19,7 @@ _AREAS = {
     "cfs/fs/gateway/": "Gateways",
     "cfs/fs/metrics/": "Monitoring",
     "packaging/prometheus/": "Monitoring",
+    "packaging/grafana/": "Monitoring",
     "cfs/cli/": "Command line",
     "cfs/": "Cluster",
     "packaging/": "Installation",

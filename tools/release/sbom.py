@@ -2,8 +2,8 @@
 
 It lists the Debian packages that files were taken from, the Python distributions, and the libraries
 compiled into their wheels. Those come from a wheel's own bill of materials (PEP 770) if it has one,
-and from `_EMBEDDED` otherwise. Every shared object is also listed with its hash. Generic tools
-report only the Python distributions.
+and from `_EMBEDDED` otherwise; the bundle itself lists the engine's crates. Every shared object is
+also listed with its hash. Generic tools report only the Python distributions.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from urllib.parse import quote
 from packaging.utils import canonicalize_name
 
 from cfs.fs.node.release import sha256_of
-from tools.dist import runtime
+from tools.dist import engine, runtime
 from tools.shell import BuildError, run
 
 Component = dict[str, Any]
@@ -76,7 +76,8 @@ def _debian_packages(bundle: Path) -> Iterator[Component]:
 
 def _wheel(path: Path) -> Component:
     distribution = metadata.Distribution.at(path)
-    component = _library("pypi", canonicalize_name(distribution.name), distribution.version)
+    name = canonicalize_name(distribution.name)
+    component = _library("generic" if name == "cfs-engine" else "pypi", name, distribution.version)
     fields = distribution.metadata
     classifiers = [c for c in fields.get_all("Classifier", []) if c.startswith("License ::")]
     names = [c.split(" :: ")[-1] for c in classifiers] or fields.get_all("License", [])
@@ -93,8 +94,19 @@ def _embedded(bundle: Path, distribution: Path, wheel: str) -> Iterator[Componen
             component = _library("generic", part["name"], part.get("version", ""))
             component |= {key: part[key] for key in ("purl", "licenses", "hashes") if key in part}
             yield component | {"bom-ref": component["purl"]}
+    if wheel == "cfs-engine":
+        yield from _crates(bundle)
     for name, probe in _EMBEDDED.get(wheel, {}).items():
         yield _library("generic", name, probe(bundle) if probe else "")
+
+
+def _crates(bundle: Path) -> Iterator[Component]:
+    for line in (bundle / engine.CRATE_LIST).read_text().splitlines():
+        name, version, licence = line.split("\t")
+        licences = [{"expression": licence.replace("/", " OR ")}] if licence else []
+        yield _library("cargo", name, version) | {"licenses": licences}
+        if name == "zstd-sys":  # its version ends with that of the C library
+            yield _library("generic", "zstd", version.partition("+zstd.")[2])
 
 
 def _shared_objects(bundle: Path) -> Iterator[Component]:

@@ -1,11 +1,15 @@
 """The commands of `cfs`, which `cfs.cli.main` imports on demand.
 
 admin             admin rebalance, settings, set, profile
+admin_backup      admin backup
 admin_node        node add, drain, remove, set, usage, and their `admin node` aliases
-backup            admin backup
+api_token         admin token
+audit             admin audit
+backup            backup create, list, verify, prune, restore, schedule, status, forget
 bench             bench
 clone             clone
 cluster           cluster init, rotate-ca
+console           console
 debug             debug bundle
 down              down
 drill             admin drill
@@ -39,4 +43,5 @@ trash             trash, undelete
 umount            umount
 up                up
 upgrade           admin upgrade
+warmup            warmup
 """

@@ -10,7 +10,21 @@ from typing import Annotated
 import typer
 
 from cfs.cli.calls import call_admin
-from cfs.cli.commands import admin_node, backup, events, jobs, restore, scrub, top, upgrade
+from cfs.cli.commands import (
+    admin_backup,
+    admin_node,
+    cost,
+    events,
+    index,
+    jobs,
+    restore,
+    scrub,
+    top,
+    upgrade,
+    webhook,
+)
+from cfs.cli.commands.api_token import app as token_app
+from cfs.cli.commands.audit import audit
 from cfs.cli.commands.drill import app as drill_app
 from cfs.cli.commands.jobs import (
     ADMIN,
@@ -40,9 +54,14 @@ app.add_typer(jobs.app, name="job")
 app.command("scrub")(scrub.scrub)
 app.command("findings")(scrub.findings)
 app.command("fsck")(scrub.fsck)
+app.command("audit")(audit)
+app.add_typer(token_app, name="token")
 app.command("events")(events.events)
 app.command("top")(top.top)
-app.command("backup")(backup.backup)
+app.add_typer(index.app)
+app.add_typer(cost.app)
+app.add_typer(webhook.app, name="webhook")
+app.command("backup")(admin_backup.backup)
 app.command("restore")(restore.restore)
 app.command("preflight")(preflight)
 app.add_typer(drill_app, name="drill")
@@ -186,9 +205,11 @@ _MEANING = {
     "share_max": "fraction of a role offline beyond which no data is moved (a network fault)",
     "repair_rate": "rate limit of new repair jobs",
     "move_rate": "rate limit of new drain and rebalance jobs",
+    "node_rate": "rate limit of each node that receives repaired or moved data; 0 disables it",
     "warn_share": "storage disk usage that raises a warning",
     "critical_share": "storage disk usage that raises a critical alert",
     "uneven_share": "deviation from a node's fair share that triggers a rebalance; 0 disables it",
     "quiet_rate": "rate limit of automatic rebalancing and compaction",
     "site_period_s": "seconds between recovery points fetched by the secondary site",
+    "audit_days": "days that entries stay in the audit log",
 }

@@ -1,8 +1,9 @@
-"""`cfs node add`, `drain`, `remove`, `set` and `usage`: nodes and their share of the data."""
+"""`cfs node add`, `drain`, `out`, `remove`, `set` and `usage`: nodes and their data."""
 
 from __future__ import annotations
 
 import json
+import shlex
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -29,6 +30,7 @@ aliases = typer.Typer(
 )
 """The `cfs admin node` command group, which keeps the node commands' original names working."""
 
+LOOPBACK = "127.0.0.1"
 Name = Annotated[str, typer.Argument(help="Node name, as shown by `cfs node list`.")]
 
 
@@ -42,7 +44,7 @@ def add(
         Path | None,
         typer.Option(help="Node directory on this machine. Omit to add another machine."),
     ] = None,
-    host: Annotated[str, typer.Option(help="Address at which other nodes reach it.")] = "127.0.0.1",
+    host: Annotated[str, typer.Option(help="Address at which other nodes reach it.")] = LOOPBACK,
     port: Annotated[int, typer.Option(help="Port to listen on.")] = 0,
     domain: Domain = "",
     disk: Annotated[
@@ -63,7 +65,11 @@ def add(
         )
     token = make_token(directory, role)
     if node_dir is None:
-        where = f"--host HOST --port PORT --domain {domain or name}"
+        where = shlex.join([
+            "--host", "HOST" if host == LOOPBACK else host, "--port", str(port or "PORT"),
+            "--domain", domain or name, *(f"--disk={path}" for path in disk or ()),
+            *([f"--log-file={log_file}"] if log_file else []),
+        ])  # fmt: skip
         report(
             "invited",
             f"on the new machine, within an hour:\n"
@@ -110,13 +116,26 @@ def drain(
 
 @app.command()
 @aliases.command()
+def out(name: Name, directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
+    """Rebuild a failed node's data now.
+
+    The node must be down. Without this command, the rebuild starts after the `grace_s` setting. If
+    the node comes back after all, it returns to service.
+    """
+    call_admin(directory, admin.NodeOut(node=name))
+    message = f"{name} is out, and its data is rebuilt on other nodes; see cfs status"
+    report("out", message, as_json=as_json, name=name)
+
+
+@app.command()
+@aliases.command()
 def remove(name: Name, directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
     """Remove a drained or failed node from the cluster.
 
     The node must be empty or in the state `out`. Its certificates are revoked.
 
     A dead node becomes `out`, and its data is rebuilt elsewhere, after the `grace_s` setting. To
-    rebuild sooner, lower that with `cfs admin set`, and restore it afterwards.
+    rebuild sooner, use `cfs node out`.
     """
     call_admin(directory, admin.NodeRemove(node=name))
     message = f"{name} was removed from the cluster: stop it and delete its directory"

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from cfs.cli.commands.umount import clear_dead
+from cfs.cli.console import launcher
 from cfs.cli.location import ExistingState
 from cfs.cli.output.report import Json, report
 from cfs.cli.serving import last_mountpoint
@@ -36,6 +37,7 @@ def down(
     closed = [p for p in state.glob("*") if p.is_dir() and not os.access(p, os.R_OK | os.X_OK)]
     if not names and closed:
         raise Refused(f"{state} holds a cluster of another user: use sudo")
+    launcher.stop(state / "admin")
     clients = [n for n in names if n.startswith(("client", "gateway"))]
     nodes = [n for n in names if n not in clients]
     # List them first: an idle mount daemon exits when it is detached, and must be reported too.

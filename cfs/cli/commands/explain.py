@@ -46,9 +46,13 @@ def _show(console: Console, path: str, details: admin.Explained) -> None:
         f"shard {details.shard} on {', '.join(details.replicas)}",
         soft_wrap=True,
     )
+    tiered = sum(row.bytes for row in details.segments or () if row.tiered)
+    stored = f"in segments, {size(tiered)} of those below in the tier's bucket" if tiered else ""
     for kind, count in (details.bytes or {}).items():
         where = {"hole": "in holes", "inline": "in the metadata store until packed"}
-        console.print(f"  {size(count)} {where.get(kind, 'in segments on storage nodes')}")
+        console.print(
+            f"  {size(count)} {where.get(kind, stored or 'in segments on storage nodes')}"
+        )
     if details.segments:
         _segments(console, details.segments)
     if details.segments and details.segments_not_shown:
@@ -80,7 +84,9 @@ def _segments(console: Console, rows: Sequence[admin.SegmentRow]) -> None:
         safe = (
             _count(spare, "node") if spare > 0 else styled("none" if spare == 0 else "LOST", "red")
         )
-        table.add_row(row.segment, row.form, size(row.bytes), places, safe)
+        table.add_row(
+            row.segment, "tiered" if row.tiered else row.form, size(row.bytes), places, safe
+        )
     console.print(table)
 
 

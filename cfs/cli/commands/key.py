@@ -13,6 +13,7 @@ a wrongly reconstructed key.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from hashlib import blake2b
 from pathlib import Path
 from typing import Annotated
@@ -23,7 +24,9 @@ from Crypto.Protocol.SecretSharing import Shamir
 
 from cfs.cli.calls import call_admin
 from cfs.cli.commands.jobs import ADMIN, Detach, Directory, MaxRate, resume_or_start
+from cfs.cli.output.backups import old_keys
 from cfs.cli.output.report import Events, Json, report
+from cfs.cli.output.screen import one_line
 from cfs.cli.settling import wait_for_clients
 from cfs.core.api import admin
 from cfs.core.errors import Malformed, Refused
@@ -103,8 +106,11 @@ def rotate(
     Warning: --reseal makes earlier metadata backups unusable. Take a new backup afterwards.
     """
     if not reseal:
+        if max_rate:
+            raise Refused("--max-rate limits re-encryption; add --reseal, or omit --max-rate")
         version = call_admin(directory, admin.KeyRotate()).version
-        wait_for_clients()
+        if not detach:
+            wait_for_clients()
         message = (
             f"new chunks are encrypted with volume key {version}; existing chunks keep "
             "their key unless you use --reseal"
@@ -130,6 +136,10 @@ def replace_master(directory: Directory = ADMIN, as_json: Events = False) -> Non
         "key split or cfs admin backup --with-key\nold shares and copies only decrypt "
         "old backups: destroy them together with those backups"
     )
+    with suppress(Refused):  # a root leader of an older release has no full backups
+        for destination in call_admin(directory, admin.BackupStatus()).destinations:
+            for line in old_keys(destination):
+                typer.echo(one_line(f"{destination.location}: {line}"))
 
 
 def split_key(key: bytes, keepers: int, threshold: int) -> list[str]:

@@ -37,23 +37,35 @@ _KEYS = (
 )
 _MEMBERS = "check 'cfs node list' for unknown members, and revoke them"
 _S3 = "replace the S3 keys that it had access to"
+_SMB = "if you use SMB, change all passwords, because it had their hashes: cfs smb user add"
+_HTTPS = (
+    "its HTTPS certificates stay valid: if browsers or S3 clients trust the cluster's CA, run "
+    "cfs cluster rotate-ca and replace the CA there"
+)
+_TIER = "if you use a tier, replace its access key with cfs tier set, and revoke the old one"
+_EXTERNAL = "replace the webhook URL and the credentials of scheduled backups, if you use them"
 REMAINS = {
     Role.CLIENT: (_READ,),
     Role.READER: (_READ,),
-    Role.GATEWAY: (_READ, _S3),
+    Role.GATEWAY: (_READ, _S3, _SMB, _HTTPS),
     Role.STORAGE: (
         "its disks hold ciphertext only; their data is rebuilt on other nodes (cfs status)",
+        _TIER,
     ),
     Role.ADMIN: (
         _MEMBERS,
         "if one of them is a metadata node, run cfs node lost for it too",
         _READ,
+        _HTTPS,
     ),
     Role.META: (
         "cfs node remove {name}",
         _KEYS,
         _MEMBERS,
         _S3,
+        _SMB,
+        _TIER,
+        _EXTERNAL,
     ),
 }
 
@@ -129,9 +141,27 @@ def _steps(directory: Path, name: str, role: Role) -> Iterator[str]:
         for token in open_tokens:
             call_admin(directory, admin.TokenRevoke(token_id=token.token_id))
         yield f"{len(open_tokens)} unused tokens are revoked"
+        if count := _revoke_api_tokens(directory):
+            yield f"{count} API tokens and console sessions are revoked"
     if role != Role.STORAGE:
         version = call_admin(directory, admin.KeyRotate()).version
         yield f"volume key {version} encrypts all new data"
+
+
+def _revoke_api_tokens(directory: Path) -> int:
+    """Revoke all API tokens, because the lost member could create them; return their number."""
+    count = 0
+    for _ in range(ROUNDS_MAX):  # one token may create another meanwhile
+        try:
+            listed = call_admin(directory, admin.ApiTokenList()).tokens
+        except Refused:  # the root leader's release has no API tokens
+            return count
+        if not (valid := [token for token in listed if token.state == "valid"]):
+            return count
+        for token in valid:
+            call_admin(directory, admin.ApiTokenRevoke(token_id=token.token_id))
+        count += len(valid)
+    raise Refused("new API tokens keep appearing; stop the consoles, and run this command again")
 
 
 @app.command()

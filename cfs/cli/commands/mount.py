@@ -17,6 +17,7 @@ import trio
 import typer
 
 from cfs.cli import mount_options
+from cfs.cli.cache_options import CacheDir, CacheSize
 from cfs.cli.commands.umount import PROBE_TIMEOUT_S, clear_dead, is_gone, probe_mount
 from cfs.cli.embedded_s3 import EmbeddedGateway
 from cfs.cli.location import Client
@@ -39,11 +40,13 @@ from cfs.fs.gateway.fuse.seal import seal
 from cfs.fs.gateway.unstored import PROBE_S, UnstoredServer
 from cfs.fs.metrics import clients
 from cfs.fs.node import processes
+from cfs.fs.node.cache_settings import CacheSettings
 from cfs.fs.node.client_node import ClientNode
+from cfs.fs.node.configuration import Configuration
 from cfs.fs.node.discovery import mount_of
 from cfs.fs.node.process import configuration_of, run_until_signal
 
-__all__ = ["View", "check_options", "mount", "start"]
+__all__ = ["View", "check_configuration", "check_options", "mount", "start"]
 
 MOUNT_S = 60.0
 HINT_S = 5.0
@@ -102,6 +105,8 @@ def mount(
         str,
         typer.Option("--wait", help="How long to wait for the cluster to come up. Default: 60s."),
     ] = "",
+    cache_dir: CacheDir = "",
+    cache_size: CacheSize = "",
 ) -> None:
     """Mount the file system.
 
@@ -112,7 +117,7 @@ def mount(
         _check(mountpoint)
     view = View(
         read_only=read_only, root_squash=root_squash, noatime=noatime, suid=suid, dev=dev,
-        subdir=subdir, exclusive=exclusive,
+        subdir=subdir, exclusive=exclusive, cache=CacheSettings.parse(cache_dir, cache_size),
     )  # fmt: skip
     check_options(view, binding)
     startup = _startup(wait, take_over=take_over)
@@ -136,6 +141,13 @@ def check_options(view: View, binding: str) -> None:
         raise Refused("--exclusive needs the kernel binding; omit --binding")
     if (view.suid or view.dev) and os.geteuid():
         raise Refused("only root can mount with --suid or --dev; omit them")
+
+
+def check_configuration(directory: Path, mountpoint: Path, view: View) -> Configuration:
+    """Return the client's configuration; raise ConfigurationError if it conflicts with `view`."""
+    configuration = configuration_of(directory)
+    view.cache.resolve(directory, configuration.client, resolved(mountpoint))
+    return configuration
 
 
 def _startup(wait: str, *, take_over: bool) -> Startup:
@@ -173,7 +185,7 @@ def start(
 ) -> None:  # fmt: skip
     """Mount in the background; the mount is usable on return. Raises Refused, ProcessError."""
     _check(mountpoint)
-    configuration_of(directory)
+    check_configuration(directory, mountpoint, view)
     point = resolved(mountpoint)
     arguments = ["mount", "--foreground", "--dir", str(directory.absolute())]
     arguments += view.words()
@@ -211,7 +223,7 @@ def _serve(
     directory: Path, mountpoint: Path, view: View, binding: str, startup: Startup,
     *, take_over: bool, metrics: str,
 ) -> None:  # fmt: skip
-    configuration = configuration_of(directory)
+    configuration = check_configuration(directory, mountpoint, view)
     metrics = metrics or configuration.metrics.listen
     meter = Meter()
     serve_mount = _load_binding(
@@ -229,7 +241,7 @@ def _serve(
         # Inside another CFS mount, the immutable attribute would apply to every machine.
         if startup.seal and mount_at(point) is None and mount_of(Path(point)) is None:
             seal(point)
-        node = ClientNode(directory)
+        node = ClientNode(directory, cache=view.cache)
         node.process.metrics = metrics
         await node.observe(
             nursery, functools.partial(clients.mount, meter=meter),

@@ -15,9 +15,9 @@ from cfs.cli.mount_options import Options
 from cfs.core.errors import Refused
 from cfs.fs.gateway.fuse.attachment import others_allowed
 from cfs.fs.gateway.fuse.mount_table import mount_at, resolved
+from cfs.fs.node.cache_settings import CacheSettings
 from cfs.fs.node.daemons import daemons, is_connected
 from cfs.fs.node.discovery import client_in
-from cfs.fs.node.process import configuration_of
 from cfs.fs.node.processes import ProcessError
 
 
@@ -43,7 +43,8 @@ def mount_helper(
     """Mount from fstab or mount -t cfs (run by /sbin/mount.cfs).
 
     The options ro, root_squash, noatime, suid, dev, exclusive, subdir=PATH,
-    binding=NAME, metrics=HOST:PORT and wait=SECONDS are those of cfs mount. The
+    cache_dir=PATH, cache_size=SIZE, binding=NAME, metrics=HOST:PORT and
+    wait=SECONDS are those of cfs mount. The
     kernel enforces noexec and nosymfollow. With seal, the directory below the
     mount is made immutable, so that nothing is written to the local disk while
     the mount is absent; it is the default when systemd mounts, and noseal turns
@@ -74,7 +75,7 @@ def mount_helper(
         return
     mount.check_options(parsed.view, parsed.binding)
     if fake:
-        configuration_of(directory)
+        mount.check_configuration(directory, mountpoint, parsed.view)
         return
     mount.start(
         mountpoint, directory, parsed.view, binding=parsed.binding, metrics=parsed.metrics,
@@ -101,6 +102,7 @@ def _check_remount(mountpoint: Path, text: str, wanted: Options) -> None:
     daemon, view = serving[0], wanted.view
     subdir = daemon.value("--subdir")
     negated = mount_options.parse(f"root_squash,noatime,{text}", sloppy=True).view
+    cache = CacheSettings.parse(daemon.value("--cache-dir"), daemon.value("--cache-size"))
     changed = {
         "no_root_squash": not negated.root_squash and daemon.has("--root-squash"),
         "relatime": not negated.noatime and daemon.has("--noatime"),
@@ -109,6 +111,8 @@ def _check_remount(mountpoint: Path, text: str, wanted: Options) -> None:
         "noatime": view.noatime and not daemon.has("--noatime"),
         "exclusive": view.exclusive and not daemon.has("--exclusive"),
         "subdir": bool(view.subdir) and view.subdir.strip("/") != subdir.strip("/"),
+        "cache_dir": view.cache.directory not in {"", cache.directory},
+        "cache_size": view.cache.bytes_max not in {0, cache.bytes_max},
         "binding": wanted.binding not in {"", daemon.value("--binding")},
         "metrics": wanted.metrics not in {"", daemon.value("--metrics")},
     }

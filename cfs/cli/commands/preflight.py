@@ -7,20 +7,23 @@ import time
 from collections import Counter
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
-from cfs.cli.backup_store import Credentials, Endpoint, Region, open_store
+from cfs.cli.backup_store import CaFile, Credentials, Endpoint, Region, open_store
 from cfs.cli.calls import call_admin, run_once
 from cfs.cli.commands import status
 from cfs.cli.commands.jobs import ADMIN, Directory
 from cfs.cli.output.report import Json
 from cfs.cli.output.screen import one_line
+from cfs.cli.repository import Keys
 from cfs.cli.saved_key import SavedKey, read_saved_key
 from cfs.core.api import admin
 from cfs.core.errors import Refused
 from cfs.core.kv import Reader
+from cfs.fs.backup.directory import Directory as BackupDirectory
+from cfs.fs.backup.port import Objects
 from cfs.fs.backup.writer import export_root_state
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node.configuration import ConfigurationError
@@ -28,6 +31,9 @@ from cfs.fs.node.discovery import mount_of
 from cfs.fs.node.process import configuration_of
 from cfs.fs.node.quantity import parse_duration
 from cfs.fs.readiness.drill import open_admin
+from cfs.fs.repository import manifest, store
+from cfs.fs.repository.directory import LocalObjects
+from cfs.fs.repository.tree import Tree
 
 if TYPE_CHECKING:
     from cfs.fs.readiness.checklist import Verdict
@@ -37,7 +43,7 @@ def preflight(
     directory: Directory = ADMIN,
     backup: Annotated[
         str,
-        typer.Option(help="Destination of cfs admin backup: a directory or s3://BUCKET/PREFIX."),
+        typer.Option(help="Destination of the backups: a directory or s3://BUCKET/PREFIX."),
     ] = "",
     key_files: SavedKey = None,
     max_backup_age: Annotated[str, typer.Option(help="Oldest acceptable backup.")] = "26h",
@@ -47,6 +53,7 @@ def preflight(
     endpoint: Endpoint = "",
     region: Region = "",
     credentials: Credentials = None,
+    ca: CaFile = None,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Check whether the cluster is ready for production.
@@ -59,16 +66,19 @@ def preflight(
 
     for name in set(skip or ()) - set(CHECKS):
         raise ConfigurationError(f"there is no check '{name}'; choose from {', '.join(CHECKS)}")
-    if (endpoint or region or credentials) and not backup.startswith("s3://"):
+    if (endpoint or region or credentials or ca) and not backup.startswith("s3://"):
         raise ConfigurationError("the --s3 options need a bucket: add --backup s3://BUCKET/PREFIX")
     for file in key_files or ():
         _require_copy(file)
     section = configuration_of(directory).s3
+    saved_key = read_saved_key(key_files)
+    objects = open_store(backup, endpoint, region, credentials, section, ca) if backup else None
     facts = Facts(
+        full_backup=lambda: run_once(_full_backup, objects, saved_key, directory),
         backup_age_max_s=parse_duration(max_backup_age),
         lag_max_s=parse_duration(max_lag),
-        saved_key=read_saved_key(key_files),
-        backups=open_store(backup, endpoint, region, credentials, section) if backup else None,
+        saved_key=saved_key,
+        backups=objects,
         status=status.fetch(directory),
         site=call_admin(directory, admin.SiteStatus()),
         state=run_once(_root_state, directory),
@@ -109,3 +119,21 @@ def _require_copy(file: Path) -> None:
 async def _root_state(directory: Path) -> Reader:
     async with open_admin(directory) as process:
         return await export_root_state(process)
+
+
+async def _full_backup(
+    objects: Objects | None, saved_key: bytes | None, directory: Path
+) -> manifest.Header | None:
+    """Open the destination's newest full backup and the top of its tree, if there is one."""
+    if objects is None:
+        return None
+    local = isinstance(objects, BackupDirectory)
+    repository = store.Store(
+        LocalObjects(Path(objects.location)) if local else cast("store.Objects", objects)
+    )
+    if not (numbers := await manifest.numbers(repository)):
+        return None
+    keyring = await Keys(saved_key, directory).keyring()
+    header, body = await manifest.read(repository, numbers[-1], keyring)
+    await Tree(repository).node(body.root)
+    return header

@@ -9,8 +9,7 @@ from typing import Annotated
 
 import typer
 
-from cfs.cli.backup_store import Credentials, Endpoint, Region, open_store
-from cfs.cli.commands.backup import report_proxy
+from cfs.cli.backup_store import Credentials, Endpoint, Region, open_store, report_proxy
 from cfs.cli.mounted import locate
 from cfs.cli.node_files import acting_as_owner
 from cfs.cli.output.meter import Meter
@@ -21,7 +20,7 @@ from cfs.fs.backup.format import (
     read_manifest,
     root_state,
 )
-from cfs.fs.backup.quorum import make_sole_voter
+from cfs.fs.backup.quorum import make_sole_voter, require_all_groups
 from cfs.fs.backup.restore import require_empty, restore_node
 from cfs.fs.disk.real import RealDirectory
 from cfs.fs.kv.lmdb_store import LmdbStore
@@ -125,6 +124,8 @@ def _recover(directory: Path, *, confirmed: bool, as_json: bool) -> None:
             term = replayed.state.term
             message = f"  group {number}: up to entry {last} of term {term}"
             report("found", message, as_json=as_json, group=number, last=last, term=term)
+        if log.replayed and (cluster_map := home.load_map()) is not None:
+            require_all_groups(member.name, log.replayed, cluster_map.shard_count)
         if not confirmed:
             raise Refused(
                 "nothing was changed. Changes acknowledged after these entries will be "

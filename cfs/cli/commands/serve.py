@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import trio
 import typer
 
+from cfs.cli.cache_options import CacheDir, CacheSize
 from cfs.cli.metrics_option import Metrics
 from cfs.cli.units import BASE_DIRECTORY
 from cfs.core.api.cluster import Role
@@ -20,6 +21,7 @@ from cfs.core.errors import Malformed, Refused
 from cfs.fs.disk.advice import one_line
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node import processes
+from cfs.fs.node.cache_settings import CacheSettings
 from cfs.fs.node.crash import allow_crash
 from cfs.fs.node.malloc import METADATA
 from cfs.fs.node.process import run_until_signal
@@ -121,6 +123,8 @@ def gateway(
         ),
     ] = None,
     metrics: Metrics = "",
+    cache_dir: CacheDir = "",
+    cache_size: CacheSize = "",
 ) -> None:
     """Run a gateway for any of S3, NFS and SMB.
 
@@ -143,14 +147,53 @@ def gateway(
         raise ConfigurationError("--smb-listen applies to SMB; add --smb")
     if not builders:
         raise ConfigurationError("the gateway has no protocol to serve; add --s3, --nfs or --smb")
+    cache = CacheSettings.parse(cache_dir, cache_size)
     _require(directory, "gateway", "client")
     node = importlib.import_module("cfs.fs.node.gateway_node")
 
     async def run(nursery: trio.Nursery) -> None:
-        await node.serve(nursery, directory, builders, metrics)
+        await node.serve(nursery, directory, builders, metrics, cache)
 
     with _without_traceback(directory):
         run_until_signal(directory, run, name="gateway")
+
+
+@app.command()
+def console(
+    directory: Annotated[Path, typer.Option("--dir", help="An administrator's directory.")],
+    listen: Annotated[
+        str, typer.Option(help="HOST:PORT, or :PORT for all addresses.")
+    ] = "127.0.0.1:7480",
+    certificate: Annotated[
+        Path | None, typer.Option(help="Serve HTTPS with this PEM certificate; see also --key.")
+    ] = None,
+    key: Annotated[Path | None, typer.Option(help="PEM file with the certificate's key.")] = None,
+    domain: Annotated[
+        list[str] | None,
+        typer.Option(help="A further host name under which users reach it. Repeatable."),
+    ] = None,
+    socket: Annotated[
+        int | None, typer.Option(hidden=True, help="An inherited listening socket.")
+    ] = None,
+) -> None:
+    """Run the web console and the admin API.
+
+    Only loopback is served without TLS. Elsewhere the cluster's CA issues the certificate, unless
+    you supply one. Users sign in with `cfs console`, and scripts with `cfs admin token create`.
+    """
+    if key and not certificate:
+        raise ConfigurationError("--key belongs to a certificate; add --certificate")
+    host, port = parse_address(listen)
+    if NodeDirectory(directory).membership().role != Role.ADMIN:
+        raise Refused(f"{directory} is not an administrator's directory; specify one with --dir")
+    server = importlib.import_module("cfs.cli.console.server")
+    endpoint = server.Endpoint(
+        host=host, port=port, domains=tuple(parse_host(name).rstrip(".") for name in domain or ()),
+        tls=None if certificate is None else _read(certificate, key).context, descriptor=socket,
+    )  # fmt: skip
+    run = partial(server.serve, directory, endpoint)
+    with _without_traceback(directory):
+        run_until_signal(directory, run, name="console", claim=False)
 
 
 def _nfs(listen: str, *, portmapper: bool) -> Builder:

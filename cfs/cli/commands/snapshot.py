@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -146,7 +146,7 @@ def schedule(
 
     At a secondary site the schedule is always local.
     """
-    kept = _parse_keep(keep)
+    kept = parse_keep(keep)
     scope, inside = _scope(path)
     request = admin.SnapshotSchedule(scope=scope, path=inside, keep=kept, local=local)
     reply = call_admin(directory, request)
@@ -231,7 +231,8 @@ def call_admin(directory: Path, request: admin.Request[admin.A]) -> admin.A:
     return calls.call_admin(directory, request, timeout_s=SNAPSHOT_TIMEOUT_S)
 
 
-def _parse_keep(text: str) -> dict[str, int]:
+def parse_keep(text: str, periods: Collection[str] = PERIODS_S) -> dict[str, int]:
+    """Parse a retention policy such as `hourly=24,daily=7`. Raises ConfigurationError."""
     if text.strip().lower() == "none":
         return {}
     kept: dict[str, int] = {}
@@ -239,7 +240,7 @@ def _parse_keep(text: str) -> dict[str, int]:
         period, count = (word.strip() for word in part.partition("=")[::2])
         if not count.isdecimal():
             raise ConfigurationError(f"'{text}' is not a retention policy; write hourly=24,daily=7")
-        if period not in PERIODS_S:
-            raise ConfigurationError(f"'{period}' is not a period{nearest(period, PERIODS_S)}")
+        if period not in periods:
+            raise ConfigurationError(f"'{period}' is not a period{nearest(period, periods)}")
         kept[period] = int(count)
     return kept

@@ -11,6 +11,7 @@ import typer
 
 from cfs.cli.calls import call_root
 from cfs.cli.location import ADMIN, AnyMember
+from cfs.cli.output import data_paths
 from cfs.cli.output.totals import size as size  # noqa: PLC0414
 from cfs.cli.output.totals import totals, with_domains
 from cfs.core.api import root
@@ -91,6 +92,7 @@ def as_plain(cluster: Status) -> dict[str, Any]:
         "epoch": cluster.map.epoch,
         "level": cluster.map.level,
         "site": cluster.site,
+        "tier": msgspec.to_builtins(cluster.tier),
         "health": cluster.health,
         "problems": list(cluster.problems),
         "survives": {"storage_nodes": cluster.survives, "metadata_nodes": cluster.meta_survives},
@@ -101,6 +103,7 @@ def as_plain(cluster: Status) -> dict[str, Any]:
         "nodes": [{**_plain_node(n), "domain": d} for n, d in with_domains(cluster)],
         "gateways": [msgspec.to_builtins(gateway) for gateway in cluster.gateways],
         "service_addresses": [_as_dict(address) for address in cluster.addresses],
+        "data_paths": data_paths.by_path(cluster),
         "workers": [_as_dict(w) for w in cluster.workers],
     }
 
@@ -111,6 +114,8 @@ def _plain_node(node: NodeStatus) -> dict[str, Any]:
     plain["heartbeat"] = _as_dict(heartbeat) if heartbeat else None
     if heartbeat:
         del plain["heartbeat"]["requests"]  # internal; the metrics have the latencies
+        for field in ("native", "native_clients", "python_clients"):  # shown in `data_paths`
+            del plain["heartbeat"][field]
         plain["heartbeat"]["store"] = _plain_store(heartbeat.store) if heartbeat.store else None
         plain["heartbeat"]["groups"] = [_as_dict(g) for g in heartbeat.groups]
     return plain
@@ -118,7 +123,7 @@ def _plain_node(node: NodeStatus) -> dict[str, Any]:
 
 def _plain_store(store: StoreStat) -> dict[str, Any]:
     disks = [{**_as_dict(d), "disk_id": d.disk_id.hex()} for d in store.disks]
-    return {**_as_dict(store), "disks": disks}
+    return {**_as_dict(store), "disks": disks, "tier": store.tier and _as_dict(store.tier)}
 
 
 def _as_dict(value: msgspec.Struct) -> dict[str, Any]:

@@ -8,6 +8,7 @@
     PREFIX/share/bash-completion, zsh, fish       completion
     PREFIX/share/doc/cfs                          the pages of docs/, and examples
     PREFIX/share/cfs/prometheus-rules.yml         alert rules
+    PREFIX/share/cfs/grafana/                     dashboards
     PREFIX/share/cfs/installed                    the list of them all, one path a line
 
 PREFIX is `/usr/local`. The files come with the package (`cfs/cli/system`, where links lead to their
@@ -149,6 +150,8 @@ def files(program: Path) -> Iterator[tuple[Path, bytes, int]]:
     yield USERS, (SOURCES / "packaging/systemd/cfs.conf").read_bytes(), 0o644
     for rules in sorted((SOURCES / "packaging/prometheus").glob("*.yml")):
         yield PREFIX / "share/cfs" / rules.name, rules.read_bytes(), 0o644
+    for dashboard in sorted((SOURCES / "packaging/grafana").glob("*.json")):
+        yield PREFIX / "share/cfs/grafana" / dashboard.name, dashboard.read_bytes(), 0o644
     for page in sorted((SOURCES / "man").glob("cfs*.?")):
         yield PREFIX / f"share/man/man{page.suffix[1:]}" / page.name, page.read_bytes(), 0o644
     for page in sorted((SOURCES / "docs").glob("**/*.md")):

@@ -23,6 +23,7 @@ from cfs.cli.commands import cluster, mount, node
 from cfs.cli.commands.status import fetch, show
 from cfs.cli.commands.umount import is_gone
 from cfs.cli.commands.upgrade import raise_level
+from cfs.cli.console import launcher
 from cfs.cli.location import UpState
 from cfs.cli.mount_check import smoke_test
 from cfs.cli.output.report import Json, report
@@ -194,6 +195,15 @@ def _gateway(state: Path, protocols: list[str], addresses: Addresses | NoMetrics
     return up_gateway.start(state, protocols, lambda: free_port(_ports(state)), metrics)
 
 
+def _console(state: Path) -> str:
+    """Start the web console and return its URL. The cluster also works without it."""
+    try:
+        return launcher.ensure_running(state / "admin")
+    except (OSError, processes.ProcessError) as error:
+        typer.echo(f"! the web console did not start ({error}); run cfs console later", err=True)
+        return ""
+
+
 def _report(
     status: Status,
     state: Path,
@@ -209,14 +219,17 @@ def _report(
         show(status)
     for line in warnings:
         typer.echo(f"! {line}", err=True)
+    console = _console(state)
     lines = [
         f"mounted at {mountpoint}", test_result, embedded_s3.connection_hint(state).strip(),
+        console and f"web:   {console}  sign in: cfs console --dir {quoted(state / 'admin')}",
         f"check: cfs status --dir {quoted(state / 'admin')} --watch",
         f"stop:  cfs down --state {quoted(state)}", *last,
     ]  # fmt: skip
     report(
         "started", "\n".join(filter(None, lines)), as_json=as_json, mountpoint=mountpoint,
         state=state.absolute(), health=status.health, problems=status.problems, trial=test_result,
+        console=console,
     )  # fmt: skip
 
 

@@ -5,6 +5,8 @@ report      prints a result or error as a sentence or JSON event
 meter       progress of work that a command does locally
 watching    the --watch loop
 overview    the layout of the cluster status
+data_paths  which processes use the native engine
 placement   rebalance plans and failure domains
+backups     backup listings and destinations
 totals      cluster-wide sums and human-readable sizes
 """

@@ -19,7 +19,7 @@ from rich.console import ConsoleOptions, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from cfs.cli.output import gateways
+from cfs.cli.output import data_paths, gateways, tier
 from cfs.cli.output.screen import Console, one_line, styled
 from cfs.cli.output.totals import size, totals, with_domains
 from cfs.core import levels
@@ -82,6 +82,9 @@ class Overview:
             f"metadata {size(bytes_['meta_state'])}, logs {size(bytes_['meta_logs'])}, "
             f"indexes {size(bytes_['store_indexes'])}"
         )
+        yield from map(Text, data_paths.lines(status))
+        if status.tier is not None:
+            yield Text(tier.summary(status.tier))
         yield from (Text(gateways.summary(status, gateway)) for gateway in status.gateways)
         yield from (styled(f"! {one_line(problem)}", "yellow") for problem in status.problems)
         yield from (

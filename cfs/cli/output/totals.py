@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from cfs.core.api.root import NodeStatus, Status
-from cfs.core.api.store import StoreStat
+from cfs.core.api.store import disk_space
 
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
 
@@ -27,18 +25,6 @@ def totals(status: Status) -> dict[str, int]:
         "meta_state": sum(h.meta_state_bytes for h in metas),
         "corrupt_reads": sum(s.corrupt_reads for s in stores),
         "inodes": status.inodes,
-    }
-
-
-def disk_space(stores: Iterable[StoreStat]) -> dict[str, int]:
-    """Sum capacity and free space in bytes, counting a shared file system once."""
-    by_device: dict[str, tuple[int, int]] = {}
-    for disk in (d for s in stores for d in s.disks if d.usable):
-        size_of, free = by_device.get(disk.device, (disk.size, disk.free))
-        by_device[disk.device] = (max(size_of, disk.size), min(free, disk.free))
-    return {
-        "capacity": sum(size_of for size_of, _ in by_device.values()),
-        "free": sum(free for _, free in by_device.values()),
     }
 
 

@@ -5,7 +5,9 @@
     layout        batched extent lookups (client -> shard leader)
     attr          inode attributes, directory entries, caller credentials
     access_times  atime updates (client -> shard leader)
+    audit         entries of the audit log (any node or administrator -> root leader)
     annex         hidden subdirectories for gateway state
+    backup        full backups and restores
     protection    file attributes (chattr), retention and legal hold
     journal       records of small fsyncs (client -> shard replicas)
     session       sessions and lease recalls (client <-> shard leader)

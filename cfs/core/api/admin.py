@@ -10,6 +10,10 @@ To add a command:
    its line in `cfs.core.levels.TABLE`.
 4. Add its command line, modelled on `cfs.cli.commands.admin`, and run `make man`.
 
+The audit log records every command, unless its name ends in `list`, `get`, `status`, `show`, `plan`
+or `check`, or its request has `READ_ONLY = True`. `cfs.core.api.audit` has the names of the fields
+that are redacted there.
+
 Requests and replies are encoded as maps keyed by field name (`root.Admin`, `root.AdminReply`). A
 field added later needs a default. Unknown reply fields are ignored. A leader refuses unknown
 arguments, so arguments at their default are omitted, as are None values in a reply with
@@ -21,12 +25,16 @@ a missing, unknown or invalid argument, and the errors of any call to a leader.
 
 from __future__ import annotations
 
-from typing import Any, Generic, Literal, TypeVar, cast
+from typing import Annotated, Any, ClassVar, Generic, Literal, TypeVar, cast
 
 import msgspec
 
+from cfs.core.api import reports
+from cfs.core.api.audit import Actor
+from cfs.core.api.audit import Entry as AuditEntry
 from cfs.core.api.gateways import Export
 from cfs.core.api.root import Admin, AdminReply
+from cfs.core.api.tier import BucketCredentials, Target, TierPolicy, TierSummary
 from cfs.core.errors import Malformed
 from cfs.core.ids import ROOT_INO
 
@@ -84,6 +92,148 @@ class Tokens(msgspec.Struct, frozen=True, kw_only=True):
 
 class TokenList(Request[Tokens], frozen=True, kw_only=True):
     """List the join tokens."""
+
+
+# --- full backups
+
+
+class BackupDestination(msgspec.Struct, frozen=True, kw_only=True):
+    """A backup destination. `number` and `taken_ms` describe its last good backup, or are 0."""
+
+    location: str
+    endpoint: str
+    number: int
+    taken_ms: int
+    max_age_s: int
+    stale: bool
+    running: bool
+    error: str
+    every_s: int
+    keep: dict[str, int]
+    needs_old_key: dict[str, tuple[int, int]]
+    """The first and last backup under each former master key, by its fingerprint."""
+
+
+class BackupDestinations(msgspec.Struct, frozen=True, kw_only=True):
+    """All backup destinations, and the description of a backup that is being restored."""
+
+    destinations: tuple[BackupDestination, ...]
+    restoring: str
+
+
+class BackupStatus(Request[BackupDestinations], frozen=True, kw_only=True):
+    """List the backup destinations."""
+
+
+class BackupSchedule(Request[Done], frozen=True, kw_only=True):
+    """Set a destination's backup schedule, or without `every_s` remove it. Raises Refused."""
+
+    location: str
+    endpoint: str = ""
+    every_s: int = 0
+    keep: dict[str, int] = {}
+    full_every_s: int = 0
+    max_age_s: int = 0
+    rate: int = 0
+    region: str = "us-east-1"
+    key_id: str = ""
+    secret: str = ""
+    token: str = ""
+    ca_certificate: str = ""
+
+
+class BackupForget(Request[Done], frozen=True, kw_only=True):
+    """Remove a backup destination's record and snapshot. Raises NotFound, Refused."""
+
+    location: str
+    endpoint: str = ""
+
+
+# --- API tokens and the audit log
+
+ApiRole = Literal["viewer", "operator", "administrator"]
+API_ROLES: tuple[ApiRole, ...] = ("viewer", "operator", "administrator")
+"""The roles of the admin API. Each may do everything that the ones before it may."""
+
+
+class ApiToken(msgspec.Struct, frozen=True, kw_only=True):
+    """An API token without its secret; `state` is `valid`, `expired` or `revoked`."""
+
+    token_id: str
+    name: str
+    role: ApiRole
+    created_ms: int
+    expires_ms: int
+    state: str
+    link: bool
+
+
+class ApiSecret(msgspec.Struct, frozen=True, kw_only=True):
+    """An API token with its secret."""
+
+    token: ApiToken
+    secret: str
+
+
+class ApiTokenCreate(Request[ApiSecret], frozen=True, kw_only=True):
+    """Create an API token. Raises Refused if there are too many."""
+
+    name: str
+    role: ApiRole
+    valid_s: int
+    link: bool = False
+    """Whether the secret is for a sign-in link: it works once, and only for `SignIn`."""
+
+
+class ApiTokenRevoke(Request[ApiToken], frozen=True, kw_only=True):
+    """Revoke an API token. Raises NotFound."""
+
+    token_id: str
+
+
+class ApiTokens(msgspec.Struct, frozen=True, kw_only=True):
+    """The valid and the recently ended API tokens, oldest first."""
+
+    tokens: tuple[ApiToken, ...]
+
+
+class ApiTokenList(Request[ApiTokens], frozen=True, kw_only=True):
+    """List the API tokens."""
+
+
+class ApiTokenCheck(Request[ApiToken], frozen=True, kw_only=True):
+    """Return the valid API token that has this secret. Raises Refused."""
+
+    secret: str
+
+
+class SignIn(Request[ApiSecret], frozen=True, kw_only=True):
+    """Start a console session. The secret of a sign-in link is replaced. Raises Refused."""
+
+    secret: str
+
+
+class AuditPage(msgspec.Struct, frozen=True, kw_only=True):
+    """Audit entries, oldest first, with the first number, last number and last digest of all."""
+
+    entries: tuple[AuditEntry, ...]
+    first: int
+    last: int
+    digest: str
+
+
+class AuditList(Request[AuditPage], frozen=True, kw_only=True):
+    """List the audit entries after number `after`, or the newest ones if it is None."""
+
+    after: int | None = None
+    limit: int = 50
+
+
+class AuditNote(Request[Done], frozen=True, kw_only=True):
+    """Record an action that the caller carries out without any other administrative command."""
+
+    action: str
+    arguments: dict[str, Any] = {}
 
 
 # --- NFS exports and gateways
@@ -209,6 +359,15 @@ class DrainCheck(Request[Done], frozen=True, kw_only=True):
 
 class DrainUndo(Request[NodeName], frozen=True, kw_only=True):
     """Cancel a node's drain and return it to service. Raises Refused unless it is draining."""
+
+    node: int | str
+
+
+class NodeOut(Request[NodeName], frozen=True, kw_only=True):
+    """End the grace period of a node that is down, so that its data is rebuilt now.
+
+    Raises NotFound, or Refused if the node is running or too few nodes remain.
+    """
 
     node: int | str
 
@@ -856,6 +1015,68 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     silent_s: float
 
 
+class TierReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of the tier; `tier` and `policy` are None if there is none."""
+
+    tier: TierSummary | None
+    endpoint: str
+    policy: TierPolicy | None
+    pins: tuple[str, ...]
+    problems: tuple[str, ...]
+
+
+class TierStatus(Request[TierReport], frozen=True, kw_only=True):
+    """Describe the tier."""
+
+
+class TierAdd(Request[Done], frozen=True, kw_only=True):
+    """Claim a prefix and make it the cluster's tier. Repeating it changes nothing."""
+
+    target: Target
+    policy: TierPolicy = TierPolicy()
+
+
+class TierSet(Request[Done], frozen=True, kw_only=True):
+    """Change the given fields of the tier's `TierPolicy` and `Target`."""
+
+    after_s: int | None = None
+    high_percent: int | None = None
+    low_percent: int | None = None
+    recall_reads: int | None = None
+    endpoint: str | None = None
+    region: str | None = None
+    ca_certificate: str | None = None
+    credentials: BucketCredentials | None = None
+    take_over: bool = False
+    """Whether to clear `TierConfig.restored`."""
+
+
+class TierPin(Request[JobId], frozen=True, kw_only=True):
+    """Keep a directory tree on the disks, and start a job that recalls it."""
+
+    path: str
+
+
+class TierUnpin(Request[Done], frozen=True, kw_only=True):
+    """Remove a directory's pin."""
+
+    path: str
+
+
+class TierEvict(Request[JobId], frozen=True, kw_only=True):
+    """Start a job that moves a file or tree to the bucket."""
+
+    path: str
+    rate: int | None = None
+
+
+class TierRecall(Request[JobId], frozen=True, kw_only=True):
+    """Start a job that brings a file or tree back to the disks."""
+
+    path: str
+    rate: int | None = None
+
+
 class SegmentRow(msgspec.Struct, frozen=True, kw_only=True):
     """A data segment that stores part of a file."""
 
@@ -870,6 +1091,8 @@ class SegmentRow(msgspec.Struct, frozen=True, kw_only=True):
     belongs_on: tuple[str, ...]
     survives: int
     """How many more fragments may be lost; negative if the segment is unreadable now."""
+    tiered: bool = False
+    """Whether the data is in the tier's bucket, with stubs in place of fragments."""
 
 
 class Explained(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -914,6 +1137,108 @@ class Resolve(Request[Resolved], frozen=True, kw_only=True):
     """Find an inode by its path in the file system. Raises NotFound."""
 
     path: str
+
+
+# --- the file index, cost, forecast and webhook
+
+_Limit = Annotated[int, msgspec.Meta(ge=0, le=reports.ROWS_MAX)]
+
+
+class IndexRequest(Request[A], frozen=True, kw_only=True):
+    """A request that reads the file index. Raises Refused; see `reports.BUILDING`."""
+
+    READ_ONLY: ClassVar[bool] = True
+    timeout_s: Annotated[int, msgspec.Meta(ge=1, le=reports.QUERY_S_MAX)] = reports.QUERY_S
+
+
+class Query(IndexRequest[reports.Rows], frozen=True, kw_only=True):
+    """Run one SELECT statement."""
+
+    sql: str
+
+
+class Find(IndexRequest[reports.Rows], frozen=True, kw_only=True):
+    """List the matching files below a directory, sorted by path. Raises NotFound."""
+
+    path: str = "/"
+    where: reports.Filter = reports.Filter()
+    largest_first: bool = False
+    limit: Annotated[int, msgspec.Meta(ge=0)] | None = None
+
+
+class QueryPage(Request[reports.Rows], frozen=True, kw_only=True):
+    """Fetch a further page of a result. Raises NotFound once it has expired."""
+
+    READ_ONLY: ClassVar[bool] = True
+    result_id: str
+    page: int
+
+
+class TopUsers(IndexRequest[reports.Consumers], frozen=True, kw_only=True):
+    """Rank the users by their usage of a directory tree. Raises NotFound."""
+
+    path: str = "/"
+    limit: _Limit = 20
+    where: reports.Filter = reports.Filter()
+
+
+class TopDirs(IndexRequest[reports.Consumers], frozen=True, kw_only=True):
+    """Rank the directory trees `depth` levels below a path. Raises NotFound."""
+
+    path: str = "/"
+    depth: Annotated[int, msgspec.Meta(ge=1, le=2048)] = 1
+    limit: _Limit = 20
+    where: reports.Filter = reports.Filter()
+
+
+class IndexStatus(Request[reports.IndexState], frozen=True, kw_only=True):
+    """Describe the file index without starting it."""
+
+
+class IndexSet(Request[reports.IndexState], frozen=True, kw_only=True):
+    """Choose when the file index runs."""
+
+    mode: reports.IndexMode
+
+
+class Cost(IndexRequest[reports.CostReport], frozen=True, kw_only=True):
+    """Report the cost at the given prices, or else the stored ones. Raises NotFound."""
+
+    path: str = "/"
+    limit: _Limit = 20
+    prices: reports.PriceFile | None = None
+
+
+class PricesSet(Request[Done], frozen=True, kw_only=True):
+    """Replace the stored prices and budgets; None removes them."""
+
+    prices: reports.PriceFile | None
+
+
+class PricesShow(Request[reports.Prices], frozen=True, kw_only=True):
+    """Return the stored prices and budgets. Raises NotFound."""
+
+
+class Forecast(Request[reports.ForecastReport], frozen=True, kw_only=True):
+    """Estimate when the disks will be full, from the history of the last `window_s` seconds."""
+
+    READ_ONLY: ClassVar[bool] = True
+    window_s: Annotated[int, msgspec.Meta(ge=0, le=reports.WINDOW_S_MAX)] = reports.WINDOW_S_MAX
+
+
+class WebhookSet(Request[reports.WebhookState], frozen=True, kw_only=True):
+    """Send the alerts of at least this severity to a URL; None removes the webhook."""
+
+    webhook_url: str | None
+    severity: reports.Severity = "warning"
+
+
+class WebhookShow(Request[reports.WebhookState], frozen=True, kw_only=True):
+    """Describe the webhook."""
+
+
+class WebhookTest(Request[reports.WebhookState], frozen=True, kw_only=True):
+    """Send a test alert. Raises NotFound, or Refused if the webhook does not accept it."""
 
 
 # --- SMB
@@ -1220,6 +1545,13 @@ COMMANDS: tuple[Command, ...] = (
     _row("token_create", TokenCreate, Token),
     _row("token_revoke", TokenRevoke, Done),
     _row("token_list", TokenList, Tokens),
+    _row("api_token_create", ApiTokenCreate, ApiSecret),
+    _row("api_token_revoke", ApiTokenRevoke, ApiToken),
+    _row("api_token_list", ApiTokenList, ApiTokens),
+    _row("api_token_check", ApiTokenCheck, ApiToken),
+    _row("sign_in", SignIn, ApiSecret),
+    _row("audit_list", AuditList, AuditPage),
+    _row("audit_note", AuditNote, Done),
     _row("nfs_export_add", NfsExportAdd, NfsExports),
     _row("nfs_export_remove", NfsExportRemove, NfsExports),
     _row("nfs_export_list", NfsExportList, NfsExports),
@@ -1231,6 +1563,7 @@ COMMANDS: tuple[Command, ...] = (
     _row("node_set", NodeSet, NodeId),
     _row("drain_check", DrainCheck, Done),
     _row("drain_undo", DrainUndo, NodeName),
+    _row("node_out", NodeOut, NodeName),
     _row("node_remove", NodeRemove, NodeName),
     _row("rebalance_plan", RebalancePlan, Plan),
     _row("profile_get", ProfileGet, CurrentProfile),
@@ -1252,6 +1585,9 @@ COMMANDS: tuple[Command, ...] = (
     _row("quota_remove", QuotaRemove, QuotaJob),
     _row("quota_list", QuotaList, Quotas),
     _row("quota_check", QuotaCheck, QuotaCounts),
+    _row("backup_status", BackupStatus, BackupDestinations),
+    _row("backup_schedule", BackupSchedule, Done),
+    _row("backup_forget", BackupForget, Done),
     _row("snapshot_create", SnapshotCreate, SnapshotCreated),
     _row("snapshot_delete", SnapshotDelete, Done),
     _row("snapshot_schedule", SnapshotSchedule, ScheduleReply),
@@ -1274,12 +1610,33 @@ COMMANDS: tuple[Command, ...] = (
     _row("findings", FindingList, Findings),
     _row("events", EventList, Events),
     _row("top", Top, Usage),
+    _row("query", Query, reports.Rows),
+    _row("find", Find, reports.Rows),
+    _row("query_page", QueryPage, reports.Rows),
+    _row("top_users", TopUsers, reports.Consumers),
+    _row("top_dirs", TopDirs, reports.Consumers),
+    _row("index_status", IndexStatus, reports.IndexState),
+    _row("index_set", IndexSet, reports.IndexState),
+    _row("cost", Cost, reports.CostReport),
+    _row("prices_set", PricesSet, Done),
+    _row("prices_show", PricesShow, reports.Prices),
+    _row("forecast", Forecast, reports.ForecastReport),
+    _row("webhook_set", WebhookSet, reports.WebhookState),
+    _row("webhook_show", WebhookShow, reports.WebhookState),
+    _row("webhook_test", WebhookTest, reports.WebhookState),
     _row("explain", Explain, Explained),
     _row("resolve", Resolve, Resolved),
     _row("upgrade_status", UpgradeStatus, UpgradeProgress),
     _row("upgrade_plan", UpgradePlan, UpgradeWaves),
     _row("upgrade_abort", UpgradeAbort, JobId),
     _row("upgrade_finish", UpgradeFinish, UpgradeProgress),
+    _row("tier_add", TierAdd, Done),
+    _row("tier_set", TierSet, Done),
+    _row("tier_status", TierStatus, TierReport),
+    _row("tier_pin", TierPin, JobId),
+    _row("tier_unpin", TierUnpin, Done),
+    _row("tier_evict", TierEvict, JobId),
+    _row("tier_recall", TierRecall, JobId),
     _row("site_status", SiteStatus, SiteStatusReply),
     _row("site_replication", SiteReplication, SiteStatusReply),
     _row("site_invite", SiteInvite, Token),
@@ -1303,12 +1660,12 @@ def plain(message: msgspec.Struct) -> dict[str, Any]:
     return value
 
 
-def pack(request: Request[Any]) -> Admin:
+def pack(request: Request[Any], actor: Actor | None = None) -> Admin:
     """Wrap an administrative request in the generic RPC message that carries it.
 
     The RPC method is `root.admin`.
     """
-    return Admin(command=BY_REQUEST[type(request)].name, arguments=plain(request))
+    return Admin(command=BY_REQUEST[type(request)].name, arguments=plain(request), actor=actor)
 
 
 def unpack(request: Request[A], reply: AdminReply) -> A:

@@ -1,7 +1,7 @@
 """The cluster map, which every process uses to locate nodes, shards and data.
 
-The root group owns the map and replaces it as a whole. `epoch` increases with every change, and
-every RPC carries the sender's epoch.
+The root group owns the map. `epoch` increases with every change, and every RPC carries the sender's
+epoch.
 """
 
 from __future__ import annotations
@@ -126,3 +126,16 @@ class ClusterMap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     def node(self, node_id: int) -> Node | None:
         """Find a node in the cluster map by its id."""
         return next((n for n in self.nodes if n.node_id == node_id), None)
+
+
+class MapDelta(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The changes that turn an earlier cluster map into the current one."""
+
+    header: ClusterMap
+    """The current map without its large tables: `nodes`, `placement` and `list_epochs`."""
+    nodes: dict[int, Node | None]
+    """The changed nodes by id; None for a removed one."""
+    placement: dict[int, tuple[tuple[int, ...], int]]
+    """The members and the list epoch of each changed placement group."""
+    digest: bytes
+    """A hash of the current map's large tables, which the receiver verifies."""

@@ -105,6 +105,8 @@ class Extent(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The encrypted chunk itself, for an INLINE extent."""
     inline_id: int = 0
     """Identifies the stored inline chunk within the inode; assigned by the metadata shard."""
+    frames: Annotated[bytes, Since(4)] = b""
+    """The chunk's frame index (`cfs.core.data.frames`); without it, the chunk is read whole."""
 
 
 # --- mutations ---------------------------------------------------------------------------------

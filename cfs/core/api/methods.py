@@ -17,6 +17,8 @@ import msgspec
 
 from cfs.core.api import (
     access_times,
+    audit,
+    backup,
     drills,
     gateways,
     insight,
@@ -25,6 +27,7 @@ from cfs.core.api import (
     meta,
     moving,
     quota,
+    reports,
     rollout,
     root,
     scrub,
@@ -32,6 +35,7 @@ from cfs.core.api import (
     smb,
     snapshots,
     store,
+    tier,
     trash,
     trees,
 )  # fmt: skip
@@ -170,7 +174,9 @@ METHODS: tuple[Method, ...] = (
     _row(5, "root.renew", root.RenewCertificate, root.EnrolReply, _ANY, idempotent=True),
     _row(6, "root.heartbeat", root.Heartbeat, root.HeartbeatReply, _NODES, idempotent=True),
     _row(7, "root.status", root.GetStatus, root.Status, _ANY, idempotent=True),
+    _row(175, "root.space", _E, root.FreeSpace, _ANY, idempotent=True),
     _row(8, "root.admin", root.Admin, root.AdminReply, frozenset({_ADMIN}), idempotent=False),
+    _row(115, "root.audit", audit.Action, audit.Recorded, _NODES | {_ADMIN}, idempotent=True),
     _row(10, "root.findings", scrub.ReportFindings, _E, _NODES, idempotent=True),
     _row(215, "root.rollout", rollout.Report, rollout.Order, _NODES | _USERS, idempotent=True),
     _row(
@@ -189,7 +195,7 @@ METHODS: tuple[Method, ...] = (
         "root.web",
         root.MakeWebCertificate,
         root.WebCertificate,
-        frozenset({Role.GATEWAY}),
+        frozenset({Role.GATEWAY, _ADMIN}),
         idempotent=True,
     ),
     _row(15, "root.master", root.MasterKeys, root.MasterKeys, _metas, idempotent=True),
@@ -237,6 +243,7 @@ METHODS: tuple[Method, ...] = (
     _row(43, "meta.lockgraph", LockGraph, LockGraphReply, _metas, idempotent=True),
     _row(44, "meta.digest", scrub.DigestOf, scrub.DigestReply, _metas | {_ADMIN}, idempotent=True),
     _row(45, "meta.rebuild", scrub.RebuildReplica, _E, _metas | {_ADMIN}, idempotent=True),
+    _row(130, "meta.feed", reports.GetChanges, reports.Changes, _metas, idempotent=True),
     _row(
         46,
         "meta.export",
@@ -248,6 +255,8 @@ METHODS: tuple[Method, ...] = (
     _row(47, "meta.collect", journal.Collect, journal.Collected, _metas, idempotent=True),
     _row(48, "meta.replay", journal.ReplayAll, _E, _metas, idempotent=True),
     _row(52, "meta.snapshot", snapshots.RunStage, _E, _metas, idempotent=True),
+    _row(168, "meta.changed", snapshots.GetChanged, snapshots.Changed, _READERS, idempotent=True),
+    _row(169, "meta.names", snapshots.FindNames, snapshots.FoundNames, _READERS, idempotent=True),
     _row(53, "meta.trash", trash.ListTrash, trash.ListTrashReply, _READERS, idempotent=True),
     _row(54, "meta.purge", trash.PurgeTrash, _E, _USERS, idempotent=True),
     _row(
@@ -296,6 +305,22 @@ METHODS: tuple[Method, ...] = (
         79, "node.usage", insight.GetUsage, insight.UsageReply, _metas | {_ADMIN}, idempotent=True
     ),
     _row(225, "node.crash", drills.Crash, _E, frozenset({_ADMIN}), idempotent=True),
+    # tiering
+    _row(145, "root.tier", _E, tier.TierConfig, frozenset({_STORAGE}), idempotent=True),
+    _row(146, "store.tier_read", tier.ReadTiered, _E, _ANY, idempotent=True),
+    _row(147, "store.tier_poll", tier.AtRevision, tier.Polled, _metas, idempotent=True),
+    _row(148, "store.tier_fence", tier.AtRevision, _E, _metas, idempotent=True),
+    _row(149, "store.tier_probe", tier.AtRevision, _E, _metas, idempotent=True),
+    _row(150, "store.tier_claim", tier.Claim, tier.Claimed, _metas, idempotent=True),
+    _row(151, "store.tier_disown", tier.AtRevision, _E, _metas, idempotent=True),
+    _row(152, "store.tier_objects", tier.ListObjects, tier.ObjectSizes, _metas, idempotent=True),
+    _row(153, "store.tier_delete", tier.DeleteObjects, tier.ObjectSizes, _metas, idempotent=True),
+    _row(154, "store.tier_scan", tier.Scan, tier.TierRows, _metas, idempotent=True),
+    _row(155, "store.tier_locate", tier.Locate, tier.TierRows, _metas, idempotent=True),
+    _row(156, "store.tier_upload", tier.Transfer, tier.Uploaded, _metas, idempotent=True),
+    _row(157, "store.tier_release", tier.Release, _E, _metas, idempotent=True),
+    _row(158, "store.tier_recall", tier.Transfer, _E, _metas, idempotent=True),
+    _row(159, "store.tier_restore", tier.Restore, _E, frozenset({_STORAGE}), idempotent=True),
     # gateways
     _row(
         200,
@@ -306,6 +331,27 @@ METHODS: tuple[Method, ...] = (
         idempotent=True,
     ),
     _row(201, "meta.receipt", gateways.GetReceipt, gateways.Receipt, _USERS, idempotent=True),
+    # full backups
+    _row(
+        160,
+        "meta.records",
+        backup.ReadRecords,
+        backup.RecordPage,
+        _metas | {_ADMIN},
+        idempotent=True,
+    ),
+    _row(161, "meta.load", backup.LoadRecords, _E, _metas | {_ADMIN}, idempotent=True),
+    *(
+        _row(number, name, request, reply, frozenset({_ADMIN}), idempotent=True)
+        for number, name, request, reply in (
+            (162, "root.backup_keys", backup.GetBackupKeys, backup.BackupKeys),
+            (163, "root.backup_lease", backup.LeaseTarget, backup.TargetState),
+            (164, "root.backup_begin", backup.BeginBackup, backup.BackupPoint),
+            (165, "root.backup_report", backup.ReportBackup, _E),
+            (166, "root.restore_begin", backup.BeginRestore, backup.RestoreState),
+            (167, "root.restore_advance", backup.AdvanceRestore, _E),
+        )
+    ),
     # between sites
     _row(90, "site.moment", site.CreateRecoveryPoint, site.RecoveryPoint, _SITE, idempotent=True),
     _row(91, "site.state", site.GetSite, site.Site, _SITE, idempotent=True),

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import msgspec
 
+from cfs.core.api.cluster import Profile
+
 
 class Held(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A fragment that a node holds."""
@@ -24,6 +26,22 @@ class Held(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     digest: bytes
     sound: bool = True
     """False if the fragment is on a failed disk that no longer accepts writes."""
+    written_ms: int = 0
+    """The node's wall clock when it stored the fragment, or 0 if not reported."""
+    tiered: bool = False
+    """Whether the node has only a stub, because the data is in the tier's bucket."""
+
+
+class Encoding(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The intended encoding of segments: erasure-coded, or replicated if they are small."""
+
+    profile: Profile
+    replicated_bytes_max: int
+
+    def matches(self, data: int, parity: int, segment_length: int) -> bool:
+        """Return whether a segment with these parameters has the intended encoding."""
+        intended = 1 if segment_length <= self.replicated_bytes_max else self.profile.data
+        return data == intended and parity == self.profile.parity
 
 
 class ListHeld(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -38,6 +56,10 @@ class ListHeld(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     group_count: int
     after: bytes = b""
     after_index: int = 0
+    limit: int = 0
+    """The approximate number of fragments wanted; 0 for the maximum. Older nodes ignore it."""
+    omit: Encoding | None = None
+    """Leave out the segments that have this encoding. Older nodes ignore it."""
 
 
 class ListHeldReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -64,6 +86,8 @@ class Fetch(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     sealed_bytes: int
     holders: tuple[tuple[int, int], ...]
     """Where to read the segment's fragments: (node, fragment index) pairs, best first."""
+    tiered: bool = False
+    """Whether all holders have stubs, so that only a stub needs to be copied."""
 
 
 class FetchFragments(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -27,6 +27,8 @@ class State(enum.StrEnum):
     """A machine's progress in one rollout."""
 
     IDLE = "idle"
+    STAGING = "staging"
+    """The package is being downloaded or unpacked. This state is reported, but never stored."""
     STAGED = "staged"
     """The package is verified and unpacked beside the running version."""
     ACTIVATING = "activating"

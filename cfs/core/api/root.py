@@ -9,11 +9,13 @@ from typing import Any
 
 import msgspec
 
-from cfs.core.api.cluster import ClusterMap
+from cfs.core.api.audit import Actor
+from cfs.core.api.cluster import ClusterMap, MapDelta
 from cfs.core.api.gateways import AddressStatus, Exports, GatewayStatus
 from cfs.core.api.s3 import Access
 from cfs.core.api.smb import Table as SmbTable
 from cfs.core.api.store import StoreStat
+from cfs.core.api.tier import TierSummary
 
 NOT_REPORTED = -1
 """The placeholder for an RPC reply field that the server's older release does not send."""
@@ -27,12 +29,14 @@ class GetMap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     have_epoch: int = 0
     repairing: bytes = b""
+    accepts_delta: bool = False
+    """Whether the reply may hold only the changes since `have_epoch`."""
 
 
 class GetMapReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The reply with the cluster map, which is omitted if the caller's copy is current.
 
-    `map` is None if it is not newer than `have_epoch`.
+    `map` is None if it is not newer than `have_epoch`, or if `delta` replaces it.
     """
 
     map: ClusterMap | None
@@ -41,6 +45,7 @@ class GetMapReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The responder's wall-clock time, or 0 if not reported."""
     repairer: int = NOT_REPORTED
     """The storage node assigned to repair the requested segment, or 0."""
+    delta: MapDelta | None = None
 
 
 class NewSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -205,6 +210,11 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A sample of this metadata node's clients that do not support its newest feature level."""
     requests: dict[str, RequestTotals] = {}
     """Totals of the methods by which a canary upgrade judges the node."""
+    native: bool = False
+    """Whether the node uses the native engine."""
+    native_clients: tuple[str, ...] = ()
+    python_clients: tuple[str, ...] = ()
+    """Samples of this metadata node's mounts and gateways, with and without the engine."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -231,6 +241,19 @@ class NodeStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     seen_ms_ago: int | None
     """The age of the last heartbeat; None if there was none since the leader's election."""
     heartbeat: Heartbeat | None
+
+
+class FreeSpace(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The cluster's capacity and free space in logical bytes, and its number of inodes."""
+
+    capacity: int
+    free: int
+    inodes: int
+    known: bool
+    """Whether every serving storage node has reported, and enough are up to accept writes."""
+    age_ms: int
+    """The age of the oldest heartbeat that these figures include."""
+    full_nodes: tuple[int, ...]
 
 
 class GetStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -273,6 +296,9 @@ class Status(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A summary of site roles and replication lag; empty for a single site."""
     gateways: tuple[GatewayStatus, ...] = ()
     addresses: tuple[AddressStatus, ...] = ()
+    problem_kinds: tuple[str, ...] = ()
+    """The name of each problem's kind; empty if the leader runs an older release."""
+    tier: TierSummary | None = None
 
 
 class Admin(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -280,6 +306,7 @@ class Admin(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     command: str
     arguments: dict[str, Any] = {}
+    actor: Actor | None = None
 
 
 class AdminReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

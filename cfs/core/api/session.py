@@ -61,6 +61,8 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     shards: tuple[int, ...]
     drop: tuple[Held, ...] = ()
     end: bool = False
+    answered: dict[int, int] = {}
+    """With `end`: the last sequence number of each shard from which no reply is outstanding."""
 
 
 class RenewReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -88,3 +88,46 @@ class GetSnapshotsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
     """All readable snapshots, oldest first."""
 
     snapshots: tuple[Snapshot, ...]
+
+
+DIFF_LEVEL = 4
+"""The feature level from which shards answer `GetChanged` and `FindNames`."""
+
+
+class GetChanged(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Ask a shard for the next inodes of the snapshot `base` that may differ in `later`.
+
+    Both snapshots are local, or neither is. A `later` of 0 is the live tree. Raises ESTALE.
+    """
+
+    shard: int
+    base: int
+    later: int
+    after: int = 0
+
+
+class Changed(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Inodes that may have changed. Deleted ones are omitted, since their directories changed."""
+
+    directories: tuple[int, ...]
+    files: dict[int, int]
+    """The other inodes, with their link counts in the base."""
+    after: int
+    """The cursor for the next request; 0 at the end."""
+
+
+class FindNames(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Search a batch of a snapshot's directory entries, backwards from a key, for some inodes."""
+
+    shard: int
+    snapshot: int
+    inos: frozenset[int]
+    before: bytes
+    limit: int
+
+
+class FoundNames(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Entries as (inode, directory, name), and the key to continue from; empty at the end."""
+
+    entries: tuple[tuple[int, int, bytes], ...]
+    before: bytes

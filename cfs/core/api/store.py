@@ -6,10 +6,12 @@ success, other bytes under the same name are refused.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated
 
 import msgspec
 
+from cfs.core.api.tier import TierStat
 from cfs.core.levels import Since
 
 
@@ -71,6 +73,8 @@ class FragmentInfo(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The length of the fragment in bytes."""
     age_s: int = 0
     """The seconds since the fragment was written to this node."""
+    tiered: bool = False
+    """Whether the node has only a stub, because the data is in the tier's bucket."""
 
 
 class DeleteSegments(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -119,6 +123,7 @@ class ChunkRef(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     key_version: int
     proof: Annotated[bytes, Since(2)] = b""
     """A MAC of the reference (`cfs.core.data.proof`); set only in the dedupe index."""
+    frames: Annotated[bytes, Since(4)] = b""
 
 
 class FindChunks(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -190,8 +195,21 @@ class StoreStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The bytes queued for the disks."""
     lost_ms: int = 0
     """The wall-clock time at which a disk last detected lost fragments, or 0."""
+    tier: TierStat | None = None
 
     @property
     def usable_disks(self) -> tuple[bytes, ...]:
         """The ids of the disks that accept fragments."""
         return tuple(d.disk_id for d in self.disks if d.usable)
+
+
+def disk_space(stores: Iterable[StoreStat]) -> dict[str, int]:
+    """Sum capacity and free space in bytes, counting a shared file system once."""
+    by_device: dict[str, tuple[int, int]] = {}
+    for disk in (d for s in stores for d in s.disks if d.usable):
+        size_of, free = by_device.get(disk.device, (disk.size, disk.free))
+        by_device[disk.device] = (max(size_of, disk.size), min(free, disk.free))
+    return {
+        "capacity": sum(size_of for size_of, _ in by_device.values()),
+        "free": sum(free for _, free in by_device.values()),
+    }

@@ -6,6 +6,7 @@ under its own context, and BLAKE3's keyed hash does the rest:
     chunk id   = keyed(chunk-id key, plaintext)                32 bytes, the dedupe key
     chunk key  = keyed(encryption key, chunk id)               32 bytes, AES-256-GCM
     nonce      = keyed(nonce key, header, body), first 12      see `encryption`
+    frame tag  = keyed(frame key, frame, header, chunk id, number), first 16; see `frames`
     proof      = keyed(reference key, reference), first 16     see `proof`
 
 Equal data has equal ids only under the same volume key, so ids reveal nothing to an outsider.
@@ -22,6 +23,7 @@ from cfs.core.ids import ChunkId
 VOLUME_KEY_BYTES = 32
 NONCE_BYTES = 12
 PROOF_BYTES = 16
+FRAME_TAG_BYTES = 16
 _CONTEXT = "cfs 2026 volume key: "
 
 
@@ -33,6 +35,7 @@ class Subkeys:
     encryption: bytes
     nonce: bytes
     reference: bytes
+    frame: bytes
 
 
 def derive(volume_key: bytes) -> Subkeys:
@@ -43,6 +46,7 @@ def derive(volume_key: bytes) -> Subkeys:
         encryption=_derive(volume_key, "sealing"),
         nonce=_derive(volume_key, "nonce"),
         reference=_derive(volume_key, "reference"),
+        frame=_derive(volume_key, "frame"),
     )
 
 
@@ -61,6 +65,15 @@ def nonce(keys: Subkeys, header: bytes, body: bytes | bytearray | memoryview) ->
     hasher = blake3(header, key=keys.nonce)
     hasher.update(body)
     return hasher.digest(NONCE_BYTES)
+
+
+def frame_tag(
+    keys: Subkeys, name: bytes, header: bytes, number: int, frame: bytes | bytearray | memoryview
+) -> bytes:
+    """Return the MAC that binds a stored frame to its position in the chunk `name`."""
+    hasher = blake3(frame, key=keys.frame)
+    hasher.update(header + name + bytes([number]))
+    return hasher.digest(FRAME_TAG_BYTES)
 
 
 def proof(keys: Subkeys, reference: bytes) -> bytes:

@@ -2,18 +2,28 @@
 
 New chunks use the current version; existing chunks are decrypted with the version in their
 reference. Many threads may use one instance at once.
+
+The native engine does the work where it is available. If it fails, Python repeats the call, and
+either succeeds or reports the exact error.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from typing import TYPE_CHECKING, cast
 
+from cfs.core.api.meta import Extent
 from cfs.core.api.store import ChunkRef
 from cfs.core.data import digest, encryption, proof
 from cfs.core.data.chunking import CHUNK_BYTES_MAX, Chunker
+from cfs.core.data.frames import Bytes
 from cfs.core.errors import Corrupt
 from cfs.core.ids import ChunkId
+
+if TYPE_CHECKING:
+    from cfs_engine import VolumeKey
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,13 +40,23 @@ class EncryptedChunk:
 class ChunkCipher:
     """Encrypts and decrypts the chunks of one volume."""
 
-    def __init__(self, keys: Mapping[int, bytes], current: int, *, cuts: int = 0) -> None:
+    def __init__(
+        self,
+        keys: Mapping[int, bytes],
+        current: int,
+        *,
+        cuts: int = 0,
+        engine: Callable[[bytes], VolumeKey | None] = lambda _key: None,
+    ) -> None:
         """Set up chunk encryption from the versioned keys and the version for new data.
 
-        `cuts` is the chunking seed.
+        `cuts` is the chunking seed. `engine` loads a key into the native engine.
         """
+        self._engine = engine
         self.chunker = Chunker(cuts)
         self._subkeys: dict[int, digest.Subkeys] = {}
+        self.native: dict[int, VolumeKey] = {}
+        """The keys in the native engine, by version; empty without the engine."""
         self.learn(keys)
         self._current = self._subkeys[current]
         self.current = current
@@ -45,22 +65,62 @@ class ChunkCipher:
         """Compute a chunk's id under the current key."""
         return digest.chunk_id(self._current, plain)
 
+    def split(self, pieces: Sequence[tuple[Bytes, bool]]) -> list[list[tuple[int, ChunkId]]]:
+        """Return (length, id) for the chunks of each (data, whether the data ends there).
+
+        If more data follows, a last chunk that it could extend is left out.
+        """
+        if key := self.native.get(self.current):
+            with suppress(RuntimeError):
+                return cast("list[list[tuple[int, ChunkId]]]", key.split(pieces, self.chunker.seed))
+        return [self._split(memoryview(data), last=last) for data, last in pieces]
+
+    def _split(self, data: memoryview, *, last: bool) -> list[tuple[int, ChunkId]]:
+        chunks = []
+        at = 0
+        for length in self.chunker.cut(data):
+            if last or at + length < len(data) or length == CHUNK_BYTES_MAX:
+                chunks.append((length, self.chunk_id(data[at : at + length])))
+            at += length
+        return chunks
+
     def encrypt(
         self,
         plain: bytes | bytearray | memoryview,
         chunk_id: ChunkId | None = None,
         *,
         fast: bool = False,
+        framed: bool = False,
     ) -> EncryptedChunk:
         """Compress and encrypt a chunk of 1 to `CHUNK_BYTES_MAX` bytes.
 
         Pass `chunk_id` if it is already known. `fast` trades compression ratio for speed and does
-        not affect decryption.
+        not affect decryption. `framed` requires the feature level `levels.FRAMES`.
         """
-        assert 0 < len(plain) <= CHUNK_BYTES_MAX
-        name = digest.chunk_id(self._current, plain) if chunk_id is None else chunk_id
-        blob = encryption.encrypt(self._current, name, plain, fast=fast)
-        return EncryptedChunk(name, self.current, len(plain), blob)
+        name = self.chunk_id(plain) if chunk_id is None else chunk_id
+        return self.encrypt_all([(plain, name)], fast=fast, framed=framed)[0]
+
+    def encrypt_all(
+        self, chunks: Sequence[tuple[Bytes, ChunkId]], *, fast: bool, framed: bool
+    ) -> list[EncryptedChunk]:
+        """Compress and encrypt each (plaintext, id), as `encrypt` does."""
+        assert all(0 < len(plain) <= CHUNK_BYTES_MAX for plain, _ in chunks)
+        blobs = self._blobs(chunks, fast=fast, framed=framed)
+        return [
+            EncryptedChunk(name, self.current, len(plain), blob)
+            for (plain, name), blob in zip(chunks, blobs, strict=True)
+        ]
+
+    def _blobs(
+        self, chunks: Sequence[tuple[Bytes, ChunkId]], *, fast: bool, framed: bool
+    ) -> list[bytes]:
+        if key := self.native.get(self.current):
+            with suppress(RuntimeError):
+                return key.encrypt(chunks, fast=fast, framed=framed)
+        return [
+            encryption.encrypt(self._current, name, plain, fast=fast, framed=framed)
+            for plain, name in chunks
+        ]
 
     def decrypt(
         self, chunk_id: bytes, key_version: int, raw: int, blob: bytes | bytearray | memoryview
@@ -75,7 +135,17 @@ class ChunkCipher:
                 f"{key_version}, which this process does not have; mount again to fetch "
                 "the keys"
             )
+        if key := self.native.get(key_version):
+            with suppress(ValueError, RuntimeError):
+                return key.decrypt((chunk_id, raw, len(blob), b""), 0, raw, blob)
         return encryption.decrypt(keys, chunk_id, raw, blob)
+
+    def decrypt_frames(self, extent: Extent, wanted: range, data: Bytes) -> list[bytes]:
+        """Decrypt and verify some frames of a chunk whose key is known. Raises Corrupt."""
+        keys = self._subkeys[extent.key_version]
+        return encryption.decrypt_frames(
+            keys, extent.chunk_id, extent.raw, extent.frames, wanted, data
+        )
 
     def authenticates(self, ref: ChunkRef, blob: bytes | bytearray | memoryview) -> bool:
         """Return whether encrypted bytes authenticate as the chunk that a reference names.
@@ -108,6 +178,8 @@ class ChunkCipher:
         """Add key versions for decrypting chunks, without changing the key for new data."""
         for version in keys.keys() - self._subkeys.keys():
             self._subkeys[version] = digest.derive(keys[version])
+            if key := self._engine(keys[version]):
+                self.native[version] = key
 
     def knows(self, key_version: int) -> bool:
         """Return whether chunks of this key version can be decrypted."""

@@ -1,7 +1,7 @@
 """MACs ("proofs") showing that a holder of the volume encryption key published a chunk reference.
 
 The dedupe index is kept by storage nodes, which have no key. Clients detect forged or damaged
-entries with a 16-byte MAC over all fields of the reference:
+entries with a 16-byte MAC over these fields of the reference:
 
     offset  size  field, big endian
     0       32    chunk id
@@ -16,6 +16,7 @@ entries with a 16-byte MAC over all fields of the reference:
 
 under the volume key of that version. Chunks that were published without a key (packed, compacted),
 or by earlier releases, have no MAC. Decrypting the chunk itself verifies them equally well.
+The frame index needs none, because a wrong one only makes readers fetch the whole chunk.
 """
 
 from __future__ import annotations

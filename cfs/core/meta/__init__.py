@@ -52,6 +52,9 @@ steps              transaction steps: check, hold, apply, release
 intents            stored transaction state
 mirror             a shard at a secondary site
 mirror_commands    the site replication commands
+loading            restores the records of a full backup
+snapshot_records   reads a local snapshot, or its differences from another
+changed_inodes     finds what has changed since a snapshot
 local_snapshots    snapshots of one site, beneath the replicated records
 name_filter        a Bloom filter of file names
 locks              transaction locks and pins

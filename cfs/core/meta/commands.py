@@ -8,6 +8,7 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     InitShard          Done            initialise the shard; shard 0 creates the root directory
     OpenSession        Opened          open or reopen a session
     ExpireSession      Done            drop a session's WRITE leases and file locks
+    ForgetSession      Done            delete an expired session that no retry can need
     DropLeases         Done            drop recalled WRITE leases
     Replay             Done            apply a client's journalled writes to their file
     Refuse             Refused         record a refusal as an operation's reply
@@ -40,6 +41,9 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     Follow             Done            make the shard a read-only secondary
     Lead               Done            make the shard writable
     Evict              Scanned         release data that the primary has deleted
+    BeginLoad          Done            make an empty shard read-only for a restore
+    LoadRecords        Done            add records from a backup
+    EndLoad            Done            make a restored shard writable
     TakeLocalSnapshot  Done            take a snapshot at this site only
     DropLocalSnapshot  Scanned         delete a local snapshot and a batch of its versions
     PurgeRetired       Scanned         erase local snapshots' inline data under retired keys
@@ -51,15 +55,19 @@ from typing import Annotated, ClassVar, TypeAlias
 
 import msgspec
 
-# ruff: noqa: PLC0414 - these names are re-exported
 from cfs.core import levels
 from cfs.core.api.access_times import Accessed as Accessed
+
+# ruff: noqa: PLC0414 - these names are re-exported
+from cfs.core.api.backup import LoadRecords as LoadRecords
 from cfs.core.api.journal import JournalId
 from cfs.core.api.meta import Caller, Commit, OpResult
 from cfs.core.api.meta import ClientOp as ClientOp
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import Malformed
 from cfs.core.formats import UNREADABLE, Format
+from cfs.core.meta.mirror_commands import BeginLoad as BeginLoad
+from cfs.core.meta.mirror_commands import EndLoad as EndLoad
 from cfs.core.meta.mirror_commands import Evict as Evict
 from cfs.core.meta.mirror_commands import Follow as Follow
 from cfs.core.meta.mirror_commands import Lead as Lead
@@ -218,6 +226,18 @@ class ExpireSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True, 
     """Revoke a session's WRITE leases and file locks; refuse its operations until reopened."""
 
     session: int
+
+
+class ForgetSession(
+    msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="forget_session"
+):
+    """Delete an expired session and its stored replies, if the client has received them all."""
+
+    LEVEL: ClassVar[int] = 4
+
+    session: int
+    answered: int
+    """The sequence number up to which the client has all replies."""
 
 
 class DropLeases(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="drop"):
@@ -413,6 +433,7 @@ Command: TypeAlias = (
     | InitShard
     | OpenSession
     | ExpireSession
+    | ForgetSession
     | DropLeases
     | Replay
     | Refuse
@@ -446,6 +467,9 @@ Command: TypeAlias = (
     | TakeLocalSnapshot
     | DropLocalSnapshot
     | PurgeRetired
+    | BeginLoad
+    | LoadRecords
+    | EndLoad
     | Follow
     | Lead
 )

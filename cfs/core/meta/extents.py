@@ -44,6 +44,7 @@ def cut(extent: Extent, start: int, stop: int) -> Extent:
         at=extent.at,
         stored=extent.stored,
         inline_id=extent.inline_id,
+        frames=extent.frames,
     )
 
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from cfs.core.api.meta import Attr, Commit, Extent, ExtentKind
 from cfs.core.errors import FsError
-from cfs.core.ids import CHUNK_ID_BYTES, SEGMENT_ID_BYTES
+from cfs.core.ids import CHUNK_ID_BYTES, FRAME_INDEX_BYTES_MAX, SEGMENT_ID_BYTES
 from cfs.core.meta import (
     collection,
     extents,
@@ -153,6 +153,7 @@ def _check(new: tuple[Extent, ...]) -> int:
             or len(extent.chunk_id) != CHUNK_ID_BYTES
             or not 0 <= extent.key_version <= _U32_MAX
             or extent.raw > _U32_MAX
+            or len(extent.frames) > FRAME_INDEX_BYTES_MAX
         ):
             raise FsError(errno.EINVAL, f"extent at {extent.offset} lies outside its chunk")
         if extent.kind is _INLINE:

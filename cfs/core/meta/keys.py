@@ -37,6 +37,7 @@
     S key                           staged record from the primary site; see `mirror`
     F                               the shard is a secondary
     V                               the staged records are partly applied
+    L                               a backup is being restored; see `loading`
     P                               the current replication pass; see `mirror`
 
 The bucket has five bytes because file offsets reach 2^63. A name's hash is the first 58 bits of
@@ -76,6 +77,7 @@ STAGED = b"S"
 FOLLOWS = b"F"
 SHOWING = b"V"
 PASS = b"P"
+LOADING = b"L"
 RENAME_LOCK = b"lR"
 LOCAL_SNAPSHOTS = b"M"
 KEPT_PAGES = (b"he", b"ve")

@@ -12,6 +12,7 @@ from typing import ClassVar
 
 import msgspec
 
+from cfs.core.api.backup import BACKUP_LEVEL
 from cfs.core.levels import SITE_CONTROLS
 
 STEP_RECORDS = 2000
@@ -79,3 +80,15 @@ class Follow(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="fo
     """Make the metadata shard a secondary, which accepts changes only from the primary site."""
 
     LEVEL: ClassVar[int] = 2
+
+
+class BeginLoad(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="load_begin"):
+    """Make an empty shard read-only, so that a backup can be loaded into it; see `loading`."""
+
+    LEVEL: ClassVar[int] = BACKUP_LEVEL
+
+
+class EndLoad(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="load_end"):
+    """Make a shard writable after a backup was loaded into it."""
+
+    LEVEL: ClassVar[int] = BACKUP_LEVEL

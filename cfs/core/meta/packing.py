@@ -66,6 +66,7 @@ def _packed(tile: Extent, ref: ChunkRef) -> Extent:
         segment_length=ref.segment_length,
         at=ref.at,
         stored=ref.stored,
+        frames=ref.frames,
     )
 
 

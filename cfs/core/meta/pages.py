@@ -141,14 +141,16 @@ def encode(tiles: Sequence[Extent], since: int) -> bytes:
                      t.inline_id)
             )  # fmt: skip
     segments = tuple(SegmentRef(*segment) for segment in indexes)
-    return PAGE.encode(Page(segments, tuple(stored)), since)
+    frames = tuple([t.frames for t in tiles])
+    return PAGE.encode(Page(segments, tuple(stored), frames if any(frames) else ()), since)
 
 
 def decode_into(tiles: list[Extent], offset: int, value: bytes) -> None:
     """Decode the extent map page that starts at file offset `offset` and append its extents."""
     page = PAGE.decode(value)
     segments = page.segments
-    for t in page.tiles:
+    frames = page.frames
+    for number, t in enumerate(page.tiles):
         if t.kind == 1:
             s = segments[t.ref]
             tiles.append(
@@ -156,6 +158,7 @@ def decode_into(tiles: list[Extent], offset: int, value: bytes) -> None:
                     offset=offset, length=t.length, kind=_CHUNK, chunk_id=t.chunk_id, raw=t.raw,
                     skip=t.skip, key_version=t.key_version, segment=s.segment, data=s.data,
                     parity=s.parity, segment_length=s.segment_length, at=t.at, stored=t.stored,
+                    frames=frames[number] if number < len(frames) else b"",
                 )
             )  # fmt: skip
         elif t.kind == 0:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import stat
 from collections.abc import Iterator
+from itertools import islice
 
 import msgspec
 
@@ -213,12 +214,10 @@ def orphans(kv: Reader, after: int, limit: int) -> tuple[int, ...]:
     return tuple(_numbers(kv, b"o", after, limit))
 
 
-def sessions(kv: Reader) -> dict[int, Session]:
-    """Return all client sessions, including expired ones."""
-    return {
-        keys.number_at(key, 1): SESSION.decode(value)
-        for key, value in kv.scan(b"s", prefix_end(b"s"))
-    }
+def sessions(kv: Reader, first: int = 0, limit: int | None = None) -> dict[int, Session]:
+    """Return up to `limit` client sessions from the id `first` on, including expired ones."""
+    rows = islice(kv.scan(keys.session(first), prefix_end(b"s")), limit)
+    return {keys.number_at(key, 1): SESSION.decode(value) for key, value in rows}
 
 
 def session(kv: Reader, session_id: int) -> Session | None:

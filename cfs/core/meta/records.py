@@ -152,6 +152,8 @@ class Page(msgspec.Struct, frozen=True, array_like=True):
 
     segments: tuple[SegmentRef, ...]
     tiles: tuple[Tile, ...]
+    frames: Annotated[tuple[bytes, ...], levels.Since(4)] = ()
+    """The frame index of each tile; empty if no tile has one."""
 
 
 class Inline(msgspec.Struct, frozen=True, array_like=True):

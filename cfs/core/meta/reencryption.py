@@ -104,7 +104,7 @@ def reencrypt(draft: Draft, command: Reencrypt) -> Reencrypted:
             offset=tile.offset, length=tile.length, kind=ExtentKind.CHUNK, chunk_id=ref.chunk_id,
             raw=ref.raw, skip=tile.skip, key_version=ref.key_version, segment=ref.segment,
             data=ref.data, parity=ref.parity, segment_length=ref.segment_length, at=ref.at,
-            stored=ref.stored,
+            stored=ref.stored, frames=ref.frames,
         )  # fmt: skip
 
     replaced = 0

@@ -92,7 +92,7 @@ def _changed(segment: bytes, refs: dict[bytes, ChunkRef], tile: Extent) -> Exten
         return tile
     return replace(
         tile, segment=ref.segment, data=ref.data, parity=ref.parity,
-        segment_length=ref.segment_length, at=ref.at, stored=ref.stored,
+        segment_length=ref.segment_length, at=ref.at, stored=ref.stored, frames=ref.frames,
     )  # fmt: skip
 
 

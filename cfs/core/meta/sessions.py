@@ -11,6 +11,7 @@ stored failure fails with EIO (`SKIPPED`), and the client decides what to resend
 
 Expiry revokes WRITE leases and file locks and refuses operations until the session reopens. Numbers
 and replies are kept, so a returning client can retry operations whose outcome it does not know.
+They are deleted only when no such operation exists (`forget`), never because of their age.
 
 A stored reply includes the text of its error, which therefore counts in the state digest. Do not
 reword the error messages of client operations: replicas that run different releases would diverge.
@@ -44,6 +45,7 @@ from cfs.core.meta.commands import (
     ClientOps,
     DropLeases,
     ExpireSession,
+    ForgetSession,
     OpenSession,
     Refuse,
 )
@@ -180,6 +182,17 @@ def expire(draft: Draft, command: ExpireSession) -> Done:
     file_locks.drop_session(draft, command.session)
     after = Session(session.name, False, session.opened_hlc, session.applied, session.acked)
     draft.put(keys.session(command.session), SESSION.encode(after, draft.state.epoch))
+    return Done()
+
+
+def forget(draft: Draft, command: ForgetSession) -> Done:
+    """Delete an expired session and its replies, unless the client may still retry an operation."""
+    session = find(draft, command.session)
+    if session is None or session.open or session.applied > command.answered:
+        return Done()
+    for seq in range(session.acked, session.applied + 1):
+        draft.delete(keys.answer(command.session, seq))
+    draft.delete(keys.session(command.session))
     return Done()
 
 

@@ -3,6 +3,7 @@
 group      maps a segment to its placement group
 domains    failure domains (zones, racks, hosts) and their member limits
 shares     each storage node's weighted share of placement slots
+capacity   free space for new data, from the nodes' heartbeats
 planner    assigns storage nodes to placement groups, in fragment order
 repair     finds missing and misplaced fragments
 replicas   assigns metadata nodes and preferred leaders to Raft groups

@@ -86,14 +86,21 @@ def owner_of(
 def is_unrecoverable(copies: Copies, index: int) -> bool:
     """Return whether too few of a segment's fragments survive to copy or rebuild a given one."""
     geometry = copies.held[0][1]
+    if any(row.tiered for _, row in copies.held):
+        return False  # one stub is enough
     indexes = {row.index for _, row in copies.held}
     return geometry.data > 1 and index not in indexes and len(indexes) < geometry.data
 
 
 def fetch_of(copies: Copies, index: int) -> Fetch:
-    """Build a fetch request that prefers exact copies, then healthy disks."""
+    """Build a fetch request that prefers exact copies, then healthy disks.
+
+    Ties go by fragment index, which spreads the reads of a rebuild evenly over the nodes.
+    """
     geometry = copies.held[0][1]
-    ordered = sorted(copies.held, key=lambda pair: (pair[1].index != index, not pair[1].sound))
+    ordered = sorted(
+        copies.held, key=lambda pair: (pair[1].index != index, not pair[1].sound, pair[1].index)
+    )
     return Fetch(
         segment=geometry.segment,
         index=index,
@@ -103,4 +110,5 @@ def fetch_of(copies: Copies, index: int) -> Fetch:
         raw_bytes=geometry.raw_bytes,
         sealed_bytes=geometry.sealed_bytes,
         holders=tuple((node, row.index) for node, row in ordered),
+        tiered=all(row.tiered for _, row in ordered),
     )

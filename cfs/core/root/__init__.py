@@ -10,6 +10,7 @@ rounds             garbage collection rounds
 moves              replacement of placement group members
 jobs               background job records
 events             the cluster's event log
+audit              the audit log
 findings           scrub and fsck findings
 snapshot_commands  the snapshot and trash commands
 snapshots          snapshots, schedules and trash retention

@@ -15,6 +15,7 @@ import msgspec
 from cfs.core.api.cluster import Node, Profile, ShardPlacement
 from cfs.core.errors import CfsError, Malformed
 from cfs.core.formats import UNREADABLE, Format
+from cfs.core.root.audit import Audit as Audit
 from cfs.core.root.command import Command
 from cfs.core.root.notes import CloseFindings as CloseFindings
 from cfs.core.root.notes import NoteEvent as NoteEvent
@@ -417,7 +418,7 @@ AnyCommand = (
     CreateCluster | MintToken | RevokeToken | Admit | IssueCertificate | RevokeCertificates
     | SetStates | SetNode | Place | PlaceGroups | IssueSessions | PutSecret | AddVolumeKey
     | RetireVolumeKeys | RotateAuthority | OpenRound | AdvanceRound | RoundDeleted | CloseRound
-    | StartJob | ReportJob | ControlJob | NoteFindings | CloseFindings | NoteEvent
+    | StartJob | ReportJob | ControlJob | NoteFindings | CloseFindings | NoteEvent | Audit
     | SetDisks | Tidied | Whole | RemoveNode | SetProfile | Set | BeginMoves | SwitchMoves
     | CutLists | TurnMoves | EndMoves
     | BeginSnapshot | SettleSnapshot | DeleteSnapshot | ForgetSnapshot | SetSchedule

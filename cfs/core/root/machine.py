@@ -23,6 +23,7 @@ from cfs.core.kv import Reader, Writer
 from cfs.core.levels import Newer
 from cfs.core.machine import decode_committed
 from cfs.core.root import (
+    audit,
     commands,
     events,
     findings,
@@ -387,6 +388,7 @@ _APPLY: dict[type, Any] = {
     commands.NoteFindings: findings.note,
     commands.CloseFindings: findings.close,
     commands.NoteEvent: events.note_event,
+    commands.Audit: audit.append,
     commands.StartJob: jobs.start,
     commands.ReportJob: jobs.report,
     commands.ControlJob: jobs.control,

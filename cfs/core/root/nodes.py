@@ -34,11 +34,13 @@ _SETTINGS = {
     "share_max": (0.0, 1.0),
     "repair_rate": (0.0, float(1 << 40)),
     "move_rate": (0.0, float(1 << 40)),
+    "node_rate": (0.0, float(1 << 40)),
     "warn_share": (0.0, 1.0),
     "critical_share": (0.0, 1.0),
     "uneven_share": (0.0, 1.0),
     "quiet_rate": (0.0, float(1 << 40)),
     "site_period_s": (1.0, 86_400.0),
+    "audit_days": (1.0, 36_500.0),
 }
 """The allowed range of each cluster setting."""
 

@@ -14,6 +14,7 @@ with a default). Keys, all big endian:
     "o" round u64             RoundRecord
     "j" job u64               JobRecord
     "e" number u64            EventRecord       see `events`, which also owns "E"
+    "a" number u64            AuditRecord       see `audit`, which also owns "A"
     "f" key of the object     FindingRecord     see `findings`, which also owns "F"
     "S"                       SettingsRecord    what is not there has its default
     "R"                       DegradedRecord    not there: every segment has the profile's form
@@ -243,6 +244,10 @@ class SettingsRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     """The rate limit of an automatic rebalance, in bytes per second."""
     site_period_s: Annotated[float, Since(2)] = 15.0
     """The interval at which a secondary site fetches a recovery point."""
+    audit_days: Annotated[float, Since(4)] = 365.0
+    """How long entries stay in the audit log."""
+    node_rate: Annotated[int, Since(4)] = 0
+    """The bytes per second that one node may receive from repairs and moves; 0 is unlimited."""
 
 
 class DegradedRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -33,6 +33,11 @@ def read_rounds(kv: Reader) -> list[RoundRecord]:
     return records.get_all(kv, RoundRecord, records.ROUND_PREFIX)
 
 
+def read_round(kv: Reader, number: int) -> RoundRecord | None:
+    """Return an open garbage collection round, or None."""
+    return get(kv, RoundRecord, long_key(records.ROUND_PREFIX, number))
+
+
 def open_round(kv: Writer, command: commands.OpenRound) -> int:
     """Open a garbage collection round and return its number."""
     if not 0 < len(command.segments) <= commands.ROUND_SEGMENTS_MAX:
@@ -79,7 +84,7 @@ def deleted(kv: Writer, command: commands.RoundDeleted) -> int:
 
 def close(kv: Writer, command: commands.CloseRound) -> int:
     """Close a garbage collection round; closing it again is not an error."""
-    record = get(kv, RoundRecord, long_key(records.ROUND_PREFIX, command.number))
+    record = read_round(kv, command.number)
     if record is None:
         return command.number
     if record.phase == Phase.CONDEMNING or record.pending:
@@ -89,7 +94,7 @@ def close(kv: Writer, command: commands.CloseRound) -> int:
 
 
 def _require(kv: Reader, number: int) -> RoundRecord:
-    record = get(kv, RoundRecord, long_key(records.ROUND_PREFIX, number))
+    record = read_round(kv, number)
     if record is None:
         raise NotFound(f"garbage round {number} is over")
     return record

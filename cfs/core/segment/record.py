@@ -5,7 +5,7 @@ A record starts at a multiple of `ALIGNMENT` in its file. Big endian:
     offset  size  field
     0       4     magic "CFSr"
     4       1     version (1)
-    5       1     kind: 1 fragment, 2 tombstone, 3 pad
+    5       1     kind: 1 fragment, 2 tombstone, 3 pad, 4 stub (level 4; see `stub`)
     6       2     fragment index
     8       16    segment id
     24      2     data fragments of the segment
@@ -91,6 +91,7 @@ class RecordKind(enum.IntEnum):
     FRAGMENT = 1
     TOMBSTONE = 2
     PAD = 3
+    STUB = 4
 
 
 _KINDS = {int(kind): kind for kind in RecordKind}

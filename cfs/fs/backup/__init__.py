@@ -1,4 +1,4 @@
-"""Metadata backup, restore and quorum recovery.
+"""Metadata backup, restore and quorum recovery, and the restore of full backups.
 
 format      the layout of a backup; reading and verifying it
 writer      takes a backup of a running cluster
@@ -6,5 +6,10 @@ restore     creates a metadata node from a backup
 quorum      makes a surviving metadata node the only voter
 port        the interfaces of backup stores and progress displays
 directory   a backup store in a local directory
-s3          a backup store in an S3 bucket
+
+Full backups (`cfs.fs.repository`):
+
+connection     connects a `cfs backup` command to its cluster
+whole_restore  restores the file system into an empty cluster
+path_restore   restores one file or tree into a running cluster
 """

@@ -5,9 +5,12 @@ The node continues from its own log and state. Changes that only the lost nodes 
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import msgspec
 
-from cfs.core.ids import ROOT_GROUP
+from cfs.core.errors import Refused
+from cfs.core.ids import ROOT_GROUP, ShardId, group_of
 from cfs.core.kv import MemoryStore
 from cfs.core.raft.membership import encode_config
 from cfs.core.raft.message import Config, EntryKind
@@ -28,6 +31,16 @@ from cfs.fs.meta.state.group_record import (
     record_hash,
 )
 from cfs.fs.meta.state.state import GroupState, State
+
+
+def require_all_groups(name: str, held: Collection[int], shard_count: int) -> None:
+    """Raise Refused unless the surviving node has a replica of the root group and every shard."""
+    groups = (ROOT_GROUP, *(group_of(ShardId(shard)) for shard in range(shard_count)))
+    if missing := ", ".join(str(group) for group in groups if group not in held):
+        raise Refused(
+            f"{name} has no replica of group {missing}, so it cannot recover the whole file "
+            "system; try another surviving node, or restore a backup with 'cfs admin restore'"
+        )
 
 
 def make_sole_voter(log: Wal, store: LmdbStore, state: State, node_id: int) -> None:

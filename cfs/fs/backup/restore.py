@@ -48,6 +48,7 @@ from cfs.fs.meta.state.group_record import (
 from cfs.fs.node.configuration import Configuration, LogSection, NodeSection, write_configuration
 from cfs.fs.root.keys.vault import Vault
 from cfs.fs.root.segments import relinker
+from cfs.fs.root.tier.settings import mark_restored
 from cfs.net.certificates import make_request, new_key
 from cfs.net.identity import Identity
 from cfs.net.system import SystemEntropy
@@ -84,6 +85,7 @@ def restore_node(
     replaced = _node_to_replace(state, node)
     identity = _issue_identity(state, master, replaced)
     rewrite_root(state, replaced, identity)
+    mark_restored(state, Vault(master, SystemEntropy()), int(time.time() * 1000))
     config = Config(voters=(replaced.node_id,))
     store = LmdbStore(directory / "state")
     log = Wal(RealDirectory(directory / "wal"))

@@ -8,11 +8,14 @@ attributes      setattr, extended attributes and statfs
 description     attributes of many files at once, for S3 object listings
 contents        opening, writing, syncing and closing files
 reader          reading files, and readahead
+loans           lends the extents of open files to the native engine
+bursts          lets the native engine append to a file's fsync journal
 ranges          fallocate, lseek and copy_file_range
 locking         flock and byte-range locks
 retention       retention, legal holds and chattr flags
 snapshots       dispatches requests for snapshots and the trash
 snapshot_view   reads and caches snapshot metadata
+changed_directories  finds where a tree differs from a snapshot
 numbers         the encoding of inode numbers in snapshots
 trash           the trash as a directory
 link_notes      trash records for removed hard links

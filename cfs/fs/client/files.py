@@ -17,6 +17,7 @@ from cfs.fs.client.annexes import Annexes
 from cfs.fs.client.attributes import Attributes
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.space import Totals
+from cfs.fs.client.bursts import Bursts
 from cfs.fs.client.client import Client
 from cfs.fs.client.contents import Contents
 from cfs.fs.client.directories import READDIR_ENTRIES, Directories
@@ -27,6 +28,7 @@ from cfs.fs.client.inodes.name import CachedEntry
 from cfs.fs.client.leases.recall import Recalls
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.listing import Listed
+from cfs.fs.client.loans import Loans, Tables
 from cfs.fs.client.locking import Locking
 from cfs.fs.client.names import Names
 from cfs.fs.client.numbers import SNAPSHOT_BIT
@@ -39,6 +41,7 @@ from cfs.fs.client.retention import Protections
 from cfs.fs.client.snapshot_view import Naming
 from cfs.fs.client.snapshots import Snapshots
 from cfs.fs.client.trees import Trees
+from cfs.fs.data.native_reader import NativeReader
 from cfs.net.ports import EagerCalls, WallClock
 
 
@@ -121,6 +124,14 @@ class Files:
     def attach(self, kernel: Kernel) -> None:
         """Register a kernel cache to invalidate before each lease is released."""
         self.client.kernel = kernel
+
+    def lend_to(self, tables: Tables) -> Loans:
+        """Return the means to lend the extents of open files to the native engine."""
+        return Loans(self.client, tables, self._reader.tiles)
+
+    def bursts(self, native: NativeReader) -> Bursts:
+        """Return the means to serve small fsyncs in the native engine."""
+        return Bursts(self._contents, native.trust, native.cipher)
 
     def name_snapshots(self, naming: Naming) -> None:
         """Show the snapshots in `.snapshots` under other names than their own."""
@@ -603,6 +614,10 @@ class Files:
         the new size would pad a short read with zeroes.
         """
         return await self._reader.read_to_end(fh, offset, length)
+
+    async def warm_up(self, fh: int, offset: int, length: int) -> tuple[int, int]:
+        """Cache on disk the extents that start in a range; return the bytes fetched and found."""
+        return await self._reader.warm_up(fh, offset, length)
 
     # --- ranges
 

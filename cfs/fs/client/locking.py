@@ -193,6 +193,7 @@ class Locking:
         client = self.client
         file.opens -= 1
         if file.opens == 0:
+            file.end_loan()
             if file.pinned:
                 file.pinned = False
                 client.session.drop_pin(file.ino)

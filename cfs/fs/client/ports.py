@@ -12,6 +12,7 @@ from typing import Any, Protocol
 from cfs.core.api.cluster import ClusterMap
 from cfs.core.api.meta import Extent, Held
 from cfs.fs.client.leases.in_flight import MutationObserver
+from cfs.fs.data.disk_cache import DiskCache
 from cfs.fs.data.source import Feed, Run
 
 
@@ -63,6 +64,11 @@ class Uploads(Protocol):
 class Fetches(Protocol):
     """Reads file data given its extents."""
 
+    @property
+    def disk(self) -> DiskCache | None:
+        """The process's disk cache, if it has one."""
+        ...
+
     async def read(self, extents: Sequence[Extent], offset: int, length: int) -> bytes:
         """Read `length` bytes at `offset`, covered by `extents`. Raises Corrupt, Unavailable."""
         ...
@@ -73,6 +79,10 @@ class Fetches(Protocol):
 
     async def prefetch(self, extents: Sequence[Extent]) -> None:
         """Prefetch the chunks of these extents into the cache."""
+        ...
+
+    async def warm_up(self, extents: Sequence[Extent]) -> tuple[int, int]:
+        """Load the extents' chunks into the disk cache; return the bytes fetched and found."""
         ...
 
 

@@ -377,6 +377,7 @@ class Ranges:
                 raise
             attr = result.attrs[0]
             client.cache.store_change(attr, token)
+            file.end_loan()  # these extents were never dirty data
             file.committed(list(op.extents) if isinstance(op, meta.Commit) else [], attr)
             if isinstance(op, CopyRange):
                 file.tiles_epoch = -1

@@ -11,7 +11,7 @@ import trio
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Extent, Lease
 from cfs.core.errors import CfsError, NotFound, Retryable
-from cfs.fs.client.buffers.file import File, clip
+from cfs.fs.client.buffers.file import RANDOM_READ_DIVISOR, File, clip
 from cfs.fs.client.client import Client
 from cfs.fs.client.handles import Handle, Handles
 from cfs.fs.client.inodes.siblings import SiblingPrefetcher
@@ -29,6 +29,8 @@ Kernel readahead completes out of order.
 """
 SNAPSHOT_READAHEAD_BYTES = 8 << 20
 """Readahead window for sequential reads of a file in a snapshot."""
+LAYOUT_WAITS_MAX = 4
+"""How often a read waits for another read's layout request before it sends its own."""
 
 Pieces = list[tuple[int, bytes]]
 """Uncommitted data as (offset, bytes) pairs."""
@@ -45,6 +47,8 @@ class Reader:
         self._handles = handles
         self._snapshot_view = snapshots.snapshot_view
         self._siblings = SiblingPrefetcher(client)
+        self._layouts: dict[int, trio.Event] = {}
+        """The in-flight layout requests that other reads of the file wait for, by inode."""
         client.ownership.begun = self._siblings.take
 
     async def read(self, fh: int, offset: int, length: int) -> bytes:
@@ -102,6 +106,25 @@ class Reader:
             data += more
         return data
 
+    async def warm_up(self, fh: int, offset: int, length: int) -> tuple[int, int]:
+        """Cache on disk the extents that start in a range; return the bytes fetched and found."""
+
+        async def load(tiles: list[Extent]) -> tuple[int, int]:
+            return await self.client.fetches.warm_up([t for t in tiles if t.offset >= offset])
+
+        file = self._handles.handle(fh).file
+        if file.ino >= SNAPSHOT_BIT:
+            stop = min(offset + length, (await self._snapshot_view.attr(file.ino)).size)
+            tiles = await self._snapshot_view.tiles(cast("SnapshotFile", file), offset, stop)
+        else:
+            await self.client.commit(file.ino)
+            tiles, _ = await self.tiles(file, offset, offset + length)
+            with suppress(NotFound):
+                return await load(tiles)
+            file.tiles_epoch = -1  # packed or compacted meanwhile: fetch the layout again
+            tiles, _ = await self.tiles(file, offset, offset + length)
+        return await load(tiles)
+
     async def _fetch(self, tiles: list[Extent], offset: int, length: int) -> bytes:
         if not length:
             return b""
@@ -117,7 +140,9 @@ class Reader:
 
     # --- layouts
 
-    async def tiles(self, file: File, offset: int, stop: int) -> tuple[list[Extent], Attr]:
+    async def tiles(
+        self, file: File, offset: int, stop: int, waits: int = LAYOUT_WAITS_MAX
+    ) -> tuple[list[Extent], Attr]:
         """Return the committed extents of a range, up to end of file, and the attributes."""
         client = self.client
         attr = client.cache.attr(file.ino)
@@ -127,9 +152,21 @@ class Reader:
                 return await self.tiles(file, offset, stop)
             if cached is not None:
                 return cached, attr
+            other = self._layouts.get(file.ino)
+            if other is not None and waits and file.inode.recall is None:
+                await other.wait()  # concurrent replies would replace each other in the cache
+                return await self.tiles(file, offset, stop, waits - 1)
         start, length = file.missing_range(offset, stop, client.limits.layout)
         lease = 0 if file.inode.recall is not None else Lease.READ
-        tiles, attr = await self.layout(file, start, length, lease, stop)
+        done = trio.Event()
+        # A request of this length is far from the cached range, and serves only this read.
+        if length != client.limits.layout // RANDOM_READ_DIVISOR:
+            self._layouts.setdefault(file.ino, done)
+        try:
+            tiles, attr = await self.layout(file, start, length, lease, stop)
+        finally:
+            if self._layouts.get(file.ino) is done:
+                self._layouts.pop(file.ino).set()
         return clip(tiles, offset, stop), attr
 
     async def layout(
@@ -155,6 +192,8 @@ class Reader:
                 end = min(reply.end, reply.attr.size)
                 if client.cache.leased(file.inode) and client.fences.passes(token, file.ino):
                     file.take_tiles(list(reply.extents), at, end, reply.attr)
+                    if file.loan is not None:
+                        file.loan.cover(at, end)  # before another reply replaces the cached range
             wanted = min(reply.attr.size, stop if stop is not None else 0)
             if end >= wanted or reply.end <= at:
                 break
@@ -191,6 +230,8 @@ class Reader:
         return stored if complete else _joined(stored, offset, stop, span.pieces)
 
     def _read_ahead(self, file: File, reached: int, size: int) -> None:
+        if file.loan is not None and file.loan.reads_ahead:
+            return
         limits = self.client.limits
         file.window = min(limits.readahead_max, max(limits.readahead_min, file.window * 2))
         if file.ahead_until < reached or file.ahead_until > reached + limits.readahead_max:

@@ -9,6 +9,9 @@
     tables           checks references against the chunk tables of segments
     dedupe           queries and updates the index of stored chunks
     fetcher          turns extents into verified plaintext; the chunk cache
+    disk_cache       the persistent cache of ciphertext: threads, timeouts, write queue
+    cache_directory  its files, space accounting and eviction
+    native_reader    fetches and decrypts healthy chunks on the native engine's threads
     fragments        reads byte ranges of segments, healthy or degraded
     nodes            tracks which storage nodes are usable
     fragment_client  typed RPC calls to storage nodes

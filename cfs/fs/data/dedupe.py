@@ -18,7 +18,9 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 import msgspec
 import trio
 
+from cfs.core import levels
 from cfs.core.api.store import ChunkRef
+from cfs.core.data.encryption import index_fits
 from cfs.core.errors import CfsError
 from cfs.fs.data.fragment_client import FragmentClient
 from cfs.fs.data.nodes import Nodes
@@ -136,7 +138,7 @@ class Dedupe:
                 ]
                 if offered:
                     verified, republish = await self._references.verify(offered)
-                    hits.update({ref.chunk_id: _without_proof(ref) for ref in verified})
+                    hits.update({ref.chunk_id: self._for_commit(ref) for ref in verified})
                     if republish:
                         await self._publish_to(node, republish)
         except CfsError:
@@ -177,10 +179,8 @@ class Dedupe:
         self.failures += 1
         self._mute_until[node] = trio.current_time() + MUTE_S
 
-
-def _without_proof(ref: ChunkRef) -> ChunkRef:
-    """Strip the authentication tag from a verified entry of the dedupe index.
-
-    Shards do not store the tag.
-    """
-    return msgspec.structs.replace(ref, proof=b"") if ref.proof else ref
+    def _for_commit(self, ref: ChunkRef) -> ChunkRef:
+        """Strip the MAC from a verified entry, and a frame index that a shard would refuse."""
+        allowed = self._nodes.map.level >= levels.FRAMES
+        frames = ref.frames if allowed and index_fits(ref.frames, ref.raw, ref.stored) else b""
+        return msgspec.structs.replace(ref, proof=b"", frames=frames)

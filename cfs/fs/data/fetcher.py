@@ -1,9 +1,9 @@
 """Reads extents and returns verified plaintext.
 
 Holes read as zeroes, inline extents are decrypted directly, and chunks come from a bounded
-plaintext cache or from storage. Adjacent chunks in a segment are read as one range, and concurrent
-readers of a chunk share one fetch. A chunk that fails authentication is retried with every other
-combination of fragments before Corrupt is raised, so wrong data is never returned.
+plaintext cache, the disk cache or storage. Adjacent chunks in a segment are read as one range, and
+concurrent readers of a chunk share one fetch. A chunk that fails authentication is retried with
+every other combination of fragments before Corrupt is raised, so wrong data is never returned.
 """
 
 from __future__ import annotations
@@ -12,24 +12,34 @@ from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import trio
 
 from cfs.core.api.cluster import ClusterMap, Profile
 from cfs.core.api.meta import Extent, ExtentKind
+from cfs.core.data import encryption, frames
 from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import CfsError, Corrupt
+from cfs.fs.data.cache_directory import Range
+from cfs.fs.data.disk_cache import DiskCache
 from cfs.fs.data.fragment_client import Buffer, FragmentClient
 from cfs.fs.data.fragments import Fragments, ReadCounters, Segment
+from cfs.fs.data.native_reader import NativeReader
 from cfs.fs.data.nodes import Nodes
 from cfs.net.ports import Calls, Threads
 from cfs.net.tasks import open_tasks
+
+if TYPE_CHECKING:
+    import cfs_engine
 
 RANGE_BYTES_MAX = 1 << 20
 GAP_BYTES_MAX = 16 << 10
 """Largest gap between chunks that is read through to save a second request."""
 RANGES_IN_FLIGHT = 16
 """Maximum concurrent range reads, which limits ciphertext in flight to 16 MiB."""
+WARMUP_RANGES = 8
+"""Concurrent range reads of all warmups together, in addition to those of readers."""
 _OFFLOAD_BYTES = 256 << 10
 """Decrypting up to this much (one maximal chunk, 0.15 ms) is cheaper than using a thread."""
 _OFFLOAD_BYTES_FEW_CORES = 4 << 20
@@ -37,6 +47,11 @@ _OFFLOAD_BYTES_FEW_CORES = 4 << 20
 
 This makes streams a sixth faster there.
 """
+
+_Blobs = list[tuple[Extent, memoryview]]
+"""Chunks of one segment with their ciphertext, in the order in which they are stored."""
+_Deliver = Callable[[Extent, bytes | CfsError], None]
+"""Receives a chunk's plaintext, or the error that prevents reading it."""
 
 
 @dataclass(slots=True)
@@ -63,16 +78,19 @@ class Fetcher:
         nodes: Nodes | None = None,
         keys: Callable[[], Awaitable[Mapping[int, bytes]]] | None = None,
         few_cores: bool = False,
+        disk: DiskCache | None = None,
     ) -> None:
         """Create a fetcher; `cache_bytes` limits the plaintext chunk cache (0 disables it).
 
         `keys` fetches the current volume keys when a chunk uses an unknown key version.
         """
         self.cipher = cipher
+        self.disk = disk
         self._keys = keys
         self._offload_bytes = _OFFLOAD_BYTES_FEW_CORES if few_cores else _OFFLOAD_BYTES
         self._threads = threads
         self.counters = ReadCounters()
+        self.native: NativeReader | None = None
         self._fragments = Fragments(
             client=FragmentClient(pool),
             nodes=nodes or Nodes(cluster_map),
@@ -85,7 +103,22 @@ class Fetcher:
         self.cache_hits = 0
         self.cache_misses = 0
         self._flights: dict[bytes, _Flight] = {}
-        self._ranges = trio.Semaphore(RANGES_IN_FLIGHT)
+        self._ranges = self._fragments.slots = trio.CapacityLimiter(RANGES_IN_FLIGHT)
+        self._warmups = trio.Semaphore(WARMUP_RANGES)
+
+    def use(self, native: NativeReader) -> None:
+        """Try every fetch in the native engine first, and include its work in the counters."""
+
+        def count(report: cfs_engine.ReadReport) -> None:
+            self.counters.reads += report.fetches
+            self.counters.bytes_read += report.fetched_bytes
+            self.cache_hits += report.hits
+            self.cache_misses += report.misses
+
+        self.native = native
+        native.on_report.append(count)
+        if self.disk is not None:
+            self.disk.share_with(native)
 
     async def read(self, extents: Sequence[Extent], offset: int, length: int) -> bytes:
         """Read `length` bytes at `offset`; the sorted `extents` must cover that range.
@@ -93,6 +126,10 @@ class Fetcher:
         Raises Unavailable (retry later), Corrupt (also if the extents leave a gap), NotFound.
         """
         used = _overlapping(extents, offset, length)
+        if wanted := self._wanted_frames(used, offset, length):
+            plains = self._cached_frames(used[0], wanted)
+            if plains := plains or await self._read_frames(used[0], wanted):
+                return _cut_frames(used[0], plains, offset, length)
         return _assemble(used, await self._gather(used), offset, length)
 
     def cached(self, extents: Sequence[Extent], offset: int, length: int) -> bytes | None:
@@ -100,6 +137,9 @@ class Fetcher:
         used = _overlapping(extents, offset, length)
         if not self._has_keys(used):
             return None
+        if numbers := self._wanted_frames(used, offset, length):
+            cached = self._cached_frames(used[0], numbers)
+            return _cut_frames(used[0], cached, offset, length) if cached else None
         plains, wanted = self._split_cached(used)
         return None if wanted else _assemble(used, plains, offset, length)
 
@@ -121,6 +161,32 @@ class Fetcher:
         except CfsError:
             return
 
+    async def warm_up(self, extents: Sequence[Extent]) -> tuple[int, int]:
+        """Load the extents' chunks into the disk cache; return the bytes fetched and found there.
+
+        Raises as `read` does, and Refused if the cache cannot be written.
+        """
+        assert self.disk is not None
+        chunks = list(
+            {(e.segment, e.at): e for e in extents if e.kind == ExtentKind.CHUNK}.values()
+        )
+        if self._keys is not None and not self._has_keys(chunks):
+            self.cipher.learn(await self._keys())
+        fetched = 0
+
+        async def load(disk: DiskCache, span: _Span) -> None:
+            nonlocal fetched
+            async with self._warmups:
+                if missing := await self._read_disk(disk, span, _discard):
+                    ranges = _coalesced(await self._read_storage(missing, _discard))
+                    await disk.write(ranges)
+                    fetched += sum(extent.stored for extent in missing.extents)
+
+        async with open_tasks() as nursery:
+            for span in _spans(chunks):
+                nursery.start_soon(load, self.disk, span)
+        return fetched, sum(extent.stored for extent in chunks) - fetched
+
     def keep(self, chunk_id: bytes, plain: bytes) -> None:
         """Add a chunk's plaintext to the cache."""
         if chunk_id in self._cache or len(plain) > self._cache_bytes_max:
@@ -130,6 +196,72 @@ class Fetcher:
         while self.cache_bytes > self._cache_bytes_max:
             _, oldest = self._cache.popitem(last=False)
             self.cache_bytes -= len(oldest)
+
+    def _wanted_frames(self, used: Sequence[Extent], offset: int, length: int) -> range | None:
+        """Return the frames that a small read needs, or None if it should use whole chunks.
+
+        A read at the start of a file usually goes on to the rest of the chunk.
+        """
+        if length > frames.FRAME_BYTES or not offset or len(used) != 1:
+            return None
+        extent = used[0]
+        if extent.chunk_id in self._cache or extent.chunk_id in self._flights:
+            return None
+        start = extent.skip + offset - extent.offset
+        usable = (
+            encryption.index_fits(extent.frames, extent.raw, extent.stored)
+            and start + length <= extent.raw
+            and self.cipher.knows(extent.key_version)
+        )
+        return frames.covering(start, start + length) if usable else None
+
+    def _cached_frames(self, extent: Extent, wanted: range) -> list[bytes] | None:
+        plains = [plain for n in wanted if (plain := self._cached(_frame_key(extent, n)))]
+        return plains if len(plains) == len(wanted) else None
+
+    async def _read_frames(self, extent: Extent, wanted: range) -> list[bytes] | None:
+        """Fetch and cache some frames of a chunk; return None if they do not authenticate.
+
+        A read of the whole chunk then distinguishes damage from a wrong index.
+        """
+        [span] = _spans([extent])
+        at, size = encryption.locate_frames(extent.frames, wanted)
+        self.cache_misses += 1
+        if plains := await self._read_frames_natively(extent, wanted):
+            return plains
+        async with self._ranges:
+            if self.disk is not None:
+                found = await self.disk.read(extent.segment, extent.at + at, size)
+                plains = self._keep_frames(extent, wanted, found) if len(found) == size else None
+                self.disk.count(found, size, authentic=plains is not None)
+                if plains is not None:
+                    return plains
+            data = await self._fragments.read(span.segment, extent.at + at, size)
+        plains = self._keep_frames(extent, wanted, data)
+        if plains is not None and self.disk is not None:
+            self.disk.offer([Range(extent.segment, extent.at + at, bytes(data))])
+        return plains
+
+    def _keep_frames(self, extent: Extent, wanted: range, data: Buffer) -> list[bytes] | None:
+        """Decrypt frames and cache their plaintext; return None if they do not authenticate."""
+        try:
+            plains = self.cipher.decrypt_frames(extent, wanted, data)
+        except Corrupt:
+            return None
+        for number, plain in zip(wanted, plains, strict=True):
+            self.keep(_frame_key(extent, number), plain)
+        return plains
+
+    async def _read_frames_natively(self, extent: Extent, wanted: range) -> list[bytes] | None:
+        """Fetch and cache frames in the native engine; return None if Python must read them."""
+        size = frames.FRAME_BYTES
+        part = extent, wanted.start * size, min(wanted.stop * size, extent.raw)
+        if self.native is None or (fetched := await self.native.read([part])) is None:
+            return None
+        plains = [fetched[0][at : at + size] for at in range(0, len(fetched[0]), size)]
+        for number, plain in zip(wanted, plains, strict=True):
+            self.keep(_frame_key(extent, number), plain)
+        return plains
 
     async def _gather(self, extents: Sequence[Extent]) -> dict[bytes, bytes]:
         """Return the plaintext of each extent's chunk, by chunk id."""
@@ -220,47 +352,91 @@ class Fetcher:
             raise errors.pop()
         return {c: flight.plain for c, flight in flights.items() if flight.plain is not None}
 
-    async def _fetch_span(self, span: _Span, flights: dict[bytes, _Flight]) -> None:
-        async with self._ranges:
-            try:
-                data = memoryview(
-                    await self._fragments.read(span.segment, span.at, span.end - span.at)
-                )
-            except CfsError as error:
-                for extent in span.extents:
-                    flights[extent.chunk_id].error = error
-                raise
-            blobs = [
-                (extent, data[extent.at - span.at : extent.at - span.at + extent.stored])
-                for extent in span.extents
-            ]
-            if sum(extent.raw for extent in span.extents) <= self._offload_bytes:
-                decrypted = _decrypt_all(self.cipher, blobs)
-            else:
-                decrypted = await self._threads.run(_decrypt_all, self.cipher, blobs)
-            for extent, plain in zip(span.extents, decrypted, strict=True):
-                flight = flights[extent.chunk_id]
-                if isinstance(plain, Corrupt):
-                    try:
-                        flight.plain = await self._recover(span.segment, extent, plain)
-                    except CfsError as error:
-                        flight.error = error
-                        raise
-                else:
-                    flight.plain = plain
-                self.keep(extent.chunk_id, flight.plain)
+    async def _fetch_natively(self, span: _Span, flights: dict[bytes, _Flight]) -> bool:
+        """Fetch a span in the native engine; return False if Python must read it."""
+        if self.native is None:
+            return False
+        plains = await self.native.read([(extent, 0, extent.raw) for extent in span.extents])
+        if plains is None:
+            return False
+        for extent, plain in zip(span.extents, plains, strict=True):
+            flights[extent.chunk_id].plain = plain
+            self.keep(extent.chunk_id, plain)
+        return True
 
-    async def _recover(self, segment: Segment, extent: Extent, corrupt: Corrupt) -> bytes:
+    async def _fetch_span(self, span: _Span, flights: dict[bytes, _Flight]) -> None:
+        def deliver(extent: Extent, result: bytes | CfsError) -> None:
+            if isinstance(result, CfsError):
+                flights[extent.chunk_id].error = result
+            else:
+                flights[extent.chunk_id].plain = result
+                self.keep(extent.chunk_id, result)
+
+        async with self._ranges:
+            if await self._fetch_natively(span, flights):
+                return
+            if self.disk is None:
+                await self._read_storage(span, deliver)
+            elif missing := await self._read_disk(self.disk, span, deliver):
+                self.disk.offer(_coalesced(await self._read_storage(missing, deliver)))
+
+    async def _read_disk(self, disk: DiskCache, span: _Span, deliver: _Deliver) -> _Span | None:
+        """Deliver the chunks that are intact in the disk cache; return the span of the others."""
+        data = await disk.read(span.segment.segment_id, span.at, span.end - span.at)
+        blobs = span.split(data)
+        missing = []
+        for (extent, blob), plain in zip(blobs, await self._decrypt_blobs(blobs), strict=True):
+            disk.count(blob, extent.stored, authentic=not isinstance(plain, Corrupt))
+            if isinstance(plain, Corrupt):
+                missing.append(extent)
+            else:
+                deliver(extent, plain)
+        if not missing:
+            return None
+        return _Span(span.segment, missing[0].at, max(e.at + e.stored for e in missing), missing)
+
+    async def _read_storage(self, span: _Span, deliver: _Deliver) -> _Blobs:
+        """Deliver chunks from the storage nodes, and return their authenticated ciphertext."""
+        try:
+            data = await self._fragments.read(span.segment, span.at, span.end - span.at)
+        except CfsError as error:
+            for extent in span.extents:
+                deliver(extent, error)
+            raise
+        blobs = span.split(data)
+        for position, result in enumerate(await self._decrypt_blobs(blobs)):
+            extent = span.extents[position]
+            if not isinstance(result, Corrupt):
+                deliver(extent, result)
+                continue
+            try:
+                blob, plain = await self._recover(span.segment, extent, result)
+            except CfsError as error:
+                deliver(extent, error)
+                raise
+            blobs[position] = extent, memoryview(blob)
+            deliver(extent, plain)
+        return blobs
+
+    async def _decrypt_blobs(self, blobs: _Blobs) -> list[bytes | Corrupt]:
+        if sum(extent.raw for extent, blob in blobs if blob) <= self._offload_bytes:
+            return _decrypt_all(self.cipher, blobs)
+        return await self._threads.run(_decrypt_all, self.cipher, blobs)
+
+    async def _recover(
+        self, segment: Segment, extent: Extent, corrupt: Corrupt
+    ) -> tuple[bytes, bytes]:
         """Decode a chunk from different sets of erasure-coded fragments until it authenticates.
 
-        Raises Corrupt.
+        Returns its ciphertext and plaintext. Raises Corrupt.
         """
         if not self.cipher.knows(extent.key_version):
             raise corrupt
         self.counters.auth_failures += 1
-        async for blob in self._fragments.alternatives(segment, extent.at, extent.stored):
+        async for decode in self._fragments.alternatives(segment, extent.at, extent.stored):
             try:
-                return self._decrypt(extent, blob())
+                blob = decode()
+                return blob, self._decrypt(extent, blob)
             except CfsError:
                 await trio.lowlevel.checkpoint()
         raise corrupt
@@ -287,6 +463,27 @@ class _Span:
     at: int
     end: int
     extents: list[Extent]
+
+    def split(self, data: Buffer) -> _Blobs:
+        """Cut the bytes of this range into its chunks."""
+        view = memoryview(data)
+        return [(e, view[e.at - self.at : e.at - self.at + e.stored]) for e in self.extents]
+
+
+def _discard(_extent: Extent, _result: bytes | CfsError) -> None:
+    """Drop a chunk that was decrypted only to authenticate it."""
+
+
+def _coalesced(blobs: _Blobs) -> list[Range]:
+    """Join adjacent chunks into ranges for the disk cache."""
+    runs: list[tuple[Extent, list[memoryview]]] = []
+    end = -1
+    for extent, blob in blobs:
+        if extent.at != end:
+            runs.append((extent, []))
+        runs[-1][1].append(blob)
+        end = extent.at + extent.stored
+    return [Range(first.segment, first.at, b"".join(parts)) for first, parts in runs]
 
 
 def _spans(extents: Sequence[Extent]) -> list[_Span]:
@@ -330,6 +527,17 @@ def _overlapping(extents: Sequence[Extent], offset: int, length: int) -> list[Ex
     if reached < end:
         raise Corrupt(f"no extent covers the file at {reached} up to {end}")
     return used
+
+
+def _frame_key(extent: Extent, number: int) -> bytes:
+    """Return a frame's key in the plaintext cache, which is one byte longer than any chunk's."""
+    return extent.chunk_id + bytes([number])
+
+
+def _cut_frames(extent: Extent, plains: Sequence[bytes], offset: int, length: int) -> bytes:
+    """Cut a range of the file out of the frames that cover it."""
+    start = (extent.skip + offset - extent.offset) % frames.FRAME_BYTES
+    return b"".join(plains)[start : start + length]
 
 
 def _assemble(

@@ -19,12 +19,12 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TypeVar, TypeVarTuple
 
 import trio
 
 from cfs.core.api.store import ChunkRef
-from cfs.core.data import chunking
 from cfs.core.data.pipeline import ChunkCipher, EncryptedChunk
 from cfs.core.errors import CfsError
 from cfs.core.ids import ChunkId
@@ -101,9 +101,10 @@ class Flow:
         *,
         repair: bool = False,
         fast: bool = False,
+        framed: bool = False,
         settled: Callable[[], None] = lambda: None,
     ) -> None:
-        """Set up an upload pipeline; `fast` selects lighter compression.
+        """Set up an upload pipeline; `fast` and `framed` are as in `ChunkCipher.encrypt`.
 
         `settled` is called when `refs` has grown.
         """
@@ -120,6 +121,7 @@ class Flow:
         self._preparing: deque[_Batch] = deque()
         self._error: CfsError | None = None
         self._fast = fast
+        self._framed = framed
         self._nursery: trio.Nursery
 
     async def write(
@@ -230,7 +232,9 @@ class Flow:
                 missing.append(cut)
         if missing:
             size = sum(len(cut.plain) for cut in missing)
-            batch.sealed = await self._offload(size, _encrypt_all, cipher, missing, self._fast)
+            encrypt = partial(cipher.encrypt_all, fast=self._fast, framed=self._framed)
+            chunks = [(cut.plain, cut.chunk_id) for cut in missing]
+            batch.sealed = await self._offload(size, encrypt, chunks)
         if len(missing) < len(batch.cuts):
             self._settled()
         batch.ready.set()
@@ -296,18 +300,11 @@ def _chunk_and_hash(cipher: ChunkCipher, pieces: Sequence[Piece]) -> tuple[list[
     """Split data into hashed chunks; return them and the length of the unchunked tail."""
     cuts = []
     left = 0
-    for piece in pieces:
+    split = cipher.split([(piece.data, piece.last) for piece in pieces])
+    for piece, chunks in zip(pieces, split, strict=True):
         at = 0
-        end = len(piece.data)
-        for length in cipher.chunker.cut(piece.data):
-            if at + length == end and length < chunking.CHUNK_BYTES_MAX and not piece.last:
-                break
-            plain = piece.data[at : at + length]
-            cuts.append(Cut(piece.run, piece.offset + at, plain, cipher.chunk_id(plain)))
+        for length, chunk_id in chunks:
+            cuts.append(Cut(piece.run, piece.offset + at, piece.data[at : at + length], chunk_id))
             at += length
-        left = end - at
+        left = len(piece.data) - at
     return cuts, left
-
-
-def _encrypt_all(cipher: ChunkCipher, cuts: Sequence[Cut], fast: bool) -> list[EncryptedChunk]:  # noqa: FBT001
-    return [cipher.encrypt(cut.plain, cut.chunk_id, fast=fast) for cut in cuts]

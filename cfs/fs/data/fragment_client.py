@@ -13,6 +13,7 @@ from cfs.core.api.store import (
     PublishChunks,
     PutFragment,
 )
+from cfs.core.api.tier import ReadTiered
 from cfs.core.errors import Corrupt
 from cfs.net.ports import Calls
 
@@ -43,6 +44,17 @@ class FragmentClient:
                 f"fragment {index} of segment {segment.hex()} on node {node}: "
                 f"{len(payload)} bytes at {offset}, not {length}"
             )
+        return payload
+
+    async def get_tiered(
+        self, node: int, segment: bytes, at: int, length: int, *, timeout_s: float
+    ) -> Buffer:
+        """Read a range of a tiered segment through a node that has one of its stubs."""
+        request = ReadTiered(segment=segment, at=at, length=length)
+        payload: Buffer
+        _, payload = await self._pool.call(node, "store.tier_read", request, timeout_s=timeout_s)
+        if len(payload) != length:
+            raise Corrupt(f"segment {segment.hex()}: {len(payload)} bytes at {at}, not {length}")
         return payload
 
     async def head(

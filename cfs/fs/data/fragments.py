@@ -5,6 +5,9 @@ slower than `HEDGE_S`, or has no intact fragment, the range is reconstructed fro
 fragments. If too few respond, every group member is tried for each index, because the placement may
 have just changed, and then again with a newer cluster map.
 
+A node that has only a stub says so at once. The range is then read from the tier's bucket through
+that node, without hedging, which would only multiply the requests to a slow bucket.
+
 The data is verified only by the nodes' checksums. Only decryption proves that it is the right
 chunk. If that fails, `alternatives` yields the range from every other combination of fragments.
 """
@@ -13,19 +16,21 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import trio
 
 from cfs.core.api.cluster import Profile
 from cfs.core.code import erasure
 from cfs.core.errors import (
+    BucketUnavailable,
     CfsError,
     Corrupt,
     DeadlineExceeded,
     Malformed,
     NotFound,
     Refused,
+    Tiered,
     Unavailable,
 )
 from cfs.fs.data.fragment_client import Buffer, FragmentClient
@@ -35,6 +40,8 @@ from cfs.net.tasks import open_tasks
 HEDGE_S = 1.0
 LAST_RESORT_TIMEOUT_S = 10.0
 """Read timeout when no other node is left to try."""
+TIERED_TIMEOUT_S = 30.0
+TIERED_AT_ONCE = 16
 ANY = -1
 
 
@@ -54,6 +61,8 @@ class _Range:
     segment: Segment
     offset: int
     length: int
+    stubs: dict[int, bool] = field(default_factory=dict)
+    """The nodes that have reported a stub, and whether the bucket was tried through each."""
 
 
 @dataclass(slots=True)
@@ -86,6 +95,12 @@ class Fragments:
         self._nodes = nodes
         self._refresh = refresh
         self.counters = counters
+        self._tiered = trio.CapacityLimiter(TIERED_AT_ONCE)
+        self.slots = trio.CapacityLimiter(1)
+        """The caller's limit on concurrent reads, if it has one.
+
+        It grows for each read that waits for the bucket, so that those never hold up local data.
+        """
 
     async def read(self, segment: Segment, at: int, length: int) -> Buffer:
         """Return bytes `[at, at + length)` of a data segment.
@@ -155,6 +170,8 @@ class Fragments:
             if not isinstance(result, CfsError):
                 return result
             failed.append(result)
+            if (data := await self._from_tier(span, index, failed)) is not None:
+                return data
         self.counters.degraded += 1
         need = segment.profile.data
         others = [i for i in range(segment.profile.total) if i != index]
@@ -162,7 +179,11 @@ class Fragments:
             columns = await self._columns(span, others, need, failed)
             if len(columns) >= need:
                 return erasure.reconstruct(index, columns, segment.profile)
-            data = await self._anywhere(span, index, failed)
+            data = (
+                await self._from_tier(span, index, failed)
+                or await self._anywhere(span, index, failed)
+                or await self._from_tier(span, index, failed)
+            )
             if data is not None:
                 return data
             if attempt == 0 and not await self._newer_map():
@@ -182,9 +203,36 @@ class Fragments:
                         self.counters.degraded += not _only_absent(failed)
                         return result
                     failed.append(result)
+                    if (data := await self._from_tier(span, 0, failed)) is not None:
+                        return data
             if attempt == 0 and not await self._newer_map():
                 break
         raise _worst(failed)
+
+    async def _from_tier(self, span: _Range, index: int, failed: list[CfsError]) -> Buffer | None:
+        """Read a range of a data fragment from the bucket, if a node has reported a stub.
+
+        A second node is tried if the first fails, because only its own link may be broken.
+        """
+        node = next((node for node, tried in span.stubs.items() if not tried), None)
+        if node is None or sum(span.stubs.values()) >= 2:
+            return None
+        span.stubs[node] = True
+        segment = span.segment
+        at = index * erasure.fragment_length(segment.length, segment.profile) + span.offset
+        self.slots.total_tokens += 1
+        try:
+            with trio.move_on_after(TIERED_TIMEOUT_S):
+                async with self._tiered:
+                    return await self._client.get_tiered(
+                        node, segment.segment_id, at, span.length, timeout_s=TIERED_TIMEOUT_S
+                    )
+            failed.insert(0, BucketUnavailable("the tier's bucket is too slow: see cfs status"))
+        except CfsError as error:
+            failed.insert(0, error)
+        finally:
+            self.slots.total_tokens -= 1
+        return None
 
     async def _columns(
         self, span: _Range, indexes: Sequence[int], need: int | None, failed: list[CfsError]
@@ -213,7 +261,7 @@ class Fragments:
                 for index in wave:
                     nursery.start_soon(fetch, index, HEDGE_S if placed else LAST_RESORT_TIMEOUT_S)
         for index in indexes:
-            if len(columns) >= wanted:
+            if len(columns) >= wanted or (span.stubs and not any(span.stubs.values())):
                 break
             if index not in columns:
                 result = await self._anywhere(span, index, failed)
@@ -244,6 +292,9 @@ class Fragments:
             )
         except (NotFound, Corrupt) as error:
             self.counters.corrupt_fragments += isinstance(error, Corrupt)
+            return error
+        except Tiered as error:
+            span.stubs.setdefault(node, False)
             return error
         except (Malformed, Refused) as error:
             return error
@@ -285,7 +336,9 @@ def _only_absent(failed: Sequence[CfsError]) -> bool:
 def _worst(failed: Sequence[CfsError]) -> CfsError:
     """Choose the error to raise, preferring transient errors so that the caller retries."""
     for error in failed:
-        if not isinstance(error, Corrupt | NotFound | Malformed | Refused):
+        if isinstance(error, BucketUnavailable):
+            return error
+        if not isinstance(error, Corrupt | NotFound | Malformed | Refused | Tiered):
             return Unavailable(f"too few fragments can be read now: {error}")
     for error in failed:
         if isinstance(error, Corrupt):

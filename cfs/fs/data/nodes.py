@@ -20,7 +20,7 @@ from cfs.core.place.group import placement_group_of
 
 SUSPECT_S = 3.0
 FULL_S = 5.0
-_SERVING = frozenset({NodeState.IN, NodeState.DRAINING})
+SERVING = frozenset({NodeState.IN, NodeState.DRAINING})
 
 
 class Nodes:
@@ -44,7 +44,7 @@ class Nodes:
             self._map = current
             self._by_id = {node.node_id: node for node in current.nodes}
             self._moves = {move.group: move for move in current.moves}
-            self._serving = frozenset(n.node_id for n in current.nodes if n.state in _SERVING)
+            self._serving = frozenset(n.node_id for n in current.nodes if n.state in SERVING)
         return current
 
     def members(self, segment: bytes) -> tuple[int, ...]:

@@ -21,6 +21,7 @@ import trio
 from cfs.core.api.cluster import Profile
 from cfs.core.api.store import ChunkRef, PutFragment
 from cfs.core.code import erasure
+from cfs.core.data.encryption import frame_index
 from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import (
     CfsError,
@@ -155,8 +156,9 @@ class Sender:
                 stored=row.stored,
                 raw=row.raw,
                 key_version=row.key_version,
+                frames=frame_index(chunk.blob),
             )
-            for row in encoded.rows
+            for chunk, row in zip(chunks, encoded.rows, strict=True)
         ]
 
     def _plan(self, segment_length: int) -> _Plan | None:

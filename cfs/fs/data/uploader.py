@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 
 import trio
 
+from cfs.core import levels
 from cfs.core.api.cluster import ClusterMap
 from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.api.store import ChunkRef
@@ -98,7 +99,8 @@ class Uploader:
         self, runs: Sequence[Run], avoid: Collection[bytes] = ()
     ) -> list[list[Extent]]:
         assert self.cipher is not None
-        flow = Flow(self._engine, avoid, fast=sum(len(r.data) for r in runs) >= _STREAM_BYTES)
+        fast = sum(len(run.data) for run in runs) >= _STREAM_BYTES
+        flow = Flow(self._engine, avoid, fast=fast, framed=self._framed)
         cuts: list[Cut] = []
         await flow.write(self.cipher, Runs(runs, self._engine.limits.batch_bytes), cuts)
         extents: list[list[Extent]] = [[] for _ in runs]
@@ -124,7 +126,7 @@ class Uploader:
             if durable:
                 feed.on_durable(durable)
 
-        flow = Flow(self._engine, avoid, fast=True, settled=report_durable)
+        flow = Flow(self._engine, avoid, fast=True, framed=self._framed, settled=report_durable)
         await flow.write(self.cipher, Stream(feed, self._engine.limits.batch_bytes), cuts)
         report_durable()  # the last chunks may all be duplicates of chunks stored earlier
         assert not cuts
@@ -173,6 +175,10 @@ class Uploader:
         """Stop deduplicating against segments that garbage collection is about to delete."""
         self.dedupe.forget(segments)
 
+    @property
+    def _framed(self) -> bool:
+        return self.nodes.map.level >= levels.FRAMES
+
     async def _published(self, refs: Sequence[ChunkRef]) -> None:
         self.dedupe.remember(refs)
         if self._nursery is None:
@@ -203,4 +209,5 @@ def extent_of(offset: int, ref: ChunkRef) -> Extent:
         segment_length=ref.segment_length,
         at=ref.at,
         stored=ref.stored,
+        frames=ref.frames,
     )

@@ -16,7 +16,7 @@ import functools
 import mmap
 import os
 import stat
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from cfs.core.errors import Refused
@@ -25,7 +25,12 @@ IOV_MAX = 1024
 """Buffers Linux takes in one writev (limits.h, UIO_MAXIOV)."""
 
 _DIRECT_BYTES = 4096
-"""A multiple of every usual logical block size, which O_DIRECT reads are aligned to."""
+"""A multiple of every usual logical block size, which O_DIRECT I/O is aligned to."""
+DIRECT_APPEND_BYTES = 512 << 10
+"""Aligned appends of at least this size bypass the page cache, for a third less CPU time."""
+_STAGE_BYTES = 2 << 20
+_stages: list[memoryview] = []
+"""Idle aligned buffers for direct appends: at most one per disk, since each has one writer."""
 _TEMPORARY = ".cfs-tmp-"
 _FALLOC_FL_KEEP_SIZE = 1
 _FALLOC_FL_PUNCH_HOLE = 2
@@ -52,8 +57,10 @@ class RealFile:
 
     def append(self, parts: Sequence[bytes | bytearray | memoryview]) -> int:
         """Append all the given buffers or raise; return the file offset at which they start."""
-        start = self.size()
-        self.write_at(start, parts)
+        start, length = self.size(), sum(map(len, parts))
+        direct = length >= DIRECT_APPEND_BYTES and not (start | length) % _DIRECT_BYTES
+        if not direct or not _write_direct(self._descriptor, start, parts):
+            self.write_at(start, parts)
         return start
 
     def write_at(self, offset: int, parts: Sequence[bytes | bytearray | memoryview]) -> None:
@@ -254,15 +261,59 @@ class RealDirectory:
             self._descriptor = -1
 
 
-def _open_direct(descriptor: int) -> int:
+def _open_direct(descriptor: int, access: int = os.O_RDONLY) -> int:
     """Reopen a file with O_DIRECT; return -1 if that is unsupported."""
     try:
-        flags = os.O_RDONLY | os.O_DIRECT | os.O_CLOEXEC
+        flags = access | os.O_DIRECT | os.O_CLOEXEC
         return os.open(f"/proc/self/fd/{descriptor}", flags)
     except OSError as error:
         if error.errno in (errno.EINVAL, errno.ENOENT):  # no O_DIRECT here; no /proc
             return -1
         raise
+
+
+def _write_direct(
+    descriptor: int, offset: int, parts: Sequence[bytes | bytearray | memoryview]
+) -> bool:
+    """Write an aligned range with O_DIRECT; return False if a buffered write must repeat it."""
+    try:
+        direct = _open_direct(descriptor, os.O_WRONLY)
+    except OSError:  # such as too many open files, which is no fault of the disk
+        return False
+    if direct < 0:
+        return False
+    try:
+        stage = _stages.pop()
+    except IndexError:
+        stage = memoryview(mmap.mmap(-1, _STAGE_BYTES))
+    try:
+        for length in _copy_into(stage, parts):
+            if os.pwrite(direct, stage[:length], offset) < length:
+                return False
+            offset += length
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+        return False
+    finally:
+        _stages.append(stage)
+        os.close(direct)
+    return True
+
+
+def _copy_into(stage: memoryview, parts: Sequence[bytes | bytearray | memoryview]) -> Iterator[int]:
+    """Fill a buffer from `parts` again and again, yielding the length of its contents."""
+    filled = 0
+    for part in parts:
+        rest = memoryview(part).cast("B")
+        while count := min(len(rest), len(stage) - filled):
+            stage[filled : filled + count] = rest[:count]
+            rest, filled = rest[count:], filled + count
+            if filled == len(stage):
+                yield filled
+                filled = 0
+    if filled:
+        yield filled
 
 
 def _read_direct(descriptor: int, offset: int, length: int) -> bytes:

@@ -2,8 +2,10 @@
 
 directory         the identity and state that a node keeps on disk
 view              the newest cluster map that this process has seen
+map_delta         differences between versions of the cluster map
 leader            calls to the current root leader
 heartbeat         reports this node's state to the root leader twice a second
+audit             sends audit entries to the root leader
 by_address        calls the root leader without a cluster map
 join              enrols a machine with a token
 renewal           renews this process's certificate

@@ -1,4 +1,4 @@
-"""Sends this node's liveness and statistics to the cluster leader twice a second.
+"""Sends this node's liveness and statistics to the cluster leader once or twice a second.
 
 A node whose software is too old for the cluster's feature level exits, because its peers no longer
 accept its connections.
@@ -6,29 +6,36 @@ accept its connections.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
 import trio
 
 from cfs.core import levels
+from cfs.core.api.cluster import Role
 from cfs.core.api.root import GroupLoad, Heartbeat, RequestTotals
 from cfs.core.api.store import StoreStat
 from cfs.core.errors import CfsError
 from cfs.fs.membership.leader import RootLeader
 from cfs.fs.membership.view import ClusterView
+from cfs.net import native
 from cfs.net.log import LOG
+from cfs.net.peer import Peer
 from cfs.net.ports import WallClock
 from cfs.net.system import SystemClock
 
 PERIOD_S = 0.5
+MANY_NODES = 100
+"""The cluster size above which nodes send half as many heartbeats, to spare the leader."""
 TIMEOUT_S = 2.0
 ATTEMPT_S = 0.7
 """The timeout of one heartbeat; short, so that a stalled leader cannot get a node marked down."""
 REJECTED_EVENT = "shut_out"
 SILENCE_S = 5.0
 """How long the cluster leader may be unreachable before an error is logged."""
+CLIENT_NAMES_MAX = 64
+"""Clients named for each data path. Every mount polls the status, which repeats heartbeats."""
 
 
 class ReplicaHost(Protocol):
@@ -64,6 +71,7 @@ class HeartbeatSender:
         clock: WallClock | None = None,
         older_mounts: Callable[[], Sequence[str]] = tuple,
         requests: Callable[[], dict[str, RequestTotals]] = dict,
+        peers: Callable[[], Iterable[Peer]] = tuple,
     ) -> None:
         self._node_id = node_id
         self._view = view
@@ -82,9 +90,10 @@ class HeartbeatSender:
         self._clock = clock or SystemClock()
         self._older_mounts = older_mounts
         self._requests = requests
+        self._peers = peers
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Send a heartbeat every half second. A failed heartbeat is dropped, never queued.
+        """Send heartbeats periodically. A failed heartbeat is dropped, never queued.
 
         Raises Newer if the cluster's feature level is too high for this software.
         """
@@ -102,7 +111,7 @@ class HeartbeatSender:
                 self._on_reply()
             except (CfsError, OSError) as error:
                 self._on_failure(error)
-            due = max(due + PERIOD_S, trio.current_time())
+            due = max(due + period_s(len(self._view.map.nodes)), trio.current_time())
             await trio.sleep_until(due)
 
     @property
@@ -173,7 +182,20 @@ class HeartbeatSender:
             level=min([self._view.kept_level, *(group.level for group in groups.values())]),
             older_mounts=tuple(self._older_mounts()),
             requests=self._requests(),
+            native=native.available(),
+            native_clients=_client_names(peer for peer in self._peers() if peer.native),
+            python_clients=_client_names(peer for peer in self._peers() if not peer.native),
         )
+
+
+def _client_names(peers: Iterable[Peer]) -> tuple[str, ...]:
+    names = {peer.name for peer in peers if peer.role in (Role.CLIENT, Role.READER, Role.GATEWAY)}
+    return tuple(sorted(names)[:CLIENT_NAMES_MAX])
+
+
+def period_s(nodes: int) -> float:
+    """Return the interval between heartbeats in a cluster with this number of nodes."""
+    return 2 * PERIOD_S if nodes > MANY_NODES else PERIOD_S
 
 
 _VOTING = ("follower", "candidate")

@@ -17,6 +17,7 @@ from cfs.core.api import root
 from cfs.core.api.cluster import ClusterMap, Node, Role
 from cfs.core.errors import CfsError, DeadlineExceeded, Unavailable
 from cfs.fs.membership import reach
+from cfs.fs.membership.map_delta import apply_delta
 from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import Calls, Threads
@@ -248,15 +249,11 @@ class ClusterView:
         answered = False
         for offset in range(len(nodes)):
             node = nodes[(self._next_index + offset) % len(nodes)]
-            request = root.GetMap(have_epoch=self._map.epoch)
             try:
-                reply, _ = await self._calls.call(
-                    node, "root.map", request, timeout_s=CALL_TIMEOUT_S
-                )
+                await self._fetch_from(self._calls, node)
             except (Unavailable, DeadlineExceeded) as error:
                 failure = error
                 continue
-            self.offer(reply.map, reply.root_leader)
             answered = True
             if self._wanted <= self._map.epoch:
                 return
@@ -271,6 +268,17 @@ class ClusterView:
                 f"no metadata node returned the cluster map: {failure}; {advice}",
                 refused=refused, outdated=failure.is_outdated,
             )  # fmt: skip
+
+    async def _fetch_from(self, calls: Calls, node: int) -> None:
+        """Fetch the changes to the cluster map from one node, or else its entire map."""
+        old = self._map
+        for accepts_delta in (True, False):
+            request = root.GetMap(have_epoch=old.epoch, accepts_delta=accepts_delta)
+            reply, _ = await calls.call(node, "root.map", request, timeout_s=CALL_TIMEOUT_S)
+            new = reply.map if reply.delta is None else apply_delta(old, reply.delta)
+            self.offer(new, reply.root_leader)
+            if reply.delta is None or new is not None:
+                return
 
     def _index(self) -> None:
         self._nodes = {n.node_id: n for n in self._map.nodes}

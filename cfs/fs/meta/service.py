@@ -18,6 +18,7 @@ import trio
 from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.api.access_times import Accessed
+from cfs.core.api.backup import LoadRecords, ReadRecords
 from cfs.core.api.cluster import Role
 from cfs.core.api.gateways import GetReceipt, Receipt
 from cfs.core.api.insight import GetHolders
@@ -26,17 +27,19 @@ from cfs.core.api.locking import LockGraph, LockGraphReply
 from cfs.core.api.meta import Lease
 from cfs.core.api.methods import Internal, InternalReply
 from cfs.core.api.quota import GetLimits
-from cfs.core.api.snapshots import RunStage, Stage
+from cfs.core.api.reports import GetChanges
+from cfs.core.api.snapshots import FindNames, GetChanged, RunStage, Stage
 from cfs.core.api.trash import ListTrash, PurgeTrash
 from cfs.core.errors import FsError, Malformed, Retryable, Unavailable
 from cfs.core.ids import ROOT_GROUP, GroupId, Ino, ShardId, group_of, shard_of, shard_of_group
-from cfs.core.meta import commands, keys, mirror, queries, read, receipts, results
+from cfs.core.kv import Reader
+from cfs.core.meta import changed_inodes, commands, keys, mirror, queries, read, receipts, results
 from cfs.core.meta.trash import is_enabled
 from cfs.fs.meta.leases import lock_graph
 from cfs.fs.meta.leases.holders import holders
 from cfs.fs.meta.leases.leases import Session
 from cfs.fs.meta.replicas.host import Group, Host
-from cfs.fs.meta.shard import access_times, layouts, snapshot_view, trash, xattrs
+from cfs.fs.meta.shard import access_times, backups, changes, layouts, snapshot_view, trash, xattrs
 from cfs.fs.meta.shard.full_disk import check_replication
 from cfs.fs.meta.shard.leader import Belongs, MustWaitError, ShardLeader, not_leader
 from cfs.fs.meta.shard.mutation import Mutations
@@ -115,6 +118,7 @@ class MetaService:
             "meta.getxattr": self._getxattr,
             "meta.listxattr": self._listxattr,
             "meta.statfs": self._statfs,
+            "meta.feed": self._changes,
             "meta.getlock": self._getlock,
             "meta.lockwait": self._lockwait,
             "meta.lockgraph": self._lockgraph,
@@ -123,6 +127,10 @@ class MetaService:
             "meta.internal": self._internal,
             "meta.holders": self._holders,
             "meta.snapshot": self._snapshot,
+            "meta.changed": self._changed,
+            "meta.names": self._names,
+            "meta.records": self._records,
+            "meta.load": self._load,
             "meta.trash": self._trash,
             "meta.purge": self._purge,
             "meta.receipt": self._receipt,
@@ -288,6 +296,10 @@ class MetaService:
 
         return leader.serve_read(now)
 
+    def _changes(self, _context: Context, request: GetChanges, _payload: Any) -> Any:
+        leader = self.shard_leader(request.shard)
+        return leader.serve_read(lambda: changes.page(leader.group.state, request))
+
     def _limits(self, _context: Context, request: GetLimits, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
         return leader.serve_read(leader.quota_shares.limited)
@@ -345,8 +357,7 @@ class MetaService:
                 not_here.append(shard)
                 continue
             if request.end:
-                entry[0].check_owner(request.session, context.peer)
-                entry[0].background(entry[0].recalls.end, request.session)
+                entry[0].end_session(request.session, context.peer, request.answered.get(shard, 0))
                 continue
             drop = [h for h in request.drop if shard_of(Ino(h.ino)) == shard]
             if not entry[0].renew(request.session, context.peer, drop):
@@ -362,6 +373,26 @@ class MetaService:
         leader = self.shard_leader(request.shard)
         await leader.group.read_barrier()
         return holders(leader, request.ino)
+
+    async def _changed(self, _context: Context, request: GetChanged, _payload: Any) -> Any:
+        return changed_inodes.changed(await self._settled_state(request.shard), request)
+
+    async def _names(self, _context: Context, request: FindNames, _payload: Any) -> Any:
+        return changed_inodes.find_names(await self._settled_state(request.shard), request)
+
+    async def _settled_state(self, shard: int) -> Reader:
+        """Return a shard's current state, once no recovery point is partly applied."""
+        leader = self.shard_leader(shard)
+        await leader.group.read_barrier()
+        await leader.barrier.wait(leader)
+        return leader.group.state
+
+    def _records(self, _context: Context, request: ReadRecords, _payload: Any) -> Any:
+        return backups.read_records(self.shard_leader(request.shard), request)
+
+    def _load(self, _context: Context, request: LoadRecords, _payload: Any) -> Any:
+        leader = self.shard_leader(request.shard)
+        return backups.load_records(leader, request, full=self._is_full(leader.group))
 
     def _trash(self, _context: Context, request: ListTrash, _payload: Any) -> Any:
         return trash.page(self.shard_leader(request.shard), request)

@@ -53,7 +53,7 @@ def rules() -> Iterator[Rule]:
     for kind in KINDS:
         expression, summary = _SPECIAL.get(kind, (_problem(kind), ""))
         yield Rule(
-            name="Cfs" + "".join(word.capitalize() for word in kind.name.split("_")),
+            name=kind.alert,
             severity=kind.severity,
             expression=expression,
             after_s=kind.after_s,

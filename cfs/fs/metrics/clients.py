@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cfs.fs.client.files import Files
+from cfs.fs.data.disk_cache import DiskCache
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.data.uploader import Uploader
 from cfs.fs.gateway.fuse.kernel.metering import Meter
@@ -41,6 +42,9 @@ def _counts(files: Files) -> dict[table.Metric, int]:
     fetcher, uploader = parts.fetches, parts.uploads
     assert isinstance(fetcher, Fetcher)
     assert isinstance(uploader, Uploader)
+    native = fetcher.native
+    if native is not None:
+        native.collect()
     return {
         table.DIRTY: parts.buffer.used,
         table.LOST: len(parts.ownership.losses),
@@ -48,10 +52,26 @@ def _counts(files: Files) -> dict[table.Metric, int]:
         table.CACHE_HITS: fetcher.cache_hits,
         table.CACHE_MISSES: fetcher.cache_misses,
         table.FETCHED: fetcher.counters.bytes_read,
+        table.ENGINE_FETCHED: native.fetched_bytes if native else 0,
+        table.ENGINE_FAILURES: native.failures if native else 0,
+        table.ENGINE_FSYNCS: parts.writeback.native_records,
         table.DEGRADED: fetcher.counters.degraded,
         table.CORRUPT: fetcher.counters.corrupt_fragments,
         table.UPLOADED: uploader.sender.counters.sealed_bytes,
     }
+
+
+def disk_cache(page: Page, cache: DiskCache) -> None:
+    """Add the metrics of a process's disk cache to the page."""
+    page.put(table.DISK_CACHE_HIT, cache.counters.hit_bytes)
+    page.put(table.DISK_CACHE_MISS, cache.counters.miss_bytes)
+    page.put(table.DISK_CACHE_WRITTEN, cache.counters.written_bytes)
+    page.put(table.DISK_CACHE_DROPPED, cache.counters.dropped_bytes)
+    page.put(table.DISK_CACHE_EVICTED, cache.directory.evicted_bytes)
+    page.put(table.DISK_CACHE_CORRUPT, cache.counters.corrupt)
+    page.put(table.DISK_CACHE_ERRORS, cache.counters.errors)
+    page.put(table.DISK_CACHE_USED, cache.directory.used_bytes)
+    page.put(table.DISK_CACHE_LIMIT, cache.directory.bytes_max)
 
 
 def mount(page: Page, meter: Meter) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from contextlib import suppress
 
 import structlog
 
@@ -17,7 +18,7 @@ from cfs.core.errors import CfsError
 from cfs.core.root.jobs import read_jobs
 from cfs.core.root.records import JobState
 from cfs.core.root.sites import SiteRole
-from cfs.fs.metrics import table
+from cfs.fs.metrics import reports, table
 from cfs.fs.metrics.page import Page
 from cfs.fs.root.health.kinds import KINDS, Problem
 from cfs.fs.root.health.replication_lag import Replication
@@ -65,11 +66,18 @@ class ClusterMetrics:
         if self._status is None or not root_server.replica.leads:
             return
         show_status(page, self._status, self._problems)
+        reports.show(page, root_server.reports)
         states = Counter(job.state for job in read_jobs(root_server.replica.state))
         for state in (JobState.RUNNING, JobState.PAUSED, JobState.FAILED):
             page.put(table.JOBS, states[state], state)
         for worker in root_server.workers.values():
             page.put(table.WORKERS, int(bool(worker.last_error)), worker.name)
+        with suppress(CfsError):  # the status reports it
+            for backup in root_server.backup_catalog.read().destinations:
+                target = backup.target
+                page.put(
+                    table.BACKUP_TIME, backup.taken_ms // 1000, target.location, target.endpoint
+                )
         if (replication := root_server.status.replication()) is not None:
             show_replication(page, replication, root_server.status.observed.received_bytes)
 
@@ -102,5 +110,7 @@ def show_status(page: Page, status: Status, problems: Iterable[Problem]) -> None
         page.put(table.GATEWAY_ADDRESSES, served[gateway.name], gateway.name)
         for service in gateway.services:
             page.put(table.GATEWAY_CLIENTS, len(service.clients), gateway.name, service.protocol)
+    page.put(table.TIER_EVICTED, status.tier.tiered_bytes if status.tier else 0)
+    page.put(table.TIER_BUCKET, status.tier.bucket_bytes if status.tier else 0)
     page.put(table.LOGICAL, status.logical_bytes)
     page.put(table.INODES, status.inodes)

@@ -13,6 +13,8 @@ _HEAD = """\
 # Monitoring: metrics, health checks and alerts
 
 Every process can serve `/metrics` for Prometheus and `/health` for load balancers and watchdogs.
+There are [Grafana dashboards](dashboards.md), and a [webhook](webhook.md) for alerts without
+Prometheus.
 
 ## Set up monitoring with Prometheus
 
@@ -26,7 +28,7 @@ Every process can serve `/metrics` for Prometheus and `/health` for load balance
    the `[metrics]` section refuse to start with it.
 
 2. Restrict these ports with a firewall, because they have no authentication. They expose node and
-   disk names, counts and sizes, but no secrets.
+   disk names, counts, sizes, costs and budgets, but no secrets.
 3. Restart the processes, one machine at a time, and check that they respond:
 
        systemctl try-restart cfs-meta cfs-storage cfs-gateway

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 
 from cfs.core.api.root import Heartbeat
 from cfs.core.api.store import StoreStat
+from cfs.core.api.tier import TierStat
 from cfs.fs.membership.heartbeat import HeartbeatSender
 from cfs.fs.metrics import table
 from cfs.fs.metrics.page import Page
@@ -47,6 +48,10 @@ def storage(page: Page, stat: StoreStat, writes: Mapping[str, Histogram]) -> Non
     page.put(table.SCRUBBED, stat.scrub_done_ms / 1000)
     page.put(table.SCRUB_DAMAGED, stat.scrub_damaged)
     page.put(table.SCRUB_REPAIRED, stat.scrub_repaired)
+    tier = stat.tier or TierStat()
+    page.put(table.TIER_TRAFFIC, tier.uploaded_bytes, "upload")
+    page.put(table.TIER_TRAFFIC, tier.downloaded_bytes, "download")
+    page.put(table.TIER_FAILURES, tier.failures)
 
 
 def health_error(sender: HeartbeatSender) -> str:

@@ -1,7 +1,7 @@
 """The definition of every metric, used by `/metrics`, the manual and the alert rules.
 
 A name ends in its base unit, and a counter's name ends in `_total`. Labels have low cardinality and
-never contain text chosen by clients: only node names, disk names and fixed keywords.
+never contain text chosen by clients: only names that administrators chose, and fixed keywords.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ class ExportedBy(enum.StrEnum):
     META = "metadata nodes"
     STORAGE = "storage nodes"
     CLIENT = "mounts and gateways"
+    CACHE = "mounts and gateways with a disk cache"
     MOUNT = "mounts"
     S3 = "S3 gateways"
     NFS = "NFS gateways"
@@ -187,6 +188,16 @@ SCRUB_REPAIRED = Metric(
     name="cfs_storage_scrub_repaired_total", type=COUNTER, exported_by=ExportedBy.STORAGE,
     meaning="damaged fragments that scrub repaired from other nodes",
 )  # fmt: skip
+TIER_TRAFFIC = Metric(
+    name="cfs_tier_transferred_bytes_total", type=COUNTER, unit="bytes", labels=("direction",),
+    exported_by=ExportedBy.STORAGE,
+    meaning="traffic with the tier's bucket, by direction: `upload` or `download`",
+)  # fmt: skip
+TIER_FAILURES = Metric(
+    name="cfs_tier_failures_total", type=COUNTER,
+    exported_by=ExportedBy.STORAGE,
+    meaning="requests to the tier's bucket that failed despite retries",
+)  # fmt: skip
 
 # --- mounts and gateways
 
@@ -212,7 +223,43 @@ CACHE_HITS = Metric(
 )  # fmt: skip
 CACHE_MISSES = Metric(
     name="cfs_client_cache_misses_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
-    meaning="chunks read from storage nodes",
+    meaning="chunks read from storage nodes or the disk cache",
+)  # fmt: skip
+DISK_CACHE_HIT = Metric(
+    name="cfs_disk_cache_hit_bytes_total", type=COUNTER, unit="bytes",
+    exported_by=ExportedBy.CACHE, meaning="ciphertext read from the disk cache",
+)  # fmt: skip
+DISK_CACHE_MISS = Metric(
+    name="cfs_disk_cache_miss_bytes_total", type=COUNTER, unit="bytes",
+    exported_by=ExportedBy.CACHE, meaning="ciphertext missing or damaged in the disk cache",
+)  # fmt: skip
+DISK_CACHE_WRITTEN = Metric(
+    name="cfs_disk_cache_written_bytes_total", type=COUNTER, unit="bytes",
+    exported_by=ExportedBy.CACHE, meaning="ciphertext added to the disk cache",
+)  # fmt: skip
+DISK_CACHE_DROPPED = Metric(
+    name="cfs_disk_cache_dropped_bytes_total", type=COUNTER, unit="bytes",
+    exported_by=ExportedBy.CACHE, meaning="ciphertext left uncached by a slow, full or failed disk",
+)  # fmt: skip
+DISK_CACHE_EVICTED = Metric(
+    name="cfs_disk_cache_evicted_bytes_total", type=COUNTER, unit="bytes",
+    exported_by=ExportedBy.CACHE, meaning="space that this process freed in the disk cache",
+)  # fmt: skip
+DISK_CACHE_CORRUPT = Metric(
+    name="cfs_disk_cache_corrupt_total", type=COUNTER,
+    exported_by=ExportedBy.CACHE, meaning="cached ranges that failed authentication",
+)  # fmt: skip
+DISK_CACHE_ERRORS = Metric(
+    name="cfs_disk_cache_errors_total", type=COUNTER,
+    exported_by=ExportedBy.CACHE, meaning="I/O errors and timeouts of the cache's disk",
+)  # fmt: skip
+DISK_CACHE_USED = Metric(
+    name="cfs_disk_cache_used_bytes", type=GAUGE, unit="bytes",
+    exported_by=ExportedBy.CACHE, meaning="size of the disk cache at this process's last write",
+)  # fmt: skip
+DISK_CACHE_LIMIT = Metric(
+    name="cfs_disk_cache_limit_bytes", type=GAUGE, unit="bytes",
+    exported_by=ExportedBy.CACHE, meaning="size limit of the disk cache",
 )  # fmt: skip
 FETCHED = Metric(
     name="cfs_client_fetched_bytes_total",
@@ -221,6 +268,19 @@ FETCHED = Metric(
     exported_by=ExportedBy.CLIENT,
     meaning="data fetched from storage nodes",
 )
+ENGINE_FETCHED = Metric(
+    name="cfs_client_engine_fetched_bytes_total", type=COUNTER, unit="bytes",
+    exported_by=ExportedBy.CLIENT,
+    meaning="the part of the fetched bytes that the native engine read",
+)  # fmt: skip
+ENGINE_FAILURES = Metric(
+    name="cfs_client_engine_failures_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
+    meaning="fetches that failed in the native engine and were left to Python",
+)  # fmt: skip
+ENGINE_FSYNCS = Metric(
+    name="cfs_client_engine_fsyncs_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
+    meaning="small fsyncs that the native engine made durable",
+)  # fmt: skip
 DEGRADED = Metric(
     name="cfs_client_degraded_reads_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
     meaning="reads that bypassed a missing, slow or damaged fragment",
@@ -340,6 +400,16 @@ SURVIVES = Metric(
         "some data may be unreadable"
     ),
 )
+TIER_EVICTED = Metric(
+    name="cfs_tier_evicted_bytes", type=GAUGE, unit="bytes",
+    exported_by=ExportedBy.LEADER,
+    meaning="size of the segments that are only in the tier's bucket",
+)  # fmt: skip
+TIER_BUCKET = Metric(
+    name="cfs_tier_bucket_bytes", type=GAUGE, unit="bytes",
+    exported_by=ExportedBy.LEADER,
+    meaning="size of the tier's objects, including those of recalled segments",
+)  # fmt: skip
 LOGICAL = Metric(
     name="cfs_cluster_logical_bytes", type=GAUGE, unit="bytes", exported_by=ExportedBy.LEADER,
     meaning="size of all files",
@@ -359,6 +429,41 @@ WORKERS = Metric(
     exported_by=ExportedBy.LEADER,
     meaning="1 if a background worker's last attempt failed",
 )
+INDEX_AGE = Metric(
+    name="cfs_index_age_seconds", type=GAUGE, unit="seconds",
+    exported_by=ExportedBy.LEADER,
+    meaning="how far the file index is behind; absent while it is not in use",
+)  # fmt: skip
+UNTIL_FULL = Metric(
+    name="cfs_forecast_full_seconds", type=GAUGE, unit="seconds",
+    exported_by=ExportedBy.LEADER,
+    meaning="estimated time until the disks are full; absent without growth or history",
+)  # fmt: skip
+COST = Metric(
+    name="cfs_cost_monthly", type=GAUGE, labels=("component", "currency"),
+    exported_by=ExportedBy.LEADER,
+    meaning="monthly cost of `disks_used`, `disks_free`, `bucket` and `fixed`, once prices are set",
+)  # fmt: skip
+UNIT_COST = Metric(
+    name="cfs_cost_unit_monthly", type=GAUGE, labels=("basis", "currency"),
+    exported_by=ExportedBy.LEADER,
+    meaning="monthly cost of one TB of files: of the stored `data` only, or in `total`",
+)  # fmt: skip
+SAVINGS = Metric(
+    name="cfs_cost_saved_monthly", type=GAUGE, labels=("method", "currency"),
+    exported_by=ExportedBy.LEADER,
+    meaning="monthly cost avoided by `deduplication` and `compression`",
+)  # fmt: skip
+BUDGET_COST = Metric(
+    name="cfs_budget_cost_monthly", type=GAUGE, labels=("budget", "currency"),
+    exported_by=ExportedBy.LEADER,
+    meaning="monthly cost of the files that a budget covers",
+)  # fmt: skip
+BUDGET_LIMIT = Metric(
+    name="cfs_budget_limit_monthly", type=GAUGE, labels=("budget", "currency"),
+    exported_by=ExportedBy.LEADER,
+    meaning="monthly limit of a budget",
+)  # fmt: skip
 SITE_ROLE = Metric(
     name="cfs_site_role", type=GAUGE, labels=("role",), exported_by=ExportedBy.LEADER,
     meaning="with a second site, 1 for this site's role: `writes` (primary), `follows` (secondary) "
@@ -367,6 +472,11 @@ SITE_ROLE = Metric(
 SITE_TERM = Metric(
     name="cfs_site_term", type=GAUGE, exported_by=ExportedBy.LEADER,
     meaning="the site term, which increases with every failover",
+)  # fmt: skip
+BACKUP_TIME = Metric(
+    name="cfs_backup_last_success_timestamp_seconds", type=GAUGE, unit="seconds",
+    exported_by=ExportedBy.LEADER, labels=("destination", "endpoint"),
+    meaning="Unix time of the last good full backup; 0 if there is none",
 )  # fmt: skip
 SITE_LAG = Metric(
     name="cfs_site_lag_seconds", type=GAUGE, unit="seconds", exported_by=ExportedBy.LEADER,

@@ -9,8 +9,10 @@ Assembly
     gateway_node   a gateway process, and its S3 service
     nfs_service    the NFS service of a gateway
     site_link      the connection to the peer site
+    cache_settings the directory and size of a client's disk cache
     volume_keys    fetches a client's encryption keys
     s3_identity    looks up local users and groups for S3
+    audited_methods  audits operators' RPCs other than `root.admin`
     metrics        serves /metrics and /health
 
 Configuration

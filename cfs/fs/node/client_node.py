@@ -23,12 +23,16 @@ from cfs.fs.client.claim import Claim
 from cfs.fs.client.files import Files
 from cfs.fs.client.handover import ClientState
 from cfs.fs.client.limits import Limits
+from cfs.fs.data.cache_directory import CacheDirectory
+from cfs.fs.data.disk_cache import DiskCache
 from cfs.fs.data.fetcher import Fetcher
+from cfs.fs.data.native_reader import NativeReader
 from cfs.fs.data.nodes import Nodes
 from cfs.fs.data.uploader import Uploader
 from cfs.fs.gateway import supervisor
 from cfs.fs.metrics import clients
 from cfs.fs.metrics.page import Page
+from cfs.fs.node.cache_settings import CacheSettings
 from cfs.fs.node.ports import Ports
 from cfs.fs.node.process import Process
 from cfs.fs.node.volume_keys import VolumeKeys
@@ -42,7 +46,9 @@ RETRY_S = 0.5
 class ClientNode:
     """A process that accesses the cluster as a file system client once it is started."""
 
-    def __init__(self, directory: Path, *, ports: Ports | None = None) -> None:
+    def __init__(
+        self, directory: Path, *, ports: Ports | None = None, cache: CacheSettings | None = None
+    ) -> None:
         self.files: Files
         self.has_files = False
         """Whether this process's file system client has been created."""
@@ -53,6 +59,13 @@ class ClientNode:
         Services that start later register here.
         """
         self.process = Process(directory, handlers={"client.recall": self._recall}, ports=ports)
+        self._disk: DiskCache | None = None
+        cache = (cache or CacheSettings()).resolve(directory, self.process.configuration.client)
+        if cache is not None:
+            cluster_id = self.process.member.cluster_id
+            self._disk = DiskCache(
+                CacheDirectory(Path(cache.directory), cluster_id, cache.bytes_max)
+            )
 
     async def start(
         self, nursery: trio.Nursery, adopt: Callable[[], Awaitable[ClientState]] | None = None,
@@ -60,6 +73,8 @@ class ClientNode:
     ) -> Files:  # fmt: skip
         """Connect to the cluster, waiting up to `wait_s`, and return a file system client."""
         process = self.process
+        if self._disk is not None:
+            await self._disk.start(nursery)
         await nursery.start(process.pool.run)
         await nursery.start(process.view.run)
         nursery.start_soon(process.renew)
@@ -67,7 +82,9 @@ class ClientNode:
             await wait_for_cluster(self._reach_leader, wait_s)
         else:
             await process.view.refresh()
-        return await connect(process, nursery, self._register, adopt, exclusive=exclusive)
+        return await connect(
+            process, nursery, self._register, adopt, exclusive=exclusive, disk=self._disk
+        )
 
     async def _reach_leader(self) -> None:
         await self.process.view.refresh()
@@ -76,7 +93,12 @@ class ClientNode:
     async def add_client(self, nursery: trio.Nursery, *, delegate: bool = True) -> Files:
         """Create another client in this process, with its own leases; call after `start`."""
         return await connect(
-            self.process, nursery, self._others.append, beside=True, delegate=delegate
+            self.process,
+            nursery,
+            self._others.append,
+            beside=True,
+            delegate=delegate,
+            disk=self._disk,
         )
 
     def _register(self, files: Files) -> None:
@@ -91,6 +113,8 @@ class ClientNode:
         def show_all(page: Page) -> None:
             if self.has_files:
                 clients.client(page, self.files, self._others)
+            if self._disk is not None:
+                clients.disk_cache(page, self._disk)
             for collector in (show, *self.collectors):
                 collector(page)
 
@@ -129,7 +153,7 @@ async def wait_for_cluster(probe: Callable[[], Awaitable[None]], wait_s: float) 
 async def connect(
     process: Process, nursery: trio.Nursery, register: Callable[[Files], None],
     adopt: Callable[[], Awaitable[ClientState]] | None = None, *, exclusive: bool = False,
-    beside: bool = False, delegate: bool = True,
+    beside: bool = False, delegate: bool = True, disk: DiskCache | None = None,
 ) -> Files:  # fmt: skip
     """Create a client with volume encryption keys and a session, running its tasks in `nursery`.
 
@@ -140,7 +164,6 @@ async def connect(
     to take over the session of another process.
     """
     section = process.configuration.client
-
     keys = VolumeKeys(process)
     cipher = await keys.cipher()
     session = await process.leader.call(
@@ -157,7 +180,9 @@ async def connect(
         nodes=nodes,
         keys=keys.fetch,
         few_cores=process.ports.core_count <= 2,
+        disk=disk,
     )
+    _start_engine(process, nursery, fetcher)
     uploader = Uploader(
         pool=process.pool,
         cluster_map=lambda: process.view.map,
@@ -181,8 +206,7 @@ async def connect(
         ),
     )
     # Calling a method that the role may not use closes the connection.
-    may_report = process.member.role in BY_NAME["meta.accessed"].callers
-    files.client.access_times.enabled = may_report
+    files.client.access_times.enabled = process.member.role in BY_NAME["meta.accessed"].callers
     nursery.start_soon(keys.follow, uploader, fetcher)
     register(files)
     handed = await adopt() if adopt is not None else None
@@ -201,6 +225,16 @@ async def connect(
         raise
     nursery.start_soon(claim.keep)
     return files
+
+
+def _start_engine(process: Process, nursery: trio.Nursery, fetcher: Fetcher) -> None:
+    """Let the native engine serve a client's healthy reads, if it is available."""
+    if process.trust is not None:
+        reader = NativeReader(process.trust, lambda: fetcher.cipher)
+        reader.set_map(process.view.map)
+        process.view.watch(reader.set_map)
+        fetcher.use(reader)
+        nursery.start_soon(reader.run)
 
 
 @asynccontextmanager

@@ -35,6 +35,8 @@ from cfs.fs.node.quantity import (
 from cfs.fs.node.saved_text import encoding_of
 
 FILE_NAME = "cfs.toml"
+DISK_CACHE_BYTES_MIN = 64 << 20
+"""The smallest disk cache: it is written and evicted in units of up to 4 MiB."""
 ConfigurationError = quantity.ConfigurationError
 
 
@@ -85,6 +87,10 @@ class ClientSection:
     """Maximum amount of dirty (written but not yet stored) data in a mount."""
     cache_bytes: int = 64 << 20
     """Size of the read cache of decrypted chunks."""
+    disk_cache_dir: str = ""
+    """Directory of the [disk cache](disk-cache.md), relative to the client's; empty disables it."""
+    disk_cache_bytes: int = 10 << 30
+    """Size limit of the disk cache."""
     flush_s: float = 1.0
     """Maximum age of dirty data before it is written back."""
     binding: str = "kernel"
@@ -93,7 +99,7 @@ class ClientSection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class S3Section:
-    """`[s3]`: configuration of the S3 service that `cfs admin backup s3://...` writes to."""
+    """`[s3]`: configuration of the S3 service that `cfs backup` and `cfs admin backup` write to."""
 
     endpoint: str = ""
     """URL of the S3 service; empty means AWS."""
@@ -309,6 +315,7 @@ _RANGES: dict[str, tuple[float, float]] = {
     "storage.scrub_days": (0.001, math.inf),
     "meta.scrub_days": (0.001, math.inf),
     "client.dirty_bytes": (1, math.inf),
+    "client.disk_cache_bytes": (DISK_CACHE_BYTES_MIN, math.inf),
     "log.rotate_bytes": (0, math.inf),
     "log.keep": (0, 1000),
 }

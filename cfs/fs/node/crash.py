@@ -17,9 +17,11 @@ from pathlib import Path
 
 import trio
 
+from cfs.core.api import audit
 from cfs.core.api.drills import OUTAGE_S_MAX, Crash
 from cfs.core.api.meta import Empty
 from cfs.core.errors import Refused
+from cfs.fs.membership.audit import AuditReporter
 from cfs.fs.node.process import Process
 from cfs.net.handlers import Context
 from cfs.net.log import LOG
@@ -40,11 +42,15 @@ def allow_crash(process: Process, nursery: trio.Nursery) -> None:
         if not 0 < request.outage_s <= OUTAGE_S_MAX:
             raise Refused(f"the outage cannot last {request.outage_s} s: use 1 to {OUTAGE_S_MAX}")
         LOG.warning("drill_crash", by=context.peer.name, outage_s=request.outage_s)
-        nursery.start_soon(crash, request.outage_s)
+        nursery.start_soon(crash, request.outage_s, context.peer.name)
         return Empty()
 
-    async def crash(outage_s: int) -> None:
-        await trio.sleep(REPLY_S)
+    async def crash(outage_s: int, by: str) -> None:
+        freeze_at = trio.current_time() + REPLY_S
+        arguments = audit.describe({"by": by, "outage_s": outage_s})
+        action = audit.Action(name="drill_crash", outcome=audit.OK, arguments=arguments)
+        await AuditReporter(process.leader, process.view).try_send(action, timeout_s=REPLY_S)
+        await trio.sleep_until(freeze_at)
         _freeze_and_restart(outage_s)
 
     process.extra_handlers["node.crash"] = handle

@@ -11,9 +11,9 @@ from pathlib import Path
 from cfs.fs.gateway.fuse.mount_table import resolved
 from cfs.fs.node import processes
 
-_PATHS = ("--dir", "")
+_PATHS = ("--dir", "--cache-dir", "")
 """Options of `cfs mount` that take a local path; `""` stands for the mount point."""
-_VALUED = ("--dir", "--subdir", "--binding", "--metrics", "--wait")
+_VALUED = ("--dir", "--subdir", "--binding", "--metrics", "--wait", "--cache-dir", "--cache-size")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -28,6 +28,7 @@ from cfs.fs.gateway.s3.metering import Meter
 from cfs.fs.gateway.s3.protocol.hosts import Hosts
 from cfs.fs.gateway.service import Service, listen_address
 from cfs.fs.metrics import clients
+from cfs.fs.node.cache_settings import CacheSettings
 from cfs.fs.node.client_node import ClientNode
 from cfs.fs.node.process import Process
 from cfs.fs.node.s3_identity import current_groups
@@ -68,8 +69,9 @@ class Endpoint:
 
 
 async def serve(
-    nursery: trio.Nursery, directory: Path, builders: Sequence[Builder], metrics: str = ""
-) -> None:
+    nursery: trio.Nursery, directory: Path, builders: Sequence[Builder], metrics: str = "",
+    cache: CacheSettings | None = None,
+) -> None:  # fmt: skip
     """Run a gateway until `nursery` is cancelled, then finish requests and store their data."""
     stopped = trio.Event()
 
@@ -82,7 +84,7 @@ async def serve(
     nursery.start_soon(watch)
     with trio.CancelScope(shield=True):
         async with trio.open_nursery() as own:
-            node = ClientNode(directory)
+            node = ClientNode(directory, cache=cache)
             node.process.metrics = metrics or node.process.metrics
             await node.observe(own, lambda _page: None)
             files = await node.start(own)

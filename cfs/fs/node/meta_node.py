@@ -25,6 +25,7 @@ from cfs.fs.data.fragment_client import FragmentClient
 from cfs.fs.data.fragments import Fragments, ReadCounters
 from cfs.fs.data.uploader import Uploader
 from cfs.fs.gateway import supervisor
+from cfs.fs.membership.audit import AuditReporter
 from cfs.fs.membership.heartbeat import HeartbeatSender
 from cfs.fs.meta.journal.service import JournalService
 from cfs.fs.meta.log.log_owner import NOTE_NAME, require_own_log, votes
@@ -41,8 +42,9 @@ from cfs.fs.meta.transactions.leaders import Leaders
 from cfs.fs.metrics import nodes
 from cfs.fs.metrics.cluster import ClusterMetrics
 from cfs.fs.metrics.page import Page
+from cfs.fs.node.audited_methods import report_denial, with_audit
 from cfs.fs.node.client_node import connect
-from cfs.fs.node.ports import Ports
+from cfs.fs.node.ports import Ports, SystemPorts
 from cfs.fs.node.process import Process
 from cfs.fs.node.site_link import SiteLinks
 from cfs.fs.node.version import VERSION
@@ -205,7 +207,9 @@ class MetaNode:
     async def run(self, nursery: trio.Nursery) -> None:
         """Run the metadata node until it is cancelled or hits a fatal error."""
         process = self.process
-        server = await process.listen(self.handlers)
+        reporter = AuditReporter(process.leader, process.view)
+        server = await process.listen(with_audit(self.handlers, reporter))
+        server.on_denied = lambda peer: report_denial(reporter, peer)
         self._heartbeat = HeartbeatSender(
             node_id=process.member.node_id,
             view=process.view,
@@ -219,6 +223,7 @@ class MetaNode:
             memory=process.ports.memory_bytes,
             requests=process.usage.totals,
             older_mounts=lambda: _older_mounts(server.peers),
+            peers=lambda: server.peers,
         )
         self._cluster = ClusterMetrics(self.root_server)
         await process.observe(nursery, self._show, lambda: nodes.health_error(self._heartbeat))
@@ -229,8 +234,11 @@ class MetaNode:
         await nursery.start(self.service.run)
         await nursery.start(self.root_server.run)
         await nursery.start(self._heartbeat.run)
+        if isinstance(process.ports, SystemPorts):
+            nursery.start_soon(self.root_server.reports.run)
         if process.metrics:
             nursery.start_soon(self._cluster.run)
+        nursery.start_soon(reporter.run)
         nursery.start_soon(process.renew)
         nursery.start_soon(self.exporter.run)
         nursery.start_soon(self.journals.run, self.leaders)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from cfs.core.kv import ViewableStore
 from cfs.fs.disk.port import Directory
@@ -20,12 +20,16 @@ from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.membership.heartbeat import rss_anon_bytes
 from cfs.fs.meta.log.log_owner import STATE_NAME, require_own_state
 from cfs.fs.node.address import NodeTransport
+from cfs.fs.node.buckets import SystemBuckets
 from cfs.fs.node.configuration import FILE_NAME, Configuration, load
 from cfs.fs.store.layout import DiskHandle, DiskPath, path_of
 from cfs.net.counters import Counters
 from cfs.net.identity import Identity
 from cfs.net.ports import Entropy, Threads, Transport, WallClock
 from cfs.net.system import SystemClock, SystemEntropy, TrioThreads
+
+if TYPE_CHECKING:  # commands need not import the storage node
+    from cfs.fs.store.tier.link import Buckets
 
 
 class Network(Transport, Protocol):
@@ -64,6 +68,10 @@ class Ports(Protocol):
 
     def disks(self) -> Sequence[DiskHandle | DiskPath]:
         """Return the configured locations of a storage node's disks."""
+        ...
+
+    def buckets(self) -> Buckets:
+        """Return a storage node's access to S3 services."""
         ...
 
     def note(self, name: str) -> StateFile:
@@ -118,6 +126,10 @@ class SystemPorts:
         configured = self.configuration.storage.disks
         paths = [self.directory / d for d in configured] or [self.directory / "disk"]
         return [path_of(path) for path in paths]
+
+    def buckets(self) -> Buckets:
+        """Return a storage node's access to S3 services."""
+        return SystemBuckets()
 
     def note(self, name: str) -> StateFile:
         """Return a handle for a small state file in the node's directory."""

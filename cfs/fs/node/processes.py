@@ -31,12 +31,12 @@ class ProcessError(CfsError):
     exit_code = 3
 
 
-def claim(directory: Path) -> None:
-    """Write this process's pid file. Raises ProcessError if the directory is in use."""
-    other = running(directory)
-    if other is not None and other != os.getpid():
+def claim(directory: Path, child: int = 0) -> None:
+    """Write this process's or a child's pid file. Raises ProcessError if it is in use."""
+    pid, other = child or os.getpid(), running(directory)
+    if other is not None and other != pid:
         raise ProcessError(f"{directory} is in use by process {other}; stop that process first")
-    (directory / PID_FILE).write_text(f"{os.getpid()} {start_time(os.getpid())}\n")
+    (directory / PID_FILE).write_text(f"{pid} {start_time(pid)}\n")
 
 
 def leave(directory: Path, why: str = "") -> None:

@@ -17,6 +17,7 @@ import sys
 from collections.abc import Callable, Iterable
 
 from cfs.fs.node.processes import ProcessError
+from cfs.net import native
 
 _CHECK_INPUT = b"123456789"
 """The input for which CRC specifications publish a check value."""
@@ -28,6 +29,7 @@ def check_imported() -> list[str]:
 
     See `check`.
     """
+    native.available()  # imports the engine, if this process is going to use it
     return check([library for library in TESTS if library in sys.modules])
 
 
@@ -90,6 +92,23 @@ def _pycryptodome() -> bool:
     return True
 
 
+def _engine() -> bool:
+    import cfs_engine
+
+    if cfs_engine.INTERFACE != native.INTERFACE:
+        return False
+    key = cfs_engine.VolumeKey(bytes(32))
+    [[(_, chunk_id)]] = key.split([(_CHECK_INPUT, True)], 0)
+    _expect(chunk_id.hex()[:32], "f2aa03168300ec97959a31a249c54a2a")
+    plain = _SAMPLE * 40
+    small, framed = key.encrypt(
+        [(_CHECK_INPUT, chunk_id), (plain, chunk_id)], fast=False, framed=True
+    )
+    _expect(small[-16:].hex(), "13f1ec9d7f06052ccf2ddd1318742c42")
+    _expect(key.decrypt((chunk_id, len(plain), len(framed), b""), 0, len(plain), framed), plain)
+    return True
+
+
 def _lmdb() -> bool:
     import lmdb
 
@@ -133,7 +152,7 @@ def _zstandard() -> bool:
 TESTS: dict[str, Callable[[], bool]] = {
     "awscrt": _awscrt, "blake3": _blake3, "crc32c": _crc32c, "cryptography": _cryptography,
     "Crypto": _pycryptodome, "lmdb": _lmdb, "msgspec": _msgspec, "pyeclib": _pyeclib,
-    "pyfastcdc": _pyfastcdc, "zstandard": _zstandard,
+    "pyfastcdc": _pyfastcdc, "zstandard": _zstandard, "cfs_engine": _engine,
 }  # fmt: skip
 """The known-answer test of each native library, by module name.
 

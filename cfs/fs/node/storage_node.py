@@ -14,13 +14,17 @@ from cfs.fs.metrics.page import Page
 from cfs.fs.node.ports import Ports
 from cfs.fs.node.process import Process
 from cfs.fs.node.version import VERSION
+from cfs.fs.store.fragment_server import FragmentServer
 from cfs.fs.store.ledger import FILE_NAME, Ledger
 from cfs.fs.store.peers import Peers
 from cfs.fs.store.replacing import Replacements
 from cfs.fs.store.reporter import Reporter
 from cfs.fs.store.scrubber import Scrubber
 from cfs.fs.store.service import StorageService
+from cfs.fs.store.tier.link import Link
+from cfs.fs.store.tier.service import TierService
 from cfs.fs.store.transfer import Transfers
+from cfs.net.tls import TlsTransport
 
 _LOG = structlog.get_logger()
 
@@ -43,14 +47,25 @@ class StorageNode:
             ledger=Ledger(process.ports.note(FILE_NAME), str(directory)),
         )
 
+        self.fragment_server = None
+        if process.trust is not None and isinstance(process.transport, TlsTransport):
+            self.fragment_server = FragmentServer(
+                service=self.service,
+                transport=process.transport,
+                trust=process.trust,
+                usage=process.usage,
+            )
+
+        peers = Peers(
+            node_id=process.member.node_id,
+            calls=process.pool,
+            cluster_map=lambda: process.view.map,
+            handlers=self.service.handlers,
+        )
+        self.tier = self._tier_service(peers)
         self.scrubber = Scrubber(
             committers=self.service.committers,
-            peers=Peers(
-                node_id=process.member.node_id,
-                calls=process.pool,
-                cluster_map=lambda: process.view.map,
-                handlers=self.service.handlers,
-            ),
+            peers=peers,
             reporter=Reporter(process.leader),
             threads=process.threads,
             clock=process.clock,
@@ -71,6 +86,7 @@ class StorageNode:
             threads=process.threads,
             cluster_map=lambda: process.view.map,
             hold_epoch=process.view.hold,
+            tier=self.tier,
         )
 
         self._heartbeat = HeartbeatSender(
@@ -80,7 +96,9 @@ class StorageNode:
             started_ms=process.started_ms,
             version=VERSION,
             clock=process.clock,
-            store_stat=lambda: self.scrubber.with_counters(self.service.stat()),
+            store_stat=lambda: self.tier.with_counters(
+                self.scrubber.with_counters(self.service.stat())
+            ),
             counters=process.counters.snapshot,
             memory=process.ports.memory_bytes,
             requests=process.usage.totals,
@@ -91,7 +109,12 @@ class StorageNode:
         process = self.process
         await process.observe(nursery, self._show, lambda: nodes.health_error(self._heartbeat))
         server = await process.listen(
-            {**self.service.handlers, **self.scrubber.handlers, **self.transfers.handlers}
+            {
+                **self.service.handlers,
+                **self.scrubber.handlers,
+                **self.transfers.handlers,
+                **self.tier.handlers,
+            }
         )
         await nursery.start(process.pool.run)
         await nursery.start(process.view.run)
@@ -99,9 +122,20 @@ class StorageNode:
         await nursery.start(self._heartbeat.run)
         nursery.start_soon(process.renew)
         nursery.start_soon(self.scrubber.run)
+        if self.fragment_server is not None:
+            nursery.start_soon(self.fragment_server.run)
         _LOG.info("node_serving", role="storage", host=process.member.host, port=server.port)
         supervisor.notify_ready()
         await server.run()
+
+    def _tier_service(self, peers: Peers) -> TierService:
+        process = self.process
+        tier = TierService(
+            storage=self.service, peers=peers, link=Link(process.leader, process.ports.buckets()),
+            cluster_id=process.member.cluster_id, threads=process.threads, clock=process.clock,
+        )  # fmt: skip
+        peers.download = tier.objects.read_whole
+        return tier
 
     def _show(self, page: Page) -> None:
         beat = self._heartbeat.last

@@ -8,6 +8,7 @@ from cfs.core.errors import CfsError
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.data.uploader import Uploader
 from cfs.fs.node.process import Process
+from cfs.net import native
 from cfs.net.periodic import run_periodically
 
 POLL_S = 1.0
@@ -28,7 +29,7 @@ class VolumeKeys:
         """Return a cipher that encrypts with the current key and decrypts with any version."""
         version = self._process.view.map.key_version
         reply = await self._request_keys()
-        return ChunkCipher(reply.keys, version, cuts=reply.cuts)
+        return ChunkCipher(reply.keys, version, cuts=reply.cuts, engine=native.volume_key)
 
     async def follow(self, uploader: Uploader, fetcher: Fetcher) -> None:
         """Switch the uploader and fetcher to each new volume encryption key, until cancelled."""

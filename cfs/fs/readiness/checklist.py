@@ -25,6 +25,8 @@ from cfs.core.root.nodes import read_settings
 from cfs.core.root.sites import SiteRole
 from cfs.fs.backup.format import find_master_key, read_manifest, root_state
 from cfs.fs.backup.port import Objects
+from cfs.fs.repository.manifest import Header
+from cfs.fs.repository.writer import incompleteness
 from cfs.fs.root.health import conditions, skew, survival
 from cfs.fs.root.health.detector import used_of
 from cfs.fs.root.keys.master import fingerprint
@@ -63,6 +65,8 @@ class Facts:
     saved_key: bytes | None
     backup_age_max_s: int
     lag_max_s: int
+    full_backup: Callable[[], Header | None] = lambda: None
+    """Checks the newest full backup at the destination and returns its header, if there is one."""
 
 
 def evaluate(facts: Facts, skipped: Collection[str] = ()) -> dict[str, Verdict]:
@@ -193,14 +197,29 @@ def _keys(facts: Facts) -> Verdict:
 
 
 def _backup(facts: Facts) -> Verdict:
-    fix = "run cfs admin backup DEST daily, and pass DEST with --backup"
+    if (header := facts.full_backup()) is not None:
+        return _full_backup(facts, header)
+    fix = "run cfs backup schedule DEST or, daily, cfs admin backup DEST; pass DEST with --backup"
     if facts.backups is None:
         return Verdict(Result.FAIL, "no backup was verified", fix)
     manifest = read_manifest(facts.backups)
     if obstacle := backup_obstacle(root_state(facts.backups, manifest), facts.state):
         return Verdict(Result.FAIL, f"the newest backup {obstacle}", fix)
-    age_s = max(0, facts.now_ms - manifest["made_ms"]) / 1000
-    detail = f"the newest backup is {format_duration(age_s)} old"
+    return _backup_age(facts, "backup", manifest["made_ms"], fix)
+
+
+def _full_backup(facts: Facts, header: Header) -> Verdict:
+    fix = "run cfs backup create DEST, and cfs backup schedule DEST"
+    if header.cluster_id != facts.status.map.cluster_id.hex():
+        return Verdict(Result.FAIL, "the newest backup belongs to another cluster", fix)
+    if problem := incompleteness(header):
+        return Verdict(Result.FAIL, problem, fix)
+    return _backup_age(facts, "full backup", header.taken_ms, fix)
+
+
+def _backup_age(facts: Facts, kind: str, taken_ms: int, fix: str) -> Verdict:
+    age_s = max(0, facts.now_ms - taken_ms) / 1000
+    detail = f"the newest {kind} is {format_duration(age_s)} old"
     if age_s > facts.backup_age_max_s:
         limit = format_duration(facts.backup_age_max_s)
         return Verdict(Result.FAIL, f"{detail}; the limit is {limit}", fix)
@@ -235,8 +254,8 @@ def _replication(facts: Facts) -> Verdict:
     site = facts.site
     if not site.peer:
         return Verdict(
-            Result.WARN, "there is no second site, and backups contain no file data",
-            "add a secondary with cfs site invite, or copy the files with a backup program",
+            Result.WARN, "there is no second site, so a disaster loses all changes since a backup",
+            "add a secondary with cfs site invite, or rely on cfs backup schedule",
         )  # fmt: skip
     if site.role == SiteRole.ASIDE:
         return Verdict(Result.FAIL, "the sites have diverged", "run cfs failback")

@@ -4,6 +4,7 @@ server      assembles this package for one metadata node; read this first
 leadership  runs the root leader's workers for one term at a time
 service     handles the `root.*` RPC methods
 replica     this node's replica of the root group: proposals, reads, the applied map
+audit       records administrative commands in the audit log
 bootstrap   creates a cluster and starts the groups of its first node
 gateways    gateway heartbeats and service addresses
 members     reconciles this node's Raft groups with the cluster map
@@ -20,7 +21,10 @@ health/     failure detection and `cfs status`
 jobs/       the framework for long-running operations
 placement/  placement, repair and movement of fragments
 segments/   garbage collection, compaction and rewriting of segments
+backups/    keys, snapshots, schedules and status of full backups
+tier/       tiering of cold segments to an S3 bucket
 checks/     consistency checks: scrub and fsck
+reports/    index queries, cost, the capacity forecast and the alert webhook
 rollout/    canary upgrades
 sites/      replication to a secondary site, failover and failback
 """

@@ -28,6 +28,10 @@ class AllShards:
         self._shards = shards
         self._count = count
 
+    def first(self) -> AllShards:
+        """Return the same interface for shard 0 alone."""
+        return AllShards(self._shards, lambda: 1)
+
     async def each(self, act: Callable[[ShardId], Awaitable[Any]]) -> None:
         """Run a function concurrently for every metadata shard."""
         await run_all(act, map(ShardId, range(self._count())), at_once=CONCURRENCY)

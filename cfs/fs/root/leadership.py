@@ -18,6 +18,7 @@ from cfs.core.errors import CfsError, Retryable
 from cfs.core.root import commands, records, sites
 from cfs.core.root.nodes import read_settings
 from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.root.backups.scheduler import BackupScheduler
 from cfs.fs.root.checks.comparer import Comparer
 from cfs.fs.root.health.detector import Detector
 from cfs.fs.root.jobs.repair_scheduler import RepairScheduler
@@ -55,6 +56,7 @@ class RootLeadership:
         scheduler: RepairScheduler,
         balancer: Balancer,
         snapshots: Snapshots,
+        backups: BackupScheduler,
         quotas: Quotas,
         comparer: Comparer,
         compactor: Compactor | None,
@@ -72,6 +74,7 @@ class RootLeadership:
         self._scheduler = scheduler
         self._balancer = balancer
         self._snapshots = snapshots
+        self._backups = backups
         self._quotas = quotas
         self._comparer = comparer
         self._compactor = compactor
@@ -80,6 +83,8 @@ class RootLeadership:
         self._directory = directory
         self._threads = threads
         self._worker = worker
+        self.other_workers: list[Callable[[], Awaitable[object]]] = []
+        """Further workers that run for each term, at either site."""
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the cluster-wide workers whenever this node is root Raft leader, until cancelled."""
@@ -105,9 +110,12 @@ class RootLeadership:
             nursery.start_soon(self._watch_nodes)
             nursery.start_soon(self._balancer.run)
             nursery.start_soon(self._jobs.run)
+            nursery.start_soon(self._backups.run)
             nursery.start_soon(self._comparer.run)
             nursery.start_soon(self._upgrade.run)
             nursery.start_soon(self._run_role_workers)
+            for run in self.other_workers:
+                nursery.start_soon(run)
 
     async def _run_role_workers(self) -> None:
         """Run the primary's or the secondary's workers, switching when the site's role changes."""
@@ -171,7 +179,8 @@ class RootLeadership:
         changes = self._detector.poll(now, self._replica.nodes(), domains_needed)
         for change in changes:
             _LOG.info("node_state", node=change.node_id, old=change.old, new=change.new)
-            await self._replica.propose(commands.SetStates(changes=(change,)))
+        if changes:  # together, so that a failed rack causes one new map
+            await self._replica.propose(commands.SetStates(changes=changes))
 
     async def _guarded(self, action: Callable[[], Awaitable[None]]) -> None:
         try:

@@ -19,12 +19,19 @@ from cfs.core.root.nodes import read_settings
 from cfs.fs.membership.directory import Membership, NodeDirectory
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.all_shards import AllShards
+from cfs.fs.root.audit import AuditLog
+from cfs.fs.root.backups.catalog import Catalog as BackupCatalog
+from cfs.fs.root.backups.catalog import backup_problems
+from cfs.fs.root.backups.restores import Restores
+from cfs.fs.root.backups.scheduler import BackupScheduler
+from cfs.fs.root.backups.service import BackupService
 from cfs.fs.root.checks.comparer import Comparer
 from cfs.fs.root.checks.fsck import FsckJob
 from cfs.fs.root.checks.replicas import Replicas
 from cfs.fs.root.checks.scrub import ScrubJob
 from cfs.fs.root.checks.stripes import Stripes
 from cfs.fs.root.commands.admin import AdminCommands
+from cfs.fs.root.commands.api_tokens import ApiTokenCommands
 from cfs.fs.root.commands.explain import Explainer
 from cfs.fs.root.commands.insight import Insight
 from cfs.fs.root.commands.jobs import JobCommands
@@ -55,9 +62,11 @@ from cfs.fs.root.placement.placer import Placer
 from cfs.fs.root.placement.plans import Plans
 from cfs.fs.root.placement.redundancy import Redundancy
 from cfs.fs.root.placement.shortener import Shortener
+from cfs.fs.root.placement.throttle import Throttle
 from cfs.fs.root.ports import Host
 from cfs.fs.root.quotas import Quotas
 from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.reports.service import Reports
 from cfs.fs.root.rollout.service import Rollouts
 from cfs.fs.root.segments import relinker, sweep
 from cfs.fs.root.segments.collector import Collector
@@ -73,6 +82,7 @@ from cfs.fs.root.service import Number, RootService, plain_session_number
 from cfs.fs.root.sites.link import Links
 from cfs.fs.root.sites.replication import SiteReplication
 from cfs.fs.root.snapshots import Snapshots
+from cfs.fs.root.tier.service import Tiering
 from cfs.fs.root.upgrade import Upgrade
 from cfs.fs.root.workers import Worker
 from cfs.net.ports import Calls, Entropy, Threads, WallClock
@@ -137,7 +147,7 @@ class RootServer:
         )
         """The runner of background jobs (`cfs.fs.root.jobs.jobs`); register job kinds first."""
         insight = self._build_checks(view, calls, shards, clock, scrub_days)
-        fragments = Fragments(view=view, calls=calls, unreferred=sweep_of_shards.unreferred)
+        fragments = self._build_fragments(view, calls, sweep_of_shards)
         mover = Mover(replica=self.replica, fragments=fragments)
         scheduler = self._build_scheduler(mover, clock)
         plans = Plans(replica=self.replica, mover=mover, detector=self.detector, threads=threads)
@@ -146,15 +156,15 @@ class RootServer:
             self._register_rewriter(mover, fragments, shards, data)
             self._register_relinker(view, calls, shards, data)
         all_shards = AllShards(shards, lambda: view.map.shard_count)
-        self.snapshots = Snapshots(
-            replica=self.replica, shards=all_shards, worker=self.workers["snapshots"],
-        )  # fmt: skip
+        self.snapshots = self._build_snapshots(all_shards)
         quotas = self._build_quotas(view, shards, clock)
+        self._build_backups(view, calls, shards, quotas)
         self._trees = self._build_tree_jobs(connect)
         compactor = self._compactor(shards, data, sweep_of_shards)
         self._paths = Paths(view=view, shards=shards)
         self._gateways = Gateways(self.replica, self.vault)
         self.status = self._status(node_id, view, shards, outgrown)
+        self.reports = self._build_reports(name, home, shards)
         self._replication = self._build_replication(links, shards, all_shards, data)
         self._build_upgrades()
         self._leadership = RootLeadership(
@@ -163,28 +173,36 @@ class RootServer:
             balancer=Balancer(replica=self.replica, plans=plans, scheduler=scheduler),
             comparer=self._comparer, compactor=compactor, snapshots=self.snapshots, quotas=quotas,
             upgrade=self._upgrade, replication=self._replication, directory=home, threads=threads,
-            scheduler=scheduler, worker=self.workers["nodes"],
+            scheduler=scheduler, worker=self.workers["nodes"], backups=self._backup_scheduler,
         )  # fmt: skip
         self._members = Members(node_id=node_id, host=host, view=view,
                                 worker=self.workers["members"])  # fmt: skip
         self._master = self._build_master_key(home, node_id, calls, entropy, threads)
         if data is not None:
             self._register_reencryptor(shards, data, threads)
+        self._build_tiering(view, calls, shards, entropy)
         self.admin = self._admin(clock, entropy, redundancy, plans, insight)
-        service = RootService(
+        self.handlers = self._all_handlers(self._build_service(home, view, clock, number))
+
+    def _build_service(
+        self, home: NodeDirectory, view: ClusterView, clock: WallClock, number: Number
+    ) -> RootService:
+        return RootService(
             replica=self.replica, view=view, vault=self.vault, detector=self.detector,
             status=self.status, admin=self.admin,
             clock=clock, repairer=self._stripes.repairer, number=number,
             session_key=home.session_key(), avoid_leaders=self._rollouts.avoid_leaders,
         )  # fmt: skip
-        self.handlers = self._all_handlers(service)
 
     def _all_handlers(self, service: RootService) -> Mapping[str, Handler]:
         return {
             **service.handlers,
+            **self._audit.handlers(service.handlers["root.admin"]),
             **self._gateways.handlers,
             **self._rollouts.handlers,
             **self._master.handlers,
+            **self._backups.handlers,
+            **self.tiering.handlers,
             **self._smb.handlers,
             **self._quota_commands.handlers,
             **(self._trees.handlers if self._trees is not None else {}),
@@ -200,6 +218,26 @@ class RootServer:
         )  # fmt: skip
         self.jobs.register(master.kind)
         return master
+
+    def _build_snapshots(self, shards: AllShards) -> Snapshots:
+        return Snapshots(replica=self.replica, shards=shards, worker=self.workers["snapshots"])
+
+    def _build_reports(self, name: str, home: NodeDirectory, shards: Shards) -> Reports:
+        return Reports(
+            node=name, directory=home.path, replica=self.replica, vault=self.vault, shards=shards,
+            status=self.status,
+        )  # fmt: skip
+
+    def _build_tiering(
+        self, view: ClusterView, calls: Calls, shards: Shards, entropy: Entropy
+    ) -> None:
+        self.tiering: Tiering = Tiering(
+            replica=self.replica, view=view, vault=self.vault, calls=calls, shards=shards,
+            detector=self.detector, collector=self.collector, jobs=self.jobs, entropy=entropy,
+            workers=self.workers,
+        )  # fmt: skip
+        self._leadership.other_workers.append(self.tiering.run)
+        self.status.tier, self.status.tier_problems = self.tiering.summary, self.tiering.problems
 
     def _build_upgrades(self) -> None:
         self._rollouts: Rollouts = Rollouts(self.replica, self.jobs, self.status.build)
@@ -223,7 +261,10 @@ class RootServer:
         """Return this site's data capacity in bytes; None until all storage nodes report.
 
         Stored data counts as capacity too, because it is normally a copy of the other site's data.
+        With a tier, the disks do not limit the capacity, and the result is None as well.
         """
+        if self.tiering.summary() is not None:
+            return None
         nodes = [record.node for record in self.replica.nodes()]
         stores = [n.node_id for n in nodes if (n.role, n.state) == (Role.STORAGE, NodeState.IN)]
         free, profile = self.detector.free_bytes(stores), self.replica.cluster().profile
@@ -241,6 +282,7 @@ class RootServer:
             detector=self.detector,
             shards=shards,
             workers=self._worker_states,
+            backups=lambda: backup_problems(self.backup_catalog, self.replica.now_ms()),
             outgrown=outgrown,
             gateways=self._gateways.status,
         )
@@ -300,6 +342,7 @@ class RootServer:
         plans: Plans,
         insight: Insight,
     ) -> AdminCommands:
+        self._audit: AuditLog = AuditLog(self.replica)
         self._smb = SmbCommands(self.replica, self.vault)
         admin = AdminCommands(
             replica=self.replica,
@@ -308,15 +351,21 @@ class RootServer:
             entropy=entropy,
             collect=self.collector.wake,
             others={
+                **self._audit.table,
+                **ApiTokenCommands(self.replica, self.vault, entropy).table,
                 **JobCommands(self.jobs).table,
                 **NodeCommands(self.replica, redundancy, plans, self.jobs).table,
                 **insight.table,
+                **self.reports.table,
+                **self.tiering.table,
                 **self._smb.table,
                 **self._gateways.table,
                 **NfsCommands(
                     replica=self.replica, vault=self.vault, paths=self._paths, entropy=entropy
                 ).table,
                 **self._quota_commands.table,
+                **self._backups.table,
+                **self._backup_scheduler.table,
                 **self._upgrade.table,
                 **self._rollouts.table,
                 **SnapshotCommands(self.replica, self.snapshots).table,
@@ -329,6 +378,12 @@ class RootServer:
         if self._replication is not None:
             self._replication.admin = admin
         return admin
+
+    def _build_fragments(self, view: ClusterView, calls: Calls, garbage: Sweep) -> Fragments:
+        throttle = Throttle(
+            lambda: read_settings(self.replica.state).node_rate, self.detector.clients_queue_at
+        )
+        return Fragments(view=view, calls=calls, unreferred=garbage.unreferred, throttle=throttle)
 
     def _build_scheduler(self, mover: Mover, clock: WallClock) -> RepairScheduler:
         return RepairScheduler(
@@ -441,6 +496,23 @@ class RootServer:
         )  # fmt: skip
         return quotas
 
+    def _build_backups(
+        self, view: ClusterView, calls: Calls, shards: Shards, quotas: Quotas
+    ) -> None:
+        replica, vault = self.replica, self.vault
+        catalog = self.backup_catalog = BackupCatalog(replica, vault)
+        restores = Restores(
+            replica=replica, vault=vault, catalog=catalog, limits=quotas, jobs=self.jobs,
+            shards=AllShards(shards, lambda: view.map.shard_count),
+        )  # fmt: skip
+        self._backups: BackupService = BackupService(
+            replica=replica, vault=vault, catalog=catalog, worker=self.snapshots, restores=restores
+        )
+        self._backup_scheduler: BackupScheduler = BackupScheduler(
+            replica=replica, catalog=catalog, service=self._backups, jobs=self.jobs, shards=shards,
+            view=view, calls=calls,
+        )  # fmt: skip
+
     def _build_tree_jobs(self, connect: Connect | None) -> TreeJobs | None:
         if connect is None:
             return None
@@ -457,4 +529,5 @@ class RootServer:
         return await self._quota_commands.miscounted(shard)
 
     def _worker_states(self) -> list[WorkerStatus]:
-        return [w.status() for w in self.workers.values()] + self.jobs.worker_states()
+        own = [worker.status() for worker in self.workers.values()]
+        return [*own, *self.reports.workers(), *self.jobs.worker_states()]

@@ -10,7 +10,7 @@ barrier or on proposals.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 import trio
@@ -26,6 +26,7 @@ from cfs.core.place import domains
 from cfs.core.root import commands, records, snapshots
 from cfs.core.root.machine import check_token
 from cfs.core.root.records import TokenRecord
+from cfs.fs.membership.map_delta import MapHistory
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.commands.admin import AdminCommands
 from cfs.fs.root.commands.nfs import read_exports
@@ -93,6 +94,9 @@ class RootService:
         self._avoid_leaders = avoid_leaders
         self._number = number
         self._view = view
+        self._history = MapHistory(view.map)
+        view.watch(self._history.record)
+        self._median_clock = skew.MedianClock()
         self._vault = vault
         self._detector = detector
         self._status_builder = status
@@ -111,6 +115,7 @@ class RootService:
             "root.web": self._web,
             "root.heartbeat": self._heartbeat,
             "root.status": self._status,
+            "root.space": self._space,
             "root.admin": self._admin,
             "root.findings": self._findings,
             "root.snapshots": self._snapshots,
@@ -122,8 +127,10 @@ class RootService:
         if request.repairing:
             self._replica.require()
             repairer = self._repairer(request.repairing)
+        delta = self._history.since(request.have_epoch) if request.accepts_delta else None
         return root.GetMapReply(
-            map=self._view.map if self._view.epoch > request.have_epoch else None,
+            map=self._view.map if delta is None and self._view.epoch > request.have_epoch else None,
+            delta=delta,
             root_leader=self._replica.leader,
             now_ms=self._now_ms(),
             repairer=repairer,
@@ -319,7 +326,7 @@ class RootService:
             raise Refused(f"{context.peer.role} {context.peer.name} is not node {request.node_id}")
         now = trio.current_time()
         self._detector.beat(now, request)
-        ahead_ms = skew.ahead_ms(self._detector.beats, now, request.node_id)
+        ahead_ms = self._median_clock.ahead_ms(self._detector.beats, now, request.node_id)
         return root.HeartbeatReply(
             epoch=self._view.epoch, ahead_ms=ahead_ms, avoid_leaders=self._avoid_leaders()
         )
@@ -329,6 +336,12 @@ class RootService:
     ) -> root.Status:
         await self._replica.read()
         return await self._status_builder.build()
+
+    def _space(
+        self, _context: Context, _request: meta.Empty, _payload: Any
+    ) -> root.FreeSpace | Awaitable[root.FreeSpace]:
+        self._replica.require()
+        return self._status_builder.cached_space() or self._status_builder.space()
 
     async def _findings(
         self, _context: Context, request: scrub.ReportFindings, _payload: Any
@@ -340,9 +353,10 @@ class RootService:
 
     async def _admin(self, context: Context, request: root.Admin, _payload: Any) -> root.AdminReply:
         self._replica.require()
-        value = await self._admin_commands.run(
-            request.command, request.arguments, by=context.peer.name
-        )
+        by, actor = context.peer.name, request.actor
+        if actor is not None and actor.via in {"api", "console"}:
+            by = f"{actor.user} ({actor.via})"
+        value = await self._admin_commands.run(request.command, request.arguments, by=by)
         return root.AdminReply(value=value)
 
     async def _snapshots(

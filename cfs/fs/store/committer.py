@@ -9,6 +9,7 @@ jobs are idempotent. A group is limited by `GROUP_BYTES_MAX`, and the queue by t
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 
 import trio
 
@@ -30,7 +31,11 @@ CHECKPOINT_S = 1.0
 class Committer:
     """The group commit queue of one storage disk, and the tasks that serve it."""
 
-    def __init__(self, disk: Disk, threads: Threads) -> None:
+    def __init__(
+        self, disk: Disk, threads: Threads, on_changed: Callable[[bytes], None] = lambda _: None
+    ) -> None:
+        """Create the queue; `on_changed` gets each segment that a commit writes or deletes."""
+        self._on_changed = on_changed
         self.disk = disk
         self.queued_bytes = 0
         self._client_bytes = 0
@@ -112,7 +117,9 @@ class Committer:
             self.writes.observe(trio.current_time() - began)
             self.queued_bytes -= size
             self._client_bytes -= sum(_client_size(job) for job, _ in group)
-            for _, done in group:
+            for job, done in group:
+                for segment in (job.segment,) if isinstance(job, Put) else job.segments:
+                    self._on_changed(segment)
                 done.set()
         if self.disk.checkpoint_due or self.disk.damaged:
             self._due.set()

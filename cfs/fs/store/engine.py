@@ -5,6 +5,7 @@ of puts and deletes at a time:
 
     put      append record -> fdatasync -> index (memory) -> reply
     delete   append tombstone -> fdatasync -> index (memory), dedupe entries -> punch -> reply
+    swap     append stub or fragment -> fdatasync -> index (memory) -> delete the old record
     later    `checkpoint`: fdatasync punched volumes -> commit index, synced -> remove empty volumes
 
 The index lags the logs. `recovery` replays them into it at open, and rebuilds it if it is missing
@@ -47,6 +48,7 @@ from cfs.fs.store.jobs import (
 from cfs.fs.store.layout import OpenStore, open_empty_index, open_index
 from cfs.fs.store.reclaim import (
     PUNCHES_MAX,
+    append_late_tombstones,
     append_or_full,
     append_tombstones,
     apply_tombstones,
@@ -123,6 +125,10 @@ class Disk:
         entry = fragments.get(segment, index)
         return None if entry is None else (index, entry)
 
+    def volume_path(self, volume: int) -> str | None:
+        """Return the path of a fragment log file, or None on a simulated disk."""
+        return self._log.path(volume)
+
     def read_now(self, entry: Entry, offset: int, length: int) -> Buffer | None:
         """Read and verify a range from the page cache; None if uncached or corrupt."""
         first, at, size = touched_blocks(entry, offset, length)
@@ -143,6 +149,7 @@ class Disk:
             if located is None:
                 raise NotFound(f"fragment {segment.hex()}.{index} is not on {self.name}")
             entry = located[1]
+            entry.require_local()
             if entry == seen:  # read twice, wrong twice
                 break
             seen = entry
@@ -297,7 +304,9 @@ class Disk:
     def _commit(self, puts: Sequence[Put], deletes: Sequence[Delete]) -> None:
         began = self._log.active, self._log.end
         tombstones = tombstones_for(self._index, deletes)
-        fresh, replaced = self._admit(puts)
+        deleted = {(dead.segment, dead.index) for dead in tombstones}
+        fresh = self._admit([p for p in puts if not (p.swap and (p.segment, p.index) in deleted)])
+        replaced, swapped = self._superseded(fresh)
         tombstones += replaced
         try:
             append_tombstones(self._log, self._index, tombstones, self._clock.time_ns())
@@ -312,17 +321,39 @@ class Disk:
         self._log.release()
         apply_tombstones(self._index, tombstones)
         for (put, record), (volume, offset) in zip(fresh, locations, strict=False):
-            self._index.insert(put.segment, put.index, Entry.of(record, volume, offset))
+            self._index.insert(
+                put.segment, put.index, Entry.of(record, volume, offset, put.payload)
+            )
+        if swapped and locations:
+            append_late_tombstones(self._log, swapped, self._clock.time_ns())
         for delete in deletes:
             for segment in delete.segments:
                 self._index.forget(segment)
         punch_dead(self._log, self._index, PUNCHES_MAX)
 
-    def _admit(self, puts: Sequence[Put]) -> tuple[list[tuple[Put, Record]], list[Tombstone]]:
-        """Select the fragment writes that are new and fit on the disk.
+    def _superseded(
+        self, fresh: list[tuple[Put, Record]]
+    ) -> tuple[list[Tombstone], list[Tombstone]]:
+        """Return tombstones for the records that writes replace: damaged ones, and swapped ones.
 
-        Also returns tombstones for the records that they replace.
+        A swapped record is intact, so its tombstone must not be durable before its successor.
         """
+        replaced: list[Tombstone] = []
+        swapped: list[Tombstone] = []
+        for put, _ in fresh:
+            if (old := self._index.get(put.segment, put.index)) is not None:
+                tombstone = Tombstone(put.segment, put.index, old.volume, old.offset)
+                (swapped if put.stub or old.stub else replaced).append(tombstone)
+        return replaced, swapped
+
+    def _floor(self, put: Put) -> int:
+        """Return the free bytes that a write must leave. Eviction has to work on a full disk."""
+        if put.swap:
+            return 0 if put.stub else self.reserve_bytes
+        return self.reserve_bytes // 2 if put.repair else self.reserve_bytes
+
+    def _admit(self, puts: Sequence[Put]) -> list[tuple[Put, Record]]:
+        """Select the fragment writes that are new and fit on the disk."""
         free = self._directory.usage()[1] if puts else 0
         if self._index.unpunched and free < self.reserve_bytes + sum(
             len(put.payload) + HEADER_BYTES_MAX + ALIGNMENT for put in puts
@@ -330,30 +361,30 @@ class Disk:
             punch_dead(self._log, self._index)
             free = self._directory.usage()[1]
         fresh: dict[tuple[bytes, int], tuple[Put, Record]] = {}
-        replaced: list[Tombstone] = []
         now_ns = self._clock.time_ns()
         for put in puts:
             record = record_of(put, now_ns)
+            new = Entry.of(record, 0, 0, put.payload)
             duplicate = fresh.get((put.segment, put.index))
             existing = self._index.get(put.segment, put.index)
             if duplicate is not None:
-                if not is_same(duplicate[1], record):
+                if not is_same(Entry.of(duplicate[1], 0, 0, duplicate[0].payload), new):
                     put.error = differs(put)
                 continue
+            if put.swap and (existing is None or (put.replace and not existing.stub)):
+                continue  # it was deleted meanwhile, or recalled before its stub was repaired
             if existing is not None and not put.replace:
-                if not is_same(existing, record):
+                if not is_same(existing, new):
                     put.error = differs(put)
                     continue
-                if not put.repair or is_intact(self._log, existing):
+                if not put.repair or (existing.stub == new.stub and is_intact(self._log, existing)):
                     continue
-            if free - record.span < (self.reserve_bytes // 2 if put.repair else self.reserve_bytes):
+            if free - record.span < self._floor(put):
                 put.error = NoSpace(f"disk {self.name} has no free space above its reserve")
                 continue
             free -= record.span
             fresh[put.segment, put.index] = put, record
-            if existing is not None:
-                replaced.append(Tombstone(put.segment, put.index, existing.volume, existing.offset))
-        return list(fresh.values()), replaced
+        return list(fresh.values())
 
     def _store(self, fresh: list[tuple[Put, Record]]) -> list[tuple[int, int]]:
         if not fresh:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
-from cfs.core.segment.record import HEADER_BYTES, Record, aligned
+from cfs.core.errors import Tiered
+from cfs.core.segment.record import HEADER_BYTES, Record, RecordKind, aligned
+from cfs.core.segment.stub import Stub
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True):
@@ -20,6 +22,21 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     sealed_bytes: int
     written_ns: int
     block_crcs: bytes
+    stub: bytes = b""
+    """The record's payload if that is a stub, and not the fragment's data."""
+
+    @property
+    def contents(self) -> tuple[int, bytes]:
+        """The length and block checksums of the fragment's data, even if it is tiered."""
+        if not self.stub:
+            return self.payload_length, self.block_crcs
+        stub = Stub.decode(self.stub)
+        return stub.fragment_length, stub.block_crcs(stub.index)
+
+    def require_local(self) -> None:
+        """Raise Tiered if the fragment has been replaced with a stub."""
+        if self.stub:
+            raise Tiered("the fragment is in the tier's bucket", stub=self.stub)
 
     @property
     def payload_at(self) -> int:
@@ -37,8 +54,8 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
         return aligned(self.length)
 
     @staticmethod
-    def of(record: Record, volume: int, offset: int) -> Entry:
-        """Build the index entry for a fragment's log record."""
+    def of(record: Record, volume: int, offset: int, payload: bytes | memoryview = b"") -> Entry:
+        """Build the index entry for a fragment's log record; a stub needs its `payload`."""
         return Entry(
             volume=volume,
             offset=offset,
@@ -50,6 +67,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
             sealed_bytes=record.sealed_bytes,
             written_ns=record.written_ns,
             block_crcs=record.block_crcs,
+            stub=bytes(payload) if record.kind is RecordKind.STUB else b"",
         )
 
 

@@ -7,6 +7,8 @@ Owns the keys of one `cfs.core.kv.Store`. Numbers big endian:
     R segment(16) chunk id(32)   empty: the dedupe entries that point to a segment
     P volume(4) offset(8)        length(4): a dead record whose blocks are not known to be free
     V volume(4)                  use of a volume: fragments(4) stored(8) raw(8) sealed(8)
+    H segment(16)                wall clock(8), s, of a client's last read; only with a tier
+    M tiered                     stubs(8), and for those of fragment 0: segments(8) bytes(8)
     M position                   volume(4) offset(8): the index holds every record before it
     M corrupt, M lost            counters(8)
     M lostms                     wall clock(8), ms, when logs last turned out to lack something
@@ -15,6 +17,7 @@ Owns the keys of one `cfs.core.kv.Store`. Numbers big endian:
 
     Entry: version 1 (1) volume(4) offset(8) payload length(4) data(2) parity(2) segment length(4)
            raw(8) sealed(8) written_ns(8) block checksums(4 each)
+    Entry of a stub: the same with version 2, followed by the stub
 
 The block checksums are here too, so that a read costs one access to the disk, not two. Where values
 of a later version are written, `M format` has named it before. The store has every value under a
@@ -43,10 +46,12 @@ from cfs.core.errors import Corrupt, Unavailable
 from cfs.core.formats import Format
 from cfs.core.ids import ChunkId
 from cfs.core.kv import Store, prefix_end
-from cfs.core.levels import packer
+from cfs.core.levels import OLDEST, TIERING, packer
 from cfs.fs.store.entry import Entry, Use
 
-_FORMAT = Format("the fragment index", "the disk stays as it is, out of use")
+_FORMAT = Format(
+    "the fragment index", "the disk stays as it is, out of use", levels=(OLDEST, TIERING)
+)
 PENDING_MAX = 20_000
 """The number of buffered index changes at which a commit is due: 10 MB at 500 bytes each."""
 
@@ -56,7 +61,8 @@ _location = struct.Struct(">IQ")
 _u16, _u32, _u64 = (struct.Struct(form) for form in (">H", ">I", ">Q"))
 _POSITION, _CORRUPT, _SCRUB = b"Mposition", b"Mcorrupt", b"Mscrub"
 _LOST, _LOST_MS, _FORMAT_KEY = b"Mlost", b"Mlostms", b"Mformat"
-_VERSION = _FORMAT.version
+_TIERED, _tiered = b"Mtiered", struct.Struct(">QQQ")
+_VERSION, _STUB_VERSION = 1, 2
 _encode_ref = packer(ChunkRef)
 _decode_ref = msgspec.msgpack.Decoder(ChunkRef).decode
 
@@ -74,8 +80,12 @@ class FragmentIndex:
         self._lock, self._commit_lock = threading.Lock(), threading.Lock()
         self._pending: SortedDict[bytes, bytes | None] = SortedDict()
         self._frozen: SortedDict[bytes, bytes | None] = SortedDict()
-        if (version := self._get(_FORMAT_KEY)) is not None:
-            raise _FORMAT.later(int.from_bytes(version, "big"))
+        version = int.from_bytes(self._get(_FORMAT_KEY) or b"", "big")
+        if version > _FORMAT.version:
+            raise _FORMAT.later(version)
+        self.stubs, self.tiered_segments, self.tiered_bytes = _tiered.unpack(
+            self._get(_TIERED) or bytes(_tiered.size)
+        )
         position = self._get(_POSITION)
         self.position: tuple[int, int] | None = _location.unpack(position) if position else None
         self.corrupt_reads = self._number(_CORRUPT)
@@ -135,8 +145,11 @@ class FragmentIndex:
         entry = self.get(segment, index)
         if entry is None:
             return None
+        was_read = self.last_read_s(segment)
         with self._lock:
             self._pending[b"F" + segment + _u16.pack(index)] = None
+            if was_read:
+                self._pending[b"H" + segment] = None
             self._count(index, entry, -1)
         if keep != (entry.volume, entry.offset):
             self.add_dead(entry.volume, entry.offset, entry.span)
@@ -182,6 +195,15 @@ class FragmentIndex:
         with self._lock:
             self.lost_ms = now_ms
             self._pending[_LOST_MS] = _u64.pack(now_ms)
+
+    def last_read_s(self, segment: bytes) -> int:
+        """Return the wall-clock time of a client's last recorded read of a segment, or 0."""
+        return self._number(b"H" + segment)
+
+    def note_read(self, segment: bytes, now_s: int) -> None:
+        """Record a client's read of a segment; it is durable after the next commit."""
+        with self._lock:
+            self._pending[b"H" + segment] = _u64.pack(now_s)
 
     def scrub_progress(self) -> bytes | None:
         """Return the scrubber's saved progress, if any."""
@@ -327,6 +349,15 @@ class FragmentIndex:
         self.volumes[entry.volume] = use
         self.total = self.total.plus(index, entry, sign)
         self._pending[b"V" + _u32.pack(entry.volume)] = _use.pack(*(msgspec.structs.astuple(use)))
+        if entry.stub:
+            self.stubs += sign
+            if index == 0:
+                self.tiered_segments += sign
+                self.tiered_bytes += sign * entry.segment_length
+            self._pending[_TIERED] = _tiered.pack(
+                self.stubs, self.tiered_segments, self.tiered_bytes
+            )
+            self._pending[_FORMAT_KEY] = bytes([_STUB_VERSION])
 
 
 _USE_FIELDS = ("fragments", "stored", "raw", "sealed")
@@ -335,7 +366,7 @@ _USE_FIELDS = ("fragments", "stored", "raw", "sealed")
 def _encode(entry: Entry) -> bytes:
     return (
         _entry.pack(
-            _VERSION,
+            _STUB_VERSION if entry.stub else _VERSION,
             entry.volume,
             entry.offset,
             entry.payload_length,
@@ -347,14 +378,16 @@ def _encode(entry: Entry) -> bytes:
             entry.written_ns,
         )
         + entry.block_crcs
+        + entry.stub
     )
 
 
 def _decode(value: bytes) -> Entry:
-    if value[0] != _VERSION:
+    if value[0] not in (_VERSION, _STUB_VERSION):
         raise _FORMAT.later(value[0])
     (_, volume, offset, payload_length, data, parity, segment_length, raw, sealed,
      written_ns) = _entry.unpack_from(value)  # fmt: skip
+    stub_at = len(value) - (payload_length if value[0] == _STUB_VERSION else 0)
     return Entry(
         volume=volume,
         offset=offset,
@@ -365,5 +398,6 @@ def _decode(value: bytes) -> Entry:
         raw_bytes=raw,
         sealed_bytes=sealed,
         written_ns=written_ns,
-        block_crcs=value[_entry.size :],
+        block_crcs=value[_entry.size : stub_at],
+        stub=value[stub_at:],
     )

@@ -33,6 +33,10 @@ class Put(msgspec.Struct, kw_only=True):
     payload: bytes | memoryview
     replace: bool = False
     """Whether the payload is verified and overwrites any stored version of the fragment."""
+    stub: bool = False
+    """Whether the payload is an encoded stub."""
+    swap: bool = False
+    """Whether to exchange a stored fragment with its stub or the reverse, and never to add one."""
     error: CfsError | None = None
 
 
@@ -47,10 +51,21 @@ class Delete(msgspec.Struct, kw_only=True):
     error: CfsError | None = None
 
 
+def swap_of(
+    segment: bytes, index: int, entry: Entry, payload: bytes | memoryview, *, stub: bool
+) -> Put:
+    """Return the write that replaces a stored fragment with its stub, or the reverse."""
+    return Put(
+        segment=SegmentId(segment), index=index, data=entry.data, parity=entry.parity,
+        segment_length=entry.segment_length, raw_bytes=entry.raw_bytes,
+        sealed_bytes=entry.sealed_bytes, repair=True, payload=payload, stub=stub, swap=True,
+    )  # fmt: skip
+
+
 def record_of(put: Put, now_ns: int) -> Record:
     """Build the on-disk record header for a fragment write, computing its checksums."""
     return Record(
-        kind=RecordKind.FRAGMENT,
+        kind=RecordKind.STUB if put.stub else RecordKind.FRAGMENT,
         segment=put.segment,
         index=put.index,
         data=put.data,
@@ -64,11 +79,10 @@ def record_of(put: Put, now_ns: int) -> Record:
     )
 
 
-def is_same(stored: Entry | Record, record: Record) -> bool:
+def is_same(stored: Entry, record: Entry) -> bool:
     """Return whether a stored fragment has the same contents as one about to be written."""
     return (
-        stored.payload_length == record.payload_length
-        and stored.block_crcs == record.block_crcs
+        stored.contents == record.contents
         and stored.data == record.data
         and stored.parity == record.parity
         and stored.segment_length == record.segment_length

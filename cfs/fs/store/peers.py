@@ -6,7 +6,7 @@ Stateless. Local fragments go through the same handlers, without a connection.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
 import trio
@@ -14,10 +14,12 @@ import trio
 from cfs.core.api.cluster import ClusterMap, NodeState, Profile, Role
 from cfs.core.api.scrub import ForgetEntries
 from cfs.core.api.store import GetFragment, PutFragment
+from cfs.core.api.tier import Restore
 from cfs.core.code import erasure
-from cfs.core.errors import CfsError, Corrupt, DeadlineExceeded, NotFound, Unavailable
+from cfs.core.errors import CfsError, Corrupt, DeadlineExceeded, NotFound, Tiered, Unavailable
 from cfs.core.ids import SegmentId
 from cfs.core.place.group import placement_group_of
+from cfs.core.segment.stub import Stub
 from cfs.net.handlers import Handler
 from cfs.net.ports import Calls
 
@@ -42,6 +44,8 @@ class Peers:
         self._calls = calls
         self._map = cluster_map
         self._handlers = handlers
+        self.download: Callable[[bytes, Stub], Awaitable[bytes]] = _no_tier
+        """Reads a whole segment from the tier's bucket. Raises NotFound, Corrupt, Unavailable."""
 
     def name_of(self, node: int) -> str:
         """Return a node's name for use in messages."""
@@ -73,6 +77,10 @@ class Peers:
     async def put(self, node: int, request: PutFragment, payload: Buffer) -> None:
         """Store a fragment; durable on return."""
         await self._call(node, "store.put", request, payload)
+
+    async def restore(self, node: int, request: Restore, payload: Buffer) -> None:
+        """Replace another node's stub with its fragment; durable on return."""
+        await self._call(node, "store.tier_restore", request, payload)
 
     async def forget_entries(self, segment: bytes) -> None:
         """Drop a data segment's dedupe entries on every node, skipping nodes that fail."""
@@ -109,6 +117,8 @@ class Peers:
         if profile.data == 1 and fragments:
             return bytes(fragments[-1])
         if len(fragments) < profile.data:
+            if (stub := stub_among(failed)) is not None:
+                return bytes(erasure.encode(await self.download(segment, stub), profile)[index])
             raise worst(failed, f"{len(fragments)} of the {profile.data} fragments needed are good")
         return erasure.reconstruct(index, fragments, profile)
 
@@ -131,6 +141,12 @@ class Peers:
         raise DeadlineExceeded(f"{method}: this node's own disks did not answer in time")
 
 
+def stub_among(failed: Iterable[CfsError]) -> Stub | None:
+    """Return a stub that a node has sent instead of its fragment, if there is one."""
+    stubs = (error.detail.get("stub") for error in failed if isinstance(error, Tiered))
+    return next((Stub.decode(stub) for stub in stubs if isinstance(stub, bytes)), None)
+
+
 def worst(failed: Iterable[CfsError], message: str) -> CfsError:
     """Combine fragment read errors into one, preferring a transient error."""
     failed = list(failed)
@@ -141,3 +157,7 @@ def worst(failed: Iterable[CfsError], message: str) -> CfsError:
         if isinstance(error, Corrupt):
             return Corrupt(f"{message}: {error}")
     return NotFound(message)
+
+
+async def _no_tier(segment: bytes, _stub: Stub) -> bytes:
+    raise Unavailable(f"segment {segment.hex()} is tiered, and this node cannot read the bucket")

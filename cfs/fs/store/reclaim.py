@@ -88,18 +88,22 @@ def append_tombstones(
     """
     for at in range(0, len(tombstones), TOMBSTONES_MAX):
         part = tombstones[at : at + TOMBSTONES_MAX]
-        payload = encode_tombstones(part)
-        record = Record(
-            kind=RecordKind.TOMBSTONE,
-            written_ns=now_ns,
-            payload_length=len(payload),
-            block_crcs=checksum_blocks(payload),
-        )
+        record, payload = _tombstone_record(part, now_ns)
         if append_or_full(log, [(record, payload)]):
             continue
         _clear(log, index, part)
         if not append_or_full(log, [(record, payload)]):
             raise NoSpace("the disk is full and deleting needs a block: try again")
+
+
+def append_late_tombstones(log: VolumeLog, tombstones: list[Tombstone], now_ns: int) -> None:
+    """Log and sync the tombstones of records whose successors are durable. Raises OSError.
+
+    A replay prefers the later record anyway. The tombstones only keep it from mistaking a
+    half-punched hole for damage, so they are left out on a full disk.
+    """
+    if append_or_full(log, [_tombstone_record(tombstones, now_ns)]):
+        log.sync()
 
 
 def apply_tombstones(index: FragmentIndex, tombstones: Iterable[Tombstone]) -> None:
@@ -155,6 +159,17 @@ def remove_volumes(log: VolumeLog, index: FragmentIndex, volumes: list[int]) -> 
         index.drop_volume(volume)
     if volumes:
         log.sync_names()
+
+
+def _tombstone_record(tombstones: list[Tombstone], now_ns: int) -> tuple[Record, bytes]:
+    payload = encode_tombstones(tombstones)
+    record = Record(
+        kind=RecordKind.TOMBSTONE,
+        written_ns=now_ns,
+        payload_length=len(payload),
+        block_crcs=checksum_blocks(payload),
+    )
+    return record, payload
 
 
 def _clear(log: VolumeLog, index: FragmentIndex, tombstones: list[Tombstone]) -> None:

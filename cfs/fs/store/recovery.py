@@ -144,8 +144,10 @@ def _replay_record(
     index: FragmentIndex, volume: int, scanned: ScannedRecord, damage: dict[tuple[int, int], int]
 ) -> None:
     record = scanned.record
-    if record.kind is RecordKind.FRAGMENT:
-        index.insert(record.segment, record.index, Entry.of(record, volume, scanned.offset))
+    if record.kind in (RecordKind.FRAGMENT, RecordKind.STUB):
+        index.insert(
+            record.segment, record.index, Entry.of(record, volume, scanned.offset, scanned.payload)
+        )
     elif record.kind is RecordKind.TOMBSTONE:
         for dead in decode_tombstones(scanned.payload):
             entry = index.get(dead.segment, dead.index)

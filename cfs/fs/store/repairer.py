@@ -37,7 +37,7 @@ class FragmentRepairer:
         repaired = False
         if repair:
             try:
-                payload = await self._good_bytes(committer, segment, index, entry)
+                payload = entry.stub or await self._good_bytes(committer, segment, index, entry)
                 await committer.submit(
                     Put(
                         segment=SegmentId(segment),
@@ -50,6 +50,8 @@ class FragmentRepairer:
                         repair=True,
                         payload=payload,
                         replace=True,
+                        stub=bool(entry.stub),
+                        swap=bool(entry.stub),
                     )
                 )
                 _, damage = await self._threads.run(disk.damage_of, segment, index)

@@ -36,7 +36,7 @@ A read is short only at the end of the volume log.
 
 
 class ScannedRecord(msgspec.Struct, frozen=True):
-    """A fragment log record found by the scan; `payload` is set only for tombstones."""
+    """A fragment log record found by the scan; `payload` is set only for tombstones and stubs."""
 
     offset: int
     record: Record
@@ -67,7 +67,7 @@ def scan_volume(
                 offset,
                 min(record.span, size - offset),
                 damaged=True,
-                headed=record.kind is RecordKind.FRAGMENT,
+                headed=record.kind in (RecordKind.FRAGMENT, RecordKind.STUB),
             )
         else:
             yield ScannedRecord(offset, record, payload)
@@ -85,13 +85,13 @@ def _record_at(read: Read, disk_id: bytes, volume: int, offset: int, size: int) 
 
 
 def _payload(read: Read, record: Record, offset: int, *, verify: bool) -> bytes | None:
-    tombstone = record.kind is RecordKind.TOMBSTONE
-    if not verify and not tombstone:
+    needed = record.kind in (RecordKind.TOMBSTONE, RecordKind.STUB)
+    if not verify and not needed:
         return b""
     payload = read(offset + record.payload_start, record.payload_length)
     if len(payload) < record.payload_length or not blocks_match(record.block_crcs, 0, payload):
         return None
-    return payload if tombstone else b""
+    return payload if needed else b""
 
 
 def _gap_at(read: Read, disk_id: bytes, volume: int, offset: int, size: int) -> Gap:

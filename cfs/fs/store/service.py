@@ -55,6 +55,7 @@ from cfs.fs.store.layout import DiskHandle, DiskPath
 from cfs.fs.store.ledger import Ledger
 from cfs.fs.store.opener import DiskOpener
 from cfs.fs.store.stats import stat_of
+from cfs.fs.store.tier.heat import SegmentQueue
 from cfs.net.handlers import Context, Handler
 from cfs.net.ports import Entropy, Threads, WallClock
 
@@ -65,6 +66,7 @@ LIST_LIMIT_MAX = 10_000
 POLL_S = 5.0
 """How often to check whether a missing disk has appeared."""
 _NS = 1_000_000_000
+_CLIENTS = frozenset({Role.CLIENT, Role.GATEWAY, Role.READER, Role.ADMIN})
 
 
 class StorageService:
@@ -107,6 +109,10 @@ class StorageService:
             reserve_bytes=reserve_bytes,
         )
         self._committers: list[Committer] = []
+        self.on_changed: Callable[[bytes], None] = lambda _segment: None
+        """A callback for each segment that is written or deleted; set it before `run`."""
+        self.just_read = SegmentQueue()
+        """The segments that clients have read since tiering last saved the times of reads."""
         self.suspect: Callable[[bytes, int], object] = lambda *_: None
         """A callback for fragments that failed verification on a read."""
         self.may_replace: Callable[[Disk, bytes, int, str], Awaitable[None]] = _refuse_replacement
@@ -148,10 +154,28 @@ class StorageService:
         """Return the node's statistics, at the cost of a few system calls per disk."""
         return stat_of(self._committers, self._opener.failed.values())
 
+    def location(self, segment: bytes, index: int) -> tuple[str, int, int] | None:
+        """Return the file, offset and length of a fragment's payload, or None if unavailable."""
+        try:
+            disk, _, entry = self._locate(GetFragment(segment=segment, index=index))
+            entry.require_local()
+        except CfsError:
+            return None
+        path = disk.volume_path(entry.volume)
+        return None if path is None else (path, entry.payload_at, entry.payload_length)
+
+    def note_read(self, segment: bytes) -> None:
+        """Record that a client has read a local fragment, which keeps its segment on the disks."""
+        self.just_read.add(segment)
+
+    async def put_stub(self, request: PutFragment, stub: bytes) -> None:
+        """Store a stub that was copied from another node; it is queued without yielding."""
+        await self._put(None, request, stub, stub=True)
+
     # --- handlers ------------------------------------------------------------------------------
 
     def _put(
-        self, context: Context | None, request: PutFragment, payload: Buffer
+        self, context: Context | None, request: PutFragment, payload: Buffer, *, stub: bool = False
     ) -> Coroutine[Any, Any, Empty]:
         if (
             len(request.segment) != SEGMENT_ID_BYTES
@@ -182,12 +206,16 @@ class StorageService:
             repair=request.repair,
             payload=payload if isinstance(payload, bytes) else memoryview(payload),
             replace=request.replace,
+            stub=stub,
         )
         return self._stored(committer, put, request.epoch, requester)
 
-    def _get(self, _context: Context, request: GetFragment, _payload: Buffer) -> Any:
+    def _get(self, context: Context | None, request: GetFragment, _payload: Buffer) -> Any:
         _check_segment(request.segment)
         disk, index, entry = self._locate(request)
+        entry.require_local()
+        if is_client(context):
+            self.note_read(request.segment)
         offset, length = request.offset, request.length
         if offset < 0 or length < 0 or offset + length > entry.payload_length:
             raise Malformed(f"a fragment of {entry.payload_length} bytes has no such range")
@@ -266,7 +294,9 @@ class StorageService:
 
     async def _open_disks(self, nursery: trio.Nursery) -> None:
         """Open all available disks and start their committers."""
-        opened = [Committer(disk, self._threads) for disk in await self._opener.open()]
+        opened = [
+            Committer(disk, self._threads, self.on_changed) for disk in await self._opener.open()
+        ]
         self._committers = sorted([*self._committers, *opened], key=lambda c: c.disk.disk_id)
         for committer in opened:
             nursery.start_soon(committer.run)
@@ -362,7 +392,13 @@ class StorageService:
             segment_length=entry.segment_length,
             length=entry.payload_length,
             age_s=max(0, self._clock.time_ns() - entry.written_ns) // _NS,
+            tiered=bool(entry.stub),
         )
+
+
+def is_client(context: Context | None) -> bool:
+    """Return whether a request is on behalf of a user, unlike those of repair or replication."""
+    return context is not None and context.peer.role in _CLIENTS
 
 
 async def _refuse_replacement(_disk: Disk, segment: bytes, index: int, _by: str) -> None:

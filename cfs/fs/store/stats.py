@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from cfs.core.api.store import DiskStat, StoreStat
+from cfs.core.api.tier import TierStat
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.engine import FULL_BYTES
 
@@ -57,6 +58,18 @@ def stat_of(committers: Sequence[Committer], failed: Iterable[str]) -> StoreStat
         disks=tuple(disks),
         lost_ms=max((c.disk.counts().lost_ms for c in committers), default=0),
         queued_bytes=sum(c.client_peak() for c in committers),
+        tier=_stubs_of(committers),
+    )
+
+
+def _stubs_of(committers: Sequence[Committer]) -> TierStat | None:
+    indexes = [c.disk.counts() for c in committers if c.disk.counts().stubs and not c.disk.fenced]
+    if not indexes:
+        return None
+    return TierStat(
+        stubs=sum(index.stubs for index in indexes),
+        segments=sum(index.tiered_segments for index in indexes),
+        segment_bytes=sum(index.tiered_bytes for index in indexes),
     )
 
 

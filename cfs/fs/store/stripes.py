@@ -20,9 +20,9 @@ from cfs.core.api.cluster import Profile
 from cfs.core.api.scrub import Chunk, Finding, Stripe
 from cfs.core.api.store import PutFragment
 from cfs.core.code import erasure
-from cfs.core.errors import CfsError, Corrupt, NotFound
+from cfs.core.errors import CfsError, Corrupt, NotFound, Tiered
 from cfs.core.segment import container
-from cfs.fs.store.peers import Peers
+from cfs.fs.store.peers import Peers, stub_among
 from cfs.net.ports import Threads
 
 _LOG = structlog.get_logger()
@@ -57,17 +57,19 @@ class StripeVerifier:
         length = erasure.fragment_length(stripe.segment_length, profile)
         good: dict[Location, bytes] = {}
         bad: dict[Location, str] = {}
-        unknown: set[Location] = set()
+        failed: dict[Location, CfsError] = {}
         for location in self._locations(stripe, profile):
-            await self._read(stripe, location, length, good, bad, unknown)
+            await self._read(stripe, location, length, good, bad, failed)
+        unknown = {place for place, error in failed.items() if not isinstance(error, Tiered)}
+        downloaded = await self._read_object(stripe, failed, good, bad)
         result.bytes_read = sum(map(len, good.values()))
         columns: dict[int, bytes] = {}
-        for (_, index), fragment in good.items():
+        for (_, index), fragment in (good | downloaded).items():
             columns.setdefault(index, fragment)
         if len(columns) < (1 if profile.data == 1 else profile.data):
             await self._report_loss(stripe, profile, columns, bad, unknown, result)
             return result
-        choice = await self._threads.run(choose, stripe, profile, good)
+        choice = await self._threads.run(choose, stripe, profile, good | downloaded)
         if choice is None:
             result.findings.append(
                 self._finding(
@@ -91,7 +93,7 @@ class StripeVerifier:
 
     async def _read(
         self, stripe: Stripe, location: Location, length: int,
-        good: dict[Location, bytes], bad: dict[Location, str], unknown: set[Location],
+        good: dict[Location, bytes], bad: dict[Location, str], failed: dict[Location, CfsError],
     ) -> None:  # fmt: skip
         try:
             fragment = await self._peers.get(location[0], stripe.segment, location[1])
@@ -99,13 +101,31 @@ class StripeVerifier:
             return
         except Corrupt as error:
             bad[location] = str(error)
-        except CfsError:
-            unknown.add(location)
+        except CfsError as error:
+            failed[location] = error
         else:
             if len(fragment) == length:
                 good[location] = fragment
             else:
                 bad[location] = f"it has {len(fragment)} bytes, not {length}"
+
+    async def _read_object(
+        self, stripe: Stripe, failed: Mapping[Location, CfsError], good: dict[Location, bytes],
+        bad: dict[Location, str],
+    ) -> dict[Location, bytes]:  # fmt: skip
+        """Count stubs as good or bad according to their object; return its fragments as node 0."""
+        stub = stub_among(failed.values())
+        if stub is None:
+            return {}
+        stubs = [location for location, error in failed.items() if isinstance(error, Tiered)]
+        try:
+            segment = await self._peers.download(stripe.segment, stub)
+        except (NotFound, Corrupt) as error:
+            bad.update(dict.fromkeys(stubs, str(error)))
+            return {}
+        fragments = list(map(bytes, await self._threads.run(erasure.encode, segment, stub.profile)))
+        good.update({(node, index): fragments[index] for node, index in stubs})
+        return {(0, index): fragment for index, fragment in enumerate(fragments)}
 
     def _locations(self, stripe: Stripe, profile: Profile) -> list[Location]:
         """Return the distinct locations where a stripe's fragments are or should be."""

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from hashlib import blake2b
+from typing import Protocol
 
 import trio
 
@@ -45,10 +46,12 @@ from cfs.core.errors import (
 )
 from cfs.core.ids import SEGMENT_ID_BYTES, SegmentId
 from cfs.core.place.group import placement_group_of
+from cfs.core.segment.stub import Stub
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.entry import Entry
 from cfs.fs.store.jobs import Delete
+from cfs.fs.store.peers import stub_among
 from cfs.net.handlers import Context, Handler
 from cfs.net.ports import Calls, Threads
 from cfs.net.tasks import open_tasks
@@ -71,6 +74,18 @@ Buffer = bytes | bytearray | memoryview
 _Key = tuple[bytes, int]
 
 
+class Tier(Protocol):
+    """Tiering's part in a move; implemented by `cfs.fs.store.tier.service.TierService`."""
+
+    async def accepts(self, stub: Stub) -> bool:
+        """Return whether a stub may stand in for a fragment on this node."""
+        ...
+
+    async def adopt(self, header: PutFragment, stub: Stub) -> int:
+        """Store a fragment of a tiered segment; return the number of bytes stored."""
+        ...
+
+
 class Transfers:
     """The RPC handlers that list, fetch, fence and drop fragments when placement groups move.
 
@@ -87,6 +102,7 @@ class Transfers:
         threads: Threads,
         cluster_map: Callable[[], ClusterMap | None],
         hold_epoch: Callable[[int], Awaitable[None]],
+        tier: Tier | None = None,
     ) -> None:
         self.handlers: Mapping[str, Handler] = {
             "store.held": self._held,
@@ -101,6 +117,7 @@ class Transfers:
         self._threads = threads
         self._cluster_map = cluster_map
         self._hold_epoch = hold_epoch
+        self._tier = tier
 
     # --- listing
 
@@ -109,8 +126,10 @@ class Transfers:
             raise Malformed("the list of placement groups is invalid")
         rows: dict[_Key, Held] = {}
         stops: list[_Key] = []
-        for committer in self._committers():
-            page, stop = await self._threads.run(page_of, committer.disk, request)
+        committers = self._committers()
+        limit = min(PAGE_ROWS, request.limit // len(committers) + 1) if request.limit else PAGE_ROWS
+        for committer in committers:
+            page, stop = await self._threads.run(page_of, committer.disk, request, limit)
             if stop is not None:
                 stops.append(stop)
             for row in page:
@@ -167,11 +186,16 @@ class Transfers:
             sealed_bytes=wanted.sealed_bytes,
             repair=True,
         )
-        await self._put(None, header, payload)  # type: ignore[arg-type]
+        if isinstance(payload, Stub):
+            assert self._tier is not None
+            copied = await self._tier.adopt(header, payload)
+        else:
+            await self._put(None, header, payload)  # type: ignore[arg-type]
+            copied = len(payload)
         digest = await self._read_back(wanted)
         if not digest:
             raise Unavailable(f"{_name(wanted)} was stored and cannot be read back: check the disk")
-        return Fetched(digest=digest, copied=len(payload))
+        return Fetched(digest=digest, copied=copied)
 
     async def _read_back(self, wanted: Fetch) -> bytes:
         """Verify a fragment on disk and return its digest; empty if missing or damaged."""
@@ -183,10 +207,16 @@ class Transfers:
                 continue
             entry, damage = await self._threads.run(disk.damage_of, wanted.segment, wanted.index)
             if entry is not None and not damage:
+                if (
+                    entry.stub
+                    and self._tier
+                    and not await self._tier.accepts(Stub.decode(entry.stub))
+                ):
+                    continue  # its object may be deleted, so it must not count as a copy
                 return digest_of(entry)
         return b""
 
-    async def _obtain(self, wanted: Fetch) -> Buffer:
+    async def _obtain(self, wanted: Fetch) -> Buffer | Stub:
         """Copy a fragment from a node that has it, or rebuild it from the segment's other ones."""
         profile = Profile(wanted.data, wanted.parity)
         failed: list[CfsError] = []
@@ -203,6 +233,8 @@ class Transfers:
                 if wanted.segment_length < _HOP_BYTES:
                     return rebuild(wanted.index, columns, profile)
                 return await self._threads.run(rebuild, wanted.index, columns, profile)
+        if self._tier is not None and (stub := stub_among(failed)) is not None:
+            return stub.for_fragment(wanted.index)
         for error in failed:
             if not isinstance(error, NotFound | Corrupt):
                 raise Unavailable(f"{_name(wanted)} cannot be fetched now: {error}")
@@ -293,19 +325,20 @@ class Transfers:
             raise Refused(f"this node is a member of placement group {group}: nothing is dropped")
 
 
-def page_of(disk: Disk, request: ListHeld) -> tuple[list[Held], _Key | None]:
+def page_of(disk: Disk, request: ListHeld, limit: int) -> tuple[list[Held], _Key | None]:
     """List one batch of a disk's fragments in some placement groups, with the next cursor.
 
     The cursor is None at the end.
     """
     groups = frozenset(request.groups)
     rows: list[Held] = []
-    sound = disk.usable
+    sound, omit = disk.usable, request.omit
     entries: Iterator[tuple[bytes, int, Entry]] = disk.index.after(
         request.after, request.after_index
     )
     for scanned, (segment, index, entry) in enumerate(entries, start=1):
-        if placement_group_of(SegmentId(segment), request.group_count) in groups:
+        omitted = omit is not None and omit.matches(entry.data, entry.parity, entry.segment_length)
+        if not omitted and placement_group_of(SegmentId(segment), request.group_count) in groups:
             rows.append(
                 Held(
                     segment=segment,
@@ -318,17 +351,20 @@ def page_of(disk: Disk, request: ListHeld) -> tuple[list[Held], _Key | None]:
                     sealed_bytes=entry.sealed_bytes,
                     digest=digest_of(entry),
                     sound=sound,
+                    written_ms=entry.written_ns // 1_000_000,
+                    tiered=bool(entry.stub),
                 )
             )
-        if len(rows) >= PAGE_ROWS or scanned >= PAGE_SCANNED_MAX:
+        if len(rows) >= limit or scanned >= PAGE_SCANNED_MAX:
             return rows, (segment, index)
     return rows, None
 
 
 def digest_of(entry: Entry) -> bytes:
     """Return a digest of a fragment's block checksums and coding parameters."""
-    form = f"{entry.data} {entry.parity} {entry.segment_length} {entry.payload_length} "
-    return blake2b(form.encode() + entry.block_crcs, digest_size=DIGEST_BYTES).digest()
+    length, block_crcs = entry.contents
+    form = f"{entry.data} {entry.parity} {entry.segment_length} {length} "
+    return blake2b(form.encode() + block_crcs, digest_size=DIGEST_BYTES).digest()
 
 
 def _matches_digest(disk: Disk, proof: Proof) -> bool:

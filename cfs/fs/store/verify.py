@@ -58,10 +58,10 @@ def _damage_at(log: VolumeLog, disk_id: bytes, segment: bytes, index: int, entry
         record = decode_header(data[:start], place_of(disk_id, entry.volume, entry.offset))
     except Newer:
         return ""  # its checksum is right
-    if record is None or record.kind is not RecordKind.FRAGMENT:
+    if record is None or record.kind not in (RecordKind.FRAGMENT, RecordKind.STUB):
         return f"its header in volume {entry.volume} does not match its checksum"
     if (record.segment, record.index) != (segment, index) or (
-        Entry.of(record, entry.volume, entry.offset) != entry
+        Entry.of(record, entry.volume, entry.offset, data[start:]) != entry
     ):
         return f"its header in volume {entry.volume} describes another fragment"
     return ""

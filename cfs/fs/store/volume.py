@@ -97,6 +97,11 @@ class VolumeLog:
         """List the numbers of the disk's fragment log files."""
         return sorted(self._numbers)
 
+    def path(self, volume: int) -> str | None:
+        """Return the path of a fragment log file, or None on a simulated disk."""
+        directory = getattr(self._directory, "path", None)
+        return None if directory is None else f"{directory}/{_name(volume)}"
+
     def append(self, records: Sequence[tuple[Record, bytes | memoryview]]) -> list[tuple[int, int]]:
         """Append records to the fragment log without syncing; return each file and offset.
 

@@ -86,7 +86,7 @@ class _Agent:
         return WATCH_S if self._trial.record.state == State.ACTIVE else BUSY_POLL_S
 
     async def _poll(self) -> None:
-        record = self._trial.record
+        record = self._trial.reported
         report = Report(
             version=self._packages.current(), rollout=record.rollout, state=record.state,
             error=record.error,

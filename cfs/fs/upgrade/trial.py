@@ -62,6 +62,7 @@ class Trial:
         self._file = file
         self._packages = packages
         self._services = services
+        self._staging: Record | None = None
         try:
             self.record = msgspec.json.decode(file.read() or b"{}", type=Record)
         except UNREADABLE as error:
@@ -69,6 +70,11 @@ class Trial:
                 f"the upgrade agent's state cannot be read ({error}); check the link "
                 "/opt/cfs/current, then empty /var/lib/cfs-upgrade"
             ) from None
+
+    @property
+    def reported(self) -> Record:
+        """The state for the root leader, whose rollback must also wait for unfinished staging."""
+        return self._staging or self.record
 
     def step(self, order: Order, silent_s: float) -> None:
         """Advance this machine's upgrade by at most one state transition.
@@ -106,12 +112,15 @@ class Trial:
         except CfsError as error:  # nothing is deleted: a process may be running that version
             self._store(record, state=State.REVERTED, error=_brief(error))
             return
+        self._staging = msgspec.structs.replace(record, state=State.STAGING)
         try:
             self._packages.stage(record.version, order.source, record.timeout_s)
         except (CfsError, OSError) as error:
             self._withdraw(record, error)
         else:
             self._store(record)
+        finally:
+            self._staging = None
 
     def _leave_staged(self, goal: State | None) -> None:
         record = self.record

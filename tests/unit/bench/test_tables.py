@@ -134,3 +134,17 @@ def test_a_paired_ratio_is_independent_of_machine_speed() -> None:
     assert tables.paired_ratio([(9, 10), (90, 100), (45, 50)]) == pytest.approx((0.9, 0))
     assert tables.paired_ratio([(2, 1), (1, 2)]) == pytest.approx((1, math.log(2)))
     assert math.isnan(tables.paired_ratio([(1, 2)])[1])
+
+
+def test_cpu_times_are_medians_and_only_cfs_has_an_event_loop():
+    records = [
+        *({"key": "cfs", "cpu": {"pgbench": {"machine": 100 * n, "loop": n}}} for n in (1, 2, 9)),
+        {"key": "gluster", "cpu": {"cached_seq_read": {"machine": 900}}},
+        {"key": "gluster"},
+    ]
+    assert tables.cpu_table(records, {"cfs": "CFS", "gluster": "G"}).splitlines() == [
+        "| CPU per operation (µs) | CFS | CFS: mount's event loop | G |",
+        "| :--- | ---: | ---: | ---: |",
+        "| cached_seq_read (MiB) | - | - | 900 |",
+        "| pgbench | 200 | 2.00 | - |",
+    ]

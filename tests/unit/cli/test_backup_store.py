@@ -3,7 +3,7 @@
 import pytest
 
 from cfs.cli.backup_store import open_store
-from cfs.fs.backup import s3
+from cfs.fs.bucket import client
 from cfs.fs.node.configuration import ConfigurationError, S3Section
 
 ENV_ENDPOINT = "http://127.0.0.1:9"
@@ -14,7 +14,7 @@ def account(monkeypatch, tmp_path):
     """Return a function that opens an S3 destination and returns the account it used."""
     file = tmp_path / "credentials"
     file.write_text("[default]\naws_access_key_id = a\naws_secret_access_key = b\n")
-    monkeypatch.setattr(s3, "Bucket", lambda _bucket, _prefix, account: account)
+    monkeypatch.setattr(client, "S3Bucket", lambda _bucket, _prefix, account: account)
 
     def opened(**more):
         return open_store("s3://bucket/x", credentials=file, **more)

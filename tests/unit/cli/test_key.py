@@ -4,10 +4,15 @@ import itertools
 
 import pytest
 
-from cfs.cli.commands.key import combine, combine_key, split_key
+from cfs.cli.commands.key import combine, combine_key, rotate, split_key
 from cfs.core.errors import CfsError
 
 KEY = bytes(range(32))
+
+
+def test_a_rate_without_reencryption_is_refused(tmp_path):
+    with pytest.raises(CfsError, match="add --reseal"):
+        rotate(tmp_path, max_rate="10M")
 
 
 def test_any_three_of_five_give_the_key():

@@ -129,7 +129,7 @@ def test_help_lists_every_command_in_its_section(group):
 def test_every_admin_node_command_is_an_alias_of_a_node_command():
     groups = top_command().commands
     node, aliases = groups["node"].commands, groups["admin"].commands["node"].commands
-    assert set(aliases) == {"add", "drain", "list", "remove", "set"}
+    assert set(aliases) == {"add", "drain", "list", "out", "remove", "set"}
     for name, alias in aliases.items():
         command = node["usage" if name == "list" else name]
         assert alias.callback.__wrapped__ is command.callback.__wrapped__

@@ -137,3 +137,14 @@ def test_mixed_versions_are_reported_once_with_any_leader(leader_says_so):
     assert with_version_warning(mixed).problems == (PROBLEM, *warnings)
     assert "version 2, but 1 on c" in warnings[0]
     assert with_version_warning(cluster) == cluster
+
+
+def test_processes_are_named_when_their_data_paths_differ() -> None:
+    cluster = status("s1", "s2", "s3", down=frozenset({2}))
+    assert "data path: python in all processes" in printed(cluster, 80)
+    first, *others = cluster.nodes
+    replace = msgspec.structs.replace
+    heartbeat = replace(first.heartbeat, native=True, native_clients=("a",), python_clients=("b",))
+    cluster = replace(cluster, nodes=(replace(first, heartbeat=heartbeat), *others))
+    assert as_plain(cluster)["data_paths"] == {"native": ["a", "s1"], "python": ["b", "s2"]}
+    assert "data path: python on b, s2" in printed(cluster, 80)

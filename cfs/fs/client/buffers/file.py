@@ -51,6 +51,17 @@ class Streaming(Protocol):
         """Notify the running flush that the file has more dirty data."""
 
 
+class LentExtents(Protocol):
+    """The interface of `loans.Loan`, which documents it."""
+
+    reads_ahead: bool
+    fetching: bool
+
+    def cover(self, start: int, stop: int) -> None: ...
+    def withdraw_range(self, start: int, stop: int) -> None: ...
+    def withdraw(self) -> None: ...
+
+
 class File:
     """State of an inode that is open, dirty, or write-leased."""
 
@@ -73,6 +84,8 @@ class File:
         "ino",
         "inode",
         "journal",
+        "lend_after",
+        "loan",
         "local_locks_epoch",
         "mtime_ns",
         "next_offset",
@@ -160,12 +173,12 @@ class File:
         self.error: CfsError | None = None
         self.error_count = 0
         self.tiles: list[Extent] = []
-        self.tiles_start = 0
-        self.tiles_end = 0
+        self.tiles_start = self.tiles_end = 0
         self.tiles_epoch = -1
-        self.next_offset = 0
-        self.window = 0
-        self.ahead_until = 0
+        self.next_offset = self.window = self.ahead_until = 0
+        self.loan: LentExtents | None = None
+        """The extents that the native engine may read; see `loans`."""
+        self.lend_after = 0.0
 
     # --- leases
 
@@ -224,6 +237,12 @@ class File:
         self.charged = attr.charged
         self.version = max(self.version, attr.version)
         return not lost
+
+    def end_loan(self) -> None:
+        """Withdraw all extents from the native engine."""
+        if self.loan is not None:
+            self.loan.withdraw()
+            self.loan = None
 
     def check_write(self, *, appends: bool) -> None:
         """Raise EPERM where the file's protection forbids a write; call under the WRITE lease."""
@@ -286,6 +305,8 @@ class File:
 
         Return the change in memory use.
         """
+        if self.loan is not None:
+            self.loan.withdraw_range(offset, offset + len(data))
         before = self.dirty.cost
         if isinstance(data, SlabSlice):
             self.dirty.keep(offset, data)
@@ -297,6 +318,8 @@ class File:
 
     def punch(self, offset: int, length: int, now_ns: int) -> int:
         """Buffer a punched file hole; return the change in memory use."""
+        if self.loan is not None:
+            self.loan.withdraw_range(offset, offset + length)
         before = self.dirty.cost
         self.dirty.punch(offset, length)
         self.size = max(self.size, offset + length)
@@ -305,6 +328,7 @@ class File:
 
     def truncate(self, size: int) -> int:
         """Discard dirty data from `size` onward; return the change in memory use."""
+        self.end_loan()
         before = self.dirty.cost
         if self.dirty.end > size:
             self.dirty.cut(size, self.dirty.end)
@@ -347,6 +371,11 @@ class File:
         self.dirty = Dirty()
         self.size = self.base_size
         return -before
+
+    def is_dirty(self, offset: int, length: int) -> bool:
+        """Return whether any byte of a range has uncommitted data."""
+        flushing = self.flushing is not None and self.flushing.overlaps(offset, length)
+        return flushing or self.dirty.overlaps(offset, length)
 
     def overlay_pieces(self, offset: int, length: int) -> list[tuple[int, bytes]]:
         """Return copies of a file's uncommitted writes within a byte range, older ones first."""

@@ -57,7 +57,9 @@ class Journal:
         self.closed = trio.Event()
         self.ended = trio.Event()
         """Set when the fsync journal's final commit is done and the flush lock is released."""
-        self._at = at
+        self.quorum: dict[int, RecordKept] = {}
+        """The acknowledgements that made the last record durable, by node."""
+        self.at = at
         self._router = router
         self._group = group_of(shard_of(Ino(name.ino)))
         self._commit = commit
@@ -82,6 +84,16 @@ class Journal:
                 self.close()
         return self.whole
 
+    @property
+    def bytes_left(self) -> int:
+        """The bytes of data that still fit."""
+        return BYTES_MAX - self._bytes
+
+    def count_durable(self, size: int) -> None:
+        """Count a record with `size` bytes of data that the native engine made durable."""
+        self._bytes += size
+        self.durable_count += 1
+
     def close(self) -> PendingOp:
         """Close a file's fsync journal, and return the queued operation that commits its data.
 
@@ -95,7 +107,7 @@ class Journal:
 
     async def _send(self, commit: Commit) -> None:
         record = JournalRecord(
-            journal=self.name, number=self.durable_count, at=self._at, commit=commit
+            journal=self.name, number=self.durable_count, at=self.at, commit=commit
         )
         decided = self._decided = trio.Event()
         acks: dict[int, RecordKept] = {}
@@ -111,6 +123,7 @@ class Journal:
                 outstanding.clear()
             if nodes := majority(acks):
                 self._nodes, self.whole = nodes, True
+                self.quorum = {node: acks[node] for node in nodes}
                 self.durable_count += 1
             if nodes or not outstanding:
                 decided.set()

@@ -4,26 +4,25 @@ A write is accepted only while the last known free space exceeds, by a margin, a
 the data stored since the statistics were taken. A full cluster therefore fails `write` with ENOSPC,
 not a later `fsync`.
 
-Free space is the amount of new data that still fits: erasure-coded until one storage node is full,
-given its share of the placement groups, and then as `m + 1` replicas in the failure domains that
-have space. It is fetched at most once a second, and only for writes and `statfs`.
+Free space (`cfs.core.place.capacity`) is fetched at most once a second, and only for writes and
+`statfs`.
 """
 
 from __future__ import annotations
 
 import contextlib
 import math
-from collections import Counter, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections import deque
+from collections.abc import Callable, Iterable
 
 import msgspec
 import trio
 
-from cfs.core.api import root
-from cfs.core.api.cluster import ClusterMap, NodeState, Profile
-from cfs.core.api.store import StoreStat
+from cfs.core import levels
+from cfs.core.api import meta, root
 from cfs.core.errors import CfsError, DeadlineExceeded
 from cfs.core.ids import ROOT_GROUP
+from cfs.core.place.capacity import Capacity
 from cfs.fs.client.buffers.buffer import Buffer
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.shards.router import Router
@@ -31,7 +30,13 @@ from cfs.fs.client.shards.router import Router
 AMPLE = 4 << 30
 """Cluster free space above which writes need not wait for a refresh of free-space statistics."""
 STALE_S = 3.0
-"""Free-space statistics older than this never admit a write."""
+"""Free-space statistics older than this admit no write, unless they show `VAST` space."""
+VAST = 32 << 40
+VAST_FACTOR = 10
+"""How many times longer statistics admit writes while they show `VAST` free space.
+
+A thousand clients that each write 1 GB/s cannot fill that much before the statistics are stale.
+"""
 STORED_MAX = 1024
 """Maximum number of recent flushes that free-space accounting tracks individually.
 
@@ -48,7 +53,6 @@ UNKNOWN_RETRY_S = 0.25
 """Poll interval while a new root Raft leader has not yet received all storage heartbeats."""
 INODES_MAX = 1 << 40
 """The inode limit reported by `statfs`; the real limit is disk space."""
-_SERVING = frozenset({NodeState.IN, NodeState.DRAINING})
 
 
 class Totals(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,6 +72,11 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True):
     """Whether every storage node has reported; unknown free space is not treated as zero."""
     age_s: float = 0.0
     """Age in seconds of the oldest storage node report in the free-space totals, on receipt."""
+
+
+def lifetime_factor(free: int) -> int:
+    """Return how many times longer than usual writes may rely on a free-space figure."""
+    return VAST_FACTOR if free >= VAST else 1
 
 
 class Space:
@@ -94,7 +103,7 @@ class Space:
         self._seen_at = -math.inf
         self._sampled_at = -math.inf
         self._lock = trio.Lock()
-        self._shares: tuple[int, dict[int, float]] = (-1, {})
+        self._capacity = Capacity()
         self._full_until = -math.inf
         self._nursery: trio.Nursery | None = None
         self._stored: deque[tuple[float, int]] = deque()
@@ -107,7 +116,7 @@ class Space:
     def admits(self, count: int) -> bool:
         """Return whether recent free-space statistics show space for `count` more bytes."""
         now = trio.current_time()
-        age_s = now - self._seen_at
+        age_s = (now - self._seen_at) / lifetime_factor(self._totals.free)
         if age_s >= STALE_S or now < self._full_until:
             return False
         self._forget_stored()
@@ -182,23 +191,19 @@ class Space:
             timeout_s = self._limits.timeout_s if self._seen_at == -math.inf else 5.0
             requested_at = trio.current_time()
             try:
-                status = await self._router.call(
-                    ROOT_GROUP,
-                    "root.status",
-                    root.GetStatus(),
-                    deadline=trio.current_time() + timeout_s,
-                )
+                space = await self._fetch(requested_at + timeout_s)
             except CfsError:
                 if self._seen_at == -math.inf:
                     raise
             else:
-                assert isinstance(status, root.Status)
-                self._spare(
-                    node.node_id
-                    for node in status.nodes
-                    if node.heartbeat and node.heartbeat.store and node.heartbeat.store.full
+                self._spare(space.full_nodes)
+                totals = Totals(
+                    capacity=space.capacity,
+                    free=space.free,
+                    inodes=space.inodes,
+                    known=space.known,
+                    age_s=space.age_ms / 1000,
                 )
-                totals = self._sum(status)
                 if totals.known or not self._totals.known:
                     self._totals = totals
                     self._sampled_at = (
@@ -208,84 +213,13 @@ class Space:
                 self._seen_at = trio.current_time()
             return self._totals
 
-    def _sum(self, status: root.Status) -> Totals:
-        cluster = status.map
-        shares = self._shares_of(cluster)
-        beats = {n.node_id: n for n in status.nodes}
-        sharing = Counter(
-            disk.device
-            for node in status.nodes
-            if node.heartbeat and node.heartbeat.store
-            for disk in node.heartbeat.store.disks
-            if disk.usable
-        )
-        free: dict[int, float] = {}
-        allocated = 0
-        complete = bool(shares)
-        age_ms = 0
-        for node in (n for n in cluster.nodes if n.node_id in shares):
-            serving = node.state in _SERVING
-            beat = beats.get(node.node_id)
-            store = beat.heartbeat.store if beat and beat.heartbeat else None
-            if beat is None or store is None:
-                complete = complete and not serving
-                store = StoreStat()
-            elif serving:
-                age_ms = max(age_ms, beat.seen_ms_ago or 0)
-            free[node.node_id] = _node_free(store, sharing) if serving and not store.full else 0
-            allocated += store.allocated
-        domains = {n.node_id: n.domain for n in cluster.nodes}
-        up = {n.domain for n in cluster.nodes if n.node_id in shares and n.state in _SERVING}
-        if len(up) <= cluster.profile.parity:
-            complete = False  # too few failure domains are up, which is not the same as full
-        left = _logical_free(free, shares, domains, cluster.profile)
-        return Totals(
-            capacity=left + allocated * cluster.profile.data // cluster.profile.total,
-            free=left,
-            inodes=status.inodes,
-            known=complete,
-            age_s=age_ms / 1000,
-        )
-
-    def _shares_of(self, cluster: ClusterMap) -> dict[int, float]:
-        """Return each storage node's fraction of all fragments."""
-        if self._shares[0] != cluster.epoch:
-            counts: dict[int, int] = {}
-            for members in cluster.placement:
-                for node in members:
-                    counts[node] = counts.get(node, 0) + 1
-            total = sum(counts.values())
-            self._shares = (cluster.epoch, {n: c / total for n, c in counts.items()})
-        return self._shares[1]
-
-
-def _node_free(store: StoreStat, sharing: Mapping[str, int]) -> float:
-    """Return a storage node's free bytes; nodes that share a disk each count an equal part."""
-    if not store.disks:
-        return store.free
-    return sum(disk.free / sharing[disk.device] for disk in store.disks if disk.usable)
-
-
-def _logical_free(
-    free: Mapping[int, float],
-    shares: Mapping[int, float],
-    domains: Mapping[int, str],
-    profile: Profile,
-) -> int:
-    """Return how many logical bytes fit, given the free space of each node.
-
-    Data is erasure-coded until one node is full, then replicated. `n` replicas in different failure
-    domains fit as long as, for every `j < n`, the space outside the `j` largest domains holds the
-    other `n - j` replicas.
-    """
-    if not free:
-        return 0
-    coded = min(free[node] / shares[node] for node in free)
-    rest: dict[str, float] = {}
-    for node, count in free.items():
-        domain = domains[node]
-        rest[domain] = rest.get(domain, 0.0) + count - coded * shares[node]
-    remaining = sorted(rest.values(), reverse=True)
-    copies = profile.parity + 1
-    copied = min(sum(remaining[j:]) / (copies - j) for j in range(copies))
-    return int(coded * profile.data / profile.total + copied)
+    async def _fetch(self, deadline: float) -> root.FreeSpace:
+        """Ask the root leader for the free space; an older one only offers its entire status."""
+        call = self._router.call
+        if self._router.level() >= levels.LARGE_CLUSTERS:
+            space = await call(ROOT_GROUP, "root.space", meta.Empty(), deadline=deadline)
+            assert isinstance(space, root.FreeSpace)
+            return space
+        status = await call(ROOT_GROUP, "root.status", root.GetStatus(), deadline=deadline)
+        assert isinstance(status, root.Status)
+        return self._capacity.measure(status.map, status.nodes, status.inodes)

@@ -97,6 +97,8 @@ class Writeback:
         Each comes with whether its partial last chunk may stay dirty.
         """
         self._flushers = 0
+        self.native_records = 0
+        """The number of journal records that the native engine made durable."""
 
     def start(self, nursery: trio.Nursery) -> None:
         """Start the background flush timer."""
@@ -413,6 +415,14 @@ class Writeback:
         await run_all(flush_file, list(self._unclean))
 
     # --- journals
+
+    def idle_journal(self, file: File) -> Journal | None:
+        """Return a file's journal if it holds all its writes and no other flush is running."""
+        journal = file.journal
+        if journal is None or journal.closing is not None or journal.lock.taken:
+            return None
+        idle = journal.whole and not file.dirty and not self._flushing
+        return journal if idle and self._may_record(file) else None
 
     def _may_record(self, file: File) -> bool:
         """Return whether an fsync can use the file's write-ahead journal instead of a flush.

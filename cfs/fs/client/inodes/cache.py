@@ -244,6 +244,8 @@ class Cache:
                 inode.attr = None
                 inode.xattr_names = None
                 inode.xattrs = {}
+                if inode.file is not None:
+                    inode.file.end_loan()
         return touched.inos
 
     def store_entry(self, parent: int, entry: Entry, at: int, token: int) -> None:

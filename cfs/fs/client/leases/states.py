@@ -181,6 +181,8 @@ class Leases:
         See `Cache.forget`.
         """
         before = state_of(inode)
+        if inode.file is not None:
+            inode.file.end_loan()
         inode.modes = 0
         inode.epoch = next(self._inodes.epochs)
         assert state_of(inode) is NEXT[before][Step.LOST]

@@ -8,6 +8,7 @@ from typing import Any
 import trio
 
 from cfs.core.api import root
+from cfs.core.api.cluster import ClusterMap
 from cfs.core.errors import DeadlineExceeded, Refused, Retryable, Revoked
 from cfs.core.ids import ROOT_GROUP
 from cfs.fs.client.limits import Limits
@@ -35,6 +36,10 @@ class Router:
         )
         self.call = self._leaders.call
         self.forget = self._leaders.forget
+
+    def cluster_map(self) -> ClusterMap:
+        """Return the current cluster map."""
+        return self._view.map
 
     def site(self) -> int:
         """Return this cluster's site number."""

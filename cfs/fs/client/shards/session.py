@@ -368,7 +368,9 @@ class Session:
                 by_node.setdefault(node, []).append(state.shard)
 
         async def send_end(node: int, shards: list[int]) -> None:
-            request = meta.Renew(session=self.id, shards=tuple(shards), end=True)
+            numbers = self._numberings
+            answered = {s: numbers[s].next - 1 for s in shards if not numbers[s].open}
+            request = meta.Renew(session=self.id, shards=tuple(shards), end=True, answered=answered)
             try:
                 await self._router.call_node(node, "meta.renew", request, timeout_s=CLOSE_TIMEOUT_S)
             except CfsError as error:  # refusals too: ending the session is best effort

@@ -11,4 +11,5 @@ orders         control requests that `cfs` commands send to a mount
 permissions    decides which requests are checked again after the kernel's check
 seal           makes the directory below a mount immutable
 user_table     the mount's entry in /run/mount/utab, for umount(8) and systemd
+warmup         loads files into the disk cache for `cfs warmup`
 """

@@ -12,6 +12,7 @@ Requests and replies are msgpack maps. A failure is reported under the key `erro
 from __future__ import annotations
 
 import errno
+import zlib
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -20,12 +21,17 @@ from cfs.core.api.meta import Attr, Caller
 from cfs.core.api.trees import CloneTree, ControlJob
 from cfs.core.errors import CfsError, FsError
 from cfs.core.formats import UNREADABLE
+from cfs.fs.client.numbers import identity
+from cfs.fs.gateway.fuse.warmup import Part, warm_up
 
 if TYPE_CHECKING:  # commands that send requests need not import the client
     from cfs.fs.client.files import Files
 
 ATTRIBUTE = "system.cfs.order"
 ORDER_BYTES_MAX = 8188
+BITMAP_BYTES = 8000
+COMPARE_S = 60.0
+"""How long a mount searches for changes before the caller must walk the trees instead."""
 
 
 class ControlRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,6 +42,8 @@ class ControlRequest(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     sync: bool = False
+    compare: int = 0
+    """Another version of the directory, by inode number: asks where the two differ."""
     job: int = 0
     action: str = ""
     """The action on a background job: pause, resume, cancel or rate; empty queries progress."""
@@ -47,6 +55,13 @@ class ControlRequest(msgspec.Struct, frozen=True, kw_only=True):
     restore: bool = False
     remove: bool = False
     rate: int | None = None
+    warm_up: tuple[Part, ...] | None = None
+    """Parts of files to load into the disk cache; if present, all other fields are ignored."""
+
+
+def bit_of(ino: int) -> tuple[int, int]:
+    """Return the byte and the bit that stand for a directory in the reply to `compare`."""
+    return divmod(zlib.crc32(b"%d %d" % identity(ino)) % (8 * BITMAP_BYTES), 8)
 
 
 async def execute(
@@ -64,6 +79,10 @@ async def _execute(
     files: Files, root: int, directory: int, caller: Caller | None, order: Any
 ) -> dict[str, Any]:
     request = msgspec.convert(order, ControlRequest)
+    if request.warm_up is not None:
+        return msgspec.structs.asdict(await warm_up(files, directory, caller, request.warm_up))
+    if request.compare:
+        return await _compare(files, directory, request.compare, caller)
     if request.sync:
         await files.sync()
         return {}
@@ -87,6 +106,20 @@ async def _execute(
             restore=request.restore, remove=request.remove, caller=caller, rate=request.rate,
         )
     )  # fmt: skip
+
+
+async def _compare(files: Files, top: int, other: int, caller: Caller | None) -> dict[str, Any]:
+    """Return a bitmap in which the directories with a clear bit have identical subtrees."""
+    import trio  # noqa: PLC0415 - commands that send requests need neither
+
+    from cfs.fs.client.changed_directories import changed_directories  # noqa: PLC0415
+
+    bitmap = bytearray(BITMAP_BYTES)
+    with trio.move_on_after(COMPARE_S):
+        for byte, bit in map(bit_of, await changed_directories(files.client, top, other, caller)):
+            bitmap[byte] |= 1 << bit
+        return {"changed": bytes(bitmap)}
+    return {}
 
 
 async def _copy_from_trash(

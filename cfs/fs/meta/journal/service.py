@@ -77,7 +77,7 @@ class JournalService:
         voters: tuple[int, ...] = ()
         if group.is_leader:
             leader = self._leader_of(shard)
-            leader.table.require_session(session, peer)
+            leader.table.require_session(session, peer, bind=False)
             if leader.freezer.epoch or not leader.replayer.admits(record):
                 raise Unavailable(f"shard {shard} accepts no record of this journal now: commit")
             voters = group.config.voters

@@ -27,7 +27,7 @@ def holders(leader: ShardLeader, ino: int) -> GetHoldersReply:
         for lock in file_locks.holders(state, ino, flock=flock):
             description = kind if flock else f"{kind} {lock.start}-{lock.end} of pid {lock.pid}"
             held.setdefault(lock.session, []).append(description)
-    names = {s: record.name for s, record in read.sessions(state).items() if s in held}
+    names = {s: record.name for s in held if (record := read.session(state, s)) is not None}
     names |= {host: lock_hosts.describe(host) for host in held if lock_hosts.is_host(host)}
     if writer is not None:
         name = names.get(writer, f"session {writer}")

@@ -108,8 +108,10 @@ class LeaseTable:
 
     # --- sessions
 
-    def require_session(self, session: int, peer: Peer) -> Session:
+    def require_session(self, session: int, peer: Peer, *, bind: bool = True) -> Session:
         """Return a client session that is open with this leader.
+
+        With `bind`, its recalls go to this connection from now on.
 
         Raises SessionUnknown, SessionExpired, or Refused if it belongs to another member.
         """
@@ -117,7 +119,10 @@ class LeaseTable:
         if entry is None:
             message = f"session {session} is not open with this leader; open it, then retry"
             raise SessionUnknown(message)
-        entry.bind(peer)
+        if bind:
+            entry.bind(peer)
+        elif (peer.role, peer.name) != entry.owner:
+            raise not_owned(session, peer)
         if entry.doomed:
             raise SessionExpired(f"session {session} did not answer a recall in time")
         return entry

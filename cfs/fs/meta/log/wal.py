@@ -49,6 +49,8 @@ from cfs.fs.meta.log.wal_replay import Replay, Replayed, replay_record
 
 __all__ = ["LogFailed", "LogFull", "Replayed", "Wal"]
 
+TORN_MARKER = "torn"
+"""An empty file that remembers a truncated tail until the log itself records the doubt."""
 SEGMENT_BYTES = 64 << 20
 SEGMENTS_MAX = 3
 """The number of write-ahead log segments to keep, which limits disk use and replay time."""
@@ -385,7 +387,9 @@ class Wal:
     # --- replay --------------------------------------------------------------------------------
 
     def _replay(self) -> None:
-        sequences = sorted(s for s in map(_sequence, self._directory.names()) if s is not None)
+        names = self._directory.names()
+        self._may_have_lost = TORN_MARKER in names
+        sequences = sorted(s for s in map(_sequence, names) if s is not None)
         replays: dict[int, Replay] = {}
         for sequence in sequences:
             with self._reading(sequence, stored=sequence == sequences[-1]) as segment:
@@ -411,6 +415,9 @@ class Wal:
             for replayed in self.replayed.values():
                 replayed.doubtful = True
             self.write([Record(Kind.DOUBT, group, True) for group in self._live])
+        if self._may_have_lost and TORN_MARKER in self._directory.names():
+            self._directory.remove(TORN_MARKER)
+            self._directory.sync()
 
     @contextmanager
     def _reading(self, sequence: int, *, stored: bool = False) -> Iterator[SegmentReader]:
@@ -431,11 +438,21 @@ class Wal:
         self._offset = whole_bytes
         if segment.torn_bytes:
             self.torn = f"{_name(sequence)}: {segment.torn_bytes} bytes truncated at {whole_bytes}"
-            self._may_have_lost = self._doubt_short_tails or not segment.is_short
+            if not self._may_have_lost and (self._doubt_short_tails or not segment.is_short):
+                self._may_have_lost = True
+                self._create_torn_marker()
         if self._file.size() > whole_bytes:
             self._file.truncate(whole_bytes)
         self._file.sync()
         self._refill()
+
+    def _create_torn_marker(self) -> None:
+        try:
+            self._directory.open(TORN_MARKER, create=True).close()
+        except OSError as error:
+            if error.errno != errno.ENOSPC:  # a node with a full disk must still start
+                raise
+        self._directory.sync()
 
 
 def _has_journals(records: Sequence[Record]) -> bool:

@@ -52,6 +52,7 @@ from cfs.fs.meta.replicas.host import Group
 from cfs.fs.meta.shard.freezer import Freezer
 from cfs.fs.meta.shard.quota_share import QuotaShares
 from cfs.fs.meta.shard.read_barrier import ReadBarrier
+from cfs.fs.meta.shard.session_sweep import SessionSweep
 from cfs.net.accounts import BOUNDS
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
@@ -67,6 +68,8 @@ LINGER_S = 3.0
 It is longer than a busy client takes from lookup to use.
 """
 LINGERING_MAX = 4096
+FORGOTTEN_PER_ENTRY = 16
+"""The number of session records, each with its last replies, that one log entry deletes."""
 FREE_S = 0.05
 """How long a request waits for best-effort lease recalls before skipping contended inodes."""
 
@@ -142,6 +145,7 @@ class ShardLeader:
         self.driven = 0
         """The count of transactions started in this term, which makes their ids unique."""
         self.unlocked: dict[bytes, trio.Event] = {}
+        self._session_sweep = SessionSweep()
         self._clock = clock
         self._level = level
         self._resolve = resolve
@@ -178,7 +182,7 @@ class ShardLeader:
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                nursery.start_soon(self._expire_silent)
+                nursery.start_soon(self._sweep_sessions)
                 for worker in workers:
                     nursery.start_soon(worker, self)
         finally:
@@ -526,23 +530,52 @@ class ShardLeader:
                 self.wake_reaper()
         return True
 
-    async def _expire_silent(self) -> None:
-        """Periodically expire the client sessions that have long been silent (`FORGET_S`)."""
+    def end_session(self, session: int, peer: Any, answered: int) -> None:
+        """End a session at its client's request; see `meta.Renew`. Raises Refused."""
+        self.check_owner(session, peer)
+        self.background(self.recalls.end, session)
+        if answered > 0:
+            self._session_sweep.ended(session, answered, trio.current_time())
+
+    async def _sweep_sessions(self) -> None:
+        """Periodically expire silent client sessions and delete obsolete session records."""
 
         async def step() -> None:
             self.locks.sweep()
-            horizon = trio.current_time() - FORGET_S
-            active = {s for s, e in self.table.sessions.items() if e.renewed_at > horizon}
-            tenure_s = trio.current_time() - self.recalls.term_over_at
-            for session, record in read.sessions(self.group.state).items():
-                if not record.open or session in active or tenure_s < FORGET_S:
-                    continue
-                try:
-                    await self.recalls.expire(session)
-                except Retryable as error:
-                    _LOG.info("session_expire_failed", session=session, error=str(error))
+            page = self._session_sweep.next_page(self.group.state)
+            if trio.current_time() - self.recalls.term_over_at >= FORGET_S:
+                still_open = (session for session, record in page.items() if record.open)
+                await self._expire_silent(
+                    {*still_open, *self.table.sessions, *self.table.unasserted}
+                )
+            obsolete = self._session_sweep.obsolete(page, trio.current_time())
+            if self._level() >= levels.LARGE_CLUSTERS:
+                for start in range(0, len(obsolete), FORGOTTEN_PER_ENTRY):
+                    await self.propose(*obsolete[start : start + FORGOTTEN_PER_ENTRY])
 
-        await run_periodically(step, FORGET_S / 4, wait_first=True)
+        await run_periodically(
+            step,
+            FORGET_S / 4,
+            wait_first=True,
+            shard=self.shard,
+            tolerate=(Retryable,),
+            failure_event="session_sweep_failed",
+        )
+
+    async def _expire_silent(self, sessions: set[int]) -> None:
+        """Expire those of the given client sessions that have been silent for `FORGET_S`."""
+        horizon = trio.current_time() - FORGET_S
+        for session in sorted(sessions):
+            entry = self.table.sessions.get(session)
+            if entry is not None and entry.renewed_at > horizon:
+                continue
+            record = read.session(self.group.state, session)
+            if record is None or not record.open:
+                continue
+            try:
+                await self.recalls.expire(session)
+            except Retryable as error:
+                _LOG.info("session_expire_failed", session=session, error=str(error))
 
 
 def not_leader(shard: int, group: Group | None) -> NotLeader:

@@ -39,6 +39,7 @@ from cfs.core import levels
 from cfs.core.errors import Corrupt, Unavailable
 from cfs.core.kv import ViewableStore
 from cfs.core.raft.message import Config, SnapshotMeta
+from cfs.fs.meta.state.change_log import ChangeLog
 from cfs.fs.meta.state.group_record import (
     KEY_BYTES_USER_MAX,
     META_PREFIX,
@@ -192,6 +193,7 @@ class GroupState:
         self.recent: deque[tuple[int, int]] = deque(maxlen=RECENT_MAX)
         """State digests at recently applied Raft indexes, for comparing replicas at one index."""
         self.tracker: Tracker | None = None
+        self.change_log: ChangeLog | None = None
         self._active = Layer()
         self._active_bytes = 0
         self._flushing_bytes = 0
@@ -278,6 +280,8 @@ class GroupState:
         active = self._active
         get = self.get
         tracker = self.tracker
+        if self.change_log is not None:
+            self.change_log.append(changes)
         for key, value in changes.items():
             assert 0 < len(key) <= KEY_BYTES_USER_MAX, key
             old = get(key)
@@ -302,6 +306,8 @@ class GroupState:
             self.fold(changes)
             return
         self._active.put_all(changes)
+        if self.change_log is not None:
+            self.change_log.append(changes)
         size = sum(map(len, changes)) + sum(map(len, filter(None, changes.values())))
         size += len(changes) * _RECORD_OVERHEAD_BYTES
         self._digest = int.from_bytes(digest, "little")
@@ -351,7 +357,7 @@ class GroupState:
         self._active = Layer()
         self._active_bytes = 0
         self._clean, self._clean_old = {}, {}
-        self.tracker = None
+        self.tracker = self.change_log = None
         self.dirty = False
         self.slot = record.slot
         self._prefix = pack_slot(record.slot)

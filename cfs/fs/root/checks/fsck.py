@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -277,7 +278,9 @@ class FsckJob:
         parents: dict[int, int] = {}
         for ino in inos:
             try:
-                parents[ino] = (await self._paths.attributes(ino)).parent
+                parents[ino] = (await _retry(partial(self._paths.attributes, ino))).parent
+            except (Retryable, DeadlineExceeded):
+                raise  # a shard without a leader says nothing about the directory
             except CfsError:
                 continue
         return parents
@@ -291,19 +294,21 @@ class FsckJob:
     async def _query(self, shard: int, query: queries.Query) -> bytes:
         group = group_of(ShardId(shard))
         request = Internal(group=group, command=queries.encode(query), read=True)
-        deadline = trio.current_time() + RETRY_TIMEOUT_S
-        while True:
-            try:
-                reply = await self._shards.call(
-                    group, "meta.internal", request, timeout_s=CALL_TIMEOUT_S
-                )
-            except (Retryable, DeadlineExceeded):
-                if trio.current_time() >= deadline:
-                    raise
-                await trio.sleep(RETRY_S)
-            else:
-                answer: bytes = reply.result
-                return answer
+        call = partial(self._shards.call, group, "meta.internal", request, timeout_s=CALL_TIMEOUT_S)
+        answer: bytes = (await _retry(call)).result
+        return answer
+
+
+async def _retry(call: Callable[[], Awaitable[Any]]) -> Any:
+    """Repeat a request to a shard until it has a leader, for at most `RETRY_TIMEOUT_S`."""
+    deadline = trio.current_time() + RETRY_TIMEOUT_S
+    while True:
+        try:
+            return await call()
+        except (Retryable, DeadlineExceeded):
+            if trio.current_time() >= deadline:
+                raise
+            await trio.sleep(RETRY_S)
 
 
 def _count(

@@ -1,6 +1,7 @@
 """Administrative commands. `cfs.core.api.admin` defines their requests and replies.
 
 admin      the dispatcher, and the commands for tokens, certificates and garbage collection
+api_tokens bearer tokens of the admin API and the console
 jobs       starting, listing and controlling jobs
 nodes      nodes, the erasure profile and cluster settings
 quotas     setting, listing and checking quotas

@@ -42,6 +42,7 @@ class _Segment(msgspec.Struct, kw_only=True):
     length: int
     bytes_here: int = 0
     extents: int = 0
+    stubs: int = 0
     held: dict[int, list[int]] = {}
     """The storage nodes that hold each fragment of a data segment, by fragment index."""
 
@@ -147,6 +148,7 @@ class Explainer:
                 for info in reply.fragments:
                     if info.segment == segment:
                         state.held.setdefault(info.index, []).append(node)
+                        state.stubs += info.tiered
             latencies[node] = round(slowest, 1)
 
         async with open_tasks() as nursery:
@@ -170,7 +172,10 @@ class Explainer:
                 str(i): tuple(self._name(n) for n in state.held.get(i, ())) for i in range(total)
             },
             belongs_on=tuple(self._name(n) for n in members),
-            survives=available - state.data,
+            survives=max(available - state.data, state.stubs - 1)
+            if state.stubs
+            else available - state.data,
+            tiered=bool(state.stubs),
         )
 
     def _described(self, node: int) -> str:

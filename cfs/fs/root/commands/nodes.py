@@ -9,6 +9,7 @@ from cfs.core.api import admin
 from cfs.core.api.cluster import Node, NodeState, Profile, Role
 from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.place import domains
+from cfs.core.place.replicas import REPLICAS
 from cfs.core.root import commands
 from cfs.core.root.nodes import read_settings
 from cfs.core.root.records import JobState, NodeRecord, SettingsRecord
@@ -32,6 +33,7 @@ class NodeCommands:
         self.table: Table = {
             admin.DrainCheck: self._drain_check,
             admin.DrainUndo: self._drain_undo,
+            admin.NodeOut: self._out,
             admin.NodeRemove: self._remove,
             admin.RebalancePlan: self._plan,
             admin.ProfileGet: self._profile_get,
@@ -57,6 +59,36 @@ class NodeCommands:
         await self._replica.propose(commands.SetStates(changes=(change,)))
         return admin.NodeName(node=node.name)
 
+    async def _out(self, request: admin.NodeOut, _by: str) -> admin.NodeName:
+        nodes = [record.node for record in self._replica.nodes()]
+        node = self._find(request.node).node
+        # The name of a node that is out can be reused.
+        node = next((n for n in reversed(nodes) if n.name == request.node), node)
+        if node.state != NodeState.OUT:
+            self._check_replaceable(node, nodes)
+            # As after the grace period, the node is back in service if it returns.
+            change = commands.StateChange(node.node_id, node.state, NodeState.OUT, settled=False)
+            await self._replica.propose(commands.SetStates(changes=(change,)))
+        return admin.NodeName(node=node.name)
+
+    def _check_replaceable(self, node: Node, nodes: list[Node]) -> None:
+        """Raise Refused unless a node is down and the others can take over its data."""
+        if node.state != NodeState.DOWN:
+            raise Refused(
+                f"{node.name} is {node.state}, not down: empty a running node with cfs node drain"
+            )
+        left = [n for n in nodes if n.role == node.role and n.state == NodeState.IN]
+        if node.role == Role.META:
+            count, needed, unit = len(left), REPLICAS, "metadata nodes"
+        else:
+            count, unit = len({n.domain for n in left}), "failure domains"
+            needed = self._replica.cluster().profile.total
+        if count < needed:
+            raise Refused(
+                f"{node.name} cannot be rebuilt: {count} {unit} are in service and {needed} are "
+                "needed; start the nodes that are down, or add a replacement (cfs node add)"
+            )
+
     async def _remove(self, request: admin.NodeRemove, _by: str) -> admin.NodeName:
         node = self._find(request.node).node
         try:
@@ -73,7 +105,7 @@ class NodeCommands:
         nodes = {r.node.node_id: r.node for r in self._replica.nodes()}
         if changed is not None:
             nodes[changed.node_id] = changed
-        weights = {n: self._plans.bytes_per_group(n) for n in {m[1] for m in plan.moves}}
+        weights = self._plans.bytes_per_group({source for _, source, _ in plan.moves})
         names = {n: node.name for n, node in nodes.items()}
         paths = {n: node.domain for n, node in nodes.items() if node.role == Role.STORAGE}
         return admin.Plan(

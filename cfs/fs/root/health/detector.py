@@ -32,7 +32,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     """The timeouts and thresholds of the failure detector."""
 
     silence_s: float = 3.0
-    """Time without a heartbeat after which a node is down: six missed heartbeats."""
+    """Time without a heartbeat after which a node is down: three to six missed heartbeats."""
     grace_s: float = 600.0
     share_max: float = 0.34
     stall_s: float = 1.0
@@ -69,10 +69,16 @@ class Detector:
 
     def clients_queue(self) -> bool:
         """Return whether clients waited for any node's disks in the last half second."""
-        return any(
-            beat.heartbeat.store is not None
+        return any(map(self.clients_queue_at, self.beats))
+
+    def clients_queue_at(self, node_id: int) -> bool:
+        """Return whether clients wait for a node's disks; a dead node's last report is ignored."""
+        beat = self.beats.get(node_id)
+        return (
+            beat is not None
+            and beat.heartbeat.store is not None
             and beat.heartbeat.store.queued_bytes > QUEUE_BYTES_BUSY
-            for beat in self.beats.values()
+            and self._polled_at - beat.at < self._limits.silence_s
         )
 
     def fullest(self) -> float:

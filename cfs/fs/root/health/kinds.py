@@ -41,6 +41,11 @@ class Kind(msgspec.Struct, frozen=True, kw_only=True):
     after_s: int = MINUTE_S
     """Seconds for which a cluster problem must last before its alert fires."""
 
+    @property
+    def alert(self) -> str:
+        """The name of this kind's alert, such as `CfsNodeDown`."""
+        return "Cfs" + "".join(word.capitalize() for word in self.name.split("_"))
+
 
 class Problem(str):
     """A problem's message, tagged with its kind. Use `str(problem)` to serialise it."""
@@ -279,6 +284,19 @@ NODE_EMPTY = Kind(
     action="fill it with cfs admin rebalance, or remove it with cfs admin node remove",
 )  # fmt: skip
 
+# --- tiering
+
+TIER_FAILING = Kind(
+    name="tier_failing", severity=CRITICAL, after_s=5 * MINUTE_S,
+    fact="the tier's bucket is slow or failing, so tiered data may be unreadable",
+    action="see the error in cfs tier status",
+)  # fmt: skip
+TIER_STALLED = Kind(
+    name="tier_stalled", severity=WARNING, after_s=15 * MINUTE_S,
+    fact="pinned data does not fit on the disks, or the tier's removal or takeover is unfinished",
+    action="follow the advice of cfs tier status",
+)  # fmt: skip
+
 # --- gateways
 
 ADDRESS_UNSERVED = Kind(
@@ -297,12 +315,55 @@ GATEWAY_FAILING = Kind(
     action="read the gateway's log",
 )  # fmt: skip
 
+# --- reports
+
+FULL_SOON = Kind(
+    name="full_soon", severity=WARNING, after_s=HOUR_S,
+    fact="at the current rate of growth, the cluster will be full within 14 days",
+    action="add storage, or find data to delete with cfs admin top-dirs and cfs admin stale",
+)  # fmt: skip
+BUDGET_EXCEEDED = Kind(
+    name="budget_exceeded", severity=WARNING, after_s=0,
+    fact="a monthly cost exceeds its budget",
+    action="find the cause with cfs admin cost, then delete data or raise the budget",
+)  # fmt: skip
+BUDGETS_UNCHECKED = Kind(
+    name="budgets_unchecked", severity=WARNING, after_s=15 * MINUTE_S,
+    fact="a budget cannot be checked",
+    action="see the error in cfs admin cost",
+)  # fmt: skip
+INDEX_FAILING = Kind(
+    name="index_failing", severity=WARNING, after_s=15 * MINUTE_S,
+    fact="the file index is not being updated",
+    action="see the error in cfs admin index",
+)  # fmt: skip
+WEBHOOK_FAILING = Kind(
+    name="webhook_failing", severity=WARNING, after_s=15 * MINUTE_S,
+    fact="alerts cannot be delivered to the webhook",
+    action="check the receiver, then run cfs admin webhook test",
+)  # fmt: skip
+
 # --- background work
 
 JOB_FAILED = Kind(
     name="job_failed", severity=WARNING,
     fact="a job failed and is waiting for an operator",
     action="find the cause with cfs admin jobs, then run cfs admin job resume or cancel",
+)  # fmt: skip
+BACKUP_STALE = Kind(
+    name="backup_stale", severity=WARNING,
+    fact="the last good backup is too old",
+    action="see cfs backup status, then run cfs backup create",
+)  # fmt: skip
+BACKUP_FAILED = Kind(
+    name="backup_failed", severity=WARNING, after_s=15 * MINUTE_S,
+    fact="the last backup failed or is damaged",
+    action="see the error in cfs backup status",
+)  # fmt: skip
+BACKUP_RESTORING = Kind(
+    name="backup_restoring", severity=INFO,
+    fact="the file system is read-only while a backup is restored",
+    action="if cfs backup restore has stopped, run it again",
 )  # fmt: skip
 SNAPSHOTS_LATE = Kind(
     name="snapshots_late", severity=WARNING, after_s=15 * MINUTE_S,

@@ -26,16 +26,38 @@ SILENT_MS = 10_000
 
 After that, the clock may have been corrected.
 """
+CLOCKS_PER_HEARTBEAT = 16
+"""The average number of clocks that one heartbeat may cause to be compared."""
 
 
-def ahead_ms(beats: Mapping[int, Beat], now: float, node_id: int) -> int:
-    """Return how far a node's clock is ahead of the median, by the last heartbeats."""
-    clocks = {
-        node: beat.heartbeat.now_ms + int(1000 * (now - beat.at))
-        for node, beat in beats.items()
-        if beat.heartbeat.now_ms and 1000 * (now - beat.at) < SILENT_MS
-    }
-    return clocks[node_id] - median_low(clocks.values()) if node_id in clocks else 0
+class MedianClock:
+    """The median of the nodes' clocks, at a constant cost per heartbeat.
+
+    A small cluster recomputes it for every heartbeat, and a large one about 30 times a second.
+    """
+
+    def __init__(self) -> None:
+        self._offset_ms = 0.0
+        self._uses = 0
+
+    def ahead_ms(self, beats: Mapping[int, Beat], now: float, node_id: int) -> int:
+        """Return how far a node's clock is ahead of the median, by the last heartbeats."""
+        own = _offset_ms(beats[node_id], now) if node_id in beats else None
+        if own is None:
+            return 0
+        if not 0 < self._uses * CLOCKS_PER_HEARTBEAT < len(beats):
+            offsets = (_offset_ms(beat, now) for beat in beats.values())
+            self._offset_ms = median_low(offset for offset in offsets if offset is not None)
+            self._uses = 0
+        self._uses += 1
+        return round(own - self._offset_ms)
+
+
+def _offset_ms(beat: Beat, now: float) -> float | None:
+    """Return a node's wall clock minus this node's monotonic clock; None if it is unknown."""
+    if not beat.heartbeat.now_ms or 1000 * (now - beat.at) >= SILENT_MS:
+        return None
+    return beat.heartbeat.now_ms - 1000 * beat.at
 
 
 class MedianCappedClock:

@@ -11,14 +11,17 @@ from collections.abc import Callable, Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, Protocol
 
+import msgspec
 import trio
 
 from cfs.core.api import meta, root
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Role
 from cfs.core.api.gateways import AddressStatus, GatewayStatus
 from cfs.core.api.root import NodeStatus, WorkerStatus
+from cfs.core.api.tier import TierSummary
 from cfs.core.errors import CfsError
 from cfs.core.ids import ShardId, group_of
+from cfs.core.place.capacity import Capacity
 from cfs.core.root import records
 from cfs.core.root.jobs import read_jobs
 from cfs.core.root.nodes import read_settings
@@ -34,6 +37,8 @@ from cfs.fs.root.segments import relinker
 from cfs.net.tasks import open_tasks
 
 TOTALS_AGE_S = 1.0
+SPACE_AGE_S = 0.1
+"""How long the free space is cached, so that its cost does not grow with the number of clients."""
 CALL_TIMEOUT_S = 1.5
 CONCURRENT_CALLS = 16
 GatewayStates = tuple[tuple[GatewayStatus, ...], tuple[AddressStatus, ...]]
@@ -63,6 +68,7 @@ class StatusBuilder:
         shards: Shards,
         workers: Callable[[], Iterable[WorkerStatus]],
         outgrown: Mapping[tuple[str, str], str] = MappingProxyType({}),
+        backups: Callable[[], tuple[Problem, ...]] = tuple,
         gateways: Callable[[], GatewayStates] = lambda: ((), ()),
     ) -> None:
         self._gateways = gateways
@@ -70,14 +76,21 @@ class StatusBuilder:
         self._replica = replica
         self._view = view
         self._detector = detector
+        self._backups = backups
         self._shards = shards
         self._workers = workers
         self._outgrown = outgrown
+        self.tier: Callable[[], TierSummary | None] = lambda: None
+        self.tier_problems: Callable[[], tuple[Problem, ...]] = tuple
         self._totals: dict[int, meta.StatFsReply] = {}
         self._silent: tuple[int, ...] = ()
         self._fetched_at = -TOTALS_AGE_S
+        self._capacity = Capacity()
+        self._space: tuple[float, root.FreeSpace] | None = None
         self.problems: tuple[Problem, ...] = ()
         """The problems in the most recent status."""
+        self.note_sources: list[Callable[[], Iterable[Problem]]] = []
+        """Further sources of problems that do not lower the health."""
         self.observed = replication_lag.Observed()
         """The in-memory replication state, which the site's workers update."""
 
@@ -96,7 +109,7 @@ class StatusBuilder:
             cluster_map, nodes
         )
         troubles += conditions.unreachable(nodes, unreached) + self._lagging(nodes)
-        troubles += conditions.open_findings(state)
+        troubles += conditions.open_findings(state) + self.tier_problems()
         troubles += conditions.missing_disks(node_records, nodes, settings)
         troubles += conditions.losses(node_records, nodes) + conditions.repairs(cluster_map)
         troubles += conditions.held_repairs(jobs)
@@ -117,7 +130,8 @@ class StatusBuilder:
         troubles += replication_lag.troubles(replication)
         notes += replication_lag.notes(replication, settings.site_period_s)
         notes += conditions.checksum_errors(nodes) + conditions.watermarks(nodes, settings)
-        notes += conditions.stopped_jobs(jobs) + missing
+        notes += conditions.stopped_jobs(jobs) + missing + self._backups()
+        notes += tuple(problem for source in self.note_sources for problem in source())
         if self._replica.degraded():
             notes += (conditions.reencoding_pending(cluster_map),)
         gateways, addresses = self._gateways()
@@ -134,7 +148,9 @@ class StatusBuilder:
             inline_bytes=sum(t.inline_bytes for t in totals),
             health=health(cluster_map, self._silent, troubles, absent),
             problems=tuple(map(str, self.problems)),
+            problem_kinds=tuple(problem.kind.name for problem in self.problems),
             workers=workers,
+            tier=self.tier(),
             sessions=records.get_counters(state).next_session - 1,
             survives=survival.data_survives(cluster_map, absent),
             meta_survives=min(survival.voters_left(cluster_map, nodes).values(), default=None),
@@ -142,6 +158,27 @@ class StatusBuilder:
             gateways=gateways,
             addresses=addresses,
         )
+
+    def cached_space(self) -> root.FreeSpace | None:
+        """Return the cluster's free space if it was computed within `SPACE_AGE_S`."""
+        if self._space is None:
+            return None
+        computed_at, space = self._space
+        age_s = trio.current_time() - computed_at
+        if age_s >= SPACE_AGE_S:
+            return None
+        return msgspec.structs.replace(space, age_ms=space.age_ms + round(1000 * age_s))
+
+    async def space(self) -> root.FreeSpace:
+        """Compute and cache the cluster's free space. Raises NotLeader, Unavailable."""
+        await self._replica.read()
+        await self._fetch_totals()
+        space = self.cached_space()  # a concurrent request may have computed it
+        if space is None:
+            inodes = sum(totals.inodes for totals in self._totals.values())
+            space = self._capacity.measure(self._view.map, self.nodes(), inodes)
+            self._space = trio.current_time(), space
+        return space
 
     def replication(self) -> replication_lag.Replication | None:
         """Return the state of replication; None if there is no other site."""

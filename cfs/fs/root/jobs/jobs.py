@@ -67,6 +67,11 @@ class JobContext:
         self._in_bytes = job.unit == "bytes"
         self._pace = pace
 
+    @property
+    def rate(self) -> int:
+        """The job's current rate limit in bytes per second; 0 is unlimited."""
+        return self._pace.rate()
+
     def advance(self, count: int, *, cursor: bytes | None = None) -> None:
         """Add to a background job's progress, and optionally set the point at which it resumes.
 

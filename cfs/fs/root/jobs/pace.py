@@ -24,17 +24,21 @@ class Pace:
     """
 
     def __init__(self, rate: Callable[[], int], busy: Callable[[], bool]) -> None:
-        self._rate = rate
+        self.rate = rate
         self._busy = busy
+        self._turn = trio.StrictFIFOLock()
         self._left = 0.0
         self._at = trio.current_time()
 
     async def spend(self, count: int) -> None:
         """Wait until the rate limit allows transferring `count` bytes.
 
-        An overdraft delays the next call.
+        An overdraft delays the next call. Concurrent callers are served in order.
         """
-        await trio.lowlevel.checkpoint()
+        async with self._turn:
+            await self._spend(count)
+
+    async def _spend(self, count: int) -> None:
         while True:
             rate = self.allowed()
             now = trio.current_time()
@@ -50,4 +54,4 @@ class Pace:
 
     def allowed(self) -> float:
         """Return the current rate limit in bytes per second, reduced while clients are waiting."""
-        return self._rate() * (YIELDING if self._busy() else 1.0)
+        return self.rate() * (YIELDING if self._busy() else 1.0)

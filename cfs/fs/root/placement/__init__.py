@@ -4,8 +4,11 @@ placer      proposes the members of placement groups and Raft groups
 plans       plans data movement for the current or a hypothetical cluster
 redundancy  the repair, drain, rebalance and tidy jobs
 balancer    starts a rebalance when data is unevenly distributed
+batches     chooses the moves that run together
 mover       replaces members of placement groups: copy, switch, fence, verify, drop
 shortener   removes surplus members from placement groups
 fragments   lists, fetches, verifies and drops the fragments of placement groups
+listing     merges the nodes' fragment listings in bounded memory
+throttle    limits the load of data movement on each node
 gaps        finds segments with missing fragments from listings alone
 """

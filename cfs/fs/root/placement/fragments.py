@@ -1,7 +1,7 @@
 """Lists, fetches, verifies and drops the fragments of placement groups, for the root Raft leader.
 
-This module calls storage nodes and makes no placement decisions. One batch of groups is in memory
-at a time, and the caller keeps it small.
+This module calls storage nodes and makes no placement decisions. Fragments are listed in windows of
+bounded size (`listing`), and all receiving nodes work in parallel (`throttle`).
 """
 
 from __future__ import annotations
@@ -9,28 +9,30 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
 import structlog
-import trio
 
 from cfs.core.api.cluster import NodeState, Profile, Role
 from cfs.core.api.moving import (
     DropFragments,
+    Encoding,
     FenceAt,
     Fetch,
     Fetched,
     FetchFragments,
     Held,
     ListHeld,
+    ListHeldReply,
     Proof,
 )
 from cfs.core.api.store import ListFragments
 from cfs.core.code.erasure import fragment_length
 from cfs.core.errors import CfsError, Unavailable
-from cfs.core.ids import SegmentId
 from cfs.core.place import repair
-from cfs.core.place.group import placement_group_of
-from cfs.core.place.repair import Copies, owner_of
+from cfs.core.place.repair import owner_of
+from cfs.core.segment.record import ALIGNMENT
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.jobs.jobs import JobContext
+from cfs.fs.root.placement.listing import Listing, Window, list_window
+from cfs.fs.root.placement.throttle import READERS_MAX, Throttle
 from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks, run_all
 
@@ -43,11 +45,10 @@ DROP_S = 30.0
 CALL_FRAGMENTS = 128
 CALL_BYTES = 16 << 20
 """Maximum bytes per request, which is the unit of rate limiting and of retries."""
-TARGETS_AT_ONCE = 4
+FAST_CALL_BYTES = 64 << 20
+"""The limit instead for a job without a rate limit, whose many requests would load the leader."""
 SEGMENTS_PER_QUERY = 4096
 
-Listing = dict[int, dict[bytes, Copies]]
-"""The locations of erasure-coded fragments, by placement group and then by data segment."""
 Wanted = tuple[int, Fetch]
 """A placement group and one of its fragments that a node must fetch."""
 
@@ -61,7 +62,9 @@ class Fragments:
         view: ClusterView,
         calls: Calls,
         unreferred: Callable[[list[bytes]], Awaitable[list[bytes]]],
+        throttle: Throttle | None = None,
     ) -> None:
+        self.throttle = throttle or Throttle()
         self._view = view
         self._calls = calls
         self._unreferred = unreferred
@@ -79,47 +82,39 @@ class Fragments:
         """Return a node's display name."""
         return self._view.name_of(node_id) or f"node {node_id}"
 
-    async def listing(self, parties: Mapping[int, Iterable[int]]) -> Listing:
-        """List the fragments that given storage nodes hold for each of some placement groups.
+    async def window(
+        self, parties: Mapping[int, Iterable[int]], after: bytes, omit: Encoding | None = None
+    ) -> Window:
+        """List the fragments of some placement groups in the next window of segment ids.
 
-        `parties` gives the nodes for each group.
-
-        Nodes that are not expected to respond are skipped. Raises Unavailable if another node
-        fails.
+        `parties` gives the nodes for each group, and `after` is empty at first. Nodes that are not
+        expected to respond are skipped. Raises Unavailable if another node fails.
         """
-        listing: Listing = {group: {} for group in parties}
         groups_of: dict[int, list[int]] = {}
         for group, nodes in parties.items():
             for node in set(nodes):
-                if self.is_up(node):
-                    groups_of.setdefault(node, []).append(group)
-
-        async def call_node(node: int) -> None:
-            try:
-                await self._list_node(node, sorted(groups_of[node]), listing)
-            except CfsError as error:
-                raise Unavailable(f"{self.name_of(node)} cannot be listed: {error}") from error
-
-        await run_all(call_node, groups_of)
-        return listing
-
-    async def _list_node(self, node: int, groups: list[int], listing: Listing) -> None:
+                groups_of.setdefault(node, []).append(group)
+        serving = {node: groups for node, groups in groups_of.items() if self.is_up(node)}
         count = len(self._view.map.placement)
-        after, after_index = b"", 0
-        while True:
-            request = ListHeld(
-                groups=tuple(groups), group_count=count, after=after, after_index=after_index
-            )
+        return await list_window(self._list_node, serving, count, after, omit)
+
+    async def occupied(self, node: int, groups: Iterable[int]) -> set[int]:
+        """Return those of the placement groups of which a node holds a fragment."""
+        wanted, found = set(groups), set[int]()
+        count = len(self._view.map.placement)
+        after: bytes | None = b""
+        while after is not None and (left := sorted(wanted - found)):
+            listing, after = await list_window(self._list_node, {node: left}, count, after, None)
+            found.update(listing)
+        return found
+
+    async def _list_node(self, node: int, request: ListHeld) -> ListHeldReply:
+        try:
             reply, _ = await self._calls.call(node, "store.held", request, timeout_s=LIST_S)
-            for row in reply.fragments:
-                of_group = listing[placement_group_of(SegmentId(row.segment), count)]
-                copies = of_group.get(row.segment)
-                if copies is None:
-                    copies = of_group[row.segment] = Copies(held=[])
-                copies.held.append((node, row))
-            if reply.end:
-                return
-            after, after_index = reply.after, reply.after_index
+        except CfsError as error:
+            raise Unavailable(f"{self.name_of(node)} cannot be listed: {error}") from error
+        assert isinstance(reply, ListHeldReply)
+        return reply
 
     async def fetch(
         self, context: JobContext, wanted: Mapping[int, Sequence[Wanted]]
@@ -131,21 +126,19 @@ class Fragments:
         """
         failed: dict[int, str] = {}
         lost: list[bytes] = []
-        limiter = trio.CapacityLimiter(TARGETS_AT_ONCE)
+        per_second = min(self.throttle.rate() or FAST_CALL_BYTES, FAST_CALL_BYTES)
+        call_bytes = CALL_BYTES if context.rate else max(CALL_BYTES, per_second)
 
         async def serve(node: int, rows: Sequence[Wanted]) -> None:
-            async with limiter:
-                for page in pages(rows):
-                    left = [row for row in page if row[0] not in failed]
-                    await context.pace(sum(bytes_of(fetch) for _, fetch in left))
-                    for (group, fetch), done in zip(
-                        left, await self._fetch_page(node, left), strict=True
-                    ):
-                        context.moved(done.copied)
-                        if done.lost:
-                            lost.append(fetch.segment)
-                        elif done.error:
-                            failed[group] = f"{self.name_of(node)}: {done.error}"
+            for page in pages(rows, call_bytes):
+                left = [row for row in page if row[0] not in failed]
+                answers = await self._fetch_page(context, node, left)
+                for (group, fetch), done in zip(left, answers, strict=True):
+                    context.moved(done.copied)
+                    if done.lost:
+                        lost.append(fetch.segment)
+                    elif done.error:
+                        failed[group] = f"{self.name_of(node)}: {done.error}"
 
         async with open_tasks() as nursery:
             for node, rows in wanted.items():
@@ -153,12 +146,19 @@ class Fragments:
         await self.note_lost(context, lost)
         return failed
 
-    async def _fetch_page(self, node: int, page: Sequence[Wanted]) -> Sequence[Fetched]:
+    async def _fetch_page(
+        self, context: JobContext, node: int, page: Sequence[Wanted]
+    ) -> Sequence[Fetched]:
         if not page:
             return ()
         request = FetchFragments(fragments=tuple(fetch for _, fetch in page))
+        size = sum(map(bytes_of, request.fragments))
+        await self.throttle.receive(node, size)
+        await context.pace(size)
+        source, _index = request.fragments[0].holders[0]  # a page rarely has another
         try:
-            reply, _ = await self._calls.call(node, "store.fetch", request, timeout_s=FETCH_S)
+            async with self.throttle.readers(source):
+                reply, _ = await self._calls.call(node, "store.fetch", request, timeout_s=FETCH_S)
         except CfsError as error:
             return [Fetched(error=str(error))] * len(page)
         done: Sequence[Fetched] = reply.fragments
@@ -191,6 +191,8 @@ class Fragments:
                     node.node_id, "store.list", request, timeout_s=LIST_S
                 )
                 infos = [info for info in reply.fragments if info.segment == segment]
+                if any(info.tiered for info in infos):
+                    return False
                 held.update(info.index for info in infos)
                 data = max([data, *(info.data for info in infos)])
         return len(held) < data
@@ -224,7 +226,19 @@ class Fragments:
 
         `lists` holds the members of each group.
         """
-        listing = await self.listing({g: (*members, node) for g, members in lists.items()})
+        parties = {group: (*members, node) for group, members in lists.items()}
+        remaining = 0
+        after: bytes | None = b""
+        while after is not None:
+            if after and not self.is_up(node):  # its fragments would be missing from the listing
+                raise Unavailable(f"{self.name_of(node)} went down: start it")
+            listing, after = await self.window(parties, after)
+            remaining += await self._evict_listed(context, node, lists, listing)
+        return remaining
+
+    async def _evict_listed(
+        self, context: JobContext, node: int, lists: Mapping[int, Sequence[int]], listing: Listing
+    ) -> int:
         owed: dict[int, list[tuple[Wanted, Held]]] = {}
         remaining = 0
         for group, segments in listing.items():
@@ -236,12 +250,15 @@ class Fragments:
                         continue
                     wanted = (group, repair.fetch_of(copies, index))
                     owed.setdefault(owner, []).append((wanted, row))
-        for owner, rows in owed.items():
-            for start in range(0, len(rows), CALL_FRAGMENTS):
-                remaining += await self._verify_and_drop(
-                    context, node, owner, rows[start : start + CALL_FRAGMENTS]
-                )
-        return remaining
+        kept: list[int] = []
+
+        async def verify(owner: int) -> None:
+            for start in range(0, len(owed[owner]), CALL_FRAGMENTS):
+                rows = owed[owner][start : start + CALL_FRAGMENTS]
+                kept.append(await self._verify_and_drop(context, node, owner, rows))
+
+        await run_all(verify, owed, at_once=READERS_MAX)
+        return remaining + sum(kept)
 
     async def _verify_and_drop(
         self, context: JobContext, node: int, owner: int, rows: Sequence[tuple[Wanted, Held]]
@@ -250,8 +267,7 @@ class Fragments:
 
         That node is `owner`. Returns how many remain.
         """
-        await context.pace(sum(row.length for _, row in rows))
-        answers = await self._fetch_page(owner, [wanted for wanted, _ in rows])
+        answers = await self._fetch_page(context, owner, [wanted for wanted, _ in rows])
         proofs = []
         for (_, row), done in zip(rows, answers, strict=True):
             context.moved(done.copied)
@@ -272,17 +288,19 @@ class Fragments:
 
 
 def bytes_of(fetch: Fetch) -> int:
-    """Return the size of a fragment in bytes."""
+    """Return the size of a fragment, or of its stub, in bytes."""
+    if fetch.tiered:
+        return ALIGNMENT
     return fragment_length(fetch.segment_length, Profile(fetch.data, fetch.parity))
 
 
-def pages(rows: Sequence[Wanted]) -> list[list[Wanted]]:
+def pages(rows: Sequence[Wanted], call_bytes: int) -> list[list[Wanted]]:
     """Split the fragments to fetch into batches that each fit in one request."""
     result: list[list[Wanted]] = []
     size = 0
     for row in rows:
         size += bytes_of(row[1])
-        if not result or size > CALL_BYTES or len(result[-1]) >= CALL_FRAGMENTS:
+        if not result or size > call_bytes or len(result[-1]) >= CALL_FRAGMENTS:
             result.append([])
             size = bytes_of(row[1])
         result[-1].append(row)

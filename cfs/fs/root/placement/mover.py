@@ -21,7 +21,8 @@ rebuilt from the other members, and it is tidied when it returns.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 import structlog
 import trio
@@ -33,12 +34,26 @@ from cfs.core.root import commands, records
 from cfs.core.root.commands import Replacement
 from cfs.core.root.records import MoveRecord, PlacementRecord
 from cfs.fs.root.jobs.jobs import JobContext
-from cfs.fs.root.placement.fragments import Fragments, Listing, Wanted
+from cfs.fs.root.placement.fragments import Fragments, Wanted
+from cfs.fs.root.placement.listing import Listing
 from cfs.fs.root.replica import RootReplica
+from cfs.net.tasks import run_all
 
 _LOG = structlog.get_logger()
 
+SOURCES_AT_ONCE = 16
+"""The number of nodes whose moved fragments are verified at once, each with its own listing."""
+
 _Moves = dict[int, MoveRecord]
+
+
+class _Slot(NamedTuple):
+    """A position in a placement group whose node must receive the fragments that it lacks."""
+
+    members: tuple[int, ...]
+    position: int
+    source: int = 0
+    """The node that had the position before, or 0."""
 
 
 class Mover:
@@ -110,16 +125,8 @@ class Mover:
     ) -> dict[int, str]:
         placements = self.lists()
         lists = {g: placements[g].members for g in groups if node in placements[g].members}
-        listing = await self._fragments.listing(lists)
-        wanted: list[Wanted] = []
-        failed: dict[int, str] = {}
-        for group, members in lists.items():
-            missing = await self._lacking(context, listing, group, members, members.index(node), 0)
-            if isinstance(missing, str):
-                failed[group] = missing
-            else:
-                wanted += missing
-        return failed | await self._fragments.fetch(context, {node: wanted})
+        slots = {g: _Slot(members, members.index(node)) for g, members in lists.items()}
+        return await self._fill(context, slots)
 
     # --- one round over all open moves
 
@@ -128,7 +135,7 @@ class Mover:
         copying = {g: m for g, m in self.open_moves().items() if not m.switched}
         if copying:
             context.message = f"copying {len(copying)} groups"
-            failed = await self._copy(context, copying)
+            failed = await self._copy(context, copying, until_ms=self._replica.now_ms())
             for group, reason in failed.items():
                 context.last_error = f"placement group {group}: {reason}"
             if failed:
@@ -182,11 +189,14 @@ class Mover:
                 by_source.setdefault(move.source, []).append(group)
         done: list[int] = []
         unproven: list[int] = []
-        for source, groups in by_source.items():
-            done += groups
-            members = {g: lists[g].members for g in groups}
+
+        async def evict(source: int) -> None:
+            members = {g: lists[g].members for g in by_source[source]}
             if await self._evict_source(context, source, members):
-                unproven += groups
+                unproven.extend(members)
+            done.extend(members)
+
+        await run_all(evict, by_source, at_once=SOURCES_AT_ONCE)
         if done:
             await self._replica.propose(
                 commands.EndMoves(groups=tuple(done), unproven=tuple(unproven))
@@ -216,8 +226,7 @@ class Mover:
         for source in sorted({m.source for m in leaving.values()}):
             members = {g: lists[g].members for g, m in leaving.items() if m.source == source}
             if await self._fragments.evict(context, source, members):
-                held = await self._fragments.listing(dict.fromkeys(members, (source,)))
-                needed += [g for g, segments in held.items() if segments]
+                needed += sorted(await self._fragments.occupied(source, members))
         if needed:
             _LOG.info("members_needed", groups=len(needed))
             await self._replica.propose(commands.TurnMoves(groups=tuple(needed)))
@@ -253,42 +262,62 @@ class Mover:
             return True
         return bool(await self._fragments.evict(context, source, members))
 
-    async def _copy(self, context: JobContext, moves: _Moves) -> dict[int, str]:
+    async def _copy(self, context: JobContext, moves: _Moves, until_ms: int = 0) -> dict[int, str]:
         """Copy missing fragments to each move's target node; return errors by placement group."""
         placements = self.lists()
-        lists: dict[int, tuple[int, ...]] = {}
-        parties: dict[int, tuple[int, ...]] = {}
+        slots: dict[int, _Slot] = {}
         for group, move in moves.items():
             members = list(placements[group].members)
             members[move.position] = move.target
-            lists[group] = tuple(members)
-            parties[group] = (*members, move.source)
-        listing = await self._fragments.listing(parties)
-        wanted: dict[int, list[Wanted]] = {}
+            slots[group] = _Slot(tuple(members), move.position, move.source)
+        return await self._fill(context, slots, until_ms)
+
+    async def _fill(
+        self, context: JobContext, slots: Mapping[int, _Slot], until_ms: int = 0
+    ) -> dict[int, str]:
+        """Make nodes fetch the fragments that they lack; return errors by placement group.
+
+        Segments written after a nonzero `until_ms` may be left to the pass after the switch.
+        Otherwise, clients that write faster than the job copies would keep it from ending.
+        """
         failed: dict[int, str] = {}
-        for group, move in moves.items():
-            missing = await self._lacking(
-                context, listing, group, lists[group], move.position, move.source
-            )
-            if isinstance(missing, str):
-                failed[group] = missing
-            else:
-                wanted.setdefault(move.target, []).extend(missing)
-        return failed | await self._fragments.fetch(context, wanted)
+        after: bytes | None = b""
+        while after is not None:
+            parties = {g: (*s.members, s.source) for g, s in slots.items() if g not in failed}
+            listed = {n for nodes in parties.values() for n in nodes if self._fragments.is_up(n)}
+            skips_new = bool(after and until_ms)
+            listing, after = await self._fragments.window(parties, after)
+            wanted: dict[int, list[Wanted]] = {}
+            for group in filter(listing.__contains__, parties):
+                await trio.lowlevel.checkpoint()  # Raft shares this event loop
+                if skips_new:
+                    listing[group] = _written_by(listing[group], until_ms)
+                slot = slots[group]
+                missing = await self._lacking(context, listing, group, slot, listed)
+                if isinstance(missing, str):
+                    failed[group] = missing
+                else:
+                    wanted.setdefault(slot.members[slot.position], []).extend(missing)
+            del listing  # the next window would double the memory
+            failed |= await self._fragments.fetch(context, wanted)
+        return failed
 
     async def _lacking(
         self,
         context: JobContext,
         listing: Listing,
         group: int,
-        members: tuple[int, ...],
-        position: int,
-        source: int,
+        slot: _Slot,
+        listed: Collection[int],
     ) -> list[Wanted] | str:
-        """Return the fragments that a placement group member must rebuild, or why it cannot."""
+        """Return the fragments that a placement group member must rebuild, or why it cannot.
+
+        `listed` has the nodes that contributed to the listing.
+        """
+        members, position, source = slot
         wanted: list[Wanted] = []
         unrecoverable: list[bytes] = []
-        answers = self._fragments.is_up(source)
+        answers = source in listed
         for segment, copies in listing[group].items():
             for index in repair.lacking(copies, members, position, source, source_answers=answers):
                 if repair.is_unrecoverable(copies, index):
@@ -298,7 +327,7 @@ class Mover:
         if unrecoverable:
             garbage = await self._fragments.garbage(unrecoverable)
             lost = [s for s in unrecoverable if s not in garbage]
-            silent = [n for n in members if not self._fragments.is_up(n)]
+            silent = [n for n in members if n not in listed]
             if lost and silent:
                 names = ", ".join(self._fragments.name_of(n) for n in silent)
                 return f"{len(lost)} segments need {names}: start it"
@@ -318,3 +347,14 @@ def require_complete(failed: Mapping[int, str]) -> None:
     if failed:
         group, reason = next(iter(failed.items()))
         raise Unavailable(f"{len(failed)} groups are incomplete, group {group}: {reason}")
+
+
+def _written_by(
+    segments: Mapping[bytes, repair.Copies], time_ms: int
+) -> dict[bytes, repair.Copies]:
+    """Return the segments that had a fragment at the given wall-clock time."""
+    return {
+        segment: copies
+        for segment, copies in segments.items()
+        if any(row.written_ms <= time_ms for _, row in copies.held)
+    }

@@ -97,6 +97,8 @@ def plan_lists(
             for number, members in enumerate(fresh)
             if members != cluster_map.placement[number]
         )
+    if all(len(members) >= cluster_map.profile.total for members in cluster_map.placement):
+        return ()
     targets += [
         Target(node_id=n.node_id, domain=n.domain, weight=0.0)
         for n in storage

@@ -88,18 +88,18 @@ class Plans:
         before = {g.group: set(g.voters) for g in cluster_map.groups}
         return sum(len(set(g.voters) - before[g.group]) for g in planned)
 
-    def bytes_per_group(self, node_id: int) -> int:
-        """Estimate a node's bytes per placement group; the average if it has not reported."""
+    def bytes_per_group(self, node_ids: Collection[int]) -> dict[int, int]:
+        """Estimate each node's bytes per placement group; the average if it is out or unknown."""
         loads = _loads(self._lists())
+        out = {r.node.node_id for r in self._replica.nodes() if r.node.state == NodeState.OUT}
         stored = {
             n: beat.heartbeat.store.stored
             for n, beat in self._detector.beats.items()
-            if beat.heartbeat.store is not None and loads.get(n)
+            if beat.heartbeat.store is not None and loads.get(n) and n not in out
         }
-        if node_id in stored:
-            return stored[node_id] // loads[node_id]
         groups = sum(loads[n] for n in stored)
-        return sum(stored.values()) // groups if groups else 0
+        average = sum(stored.values()) // groups if groups else 0
+        return {n: stored[n] // loads[n] if n in stored else average for n in node_ids}
 
     def _lists(self) -> list[tuple[int, ...]]:
         return [r.members for r in self._mover.lists()]

@@ -7,8 +7,7 @@
     tidy        drops a returned node's obsolete fragments after verifying them on their new nodes
 
 Each job gets its moves from `Plans`, based on the current state, and runs them through the `Mover`
-in batches until none are left. There is no cursor, so any leader can resume. Batches are limited by
-bytes.
+in `batches` until none are left. There is no cursor, so any leader can resume.
 """
 
 from __future__ import annotations
@@ -29,15 +28,13 @@ from cfs.core.root.nodes import read_settings
 from cfs.core.root.records import NodeRecord, PlacementRecord
 from cfs.fs.root.health.detector import Detector
 from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
+from cfs.fs.root.placement.batches import BATCH_GROUPS, next_batch, targets_for
 from cfs.fs.root.placement.fragments import Fragments
 from cfs.fs.root.placement.mover import Mover, require_complete
 from cfs.fs.root.placement.plans import Plans
 from cfs.fs.root.replica import RootReplica
 from cfs.net.ports import Threads
 
-BATCH_BYTES = 256 << 20
-BATCH_GROUPS = 128
-"""Maximum placement groups moved or repaired per batch, to limit work redone after a failure."""
 WAIT_S = 0.5
 DOWN_WAIT_S = 60.0
 """How long the job that drains a node waits for a down node to come back.
@@ -47,8 +44,8 @@ The node may only have been marked down under load.
 
 REPLACE_ADVICE = (
     ": start it, or add a replacement node if there is none yet; its data is rebuilt "
-    "on other nodes once it has been down for grace_s (see cfs admin jobs), and then "
-    "it can be removed"
+    "on other nodes once it has been down for grace_s or after cfs node out (see cfs admin jobs), "
+    "and then it can be removed"
 )
 """The advice for a node that is offline and therefore cannot be drained."""
 
@@ -278,19 +275,12 @@ class Redundancy:
                     )
                 context.total = context.done
                 return moved
-            weights = {
-                source: self._plans.bytes_per_group(source) for source in {m[1] for m in moves}
-            }
+            weights = self._plans.bytes_per_group({source for _, source, _ in moves})
             context.total = context.done + sum(weights[source] for _, source, _ in moves)
-            batch: Moves = []
-            size = 0
-            for move in moves:
-                size += weights[move[1]]
-                if batch and (size > BATCH_BYTES or len(batch) >= BATCH_GROUPS):
-                    break
-                batch.append(move)
             context.message = f"{len(moves)} groups to move"
-            moves = moves[len(batch) :]
+            lost = {node.node_id for node in self._storage(NodeState.OUT)}
+            targets = targets_for(context.rate, self._fragments.throttle.rate())
+            batch, moves = next_batch(moves, weights, lost, targets)
             wanted = [Replacement(*move) for move in batch]
             if not await self._mover.move(context, wanted, planned):
                 moves = []  # another job has changed these groups since
@@ -311,9 +301,8 @@ class Redundancy:
         lost_ms = self._require_stats(node).lost_ms
         next_group, _, cursor_loss = job.cursor.partition(b" ")
         after = int(next_group) if cursor_loss == b"%d" % lost_ms else 0
-        context.total = context.done + self._plans.bytes_per_group(0) * sum(
-            g >= after for g in groups
-        )
+        average = self._plans.bytes_per_group([0])[0]
+        context.total = context.done + average * sum(g >= after for g in groups)
         failed: dict[int, str] = {}
         left = [g for g in groups if g >= after]
         for start in range(0, len(left), BATCH_GROUPS):

@@ -90,14 +90,18 @@ class Shortener:
 
         Groups in which such a segment is still referenced are added to `needed`.
         """
-        wide: dict[bytes, int] = {}
-        for group, segments in (await self._fragments.listing(groups)).items():
-            for segment, copies in segments.items():
-                first = copies.held[0][1]
-                if first.data > 1 and first.data + first.parity > total:
-                    wide[segment] = group
-        garbage = await self._fragments.garbage(list(wide))
-        self._free(garbage)
-        needed |= {group for segment, group in wide.items() if segment not in garbage}
-        waiting = set(wide.values())
+        waiting: set[int] = set()
+        after: bytes | None = b""
+        while after is not None:
+            listing, after = await self._fragments.window(groups, after)
+            wide: dict[bytes, int] = {}
+            for group, segments in listing.items():
+                for segment, copies in segments.items():
+                    first = copies.held[0][1]
+                    if first.data > 1 and first.data + first.parity > total:
+                        wide[segment] = group
+            garbage = await self._fragments.garbage(list(wide))
+            self._free(garbage)
+            needed |= {group for segment, group in wide.items() if segment not in garbage}
+            waiting.update(wide.values())
         return [group for group in groups if group not in waiting]

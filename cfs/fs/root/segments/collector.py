@@ -55,6 +55,13 @@ SEGMENTS_PER_ROUND = 512
 
 That is 2 GB of data, and about 10 ms for a shard to apply one entry.
 """
+PASS_SEGMENTS_MAX = 64 * SEGMENTS_PER_ROUND
+"""The most segments in one pass, whose rounds share a grace period.
+
+A pass takes up to twice as many candidates as the previous one freed, so it grows with a backlog.
+"""
+ORPHANS_MIN = 64
+"""The number of orphans that a pass accepts even if other candidates have filled it."""
 PERIOD_S = 10.0
 HURRY_S = 1.0
 """The pause between garbage collection passes while disks are nearly full."""
@@ -103,8 +110,11 @@ class Collector:
         self._period_s = period_s
         self._nearly_full = nearly_full
         self._held = held
+        self.on_collected: Callable[[Iterable[bytes]], None] | None = None
+        """Called with the segments that a round has permanently deleted."""
         self._wake = trio.Event()
         self._freed = 0
+        self._freed_before_pass = 0
         self._queued: dict[bytes, None] = {}
 
     def wake(self) -> None:
@@ -163,7 +173,7 @@ class Collector:
     async def collect(self, *, sweep: bool) -> None:
         """Run one garbage collection pass: finish interrupted work, then free new garbage.
 
-        Open rounds are finished first, followed by one or two more if there is garbage.
+        Open rounds are finished first, followed by new ones if there is garbage.
         """
         for record in rounds.read_rounds(self._replica.state):
             await self._drive(record)
@@ -173,13 +183,27 @@ class Collector:
         if self._worker.progress == HELD:
             self._worker.progress = ""
         self._worker.state = "gathering"
-        candidates = await self._gather(SEGMENTS_PER_ROUND, sweep=sweep)
+        candidates = await self._gather(self._begin_pass(), sweep=sweep)
         if candidates:
             # Another shard may still refer to a candidate; this query filters out most of those.
             candidates = await self._sweep.unreferred(candidates)
         if candidates:
             await self._withhold(candidates)
-            candidates = await self._sweep.unreferred(candidates)
+        for start in range(0, len(candidates), SEGMENTS_PER_ROUND):
+            batch = candidates[start : start + SEGMENTS_PER_ROUND]
+            await self._collect_batch(await self._sweep.unreferred(batch))
+            if self._held():
+                return
+
+    def _begin_pass(self) -> int:
+        """Return the number of segments that the next pass may collect."""
+        freed, self._freed_before_pass = self._freed - self._freed_before_pass, self._freed
+        if not all(self._reachable(n) or self._is_gone(n) for n in self._storage_nodes()):
+            return SEGMENTS_PER_ROUND  # rounds stay open for that node, and their number is limited
+        return max(SEGMENTS_PER_ROUND, min(2 * freed, PASS_SEGMENTS_MAX))
+
+    async def _collect_batch(self, candidates: list[bytes]) -> None:
+        """Free the segments of one round, retrying without those that turn out to be in use."""
         while candidates:
             number = await self._replica.propose(commands.OpenRound(segments=tuple(candidates)))
             record = RoundRecord(
@@ -201,8 +225,9 @@ class Collector:
         candidates = dict.fromkeys(queued)
         if len(candidates) < limit:
             candidates.update(dict.fromkeys(await self._sweep.noted(limit - len(candidates))))
-        if sweep and len(candidates) < limit:
-            candidates.update(dict.fromkeys(await self._sweep.orphans(limit - len(candidates))))
+        if sweep:
+            orphans = await self._sweep.orphans(max(ORPHANS_MIN, limit - len(candidates)))
+            candidates.update(dict.fromkeys(orphans))
         return list(candidates)
 
     async def _drive(self, record: RoundRecord) -> list[bytes]:
@@ -314,6 +339,8 @@ class Collector:
                 "run cfs admin fsck and report this"
             )
         self._freed += len(record.segments)
+        if self.on_collected is not None:
+            self.on_collected(record.segments)
 
     async def _settle(self, number: int) -> None:
         record = self._record(number)
@@ -325,9 +352,8 @@ class Collector:
     # --- lookups and remote calls
 
     def _record(self, number: int) -> RoundRecord:
-        for record in rounds.read_rounds(self._replica.state):
-            if record.number == number:
-                return record
+        if record := rounds.read_round(self._replica.state, number):
+            return record
         raise Refused(f"round {number} was closed by another leader")
 
     def _storage_nodes(self) -> tuple[int, ...]:

@@ -27,7 +27,7 @@ import trio
 
 from cfs.core.api.cluster import Profile
 from cfs.core.data.pipeline import EncryptedChunk
-from cfs.core.errors import CfsError, Corrupt, Malformed, NotFound
+from cfs.core.errors import BucketUnavailable, CfsError, Corrupt, Malformed, NotFound
 from cfs.core.levels import Newer
 from cfs.core.root.nodes import read_settings
 from cfs.core.segment.container import built_length
@@ -400,8 +400,8 @@ class Compactor:
         for name, usage in chosen.items():
             try:
                 chunks[name] = await self._relocator.read(usage.segment, usage.chunks)
-            except (Corrupt, NotFound, Newer) as error:
-                self._back_off(name)  # it was deleted meanwhile, or scrub will report it
+            except (Corrupt, NotFound, Newer, BucketUnavailable) as error:
+                self._back_off(name)  # it was deleted meanwhile, or the status will report it
                 _LOG.info("not_compacted", segment=name.hex(), error=str(error))
         return chunks
 

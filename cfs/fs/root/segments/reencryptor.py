@@ -45,6 +45,7 @@ from cfs.fs.root.keys.vault import Vault
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.segments.relocator import DataPath, Relocator
 from cfs.fs.root.segments.sweep import Shards
+from cfs.net import native
 from cfs.net.ports import Threads
 
 LEVEL = 2
@@ -108,7 +109,7 @@ class Reencryptor:
         current = int(job.cursor or 0) or await self._new_key()
         context.advance(0, cursor=b"%d" % current)
         keys = self._vault.volume_keys(await self._replica.read())
-        work = _Work(context, ChunkCipher(keys, current))
+        work = _Work(context, ChunkCipher(keys, current, engine=native.volume_key))
         while True:
             while await self._pass(work, current):  # noqa: ASYNC110 - mounts switch keys
                 await trio.sleep(PAUSE_S)
@@ -175,7 +176,8 @@ class Reencryptor:
         await work.context.pace(2 * sum(extent.stored for extent in missing))
         encrypted = await self._read(work, missing)
         if encrypted:
-            reencrypted = await self._threads.run(_reencrypt_chunks, work.cipher, encrypted)
+            level = self._replica.require().level
+            reencrypted = await self._threads.run(_reencrypt_chunks, work.cipher, encrypted, level)
             damaged = {bytes(chunk.chunk_id) for chunk in encrypted} - reencrypted.keys()
             work.unreadable |= damaged
             work.context.findings += len(damaged)
@@ -219,7 +221,7 @@ class Reencryptor:
 
 
 def _reencrypt_chunks(
-    cipher: ChunkCipher, chunks: Iterable[EncryptedChunk]
+    cipher: ChunkCipher, chunks: Iterable[EncryptedChunk], level: int
 ) -> dict[bytes, EncryptedChunk]:
     """Re-encrypt chunks with the current key; return a map from old chunk id to new chunk.
 
@@ -229,5 +231,5 @@ def _reencrypt_chunks(
     for chunk in chunks:
         with contextlib.suppress(Corrupt):
             plain = cipher.decrypt(chunk.chunk_id, chunk.key_version, chunk.raw, chunk.blob)
-            reencrypted[chunk.chunk_id] = cipher.encrypt(plain)
+            reencrypted[chunk.chunk_id] = cipher.encrypt(plain, framed=level >= levels.FRAMES)
     return reencrypted

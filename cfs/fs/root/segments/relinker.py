@@ -311,7 +311,7 @@ class Relinker:
                 for info in reply.fragments:
                     state = segments.get(info.segment)
                     if state is not None:
-                        state.held.add(info.index)
+                        state.held.update(range(info.data) if info.tiered else (info.index,))
                         state.data = max(state.data, info.data)
                 if reply.end or not reply.fragments or reply.fragments[-1].segment > bound:
                     return

@@ -5,6 +5,9 @@ Data written while nodes were missing is replicated, and older data may use an e
 others. The job waits for that, because an unreferenced segment may belong to a write that commits
 later, or hold a chunk that a client has just found in the dedupe index. Either the next scan finds
 it referenced and rewrites it, or it is condemned and the late client uploads its data again.
+
+Storage nodes list only the segments to convert, so the job needs no cursor, and its cost at the
+root leader is proportional to them. Later scans cover only the ids where the last one found any.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ import structlog
 import trio
 
 from cfs.core.api.cluster import Profile
+from cfs.core.api.moving import Encoding
 from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import Corrupt, NotFound, Unavailable
@@ -27,7 +31,7 @@ from cfs.core.root.records import get_counters
 from cfs.fs.data.fragments import Segment
 from cfs.fs.data.sender import REPLICATE_BYTES_MAX
 from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
-from cfs.fs.root.placement.fragments import Fragments, batched
+from cfs.fs.root.placement.fragments import Fragments
 from cfs.fs.root.placement.mover import Mover
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.segments.relocator import DataPath, Relocator
@@ -37,11 +41,19 @@ __all__ = ["DataPath", "Rewriter", "batches", "profile_for"]
 
 _LOG = structlog.get_logger()
 
-GROUPS_AT_ONCE = 32
 BATCH_BYTES = 4 << 20
 """Bytes of small data segments that are re-encoded together in one batch."""
 WAIT_S_MIN = 2.0
 WAIT_S_MAX = 30.0
+
+
+@dataclass(slots=True)
+class _Scope:
+    """The placement groups and segment ids that a scan covers."""
+
+    groups: set[int] = field(default_factory=set)
+    ranges: list[tuple[bytes, bytes | None]] = field(default_factory=list)
+    """Ascending ranges of ids, without their start and with their end; None is unbounded."""
 
 
 @dataclass(slots=True)
@@ -82,7 +94,7 @@ class Rewriter:
             rate=lambda: read_settings(replica.state).move_rate,
         )
 
-    async def run(self, job: Job, context: JobContext) -> dict[str, Any]:
+    async def run(self, _job: Job, context: JobContext) -> dict[str, Any]:
         """Rewrite every data segment that does not match the current erasure profile."""
         await self._relocator.ready()
         self._require_members()
@@ -91,21 +103,15 @@ class Rewriter:
         nodes = {r.node.node_id for r in self._replica.nodes()}
         await self._fragments.fence(nodes, epoch)  # no write with an older profile can follow
         count = len(self._mover.lists())
-        first = int(job.cursor or b"0")
         work = _Work(context)
-        left = set(range(first))  # scanned before an interruption
-        for groups in batched(range(first, count), GROUPS_AT_ONCE):
-            context.message = f"group {groups[0]} of {count}"
-            left |= await self._reencode_groups(work, groups)
-            context.advance(0, cursor=str(groups[-1] + 1).encode())
+        context.message = "scanning for segments to re-encode"
+        left = await self._scan(work, _Scope(set(range(count)), [(b"", None)]))
         wait_s = WAIT_S_MIN
-        while left:
-            context.message = f"{len(left)} groups wait for the collector"
+        while left.groups:
+            context.message = f"{len(left.groups)} groups wait for the collector"
             await trio.sleep(wait_s)
             wait_s = min(1.5 * wait_s, WAIT_S_MAX)
-            pending, left = sorted(left), set()
-            for groups in batched(pending, GROUPS_AT_ONCE):
-                left |= await self._reencode_groups(work, groups)
+            left = await self._scan(work, left)
         if degraded:
             await self._replica.propose(commands.Whole(epoch=degraded))
         context.total = context.done
@@ -118,29 +124,49 @@ class Rewriter:
         if short:
             raise Unavailable(f"{short} groups have fewer members than the profile needs")
 
-    async def _reencode_groups(self, work: _Work, groups: Sequence[int]) -> set[int]:
+    async def _scan(self, work: _Work, scope: _Scope) -> _Scope:
+        """Re-encode the segments within a scope; return the part to scan again."""
+        left = _Scope()
+        after = b""
+        for start, end in scope.ranges:
+            after = max(after, start)
+            while end is None or after < end:
+                old, last = await self._old_segments(sorted(scope.groups), after)
+                if groups := await self._reencode(work, old):
+                    left.groups |= groups
+                    left.ranges.append((after, last))
+                if last is None:
+                    return left
+                after = last
+        return left
+
+    async def _reencode(self, work: _Work, old: dict[bytes, tuple[int, Segment]]) -> set[int]:
         """Rewrite live segments of an old erasure profile; return placement groups to rescan."""
         context = work.context
-        old = await self._old_segments(groups)
         garbage = await self._fragments.garbage(list(old))
         self._free(garbage)
         skipped = garbage | work.unreadable
         due = [segment for name, (_, segment) in sorted(old.items()) if name not in skipped]
         context.total = max(context.total, context.done + sum(s.length for s in due))
         for batch in batches(due):
+            context.message = f"{work.rewritten} segments re-encoded"
             await context.pace(2 * sum(s.length for s in batch))
             await self._rewrite(work, batch)
             context.advance(sum(s.length for s in batch))
         return {group for name, (group, _) in old.items() if name not in work.unreadable}
 
-    async def _old_segments(self, groups: Sequence[int]) -> dict[bytes, tuple[int, Segment]]:
-        """Return these placement groups' segments that use an old erasure profile.
+    async def _old_segments(
+        self, groups: Sequence[int], after: bytes
+    ) -> tuple[dict[bytes, tuple[int, Segment]], bytes | None]:
+        """Return the next segments with an old erasure profile, and the end of their window.
 
-        Each comes with its group.
+        Each comes with its placement group.
         """
         profile = self._replica.cluster().profile
         lists = self._mover.lists()
-        listing = await self._fragments.listing({g: lists[g].members for g in groups})
+        current = Encoding(profile=profile, replicated_bytes_max=REPLICATE_BYTES_MAX)
+        parties = {group: lists[group].members for group in groups}
+        listing, last = await self._fragments.window(parties, after, current)
         old: dict[bytes, tuple[int, Segment]] = {}
         for group, segments in listing.items():
             for name, copies in segments.items():
@@ -148,7 +174,7 @@ class Rewriter:
                 actual = Profile(first.data, first.parity)
                 if actual != profile_for(first.segment_length, profile):
                     old[name] = group, Segment(name, actual, first.segment_length)
-        return old
+        return old, last
 
     async def _rewrite(self, work: _Work, batch: list[Segment]) -> None:
         """Re-encode data segments with the current erasure profile, and update all references."""

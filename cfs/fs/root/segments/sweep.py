@@ -13,7 +13,7 @@ until the shards have been queried, and the unreferenced ones until the collecto
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Any, Protocol
 
@@ -84,15 +84,22 @@ class Sweep:
         """Return the next page of each shard's garbage candidates. Raises a leader's error.
 
         Paging is necessary because a candidate stays listed while other shards still refer to it.
+        The part of `limit` that some shards leave unused goes to the others.
         """
         candidates: dict[bytes, None] = {}
-        share = max(1, limit // self._view.map.shard_count)
-        answers = await self._query_shards(
-            lambda shard: queries.Candidates(limit=share, after=self._noted_after.get(shard, b""))
-        )
-        for shard, answer in answers.items():
-            candidates.update(dict.fromkeys(answer))
-            self._noted_after[shard] = answer[-1] if len(answer) == share else b""
+        shards = list(range(self._view.map.shard_count))
+        left = max(limit, len(shards))
+        while shards and left >= len(shards):
+            share = min(left // len(shards), PAGE)
+            pages = {
+                shard: queries.Candidates(limit=share, after=self._noted_after.get(shard, b""))
+                for shard in shards
+            }
+            for shard, answer in (await self._query_shards(pages)).items():
+                candidates.update(dict.fromkeys(answer))
+                left -= len(answer)
+                self._noted_after[shard] = answer[-1] if len(answer) == share else b""
+            shards = [shard for shard in shards if self._noted_after[shard]]
         return list(candidates)
 
     @property
@@ -137,18 +144,23 @@ class Sweep:
         for start in range(0, len(segments), queries.SEGMENTS_MAX):
             page = segments[start : start + queries.SEGMENTS_MAX]
             query = queries.Unreferred(segments=tuple(page))
-            replies = await self._query_shards(lambda _shard, query=query: query)  # type: ignore[misc]
+            shards = range(self._view.map.shard_count)
+            replies = await self._query_shards(dict.fromkeys(shards, query))
             answers = [set(a) for a in replies.values()]
             free += [s for s in page if all(s in answer for answer in answers)]
         return free
 
     async def withhold(self, segments: Iterable[bytes]) -> None:
         """Remove segments from the dedupe index on every node that responds."""
-        request = ForgetEntries(segments=tuple(segments))
+        names = tuple(segments)
+        requests = [
+            ForgetEntries(segments=names[at : at + PAGE]) for at in range(0, len(names), PAGE)
+        ]
 
         async def forget(node: int) -> None:
             try:
-                await self._calls.call(node, "store.forget", request, timeout_s=FORGET_S)
+                for request in requests:
+                    await self._calls.call(node, "store.forget", request, timeout_s=FORGET_S)
             except CfsError as error:
                 _LOG.info("withhold_failed", node=node, error=str(error))
 
@@ -179,17 +191,17 @@ class Sweep:
         return True
 
     async def _query_shards(
-        self, query_of: Callable[[int], queries.Candidates | queries.Unreferred]
+        self, query_of: Mapping[int, queries.Candidates | queries.Unreferred]
     ) -> dict[int, tuple[bytes, ...]]:
         answers: dict[int, tuple[bytes, ...]] = {}
 
         async def call_shard(shard: int) -> None:
             group = group_of(ShardId(shard))
-            request = Internal(group=group, command=queries.encode(query_of(shard)), read=True)
+            request = Internal(group=group, command=queries.encode(query_of[shard]), read=True)
             reply = await self._shards.call(
                 group, "meta.internal", request, timeout_s=CALL_TIMEOUT_S
             )
             answers[shard] = queries.decode_segments(reply.result)
 
-        await run_all(call_shard, range(self._view.map.shard_count), at_once=CONCURRENT_QUERIES)
+        await run_all(call_shard, query_of, at_once=CONCURRENT_QUERIES)
         return answers

@@ -118,7 +118,7 @@ class Chunks:
             return replace(extent, segment=lost)
         return replace(
             extent, segment=ref.segment, data=ref.data, parity=ref.parity,
-            segment_length=ref.segment_length, at=ref.at, stored=ref.stored,
+            segment_length=ref.segment_length, at=ref.at, stored=ref.stored, frames=ref.frames,
         )  # fmt: skip
 
     async def _copy(self, extents: Iterable[Extent]) -> None:

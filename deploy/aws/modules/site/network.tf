@@ -18,6 +18,7 @@ locals {
   services = {
     metadata       = { protocol = "tcp", from = 7001, to = 7001 }
     storage        = { protocol = "tcp", from = 7101, to = 7101 }
+    console        = { protocol = "tcp", from = 7480, to = 7480 }
     s3             = { protocol = "tcp", from = 9000, to = 9000 }
     smb            = { protocol = "tcp", from = 445, to = 445 }
     nfs            = { protocol = "tcp", from = 2049, to = 2049 }

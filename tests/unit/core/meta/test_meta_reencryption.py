@@ -17,7 +17,7 @@ from tests.unit.core.meta.test_meta_files import commit, file, layout, segment
 def reencrypted(extent: Extent, to: int = 70) -> tuple[bytes, ChunkRef]:
     return extent.chunk_id, ChunkRef(
         chunk_id=b"n" + extent.chunk_id[1:], segment=segment(to), data=2, parity=1,
-        segment_length=1 << 20, at=77, stored=99, raw=extent.raw, key_version=2,
+        segment_length=1 << 20, at=77, stored=99, raw=extent.raw, key_version=2, frames=b"index",
     )  # fmt: skip
 
 
@@ -59,6 +59,7 @@ def test_live_and_snapshot_chunks_are_reencrypted(
         inline(0, 1, label).inline for label in (2, 5)
     }
     assert reencrypt(world) == 6
+    assert {e.frames for e in layout(world, files[0])} == {b"index"}
     assert not pages_with_old_keys(world)
     for ino, old in zip(files, before, strict=True):
         shown = [(e.offset, e.length, e.skip, e.chunk_id[1:]) for e in layout(world, ino)]

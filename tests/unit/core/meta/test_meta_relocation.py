@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from cfs.core.api.meta import Extent
 from cfs.core.api.store import ChunkRef
@@ -76,3 +77,15 @@ def test_condemned_or_invalid_targets_are_refused() -> None:
         world.one(0, Relocate(segment=segment(50), refs=(ref,)))
     assert layout(world, ino)[0].segment == extent.segment
     check(world)
+
+
+@pytest.mark.parametrize("frames", [b"", b"the new index"])
+def test_an_extent_takes_the_frame_index_of_the_new_copy(frames: bytes) -> None:
+    world = World()
+    ino = file(world)
+    extent = replace(chunk(50, 100, 1), frames=b"the old index")
+    commit(world, ino, extent)
+    assert [e.frames for e in layout(world, ino)] == [b"", extent.frames]
+    ref = replace(moved(extent, to=segment(50)), frames=frames)
+    world.one(0, Relocate(segment=extent.segment, refs=(ref,)))
+    assert [e.frames for e in layout(world, ino)] == [b"", frames]

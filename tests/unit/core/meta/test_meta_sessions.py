@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 
+import msgspec
 import pytest
 
 from cfs.core.api.meta import Acquire, Commit, Create, OpResult, Release, Unlink
@@ -14,6 +15,7 @@ from cfs.core.meta.commands import (
     Batch,
     ClientOps,
     ExpireSession,
+    ForgetSession,
     OpenSession,
     Refuse,
     encode_batch,
@@ -153,3 +155,22 @@ def test_an_entry_that_cannot_be_read_stops_the_replica_and_changes_nothing(entr
     with pytest.raises(Newer, match=r"entry 9 .* install the release"):
         world.shards[0].apply(world.kvs[0], 9, entry)
     assert [*world.kvs[0].scan(b"", b"\xff")] == before
+
+
+def test_a_session_is_forgotten_only_when_expired_and_fully_answered() -> None:
+    world = World()
+    world.op(create(b"a"))
+    forget = ForgetSession(session=SESSION, answered=1)
+    world.apply(
+        0, forget, ExpireSession(session=SESSION), ForgetSession(session=SESSION, answered=0)
+    )
+    assert read.answer(world.kvs[0], SESSION, 1) is not None
+    assert world.apply(0, forget, forget) == [Done(), Done()]
+    assert read.session(world.kvs[0], SESSION) is None
+    assert read.answer(world.kvs[0], SESSION, 1) is None
+    duplicate = world.apply(0, ops(1, create(b"a")))[0]
+    assert isinstance(error_of(duplicate[0]), SessionExpired)
+    assert (
+        msgspec.msgpack.encode(ForgetSession(session=7, answered=9))
+        == b"\x93\xaeforget_session\x07\x09"
+    )

@@ -51,4 +51,4 @@ def test_unrecoverable_fragments_are_detected_from_the_listing() -> None:
 
 def test_a_fetch_prefers_exact_copies_and_healthy_disks() -> None:
     copies = Copies(held=[(3, row(2)), (1, row(0, sound=False)), (2, row(1)), (4, row(0))])
-    assert fetch_of(copies, 0).holders == ((4, 0), (1, 0), (3, 2), (2, 1))
+    assert fetch_of(copies, 0).holders == ((4, 0), (1, 0), (2, 1), (3, 2))

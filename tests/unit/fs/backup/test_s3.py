@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from cfs.core.errors import Refused
-from cfs.fs.backup.s3 import Account, Bucket
+from cfs.fs.bucket.client import S3Bucket
+from cfs.fs.bucket.port import Account
 
 SIGNED = "authorization"
 CHANGES = {"authorization", "x-amz-date", "host"}
@@ -62,7 +63,7 @@ def services(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Service, Service
 def put(service: Service) -> tuple[str, str, dict[str, str]]:
     """Store an object, and return the recorded request without its variable headers."""
     account = Account(endpoint=service.address, key_id="someone", secret="whispered")
-    Bucket("bucket", "part", account).put("master.key", b"secret")
+    S3Bucket("bucket", "part", account).put("master.key", b"secret")
     method, path, headers = service.requests.pop()
     assert not service.requests
     assert "Credential=someone/" in headers[SIGNED]
@@ -105,14 +106,14 @@ def test_the_proxy_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in list(os.environ):
         if name.lower().endswith("_proxy"):
             monkeypatch.delenv(name)
-    assert Bucket("bucket", "", account).proxy == ""
+    assert S3Bucket("bucket", "", account).proxy == ""
     monkeypatch.setenv("http_proxy", "http://me:password@127.0.0.1:8")
-    assert Bucket("bucket", "", account).proxy == "127.0.0.1:8"
+    assert S3Bucket("bucket", "", account).proxy == "127.0.0.1:8"
     monkeypatch.setenv("no_proxy", "127.0.0.1")
-    assert Bucket("bucket", "", account).proxy == ""
+    assert S3Bucket("bucket", "", account).proxy == ""
 
 
 @pytest.mark.parametrize(("key_id", "secret"), [("", "whispered"), ("someone", "")])
 def test_empty_credentials_are_refused(key_id: str, secret: str) -> None:
     with pytest.raises(Refused, match="credentials are empty"):
-        Bucket("bucket", "", Account(endpoint="http://127.0.0.1:9", key_id=key_id, secret=secret))
+        S3Bucket("bucket", "", Account(endpoint="http://127.0.0.1:9", key_id=key_id, secret=secret))

@@ -16,6 +16,8 @@ IMPLEMENTED_IN_FILES = {
     "trust_left_s",
     "lease_epoch",
     "name_snapshots",
+    "lend_to",
+    "bursts",
 }
 OPERATIONS = sorted({name for name in vars(Files) if name[0] != "_"} - IMPLEMENTED_IN_FILES)
 COMPONENTS = (

@@ -2,13 +2,14 @@
 
 import pytest
 import trio
+import trio.testing
 
 from cfs.core.api import root
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role
 from cfs.core.api.store import DiskStat, StoreStat
 from cfs.core.errors import DeadlineExceeded
 from cfs.fs.client.buffers.buffer import Buffer
-from cfs.fs.client.buffers.space import SETTLED_S, Space
+from cfs.fs.client.buffers.space import SETTLED_S, STALE_S, VAST, VAST_FACTOR, Space
 from cfs.fs.client.limits import Limits
 
 MIB = 1 << 20
@@ -25,6 +26,9 @@ class Root:
         self.free = free
         self.states = states or {}
         self.devices = devices
+
+    def level(self):
+        return 1
 
     async def call(self, _group, _method, _request, *, deadline):
         ids = range(1, len(self.free) + 1)
@@ -183,3 +187,16 @@ def test_full_cluster_refuses_immediately_and_nearly_full_one_after_a_refresh():
         assert trio.current_time() - began <= SETTLED_S
 
     run(main)
+
+
+@pytest.mark.parametrize(("free", "factor"), [(VAST // 4, 1), (VAST, VAST_FACTOR)])
+def test_statistics_admit_writes_for_longer_only_if_they_show_vast_space(free, factor):
+    async def main():
+        space = Space(Root([free] * 3), Buffer(MIB), LIMITS)
+        assert await space.check(MIB)
+        await trio.sleep(factor * STALE_S - 0.1)
+        assert space.admits(MIB)
+        await trio.sleep(0.2)
+        assert not space.admits(MIB)
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

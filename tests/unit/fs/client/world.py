@@ -26,6 +26,7 @@ from cfs.core.errors import CfsError, DeadlineExceeded, NotLeader, Unavailable, 
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import commands
 from cfs.core.meta.shard import Shard
+from cfs.core.place.capacity import Capacity
 from cfs.fs.client.files import Files
 from cfs.fs.client.limits import Limits
 from cfs.fs.meta.service import MetaService
@@ -264,6 +265,11 @@ class Data:
         assert len(out) == length, (len(out), length, extents)
         return bytes(out)
 
+    disk = None
+
+    async def warm_up(self, extents: Any) -> tuple[int, int]:
+        raise AssertionError(f"no disk cache for {extents}")
+
     async def prefetch(self, extents: Any) -> None:
         self.prefetched += sum(e.length for e in extents)
 
@@ -338,6 +344,9 @@ class World:
             return root.NewSessionReply(session=self.sessions)
         if method == "root.status":
             return self._status()
+        if method == "root.space":
+            status = self._status()
+            return Capacity().measure(status.map, status.nodes, status.inodes)
         if method == "root.snapshots":
             return GetSnapshotsReply(snapshots=self.snapshots)
         handler = self.services[node].handlers[method]

@@ -34,6 +34,7 @@ from cfs.core.errors import (
 )
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.data.uploader import Uploader
+from cfs.net import native
 
 KEY = bytes(range(32))
 _T = TypeVar("_T")
@@ -152,7 +153,7 @@ class Cluster:
         arguments: dict[str, Any] = {
             "pool": self,
             "cluster_map": lambda: self.map,
-            "cipher": ChunkCipher({1: KEY}, 1),
+            "cipher": ChunkCipher({1: KEY}, 1, engine=native.volume_key),
             "threads": self.threads,
             "session": lambda: session,
             "refresh": self.refresh,
@@ -163,7 +164,7 @@ class Cluster:
         return Fetcher(
             pool=self,
             cluster_map=lambda: self.map,
-            cipher=ChunkCipher({1: KEY}, 1),
+            cipher=ChunkCipher({1: KEY}, 1, engine=native.volume_key),
             threads=self.threads,
             cache_bytes=cache_bytes,
             refresh=self.refresh,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import random
 
@@ -133,6 +134,22 @@ def test_torn_tail_at_every_byte_is_truncated_and_reported() -> None:
     assert not third.replayed[1].doubtful
     assert third.replayed[2].doubtful
     assert indexes(third.replayed[1]) == [(1, 1), (2, 1), (3, 2)]
+
+
+@pytest.mark.parametrize("failing_call", range(1, 30))
+def test_a_torn_tail_raises_doubt_even_if_its_recovery_crashes(failing_call: int) -> None:
+    directory = MemoryDirectory()
+    wal = Wal(directory)
+    wal.write([mark(1, 0, 0)])
+    wal.write([entries(1, 1, 2)])
+    torn = rebuilt(raw(directory)[:-3])
+    torn.fail(failing_call, errno.EIO, for_ever=True)
+    with contextlib.suppress(OSError, LogFailed):
+        Wal(torn)
+    torn.heal()
+    torn.crash()
+    assert Wal(torn).replayed[1].doubtful
+    assert torn.names() == [FIRST]
 
 
 def test_short_tails_need_not_raise_doubt_but_wrong_bytes_do() -> None:

@@ -83,8 +83,11 @@ def test_histogram_buckets_are_cumulative():
         took.observe(seconds)
     page.put(OPERATIONS, took, "read")
     counts = re.findall(r'_bucket{operation="read",le="(\S+)"} (\d)', page.text())
-    assert counts == [("0.0001", "1"), ("0.001", "2"), ("0.01", "2"), ("0.1", "3"), ("1.0", "3"),
-                      ("10.0", "3"), ("+Inf", "4")]  # fmt: skip
+    assert counts == [
+        ("0.0001", "1"), ("0.0002", "1"), ("0.0005", "2"), ("0.001", "2"), ("0.002", "2"),
+        ("0.005", "2"), ("0.01", "2"), ("0.02", "3"), ("0.05", "3"), ("0.1", "3"), ("0.2", "3"),
+        ("0.5", "3"), ("1.0", "3"), ("2.0", "3"), ("5.0", "3"), ("10.0", "3"), ("+Inf", "4"),
+    ]  # fmt: skip
     assert 'cfs_mount_operation_seconds_count{operation="read"} 4\n' in page.text()
 
 

@@ -41,6 +41,8 @@ def example(of: inspect.Type) -> Any:
             return example(
                 [member for member in types if not isinstance(member, inspect.NoneType)][-1]
             )
+        case inspect.Metadata(type=inner):
+            return example(inner)
         case inspect.LiteralType(values=values):
             return values[0]
     return WORDS[type(of)]

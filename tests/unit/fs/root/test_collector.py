@@ -75,7 +75,7 @@ class FakeShards:
         assert request.read
         query = queries._QUERY.decode(request.command)
         if isinstance(query, queries.Candidates):
-            rows = sorted(shard.noted)
+            rows = sorted(s for s in shard.noted if s > query.after)[: query.limit]
         else:
             rows = [s for s in query.segments if s not in shard.live]
         return InternalReply(result=queries._ENCODER.encode(queries.Segments(tuple(rows))))
@@ -438,5 +438,24 @@ def test_the_worker_survives_failures(tmp_path: Path) -> None:
             await b.collector.run()
         assert b.worker.last_error == ""
         assert b.disks.all() == set()
+
+    run(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("down", [False, True])
+def test_passes_grow_with_a_backlog_unless_a_node_is_down(tmp_path: Path, *, down: bool) -> None:
+    async def scenario(b: Bench) -> None:
+        garbage = {segment(n) for n in range(1, 5001)}
+        b.disks.fill(*garbage)
+        b.shards.shards[0].noted = set(garbage)
+        if down:
+            change = commands.StateChange(2, NodeState.IN, NodeState.DOWN, False)
+            await b.cluster.replica.propose(commands.SetStates(changes=(change,)))
+        freed = []
+        for _ in range(4):
+            await b.collector.collect(sweep=False)
+            freed.append(len(garbage - b.disks.held[3]))
+        assert freed == ([512, 1024, 1536, 2048] if down else [512, 1536, 3584, 5000])
+        assert trio.current_time() == 4 * GRACE_S
 
     run(tmp_path, scenario)

@@ -15,8 +15,10 @@ from cfs.core.errors import Refused
 from cfs.core.root import commands
 from cfs.core.root.records import NodeRecord
 from cfs.fs.root.jobs.jobs import JobContext
+from cfs.fs.root.placement.batches import BATCH_GROUPS
 from cfs.fs.root.placement.plans import Plans
-from cfs.fs.root.placement.redundancy import BATCH_GROUPS, DOWN_WAIT_S, Redundancy
+from cfs.fs.root.placement.redundancy import DOWN_WAIT_S, Redundancy
+from cfs.fs.root.placement.throttle import Throttle
 
 
 class Cluster:
@@ -34,13 +36,13 @@ class Cluster:
         self.redundancy = Redundancy(
             replica=cast("Any", self),
             mover=cast("Any", self),
-            fragments=cast("Any", None),
+            fragments=cast("Any", SimpleNamespace(throttle=Throttle())),
             plans=self.plans,
             detector=detector,
             threads=threads,
             store_of=lambda _node: None,
         )
-        self.context = cast("JobContext", SimpleNamespace(message="", done=0, total=0))
+        self.context = cast("JobContext", SimpleNamespace(message="", done=0, total=0, rate=0))
 
     def nodes(self) -> list[NodeRecord]:
         return [

@@ -1,5 +1,6 @@
 """Tests that a node logs only once that its heartbeats are rejected or cannot be delivered."""
 
+from types import SimpleNamespace
 from typing import ClassVar
 
 import pytest
@@ -14,6 +15,7 @@ from cfs.fs.membership.heartbeat import PERIOD_S, SILENCE_S, HeartbeatSender
 
 
 class View:
+    map = SimpleNamespace(nodes=())
     epoch = 3
     kept_level = 1
     unreached: ClassVar = {}

@@ -39,7 +39,7 @@ class Stores:
         await trio.lowlevel.checkpoint()
         assert self.lost not in nodes
 
-    async def listing(self, parties: dict[int, tuple[int, ...]]) -> dict[int, dict[bytes, Copies]]:
+    async def window(self, parties: dict[int, tuple[int, ...]], _after: bytes) -> Any:
         await trio.lowlevel.checkpoint()
         listing: dict[int, dict[bytes, Copies]] = {group: {} for group in parties}
         if 2 in parties:
@@ -51,7 +51,7 @@ class Stores:
                 for index, node in enumerate(self.holders) if node in parties[2]
             ]  # fmt: skip
             listing[2][SEGMENT] = Copies(held=held)
-        return listing
+        return listing, None
 
     async def fetch(self, _context: Any, wanted: dict[int, list[Any]]) -> dict[int, str]:
         await trio.lowlevel.checkpoint()

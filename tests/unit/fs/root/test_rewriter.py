@@ -76,7 +76,7 @@ class Cluster:
     async def pace(self, _count: int) -> None:
         await trio.lowlevel.checkpoint()
 
-    async def listing(self, parties: dict[int, Any]) -> dict[int, dict[bytes, Copies]]:
+    async def window(self, parties: dict[int, Any], _after: bytes, _omit: object) -> Any:
         await trio.lowlevel.checkpoint()
         listing: dict[int, dict[bytes, Copies]] = {group: {} for group in parties}
         if GROUP in parties:
@@ -87,7 +87,7 @@ class Cluster:
                     raw_bytes=1, sealed_bytes=1, digest=b"",
                 )  # fmt: skip
                 listing[GROUP][OLD] = Copies(held=[(1, held)])
-        return listing
+        return listing, None
 
     async def garbage(self, segments: list[bytes]) -> set[bytes]:
         await trio.lowlevel.checkpoint()
@@ -145,3 +145,19 @@ def test_an_unreadable_segment_is_a_finding_and_is_not_waited_for() -> None:
     trio.run(cluster.rewriter.run, job, cluster.context)
     assert cluster.context.findings == 1
     assert cluster.scans == 1
+
+
+def test_later_scans_skip_the_windows_that_had_nothing_to_convert() -> None:
+    cluster = Cluster((1, 3))
+    holding, starts = cluster.window, []
+
+    async def window(parties: dict[int, Any], after: bytes, omit: object) -> Any:
+        starts.append(after)
+        listing = (await holding(parties, after, omit))[0] if after == b"m" else {}
+        return listing, {b"": b"m", b"m": b"p", b"p": None}[after]
+
+    cluster.window = window  # type: ignore[method-assign]
+    clock = trio.testing.MockClock(autojump_threshold=0)
+    trio.run(cluster.rewriter.run, None, cluster.context, clock=clock)
+    assert cluster.switched == [1, 3]
+    assert starts == [b"", b"m", b"p"] + [b"m"] * (COLLECTED_AFTER - 1)

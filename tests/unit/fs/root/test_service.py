@@ -8,6 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 import trio
 import trio.testing
@@ -64,9 +65,10 @@ class FakeShards:
 class Cluster:
     """A one-node test cluster that runs only the cluster management components."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, groups: int = PLAN.placement_count) -> None:
+        plan = msgspec.structs.replace(PLAN, placement_count=groups)
         self.clock, self.entropy = FixedClock(), SeededEntropy()
-        self.member = create_cluster(path, PLAN, clock=self.clock, entropy=self.entropy)
+        self.member = create_cluster(path, plan, clock=self.clock, entropy=self.entropy)
         self.home = NodeDirectory(path)
         cluster_map = self.home.load_map()
         assert cluster_map is not None
@@ -141,9 +143,13 @@ class Cluster:
             await self.placer.poll()
 
 
-def run(tmp_path: Path, scenario: Callable[[Cluster], Awaitable[None]]) -> None:
+def run(
+    tmp_path: Path,
+    scenario: Callable[[Cluster], Awaitable[None]],
+    groups: int = PLAN.placement_count,
+) -> None:
     async def main() -> None:
-        cluster = Cluster(tmp_path / "m1")
+        cluster = Cluster(tmp_path / "m1", groups)
         await cluster.make()
         await scenario(cluster)
 

@@ -2,7 +2,7 @@
 
 from cfs.core.api.root import Heartbeat, NodeStatus
 from cfs.fs.root.health.detector import Beat
-from cfs.fs.root.health.skew import SKEW_MS_MAX, MedianCappedClock, ahead_ms, skews
+from cfs.fs.root.health.skew import SKEW_MS_MAX, MedianCappedClock, MedianClock, skews
 
 NOW_MS = 1_790_000_000_000
 HOUR_MS = 3_600_000
@@ -43,7 +43,7 @@ def test_a_clock_that_is_a_year_ahead_is_capped_at_the_median():
         ))
         for number, ahead in ((1, year_ms), (2, 0), (3, -40))
     }  # fmt: skip
-    ahead = {number: ahead_ms(beats, 100.5, number) for number in (1, 2, 3, 4)}
+    ahead = {number: MedianClock().ahead_ms(beats, 100.5, number) for number in (1, 2, 3, 4)}
     assert ahead == {1: year_ms, 2: 0, 3: -40, 4: 0}
 
     class Wrong:

@@ -159,7 +159,7 @@ class World:
         members = self.view.map.placement[placement_group_of(SegmentId(segment), GROUPS)]
         held = [members.index(node)] if node in members and node not in self.empty else []
         return SimpleNamespace(
-            fragments=[SimpleNamespace(segment=segment, index=i) for i in held]
+            fragments=[SimpleNamespace(segment=segment, tiered=False, index=i) for i in held]
         ), b""
 
     def segments(self) -> list[bytes]:

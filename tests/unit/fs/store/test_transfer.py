@@ -9,7 +9,15 @@ import pytest
 import trio
 
 from cfs.core.api.cluster import ClusterMap, Move, Profile
-from cfs.core.api.moving import DropFragments, FenceAt, Fetch, FetchFragments, ListHeld, Proof
+from cfs.core.api.moving import (
+    DropFragments,
+    Encoding,
+    FenceAt,
+    Fetch,
+    FetchFragments,
+    ListHeld,
+    Proof,
+)
 from cfs.core.api.store import GetFragment, PutFragment
 from cfs.core.code import erasure
 from cfs.core.errors import NotFound, Refused, Unavailable
@@ -218,5 +226,23 @@ def test_a_fence_waits_for_earlier_puts() -> None:
         await node.call("store.seal", FenceAt(epoch=9))
         assert node.held_epoch == 9
         assert node.disk.find(segment_of(1), 0) is not None
+
+    play(story)
+
+
+@pytest.mark.parametrize(
+    ("profile", "replicated_bytes_max", "listed"),
+    [(PROFILE, 0, 0), (PROFILE, len(CONTENT), 4), (Profile(2, 2), 0, 4), (Profile(3, 1), 0, 4)],
+)
+def test_a_listing_can_be_limited_to_a_few_segments_that_need_reencoding(
+    profile: Profile, replicated_bytes_max: int, listed: int
+) -> None:
+    async def story(world: World) -> None:
+        for number in range(1, 10):
+            await world.store(number)
+        omit = Encoding(profile=profile, replicated_bytes_max=replicated_bytes_max)
+        request = ListHeld(groups=(0,), group_count=1, limit=3, omit=omit)
+        reply = await world.nodes[2].call("store.held", request)
+        assert (len(reply.fragments), reply.end) == (listed, not listed)
 
     play(story)

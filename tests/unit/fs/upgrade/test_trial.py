@@ -200,3 +200,12 @@ def test_a_download_has_a_size_limit(tmp_path):
     (tmp_path / "file").write_bytes(bytes(11))
     with pytest.raises(Refused, match="larger than 10 bytes"):
         download.copy(str(tmp_path / "file"), io.BytesIO(), 10)
+
+
+def test_a_machine_that_is_still_unpacking_does_not_report_itself_settled(machine):
+    trial = Trial(RealStateFile(machine.root / "state"), machine.packages, machine)
+    during = []
+    machine.packages.stage = lambda *_: during.append(trial.reported)
+    trial.step(Order(rollout="1", goal=State.STAGED, version=NEW), 0)
+    assert [(report.rollout, report.state) for report in during] == [("1", State.STAGING)]
+    assert trial.reported.state == State.STAGED

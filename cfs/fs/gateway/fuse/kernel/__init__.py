@@ -24,6 +24,8 @@ retries       detects whether the kernel retries a call after ESTALE
 reopening     makes the second attempt at an open succeed
 session       INIT, the read loop, blocked requests and interrupts
 relay         carries blocked lock requests across a handover
+turns         shares /dev/fuse with the native engine, which answers reads
+syncing       lets the native engine serve bursts of small writes and fsyncs
 mountpoint    mounts with mount(2) or fusermount3, and unmounts
 handover      passes a live mount to another process
 mount         serves `Files` at a mount point

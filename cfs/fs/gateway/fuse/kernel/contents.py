@@ -151,7 +151,8 @@ class Contents(Handlers):
         return data
 
     async def _read(self, ino: int, fh: int, offset: int, size: int, reader: int) -> bytes:
-        self.prefetcher.fetched(ino, fh, offset, size)
+        if not self.files.handle(fh).flags & os.O_DIRECT:  # such reads bypass the page cache
+            self.prefetcher.fetched(ino, fh, offset, size)
         data = await self.files.read_to_end(fh, offset, size)
         if len(data) < size:
             self.inodes.padded(ino, offset + len(data), reader)

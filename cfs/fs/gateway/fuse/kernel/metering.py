@@ -6,6 +6,7 @@ The meter wraps the dispatch table, so a mount without metrics has no overhead.
 from __future__ import annotations
 
 import errno
+from collections.abc import Sequence
 
 from cfs.core.errors import CfsError
 from cfs.fs.gateway.errnos import errno_of
@@ -13,6 +14,7 @@ from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.opcodes import UNANSWERED, Opcode
 from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult, PendingReply
 from cfs.fs.gateway.metering import RequestMeter, now
+from cfs.net.histogram import Histogram
 
 _SIZE = 2
 """Index of the size field in READ and WRITE requests."""
@@ -27,6 +29,19 @@ class Meter(RequestMeter[str]):
             opcode: handler if opcode in UNANSWERED else self._counted(opcode, handler)
             for opcode, handler in table.items()
         }
+
+    def add_reads(self, counts: Sequence[int], seconds: float, size: int) -> None:
+        """Count reads that the native engine answered; `counts` is their latency histogram."""
+        self.operations.setdefault("read", Histogram()).add(counts, seconds)
+        self.read_bytes += size
+
+    def add_burst(self, writes_s: Sequence[float], fsyncs_s: Sequence[float], size: int) -> None:
+        """Count writes and fsyncs that the native engine answered, given their latencies."""
+        for operation, latencies in ("write", writes_s), ("fsync", fsyncs_s):
+            histogram = self.operations.setdefault(operation, Histogram())
+            for seconds in latencies:
+                histogram.observe(seconds)
+        self.written_bytes += size
 
     def _counted(self, opcode: int, handler: Handler) -> Handler:
         operation = Opcode(opcode).name.lower()

@@ -18,6 +18,7 @@ from cfs.core.errors import Refused
 from cfs.core.ids import ROOT_INO
 from cfs.fs.client.client import NoKernel
 from cfs.fs.client.files import Files
+from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.gateway.fuse.attachment import MountOptions, abort, device_of, raise_readahead
 from cfs.fs.gateway.fuse.callers import ROOT_NODE, Callers, with_root_node
 from cfs.fs.gateway.fuse.invalidate import Invalidator
@@ -38,6 +39,7 @@ from cfs.fs.gateway.fuse.kernel.notify import Notifier
 from cfs.fs.gateway.fuse.kernel.operations import Operations
 from cfs.fs.gateway.fuse.kernel.relay import Relay
 from cfs.fs.gateway.fuse.kernel.session import IDMAP, LOCKS, WANTED
+from cfs.fs.gateway.fuse.kernel.syncing import SyncingSession
 from cfs.fs.gateway.fuse.known_inodes import Inodes
 
 _LOG = structlog.get_logger()
@@ -139,10 +141,15 @@ def build(
         wanted &= ~Init.EXPORT_SUPPORT
     if meter is not None:
         table = meter.wrap(table)
-    session = Relay(
+    fetcher = files.client.fetches
+    native = fetcher.native if isinstance(fetcher, Fetcher) else None
+    session = (Relay if native is None else SyncingSession)(
         device, table, files.client.receive_buffer, wanted=wanted, agreed=operations.agreed,
         on_io_error=files.client.count_io_error,
     )  # fmt: skip
+    if isinstance(session, SyncingSession) and native is not None:
+        session.share(files, native, operations.replies.prefetcher, meter)
+        session.allow_bursts(invalidator)
     return operations, session, notifier
 
 

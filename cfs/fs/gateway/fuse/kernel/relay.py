@@ -32,11 +32,15 @@ class Relay(Session):
         self._nursery = nursery
         unanswered, self.unanswered = self.unanswered, ()
         for request in unanswered:
-            self._head[:] = request[:HEAD_BYTES].ljust(HEAD_BYTES, b"\0")
-            rest = request[HEAD_BYTES:]
-            self._receive_buffer.free_area[: len(rest)] = rest
-            self._take(len(request))
+            self._restart(request)
         return await super().serve(nursery)
+
+    def _restart(self, request: bytes) -> None:
+        """Dispatch a request in wire format as if it had just been read."""
+        self._head[:] = request[:HEAD_BYTES].ljust(HEAD_BYTES, b"\0")
+        rest = memoryview(request)[HEAD_BYTES:]
+        self._receive_buffer.free_area[: len(rest)] = rest
+        self._take(len(request))
 
     async def _wait(self, opcode: int, unique: int, work: PendingReply) -> None:
         request, scope = self._waiting[unique]

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from struct import Struct
 
 import structlog
@@ -138,6 +138,8 @@ class Session:
         self._reading = trio.CancelScope()
         self._settled = trio.Event()
         self._dropping = False
+        self._after_request: Callable[[], Awaitable[None]] | None = None
+        """While set, this runs between requests; see `turns`."""
         self._nursery: trio.Nursery
 
     async def serve(self, nursery: trio.Nursery) -> bool:
@@ -197,13 +199,19 @@ class Session:
             if not count:
                 return
             self._take(count)
+            if self._after_request is not None:
+                await self._after_request()
             served += 1 + (count >> 15)
             if served >= BURST:
                 served = 0
-                await trio.lowlevel.checkpoint()
-                while len(self._waiting) >= REQUESTS_MAX:
-                    self._slot_freed = trio.Event()
-                    await self._slot_freed.wait()
+                await self._end_burst()
+
+    async def _end_burst(self) -> None:
+        """Yield to other tasks, and wait while too many requests are blocked."""
+        await trio.lowlevel.checkpoint()
+        while len(self._waiting) >= REQUESTS_MAX:
+            self._slot_freed = trio.Event()
+            await self._slot_freed.wait()
 
     def _take(self, count: int) -> None:
         """Dispatch the FUSE request in the buffer: reply at once or start a task."""

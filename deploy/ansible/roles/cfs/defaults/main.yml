@@ -54,6 +54,10 @@ cfs_gateway_protocols: [s3]
 cfs_s3_listen: ":9000"
 # Further options of `cfs serve gateway`, such as [--https].
 cfs_gateway_options: []
+# Where machines with the role admin serve the web console, with HTTPS. "" disables it.
+cfs_console_listen: ":7480"
+# Further options of `cfs serve console`, such as [--domain=cfs.example.com].
+cfs_console_options: []
 # /metrics and /health have no authentication. They listen on all addresses unless one is given.
 cfs_metrics_host: ""
 cfs_metrics_ports: {meta: 9310, storage: 9311, client: 9312, gateway: 9313}

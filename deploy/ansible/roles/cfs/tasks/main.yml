@@ -27,6 +27,10 @@
   ansible.builtin.include_tasks: shares.yml
   when: cfs_is_admin and (cfs_replication.stdout | from_json).role == 'writes'
 
+- name: Serve the console
+  ansible.builtin.include_tasks: console.yml
+  when: cfs_is_admin or 'admin' in cfs_roles
+
 - name: Save the master key
   ansible.builtin.include_tasks: keys.yml
   when:

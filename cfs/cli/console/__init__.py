@@ -1,0 +1,17 @@
+"""The web console and the admin API: a second interface to the requests that `cfs` sends.
+
+The server holds an administrator's identity and no durable state. Tokens and the audit log are in
+the root group, so any number of servers can run.
+
+launcher     starts, finds and stops the server of an administrator's directory
+standby      holds the port of a server that nobody has used yet
+server       assembles the process
+handler      checks, authorises and dispatches HTTP requests
+routing      the declaration of a route, and the context of a call
+api/         the routes
+openapi      generates the OpenAPI description from the routes
+cluster      the connection to the cluster
+performance  recent throughput and latency
+trash        lists and restores deleted files without a mount
+static/      the page: plain ES modules, with no build step
+"""

@@ -1,0 +1,11 @@
+"""The routes of the admin API; `cfs.cli.console.routing` says how to declare one.
+
+A viewer must see no file name. Routes for viewers therefore copy the fields that are safe, and pass
+free text through `Call.private`.
+
+health      status, performance and events
+operations  jobs, nodes, sites, gateways and settings
+files       snapshots and the trash
+data        top consumers, cost, forecast and backups
+access      sessions, tokens and the audit log
+"""

@@ -1,0 +1,304 @@
+"""Routes for snapshots and the trash. Paths never follow symbolic links."""
+
+from __future__ import annotations
+
+import errno
+import heapq
+import os
+import stat
+from contextlib import aclosing
+from typing import Annotated, Literal
+
+import msgspec
+
+from cfs.cli.calls import stored_path
+from cfs.cli.console.routing import Call, FilePath, Input, Name, Routes, duration, shell
+from cfs.cli.console.trash import DeletedTrees
+from cfs.core.api import admin
+from cfs.core.api.meta import Attr
+from cfs.core.api.snapshots import GetSnapshots, is_local
+from cfs.core.api.trees import CloneTree
+from cfs.core.errors import FsError, Malformed, NotFound, Refused
+from cfs.core.ids import ROOT_INO
+from cfs.fs.client.files import Files
+from cfs.fs.client.trash import NAME as TRASH_NAME
+
+routes = Routes()
+ROWS_MAX = 500
+SCAN_MAX = 100_000
+"""The most entries of a directory that one listing searches."""
+_SNAPSHOTS = b".snapshots"
+Search = Annotated[str, msgspec.Meta(max_length=255, description="Text that names must contain.")]
+FileType = Literal["directory", "file", "other"]
+
+
+class SnapshotName(Input, frozen=True, kw_only=True):
+    """A snapshot."""
+
+    name: Name
+
+
+class NewSnapshot(SnapshotName, frozen=True, kw_only=True):
+    """The name and directory of a new snapshot."""
+
+    path: FilePath = "/"
+
+
+class SnapshotDirectory(SnapshotName, frozen=True, kw_only=True):
+    """A directory in a snapshot."""
+
+    path: FilePath = "/"
+    search: Search = ""
+
+
+class Rollback(SnapshotName, frozen=True, kw_only=True):
+    """A path to roll back. Without `keep_new`, files created since the snapshot are removed."""
+
+    path: FilePath
+    keep_new: bool = True
+
+
+class TrashSearch(Input, frozen=True, kw_only=True):
+    """A filter for the trash."""
+
+    search: Search = ""
+
+
+class DeletedPath(Input, frozen=True, kw_only=True):
+    """A path from the listing of the trash."""
+
+    path: FilePath
+
+
+class Retention(Input, frozen=True, kw_only=True):
+    """How long deleted files are kept; 0 disables the trash."""
+
+    keep_s: Annotated[int, msgspec.Meta(ge=0, le=3650 * 86_400)]
+
+
+class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
+    """A snapshot; `schedule` is empty if it was taken manually."""
+
+    name: str
+    path: str
+    created_ms: int
+    schedule: str
+    local: bool
+
+
+class Snapshots(msgspec.Struct, frozen=True, kw_only=True):
+    """The snapshots, newest first, and their schedules."""
+
+    snapshots: list[Snapshot]
+    schedules: tuple[admin.Schedule, ...]
+
+
+class File(msgspec.Struct, frozen=True, kw_only=True):
+    """An entry of a directory."""
+
+    name: str
+    type: FileType
+    size: int
+    uid: int
+    modified_ms: int
+
+
+class Listing(msgspec.Struct, frozen=True, kw_only=True):
+    """Entries of a directory, subdirectories first."""
+
+    entries: list[File]
+    truncated: bool
+
+
+class Deleted(msgspec.Struct, frozen=True, kw_only=True):
+    """A deleted file or tree, with the number and size of all its entries."""
+
+    path: str
+    type: FileType
+    entries: int
+    size: int
+    removed_ms: int
+
+
+class Trash(msgspec.Struct, frozen=True, kw_only=True):
+    """Deleted files and trees, newest first."""
+
+    keep_s: int
+    entries: list[Deleted]
+    truncated: bool
+
+
+class Restored(msgspec.Struct, frozen=True, kw_only=True):
+    """The number of files and directories that were restored."""
+
+    restored: int
+
+
+@routes.query("/snapshots", "operator")
+async def list_snapshots(call: Call, _request: Input) -> Snapshots:
+    """List the snapshots and their schedules."""
+    reply = await call.cluster.process.leader.call("root.snapshots", GetSnapshots())
+    snapshots = [
+        Snapshot(
+            name=s.name, path=s.path, created_ms=s.created_ms, schedule=s.schedule.split("/")[0],
+            local=is_local(s.epoch),
+        )
+        for s in sorted(reply.snapshots, key=lambda s: -s.created_ms)
+    ]  # fmt: skip
+    schedules = (await call.command(admin.ScheduleList())).schedules
+    return Snapshots(snapshots=snapshots, schedules=schedules)
+
+
+@routes.action(
+    "/snapshots", "operator", lambda r: shell("snapshot create", r.name, path=r.path.rstrip("/"))
+)
+async def create_snapshot(call: Call, request: NewSnapshot) -> admin.SnapshotCreated:
+    """Take a snapshot of a directory."""
+    path = "/" + os.fsdecode(b"/".join(_components(request.path)))
+    scope = await call.command(admin.Resolve(path=path))
+    if not scope.directory:
+        raise Refused(f"{path} is not a directory; take a snapshot of its parent")
+    return await call.command(admin.SnapshotCreate(name=request.name, scope=scope.ino, path=path))
+
+
+@routes.action("/snapshots/delete", "administrator", lambda r: shell("snapshot delete", r.name))
+async def delete_snapshot(call: Call, request: SnapshotName) -> admin.Done:
+    """Delete a snapshot."""
+    return await call.command(admin.SnapshotDelete(name=request.name))
+
+
+@routes.query("/snapshots/files", "operator")
+async def browse_snapshot(call: Call, request: SnapshotDirectory) -> Listing:
+    """List up to 500 entries of a directory in a snapshot."""
+    entries: list[File] = []
+    scanned, search = 0, request.search.casefold()
+    async with call.cluster.files() as files:
+        directory = await _in_snapshot(files, request.name, request.path)
+        if not stat.S_ISDIR(directory.mode):
+            raise Refused(f"{request.path} is not a directory; list its parent")
+        async with aclosing(files.pages(directory.ino)) as pages:
+            async for page in pages:
+                entries += [
+                    _file(name, listed.attr or await files.getattr(listed.ino))
+                    for listed in page
+                    if search in (name := os.fsdecode(listed.name)).casefold()
+                ]
+                scanned += len(page)
+                if len(entries) > ROWS_MAX or scanned > SCAN_MAX:
+                    break
+    entries.sort(key=lambda entry: (entry.type != "directory", entry.name))
+    truncated = len(entries) > ROWS_MAX or scanned > SCAN_MAX
+    return Listing(entries=entries[:ROWS_MAX], truncated=truncated)
+
+
+@routes.action(
+    "/snapshots/restore",
+    "operator",
+    lambda r: shell("snapshot restore", r.name, path=r.path, keep_new=r.keep_new, detach=True),
+)
+async def restore_from_snapshot(call: Call, request: Rollback) -> admin.JobId:
+    """Start a job that rolls a file or directory back to a snapshot."""
+    names = _components(request.path)
+    async with call.audited("snapshot_restore", request), call.cluster.files() as files:
+        _require_primary(call)
+        source = await _in_snapshot(files, request.name, request.path)
+        parent = await _walk(files, names[:-1])
+        if parent is None or not stat.S_ISDIR(parent.mode):
+            raise NotFound(f"the directory of {request.path} no longer exists; restore that")
+        job = await files.take_tree(
+            CloneTree(
+                source=source.ino, parent=parent.ino, name=names[-1] if names else b"",
+                path=stored_path(request.path), restore=True, remove=not request.keep_new,
+                caller=None,
+            )
+        )  # fmt: skip
+    return admin.JobId(id=job["id"])
+
+
+@routes.query("/trash", "operator")
+async def list_trash(call: Call, request: TrashSearch) -> Trash:
+    """List the 500 most recently deleted files and trees.
+
+    A deleted directory stands for everything below it, which the search also covers.
+    """
+    _require_primary(call)
+    keep_s = (await call.command(admin.TrashKeep())).keep_s
+    async with call.cluster.files() as files:
+        trash = await DeletedTrees.read(files)
+    search = request.search.casefold()
+    matches = [
+        Deleted(
+            path=tree[0].path, type=_type(tree[0].mode), entries=len(tree),
+            size=sum(entry.size for entry in tree if not entry.is_directory),
+            removed_ms=tree[0].removed_ns // 1_000_000,
+        )
+        for tree in map(trash.tree, trash.tops.values())
+        if any(search in entry.path.casefold() for entry in tree)
+    ]  # fmt: skip
+    newest = heapq.nlargest(ROWS_MAX, matches, key=lambda deleted: deleted.removed_ms)
+    return Trash(keep_s=keep_s, entries=newest, truncated=len(matches) > ROWS_MAX)
+
+
+@routes.action("/trash/restore", "operator", lambda r: shell("undelete", path=r.path))
+async def undelete(call: Call, request: DeletedPath) -> Restored:
+    """Restore a deleted file or tree. Nothing is overwritten."""
+    async with call.audited("undelete", request), call.cluster.files() as files:
+        _require_primary(call)
+        trash = await DeletedTrees.read(files)
+        restored = await trash.restore(files, request.path)
+    return Restored(restored=restored)
+
+
+@routes.action(
+    "/trash/retention",
+    "administrator",
+    lambda r: shell("trash keep", duration(r.keep_s) if r.keep_s else "none"),
+)
+async def set_trash_retention(call: Call, request: Retention) -> admin.TrashRetention:
+    """Set how long deleted files stay in the trash. Older ones are purged."""
+    return await call.command(admin.TrashKeep(keep_s=request.keep_s))
+
+
+def _require_primary(call: Call) -> None:
+    if primary := call.cluster.process.view.map.follows:
+        raise Refused(f"this site is a read-only secondary; use the console of {primary}")
+
+
+def _components(path: str) -> list[bytes]:
+    names = [name for name in os.fsencode(path).split(b"/") if name]
+    if {b".", b"..", _SNAPSHOTS} & set(names):
+        raise Malformed(f"{path} contains ., .. or .snapshots; write the plain path")
+    return names
+
+
+async def _walk(files: Files, names: list[bytes]) -> Attr | None:
+    attr = await files.getattr(ROOT_INO)
+    try:
+        for name in names:
+            attr = await files.lookup(attr.ino, name)
+    except FsError as error:
+        if error.errno not in {errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG}:
+            raise
+        return None
+    return attr
+
+
+async def _in_snapshot(files: Files, snapshot: str, path: str) -> Attr:
+    """Find a path in a snapshot through its nearest existing ancestor, as `cfs` does."""
+    names, name = _components(path), os.fsencode(snapshot)
+    if name not in {TRASH_NAME, b".", b"..", _SNAPSHOTS}:
+        for depth in reversed(range(len(names) + 1)):
+            if attr := await _walk(files, [*names[:depth], _SNAPSHOTS, name, *names[depth:]]):
+                return attr
+    raise NotFound(f"the snapshot {snapshot} does not contain {path}; see the list of snapshots")
+
+
+def _type(mode: int) -> FileType:
+    return "directory" if stat.S_ISDIR(mode) else "file" if stat.S_ISREG(mode) else "other"
+
+
+def _file(name: str, attr: Attr) -> File:
+    return File(
+        name=name, type=_type(attr.mode), size=attr.size, uid=attr.uid,
+        modified_ms=attr.mtime_ns // 1_000_000,
+    )  # fmt: skip

@@ -1,0 +1,183 @@
+"""Routes for the cluster's status, performance and events."""
+
+from __future__ import annotations
+
+from itertools import zip_longest
+
+import msgspec
+from msgspec.structs import replace
+
+from cfs.cli.console.performance import PerformanceSample
+from cfs.cli.console.routing import Call, Input, Routes
+from cfs.cli.output.totals import totals, with_domains
+from cfs.core.api import admin, root
+from cfs.core.api.gateways import AddressStatus, GatewayStatus
+from cfs.core.api.tier import TierSummary
+from cfs.fs.root.health import kinds
+
+routes = Routes()
+_KINDS = {kind.name: kind for kind in kinds.KINDS}
+_UNKNOWN = kinds.Kind(
+    name="unknown", severity=kinds.WARNING, fact="the cluster reports a problem",
+    action="run cfs status",
+)  # fmt: skip
+_WITHOUT_FILE_NAMES = frozenset({
+    kinds.SHARD_SILENT, kinds.QUORUM_LOST, kinds.GROUP_STUCK, kinds.WRITES_WAIT,
+    kinds.DATA_UNREADABLE, kinds.STORAGE_FULL, kinds.META_DISK_FULL, kinds.DATA_BARE,
+    kinds.DATA_THINNER, kinds.METADATA_BARE, kinds.CERTIFICATE_ENDING, kinds.NODE_DOWN,
+    kinds.NODE_OUT, kinds.NODE_UNHEARD, kinds.NODE_NOT_STARTED, kinds.NODE_UNREACHABLE,
+    kinds.CLOCK_WRONG, kinds.VERSIONS_DIFFER, kinds.REPLICA_LATE, kinds.DISK_MISSING,
+    kinds.DISK_CRITICAL, kinds.DISK_FILLING, kinds.FRAGMENTS_LOST, kinds.READS_REFUSED,
+    kinds.NODE_EMPTY, kinds.ADDRESS_UNSERVED, kinds.GATEWAY_DOWN,
+})  # fmt: skip
+"""The problems whose messages a viewer sees. For all others it sees the general description."""
+
+
+class Problem(msgspec.Struct, frozen=True, kw_only=True):
+    """A problem of the cluster, and the usual remedy for its kind."""
+
+    kind: str
+    severity: kinds.Severity
+    message: str
+    remedy: str
+
+
+class Disk(msgspec.Struct, frozen=True, kw_only=True):
+    """A data disk. Sizes are in bytes, without the reserved space."""
+
+    name: str
+    size: int
+    free: int
+    usable: bool
+
+
+class Node(msgspec.Struct, frozen=True, kw_only=True):
+    """A node, with the figures of its last heartbeat."""
+
+    name: str
+    role: str
+    state: str
+    domain: str
+    address: str
+    root_leader: bool
+    seen_ms_ago: int | None
+    version: str = ""
+    memory: int = 0
+    stored: int = 0
+    replicas: int = 0
+    leads: int = 0
+    disks: tuple[Disk, ...] = ()
+
+
+class Worker(msgspec.Struct, frozen=True, kw_only=True):
+    """A background worker of the root leader."""
+
+    name: str
+    state: str
+    failing: bool
+    detail: str
+
+
+class Status(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of the cluster. `bytes` has the same totals as in `cfs status --json`."""
+
+    cluster: str
+    health: str
+    level: int
+    profile: str
+    primary: str
+    """The name of the primary site if this one is read-only."""
+    storage_survives: int | None
+    metadata_survives: int | None
+    problems: list[Problem]
+    bytes: dict[str, int]
+    nodes: list[Node]
+    workers: list[Worker]
+    gateways: list[GatewayStatus]
+    service_addresses: tuple[AddressStatus, ...]
+    tier: TierSummary | None
+
+
+class Performance(msgspec.Struct, frozen=True, kw_only=True):
+    """Recent samples, oldest first."""
+
+    samples: tuple[PerformanceSample, ...]
+
+
+@routes.query("/status", "viewer")
+async def get_status(call: Call, _request: Input) -> Status:
+    """Get health, problems, capacity, nodes and gateways."""
+    status = await call.cluster.status()
+    problems = [
+        _problem(call, message, _KINDS.get(kind, _UNKNOWN))
+        for message, kind in zip_longest(status.problems, status.problem_kinds, fillvalue="")
+    ]
+    return Status(
+        cluster=status.map.name,
+        health=status.health,
+        level=status.map.level,
+        profile=f"{status.map.profile.data}+{status.map.profile.parity}",
+        primary=status.map.follows,
+        storage_survives=status.survives,
+        metadata_survives=status.meta_survives,
+        problems=sorted(problems, key=lambda problem: list(kinds.Severity).index(problem.severity)),
+        bytes=totals(status),
+        nodes=[_node(node, domain, status.leader) for node, domain in with_domains(status)],
+        workers=[_worker(call, worker) for worker in status.workers],
+        gateways=[_gateway(call, gateway) for gateway in status.gateways],
+        service_addresses=status.addresses,
+        tier=status.tier,
+    )
+
+
+@routes.query("/performance", "viewer")
+async def get_performance(call: Call, _request: Input) -> Performance:
+    """Get up to ten minutes of throughput and latency.
+
+    Sampling starts with the first request, and stops ten minutes after the last.
+    """
+    return Performance(samples=call.cluster.sampler.read())
+
+
+@routes.query("/events", "operator")
+async def list_events(call: Call, _request: Input) -> admin.Events:
+    """List the latest cluster events."""
+    return await call.command(admin.EventList())
+
+
+def _problem(call: Call, message: str, kind: kinds.Kind) -> Problem:
+    shown = message if kind in _WITHOUT_FILE_NAMES else call.private(message) or kind.fact
+    return Problem(kind=kind.name, severity=kind.severity, message=shown, remedy=kind.action)
+
+
+def _node(status: root.NodeStatus, domain: str, leader: int) -> Node:
+    node = Node(
+        name=status.name, role=status.role, state=status.state, domain=domain,
+        address=status.address, root_leader=status.node_id == leader,
+        seen_ms_ago=status.seen_ms_ago,
+    )  # fmt: skip
+    if (beat := status.heartbeat) is None:
+        return node
+    disks = tuple(
+        Disk(name=disk.name, size=disk.size - disk.reserve, free=disk.free, usable=disk.usable)
+        for disk in (beat.store.disks if beat.store else ())
+    )
+    return replace(
+        node, version=beat.version, memory=beat.rss_anon, disks=disks, replicas=len(beat.groups),
+        leads=sum(group.role == "leader" for group in beat.groups),
+        stored=beat.store.allocated if beat.store else beat.meta_state_bytes,
+    )  # fmt: skip
+
+
+def _worker(call: Call, worker: root.WorkerStatus) -> Worker:
+    state = worker.state if worker.state.isalpha() else call.private(worker.state) or "working"
+    detail = call.private(worker.last_error or worker.progress)
+    return Worker(name=worker.name, state=state, failing=bool(worker.last_error), detail=detail)
+
+
+def _gateway(call: Call, gateway: GatewayStatus) -> GatewayStatus:
+    def error(text: str) -> str:
+        return text and (call.private(text) or "failing")
+
+    services = tuple(replace(service, error=error(service.error)) for service in gateway.services)
+    return replace(gateway, services=services, error=error(gateway.error))

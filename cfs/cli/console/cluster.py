@@ -1,0 +1,90 @@
+"""The console's connection to the cluster, under an administrator's identity."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import trio
+
+from cfs.cli.console.performance import Sampler
+from cfs.core.api import admin, root
+from cfs.core.api.audit import Actor
+from cfs.core.api.meta import Empty, Recall
+from cfs.fs.client.files import Files
+from cfs.fs.membership.audit import AuditReporter
+from cfs.fs.node.client_node import connect
+from cfs.fs.node.process import Process
+from cfs.net.tasks import open_tasks
+
+QUICK_S = 6.0
+"""The timeout of polled requests: longer than an election, yet an outage shows within 10 s."""
+COMMAND_S = 120.0
+STATUS_AGE_S = 0.5
+"""How long one status serves all open pages."""
+CLOSE_S = 10.0
+
+
+class Cluster:
+    """Sends the console's requests."""
+
+    def __init__(self, directory: Path) -> None:
+        self.process = Process(directory, handlers={"client.recall": self._recall})
+        self.audit = AuditReporter(self.process.leader, self.process.view)
+        self.sampler = Sampler(self.process)
+        self._status: root.Status | None = None
+        self._status_at = -math.inf
+        self._clients: list[Files] = []
+        self._client_lock = trio.Lock()
+
+    async def start(self, nursery: trio.Nursery) -> None:
+        """Start the background tasks. The cluster need not be up."""
+        await nursery.start(self.process.pool.run)
+        await nursery.start(self.process.view.run)
+        nursery.start_soon(self.process.renew)
+        nursery.start_soon(self.audit.run)
+        nursery.start_soon(self.sampler.run)
+
+    async def command(
+        self, request: admin.Request[admin.A], actor: Actor, timeout_s: float = COMMAND_S
+    ) -> admin.A:
+        """Run an administrative command on behalf of a user."""
+        message = admin.pack(request, actor)
+        reply = await self.process.leader.call("root.admin", message, timeout_s=timeout_s)
+        return admin.unpack(request, reply)
+
+    async def status(self) -> root.Status:
+        """Return the cluster status."""
+        if self._status is not None and trio.current_time() < self._status_at + STATUS_AGE_S:
+            return self._status
+        status: root.Status = await self.process.leader.call(
+            "root.status", root.GetStatus(), timeout_s=QUICK_S
+        )
+        self._status, self._status_at = status, trio.current_time()
+        return status
+
+    @asynccontextmanager
+    async def files(self) -> AsyncIterator[Files]:
+        """Open a file system client for one request; its changes are durable on exit.
+
+        Between requests the console has no session, so it never delays another client.
+        """
+        async with self._client_lock, open_tasks() as nursery:
+            self._clients.clear()
+            files = await connect(self.process, nursery, self._clients.append, delegate=False)
+            try:
+                yield files
+                await files.sync()
+            finally:
+                with trio.move_on_after(CLOSE_S):
+                    await files.close()
+                self._clients.clear()
+            nursery.cancel_scope.cancel()
+
+    async def _recall(self, context: object, request: Recall, payload: object) -> object:
+        for files in self._clients:
+            if files.client.session.id == request.session:
+                return await files.on_recall(context, request, payload)
+        return Empty()

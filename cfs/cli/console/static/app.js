@@ -1,0 +1,202 @@
+// Signs in, polls the cluster and draws the current view.
+//
+// A view exports `title` and `render({status, data, parameters})`. It may export the `role` that it
+// needs, `load(parameters)`, which fetches `data`, and `everyS`, the interval for reloading that.
+
+import { field, toast } from "./actions.js";
+import { get, may, post, session } from "./api.js";
+import { h, update } from "./dom.js";
+import { clock, sentence } from "./format.js";
+import { currentLocation, link } from "./location.js";
+import { banner, code, empty, failure, icon, note } from "./widgets.js";
+import * as audit from "./views/audit.js";
+import * as gateways from "./views/gateways.js";
+import * as jobs from "./views/jobs.js";
+import * as nodes from "./views/nodes.js";
+import * as overview from "./views/overview.js";
+import * as reduction from "./views/reduction.js";
+import * as sites from "./views/sites.js";
+import * as snapshots from "./views/snapshots.js";
+import * as tokens from "./views/tokens.js";
+import * as trash from "./views/trash.js";
+import * as usage from "./views/usage.js";
+
+const SECTIONS = {
+  Cluster: { overview, nodes, jobs, sites, gateways },
+  Data: { usage, reduction, snapshots, trash },
+  Access: { audit, tokens },
+};
+const VIEWS = new Map(Object.values(SECTIONS).flatMap(Object.entries));
+const POLL_MS = 1500;
+const STATUS_TIMEOUT_MS = 8000;
+const RETRY_S = 10;
+
+let cluster = {}; // status, at, error
+let page = {}; // name, view, parameters, data, error, loading, due
+let refusal = "";
+
+const allowed = (view) => may(view.role ?? "viewer");
+
+async function signIn(secret) {
+  try {
+    const reply = await post("/session", {}, secret);
+    session.set({ ...reply, fromLink: reply.secret !== secret });
+    [cluster, refusal] = [{}, ""];
+    navigate();
+    await loadStatus();
+  } catch (error) {
+    if (!session.current) return forgetSession(error.message);
+    toast(sentence(error.message));
+    navigate();
+  }
+}
+
+async function signOut() {
+  // A token that was typed in may also be in use elsewhere, so it stays valid.
+  const revoked = session.current.fromLink && post("/session/revoke");
+  forgetSession("");
+  try {
+    await revoked;
+  } catch (error) {
+    forgetSession(`the session was not revoked: ${error.message}`);
+  }
+}
+
+function forgetSession(reason) {
+  session.set(null);
+  [cluster, page, refusal] = [{}, {}, reason];
+  document.querySelector("dialog")?.close();
+  draw();
+}
+
+function navigate() {
+  if (location.hash.startsWith("#token=")) {
+    const secret = location.hash.slice("#token=".length);
+    history.replaceState(null, "", link("overview"));
+    return signIn(secret);
+  }
+  const { view, parameters } = currentLocation();
+  const name = VIEWS.has(view) ? view : "overview";
+  const wasInMain = document.activeElement.closest("main");
+  page = { name, view: VIEWS.get(name), parameters };
+  draw();
+  scrollTo(0, 0);
+  document.querySelector("[aria-current]")?.scrollIntoView({ block: "nearest", inline: "center" });
+  if (wasInMain) document.querySelector("main").focus({ preventScroll: true });
+  loadPage();
+}
+
+async function loadStatus() {
+  const asked = session.current;
+  const result = await get("/status", {}, STATUS_TIMEOUT_MS).then(
+    (status) => ({ status, at: Date.now() }),
+    (error) => ({ ...cluster, error }),
+  );
+  if (asked !== session.current) return;
+  if (result.error?.status === 401) return forgetSession(result.error.message);
+  cluster = result;
+  draw();
+}
+
+async function loadPage() {
+  const target = page;
+  if (!target.view?.load || !allowed(target.view)) return;
+  const loading = (target.loading = target.view.load(target.parameters).then(
+    (data) => ({ data, error: null }),
+    (error) => ({ error }),
+  ));
+  const result = await loading;
+  if (target.loading !== loading) return;
+  const transient = result.error && !(result.error.status < 500);
+  const due = Date.now() + 1000 * (transient ? RETRY_S : (target.view.everyS ?? Infinity));
+  Object.assign(target, result, { loading: null, due });
+  draw();
+}
+
+async function poll() {
+  try {
+    if (!page.loading && !document.hidden && Date.now() >= page.due) loadPage();
+    if (session.current && page.view) await loadStatus();
+  } finally {
+    setTimeout(poll, POLL_MS);
+  }
+}
+
+function toggleTheme() {
+  const root = document.documentElement;
+  const system = matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light";
+  root.style.colorScheme = root.style.colorScheme ? "" : { dark: "light", light: "dark" }[system];
+  localStorage.setItem("theme", root.style.colorScheme);
+}
+
+function health() {
+  if (cluster.error) return { tone: "critical", label: "Unreachable" };
+  return cluster.status ? overview.healthOf(cluster.status) : { tone: "", label: "Connecting" };
+}
+
+function signInForm() {
+  const onsubmit = (event) => {
+    event.preventDefault();
+    signIn(event.target.elements.token.value.trim());
+  };
+  return h("main.entrance", h("form.card", { onsubmit },
+    h("img", { src: "icon.svg", alt: "" }), h("h1", "Sign in to CFS"),
+    note("Run ", code("cfs console"), " for a sign-in link, or enter a token."),
+    field("Token", "token", { type: "password", autofocus: true }),
+    h("p.error", { role: "alert" }, sentence(refusal)), h("button.primary", "Sign in")));
+}
+
+function sidebar() {
+  const { name, role } = session.current.token;
+  const item = ([id, view]) =>
+    h("a", { href: link(id), "aria-current": id === page.name && "page" }, icon(id), view.title);
+  const section = ([title, views]) => {
+    const shown = Object.entries(views).filter(([, view]) => allowed(view));
+    return shown.length > 0 && [h("p", title), shown.map(item)];
+  };
+  const tool = (title, symbol, onclick) =>
+    h("button.plain", { title, "aria-label": title, onclick }, icon(symbol));
+  return h("aside",
+    h("button.skip", { onclick: () => document.querySelector("main").focus() }, "Skip to content"),
+    h("div.brand", h("img", { src: "icon.svg", alt: "" }),
+      h("div", h("strong", cluster.status?.cluster ?? "CFS"), note("CFS console"))),
+    h("nav", { "aria-label": "Views" }, Object.entries(SECTIONS).map(section)),
+    h("div.account", h("div", h("strong", name), note(role)),
+      tool("Switch theme", "theme", toggleTheme), tool("Sign out", "leave", signOut)));
+}
+
+function content() {
+  const { view, data, error, parameters } = page;
+  if (!allowed(view)) return empty("tokens", `This view needs the role ${view.role}`);
+  if (error && !(data && cluster.error) && !view.optionalData) return failure(error);
+  if (!cluster.status || (view.load && !data && !view.optionalData)) {
+    return h("div.loading", { "aria-busy": "true" }, "Loading…");
+  }
+  return view.render({ status: cluster.status, data, parameters });
+}
+
+function mainArea() {
+  const { tone, label } = health();
+  const outage = cluster.error && banner("critical", "The cluster is unreachable",
+    `${sentence(cluster.error.message)}.`,
+    cluster.at && ` This page shows its state at ${clock(cluster.at)}.`);
+  return h("main", { tabindex: -1 },
+    h("header", h("h1", page.view.title),
+      h("span.note", cluster.at && `Updated ${clock(cluster.at)}`),
+      h(`a.badge.health.${tone}`, { href: link("overview"), "aria-live": "polite" }, label)),
+    h("div.outage", { role: "alert" }, outage),
+    h(outage ? "div.view.stale" : "div.view", { id: page.name }, content()));
+}
+
+function draw() {
+  const signedIn = session.current && page.view;
+  document.title = signedIn ? `${health().label} · ${cluster.status?.cluster ?? "CFS"}` : "CFS";
+  const parts = signedIn ? [sidebar(), mainArea()] : signInForm();
+  update(document.getElementById("app"), h("div", { id: "app" }, parts));
+}
+
+document.documentElement.style.colorScheme = localStorage.getItem("theme") ?? "";
+addEventListener("hashchange", navigate);
+addEventListener("changed", loadPage);
+navigate();
+poll();

@@ -1,0 +1,57 @@
+// Nodes and their disks, by failure domain.
+
+import { action } from "../actions.js";
+import { h } from "../dom.js";
+import { duration, size } from "../format.js";
+import { badge, facts, fullness, note, toneOf } from "../widgets.js";
+
+export const title = "Nodes and disks";
+
+const actions = ({ name, state }) => [
+  state === "in" && action("Drain", {
+    title: `Drain ${name}?`, path: "/nodes/drain", body: { name }, danger: true,
+    text: "Everything on it moves to other nodes. Redundancy does not drop meanwhile.",
+    done: (job) => `Job ${job.id} is draining ${name}`,
+  }),
+  state === "draining" && action("Return to service", {
+    title: `Return ${name} to service?`, path: "/nodes/undrain", body: { name },
+    text: "The drain stops, and the node accepts data again.",
+  }),
+  ["draining", "out"].includes(state) && action("Remove", {
+    title: `Remove ${name}?`, path: "/nodes/remove", body: { name }, role: "administrator",
+    text: "Its certificates are revoked. This cannot be undone.", danger: true, confirm: name,
+  }),
+];
+
+const disk = ({ name, size: total, free, usable }) =>
+  h("div.disk", h("span", { title: name }, name),
+    usable ? h("span", `${size(free)} free`) : badge("failed"), fullness(1 - free / total));
+
+function nodeCard(node) {
+  const silence = node.seen_ms_ago === null
+    ? "No heartbeat"
+    : ["down", "out"].includes(node.state) && `Silent for ${duration(node.seen_ms_ago / 1000)}`;
+  const role = node.root_leader ? "Root leader" : node.role === "meta" ? "Metadata" : "Storage";
+  return h(`article.card.node.${toneOf(node.state)}`,
+    h("header", h("h3", node.name), badge(node.state, node.state === "in" ? "online" : node.state)),
+    note(`${role} · ${node.address}`),
+    node.version && facts({ Stored: size(node.stored), Memory: size(node.memory), Version: node.version }),
+    node.replicas > 0 && note(`Leads ${node.leads} of ${node.replicas} Raft groups`),
+    node.disks.map(disk),
+    h("footer", silence ? h("span.error", silence) : note(`Domain ${node.domain}`), actions(node)));
+}
+
+export function render({ status }) {
+  const domains = Map.groupBy(status.nodes, (node) => node.domain);
+  const groupOf = ({ domain }) =>
+    domain.split("/").slice(0, -1).join(" / ") ||
+    (domains.get(domain).length > 1 ? domain : "One node per failure domain");
+  const groups = [...Map.groupBy(status.nodes, groupOf)];
+  groups.sort(([a], [b]) => a.localeCompare(b, "en", { numeric: true }));
+  return h("div.columns", groups.map(([name, nodes]) => {
+    const online = nodes.filter((node) => ["in", "draining"].includes(node.state)).length;
+    return h("section.domain",
+      h("header", h("h2", name), note(`${online} of ${nodes.length} online`)),
+      h("div.cards", nodes.map(nodeCard)));
+  }));
+}

@@ -1,0 +1,40 @@
+// The trash: search and restore deleted files.
+
+import { action, field } from "../actions.js";
+import { get } from "../api.js";
+import { count, duration, number, size } from "../format.js";
+import { card, empty, fileName, note, searchBox, table, time } from "../widgets.js";
+
+export const title = "Trash";
+export const role = "operator";
+export const load = ({ search }) => get("/trash", { search });
+const DAY_S = 86_400;
+
+const restore = ({ path }) =>
+  action("Restore", {
+    title: `Restore ${path}?`, path: "/trash/restore", body: { path },
+    text: "It returns to where it was, with its owner and permissions. Nothing is overwritten.",
+    done: ({ restored }) => `Restored ${count(restored, "entry", "entries")}`,
+  });
+
+const retention = (keepS) =>
+  action("Set retention", {
+    title: "Set the retention of the trash", path: "/trash/retention", role: "administrator",
+    text: "Files deleted longer ago are purged permanently. 0 disables the trash.",
+    danger: keepS > 0,
+    fields: () =>
+      field("Days", "days", { type: "number", min: 0, max: 3650, step: "any", value: keepS / DAY_S || 7 }),
+    body: ({ days }) => ({ keep_s: Math.round(days * DAY_S) }),
+  });
+
+export const render = ({ data, parameters }) =>
+  card(data.keep_s ? `Deleted files are kept for ${duration(data.keep_s)}` : "The trash is disabled", [
+    table(data.entries, {
+      Path: (entry) => fileName(entry.type, entry.path),
+      Deleted: (entry) => time(entry.removed_ms),
+      ">Entries": (entry) => entry.type === "directory" && number(entry.entries),
+      ">Size": (entry) => size(entry.size),
+      Actions: restore,
+    }, empty("trash", parameters.search ? "Nothing matches" : "The trash is empty")),
+    data.truncated && note("These are the latest deletions. Search to find older ones."),
+  ], searchBox("trash", parameters), retention(data.keep_s));

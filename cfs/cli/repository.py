@@ -1,0 +1,117 @@
+"""Opens the repository that a `cfs backup` command names, with its keys and progress display."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from cfs.cli.backup_store import check_directory, read_account, report_proxy
+from cfs.cli.calls import stored_path
+from cfs.cli.output.meter import Meter
+from cfs.core.api import backup as api
+from cfs.fs.backup.connection import cluster_of
+from cfs.fs.bucket.port import Account, parse_url
+from cfs.fs.node.configuration import ConfigurationError
+from cfs.fs.node.process import Process, configuration_of
+from cfs.fs.readiness.drill import open_admin
+from cfs.fs.repository.directory import LocalObjects
+from cfs.fs.repository.manifest import Keyring, derive_key
+from cfs.fs.repository.store import Objects, Store
+from cfs.fs.root.jobs.pace import Pace
+from cfs.fs.root.keys.master import fingerprint
+from cfs.net.tasks import open_tasks
+
+
+@dataclass(frozen=True, slots=True)
+class Repository:
+    """A backup destination. A directory has no `account`."""
+
+    target: api.Target
+    objects: Objects
+    account: Account | None
+
+    @contextmanager
+    def metered(self, kind: str, rate: int, *, as_json: bool, total: int = 0) -> Iterator[Store]:
+        """Yield the repository with a rate limit and a progress display; call this within trio."""
+        pace = Pace(lambda: rate, lambda: False)
+        with Meter(kind, unit="bytes", total=total, as_json=as_json) as meter:
+
+            async def spend(count: int) -> None:
+                await pace.spend(count)
+                meter.advance(count)
+
+            yield Store(self.objects, spend)
+
+
+def location_of(place: str) -> str:
+    """Return the canonical spelling of a destination."""
+    if place.startswith("s3://"):
+        return "s3://" + "/".join(filter(None, parse_url(place)))
+    check_directory(place)
+    if not place:
+        raise ConfigurationError("the destination is empty; give a directory or s3://BUCKET/PREFIX")
+    path = os.path.realpath(place)
+    if stored_path(path) != path:
+        raise ConfigurationError(f"{stored_path(path)} is not valid UTF-8; rename the directory")
+    return path
+
+
+def open_repository(
+    place: str, directory: Path | None, endpoint: str, region: str, credentials: Path | None,
+    ca: Path | None,
+) -> Repository:  # fmt: skip
+    """Open a destination, taking omitted S3 options from the configuration in `directory`."""
+    location = location_of(place)
+    if not place.startswith("s3://"):
+        if endpoint or region or credentials or ca:
+            raise ConfigurationError(f"{place} is a directory: omit the --s3 options")
+        return Repository(api.Target(location), LocalObjects(Path(location)), None)
+    from cfs.fs.bucket.client import S3Bucket  # noqa: PLC0415 - 5 MB that few commands need
+
+    section = configuration_of(directory).s3 if directory else None
+    account = read_account(endpoint, region, credentials, section, ca)
+    bucket = S3Bucket(
+        *parse_url(place), account, checksums=True,
+        renew=lambda: read_account(account.endpoint, region, credentials, section, ca),
+    )  # fmt: skip
+    report_proxy(bucket)
+    return Repository(api.Target(location, account.endpoint.rstrip("/")), bucket, account)
+
+
+@asynccontextmanager
+async def connected(directory: Path) -> AsyncIterator[Process]:
+    """Connect as an administrator for long work, following changes of the cluster map."""
+    async with open_admin(directory) as process, open_tasks() as tasks:
+        await tasks.start(process.view.run)
+        yield process
+        tasks.cancel_scope.cancel()
+
+
+class Keys:
+    """The source of a command's keys: a saved master key, or else the cluster."""
+
+    def __init__(self, master_key: bytes | None, directory: Path | None) -> None:
+        if master_key is None and directory is None:
+            raise ConfigurationError(
+                "backups are encrypted: give --master-key, or a cluster's --dir"
+            )
+        self._master_key = master_key
+        self._directory = directory if master_key is None else None
+
+    async def keyring(self) -> Keyring:
+        """Return the keys of manifests."""
+        if self._master_key is not None:
+            return {fingerprint(self._master_key): derive_key(self._master_key)}
+        assert self._directory is not None
+        async with open_admin(self._directory) as process:
+            reply = await cluster_of(process).call_root("root.backup_keys", api.GetBackupKeys())
+        return dict(reply.manifest_keys)
+
+    async def report(self, outcome: api.ReportBackup) -> None:
+        """Report an outcome to the cluster, unless the command works without a cluster."""
+        if self._directory is not None:
+            async with open_admin(self._directory) as process:
+                await cluster_of(process).call_root("root.backup_report", outcome)

@@ -1,0 +1,160 @@
+"""Messages between the cluster and a process that writes or restores a full backup.
+
+The root leader hands out keys, snapshots and leases. Records and file data never pass through it.
+Times are wall-clock milliseconds.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+import msgspec
+
+BACKUP_LEVEL = 4
+LEASE_S = 15.0
+"""How long a backup destination stays reserved for a process that has stopped responding."""
+
+Records = tuple[tuple[bytes, bytes], ...]
+
+
+class ReadRecords(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Ask a shard for the next records of a local snapshot. Raises ESTALE if it is deleted."""
+
+    READ_ONLY: ClassVar[bool] = True
+    shard: int
+    snapshot: int
+    base: int = 0
+    """The epoch of an earlier local snapshot, to get only the differences; 0 gets everything."""
+    after: bytes = b""
+    data_bytes: int
+    """The reply ends once its extents refer to this much file data."""
+
+
+class RecordPage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Records of a snapshot in key order. An empty value means that the record does not exist."""
+
+    records: Records
+    inline: dict[bytes, bytes]
+    """The ciphertext of the inline chunks that these records use, by chunk id."""
+    data_bytes: int
+    more: bool
+
+
+class LoadRecords(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="load"):
+    """Add records from a backup to a shard that is being restored. Raises Refused, Condemned."""
+
+    LEVEL: ClassVar[int] = BACKUP_LEVEL
+    shard: int
+    records: Records
+
+
+class Target(msgspec.Struct, frozen=True, array_like=True):
+    """A backup destination: an absolute path, or an S3 URL with its endpoint."""
+
+    location: str
+    endpoint: str = ""
+
+
+class GetBackupKeys(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Ask for the keys that open this cluster's backups, and for its volume keys."""
+
+
+class BackupKeys(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The keys that a backup needs. The master key itself never leaves the metadata nodes."""
+
+    master: str
+    """The fingerprint of the current master key."""
+    manifest_keys: dict[str, bytes]
+    """The keys of backup manifests, by the fingerprint of the master key they derive from."""
+    volume_keys: dict[int, bytes]
+
+
+class LeaseTarget(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Reserve a backup destination for `LEASE_S`. Raises Refused while another run has it."""
+
+    READ_ONLY: ClassVar[bool] = True
+    target: Target
+    run: bytes
+
+
+class TargetState(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The cluster's state for one backup destination."""
+
+    snapshots: dict[str, int]
+    """The epochs of the snapshots that were taken for the destination, by name."""
+    damaged_ms: int
+    """When damage was last found there. Nothing that was written earlier may be reused."""
+    now_ms: int
+
+
+class Settings(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The root group's settings that belong to the file system, in their stored formats."""
+
+    records: Records = ()
+    """Quotas, snapshot schedules and the trash retention."""
+    secrets: dict[str, bytes] = {}
+    """The S3, NFS and SMB tables and the chunking seed, unwrapped."""
+
+
+class BeginBackup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Take the snapshot for a backup, and delete the destination's snapshots other than `base`."""
+
+    target: Target
+    run: bytes
+    base: str
+
+
+class BackupPoint(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The point in time that a backup captures."""
+
+    snapshot: str
+    taken_ms: int
+    settings: Settings
+
+
+class Completed(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """A backup whose manifest is durable."""
+
+    number: int
+    snapshot: str
+    taken_ms: int
+    master: str
+
+
+class ReportBackup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Record the outcome of a backup, verification or prune. Unknown destinations are ignored."""
+
+    target: Target
+    run: bytes = b""
+    """The run whose lease ends."""
+    completed: Completed | None = None
+    error: str = ""
+    damaged: bool = False
+    max_age_s: int = 0
+    retained: tuple[int, ...] = ()
+    """The numbers of the backups that are left after a prune."""
+
+
+class BeginRestore(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Make an empty cluster read-only and give it a backup's volume keys, or resume doing so."""
+
+    backup: str
+    """A description that identifies the backup."""
+    volume_keys: dict[int, bytes]
+
+
+class RestoreState(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The point from which a restore continues."""
+
+    versions: dict[int, int]
+    """The version of each volume key in this cluster, by its version in the backup."""
+    cursor: bytes
+
+
+class AdvanceRestore(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Apply settings from a backup and save the restore's cursor; `finish` allows writes."""
+
+    backup: str
+    cursor: bytes
+    settings: Settings | None = None
+    finish: bool = False

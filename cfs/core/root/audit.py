@@ -1,0 +1,111 @@
+"""The audit log in the root group's state: numbered, hash-chained and bounded.
+
+    "A"             Head          the range of numbers that is kept, and the newest digest
+    "a" number u64  AuditRecord
+
+Every replica computes the digests (`cfs.core.api.audit`). Each append removes a few of the oldest
+entries if they are past the `audit_days` setting or beyond `KEPT_MAX`; no command removes others.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import ClassVar
+
+import msgspec
+
+from cfs.core.api.audit import AUDIT_LEVEL, Action, Entry, digest_of
+from cfs.core.kv import Reader, Writer, prefix_end
+from cfs.core.root import records
+from cfs.core.root.command import Command
+from cfs.core.root.records import SettingsRecord
+
+AUDIT_PREFIX = b"a"
+HEAD_KEY = b"A"
+KEPT_MAX = 200_000
+"""The most entries kept: about 40 MB, which every Raft snapshot and backup carries."""
+TRIM_MAX = 64
+"""The most entries that one append removes, to bound the time for applying it."""
+DAY_MS = 86_400_000
+
+
+class Audit(Command, frozen=True, kw_only=True, tag="audit"):
+    """Append an entry to the audit log. Returns its number."""
+
+    LEVEL: ClassVar[int] = AUDIT_LEVEL
+
+    action: Action
+    now_ms: int = 0
+
+
+class AuditRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """A stored entry of the audit log."""
+
+    number: int
+    at_ms: int
+    action: Action
+    previous: bytes
+    digest: bytes = b""
+
+
+class Head(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The numbers of the oldest and the newest audit entry, and the digest of the newest."""
+
+    first: int = 1
+    last: int = 0
+    digest: bytes = b""
+
+
+records.add_kind(AuditRecord)
+records.add_kind(Head)
+
+
+def read_head(kv: Reader) -> Head:
+    """Return the extent of the audit log."""
+    return records.get(kv, Head, HEAD_KEY) or Head()
+
+
+def read_entries(kv: Reader, after: int, limit: int) -> tuple[Entry, ...]:
+    """Return up to `limit` entries numbered above `after`, oldest first."""
+    stored = islice(kv.scan(_key(after + 1), prefix_end(AUDIT_PREFIX)), limit)
+    return tuple(_entry(records.decode(AuditRecord, value)) for _, value in stored)
+
+
+def append(kv: Writer, command: Audit) -> int:
+    """Add an entry to the chain, and remove expired ones."""
+    head = read_head(kv)
+    record = AuditRecord(
+        number=head.last + 1, at_ms=command.now_ms, action=command.action, previous=head.digest
+    )
+    record = msgspec.structs.replace(record, digest=bytes.fromhex(digest_of(_entry(record))))
+    kv.put(_key(record.number), records.encode(record))
+    first = _trim(kv, head.first, record)
+    kv.put(HEAD_KEY, records.encode(Head(first=first, last=record.number, digest=record.digest)))
+    return record.number
+
+
+def _trim(kv: Writer, first: int, newest: AuditRecord) -> int:
+    """Remove expired entries, and return the number of the oldest that remains."""
+    settings = records.get(kv, SettingsRecord, records.SETTINGS_KEY) or SettingsRecord()
+    horizon_ms = newest.at_ms - settings.audit_days * DAY_MS
+    for number in range(first, first + TRIM_MAX):
+        oldest = records.get(kv, AuditRecord, _key(number))
+        # A missing entry is not skipped, so that verification keeps reporting it.
+        if newest.number - number < KEPT_MAX and (oldest is None or oldest.at_ms >= horizon_ms):
+            return number
+        kv.delete(_key(number))
+    return first + TRIM_MAX
+
+
+def _key(number: int) -> bytes:
+    return records.long_key(AUDIT_PREFIX, number)
+
+
+def _entry(record: AuditRecord) -> Entry:
+    action, actor = record.action, record.action.actor
+    return Entry(
+        number=record.number, at_ms=record.at_ms, identity=action.identity, user=actor.user,
+        via=actor.via, address=actor.address, action=action.name, arguments=action.arguments,
+        outcome=action.outcome, detail=action.detail, request=action.request,
+        previous=record.previous.hex(), digest=record.digest.hex(),
+    )  # fmt: skip

@@ -1,0 +1,229 @@
+"""Lets the native engine serve a burst of small writes and fsyncs of one file.
+
+Python opens the journal and finds a quorum with its first records. It then grants the engine the
+journal's remaining space, having made the checks of `write` and `fsync` for all of it. The engine
+acknowledges an fsync only if the same replicas give the same acknowledgements again, so the rule in
+`journal.majority` holds for its records too.
+
+A burst is one synchronous call, and its writes are applied to the file before any other task runs.
+No recall, timer or reader can therefore see a state in between. The price is that the event loop
+stops for a few milliseconds, so bursts are for a client that has nothing else to do.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import msgspec
+import trio
+
+from cfs.core import levels
+from cfs.core.api.journal import RECORDS_MAX
+from cfs.core.data.pipeline import ChunkCipher
+from cfs.core.meta.files import SIZE_MAX
+from cfs.fs.client.buffers.file import File
+from cfs.fs.client.buffers.journal import Journal
+from cfs.fs.client.contents import SYNCED, Contents
+from cfs.fs.client.handles import Handle
+from cfs.net import hello
+from cfs.net.certificates import member_uri
+from cfs.net.log import LOG
+from cfs.net.tasks import try_start
+
+if TYPE_CHECKING:
+    import cfs_engine
+
+DURATION_S = 0.010
+"""How long a burst accepts writes."""
+IDLE_S = 0.001
+"""How long a burst waits for the next request."""
+TIMEOUT_S = 0.020
+"""How long a burst waits for the replicas. After that, Python commits the data."""
+RECORDS_MIN = 2
+"""A journal needs this many records before a burst, and a burst this many to be worthwhile."""
+PAUSE_S_MIN, PAUSE_S_MAX = 0.005, 10.0
+"""The pause after a burst that was not worthwhile, which doubles until one is."""
+LINK_IDLE_S = 2.0
+"""An unused connection is closed within twice this time, before the node would ping it."""
+
+
+class Grant(msgspec.Struct, frozen=True, kw_only=True):
+    """The limits of one burst."""
+
+    journal: bytes
+    """The encoded `JournalId`; `number` and `at` are those of the next `JournalRecord`."""
+    number: int
+    at: int
+    ino: int
+    key_version: int
+    fh: int
+    appends: bool
+    synced: bool
+    """Whether each write must be durable before it is acknowledged."""
+    size: int
+    records_max: int
+    bytes_max: int
+    """The limit on the bytes written, and on the growth of the file."""
+    record_bytes_max: int
+    now_ns: int
+    lease_until_s: float
+    """No request is accepted from this time on, as given by `time.monotonic`."""
+    duration_s: float = DURATION_S
+    idle_s: float = IDLE_S
+    timeout_s: float = TIMEOUT_S
+
+
+class Bursts:
+    """Decides when the engine serves one client's fsyncs, and keeps its connections."""
+
+    def __init__(
+        self, contents: Contents, trust: cfs_engine.Trust, cipher: Callable[[], ChunkCipher]
+    ) -> None:
+        self._contents = contents
+        self._client = contents.client
+        self._trust = trust
+        self._cipher = cipher
+        self._links: dict[int, cfs_engine.JournalLink] = {}
+        self._connecting: set[int] = set()
+        self._used: set[int] = set()
+        self._pause_s = PAUSE_S_MIN
+        self._resume_at = -math.inf
+
+    def is_due(self, file: File) -> bool:
+        """Return whether a file is synced often enough to try a burst."""
+        return (
+            file.journal is not None
+            and RECORDS_MIN <= file.journal.durable_count <= RECORDS_MAX - RECORDS_MIN
+            and trio.current_time() >= self._resume_at
+        )
+
+    def defer(self, seconds: float) -> None:
+        """Start no burst for this long."""
+        self._resume_at = max(self._resume_at, trio.current_time() + seconds)
+
+    def serve(self, device: int, fh: int, write: bytes) -> cfs_engine.BurstOutcome | None:
+        """Serve a FUSE WRITE and the requests that follow it; return None to decline.
+
+        The caller must be the only reader of `device`, and must serve the `unanswered` request.
+        """
+        import cfs_engine  # noqa: PLC0415 - optional
+
+        handle = self._contents.handles.handle(fh)
+        journal = self._client.writeback.idle_journal(handle.file)
+        if journal is None or not self._permits(handle, journal) or not self._connect(journal):
+            return None
+        grant = self._grant(fh, handle, journal)
+        key = self._cipher().native[grant.key_version]
+        quorum = [(self._links[n], msgspec.msgpack.encode(a)) for n, a in journal.quorum.items()]
+        try:
+            outcome = cfs_engine.serve_burst(device, write, grant, key, quorum)
+        except OSError as error:
+            self._fail(str(error))
+            return None
+        self._apply(handle.file, journal, outcome)
+        if outcome.error is not None:
+            self._fail(outcome.error)
+        elif len(outcome.durable) < RECORDS_MIN:
+            self._pause()
+        else:
+            self._pause_s = PAUSE_S_MIN
+        return outcome
+
+    def _permits(self, handle: Handle, journal: Journal) -> bool:
+        """Return whether Python would accept and journal every write that a grant allows."""
+        file = handle.file
+        return (
+            self._client.router.level() >= levels.JOURNAL_LINKS
+            and handle.writes
+            and handle.errors_seen == file.error_count
+            and file.protection is None
+            and file.inode.pending is None
+            and file.size + journal.bytes_left <= SIZE_MAX
+            and self._contents.may_write(file, file.size, journal.bytes_left)
+        )
+
+    def _grant(self, fh: int, handle: Handle, journal: Journal) -> Grant:
+        client, file = self._client, handle.file
+        now_s = time.monotonic()  # first, so that a pause between the two clocks shortens the grant
+        return Grant(
+            journal=msgspec.msgpack.encode(journal.name),
+            number=journal.durable_count,
+            at=journal.at,
+            ino=file.ino,
+            key_version=self._cipher().current,
+            fh=fh,
+            appends=bool(handle.flags & os.O_APPEND),
+            synced=bool(handle.flags & SYNCED),
+            size=file.size,
+            records_max=RECORDS_MAX - journal.durable_count,
+            bytes_max=journal.bytes_left,
+            record_bytes_max=client.limits.inline_awaited,
+            now_ns=client.clock.time_ns(),
+            lease_until_s=now_s + client.session.trust_left_s(file.inode.shard),
+        )
+
+    def _apply(self, file: File, journal: Journal, outcome: cfs_engine.BurstOutcome) -> None:
+        """Bring the file and its journal to the state that serving in Python would have left."""
+        client = self._client
+        for run in outcome.durable:
+            client.writeback.wrote(file, file.write(run["offset"], run["data"], run["time_ns"]))
+            journal.count_durable(len(run["data"]))
+        client.buffer.add(file.flush_more())
+        client.writeback.native_records += len(outcome.durable)
+        if rest := outcome.pending:
+            client.writeback.wrote(file, file.write(rest["offset"], rest["data"], rest["time_ns"]))
+        if outcome.in_doubt:  # some replicas may have the record, so its number is used up
+            client.buffer.add(file.flush_more())
+            journal.whole = False
+            journal.close()
+
+    def _fail(self, reason: str) -> None:
+        LOG.debug("burst_failed", reason=reason)
+        self._links.clear()
+        self._pause()
+
+    def _pause(self) -> None:
+        self.defer(self._pause_s)
+        self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
+
+    def _connect(self, journal: Journal) -> bool:
+        """Return whether the quorum is connected; if not, connect in the background."""
+        self._used.update(journal.quorum)
+        missing = journal.quorum.keys() - self._links.keys()
+        for node in missing - self._connecting:
+            self._connecting.add(node)
+            try_start(self._client.nursery, self._keep_link, node)
+        return not missing
+
+    async def _keep_link(self, node: int) -> None:
+        try:
+            link = self._links[node] = await self._dial(node)
+        except OSError as error:
+            self._fail(str(error))
+            return
+        finally:
+            self._connecting.discard(node)
+        self._used.add(node)
+        while self._links.get(node) is link:
+            if node not in self._used:
+                del self._links[node]
+                return
+            self._used.remove(node)
+            await trio.sleep(LINK_IDLE_S)
+
+    async def _dial(self, node_id: int) -> cfs_engine.JournalLink:
+        import cfs_engine  # noqa: PLC0415 - optional
+
+        cluster = self._client.router.cluster_map()
+        node = cluster.node(node_id)
+        if node is None:
+            raise ConnectionError(f"node {node_id} has left the cluster")
+        uri = member_uri(cluster.cluster_id, node.role, node.name)
+        greeting = msgspec.msgpack.encode(hello.ours(level=cluster.level))
+        return await trio.to_thread.run_sync(
+            cfs_engine.JournalLink, self._trust, node.host, node.port, uri, greeting
+        )

@@ -1,0 +1,123 @@
+"""Fetches and decrypts chunks on the native engine's threads.
+
+The engine reads only healthy data fragments. Where it declines or fails, the caller reads in
+Python, which hedges, reconstructs and reports errors. See `docs/design/engine.md`.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+import trio
+
+from cfs.core.api.cluster import ClusterMap, Role
+from cfs.core.api.meta import Extent
+from cfs.core.data.pipeline import ChunkCipher
+from cfs.fs.data.nodes import SERVING
+from cfs.net import engine_events
+from cfs.net.certificates import member_uri
+from cfs.net.log import LOG
+from cfs.net.periodic import REPEAT_LOG_S
+
+if TYPE_CHECKING:
+    import cfs_engine
+
+BATCH_BYTES = 3 << 19
+BATCH_PARTS = 128
+"""The plaintext and the number of chunks in one fetch, which stay within the engine's limits."""
+FETCHES_MAX = 64
+"""Fetches in flight, including cancelled ones; further reads use Python."""
+
+Part = tuple[Extent, int, int]
+"""A chunk, named by an extent, and the start and end of a range of its plaintext."""
+
+
+@dataclass(slots=True)
+class _Fetch:
+    done: trio.Event = field(default_factory=trio.Event)
+    plains: list[bytes] | None = None
+
+
+class NativeReader:
+    """One client's reader in the engine; `run` must be running while it is used."""
+
+    def __init__(self, trust: cfs_engine.Trust, cipher: Callable[[], ChunkCipher]) -> None:
+        import cfs_engine  # noqa: PLC0415 - optional
+
+        self.engine = cfs_engine.Reader(trust)
+        self.fetched_bytes = 0
+        self.failures = 0
+        self.on_report: list[Callable[[cfs_engine.ReadReport], None]] = []
+        """Callbacks for the statistics of the engine's recent work."""
+        self.trust = trust
+        self.cipher = cipher
+        self._keys: dict[int, cfs_engine.VolumeKey] = {}
+        self._tickets = itertools.count()
+        self._fetches: dict[int, _Fetch] = {}
+        self._logged_at = -math.inf
+
+    async def run(self) -> None:
+        """Deliver the engine's results and statistics until cancelled."""
+        await engine_events.follow(self.engine, self._complete, self.collect)
+
+    def set_map(self, cluster_map: ClusterMap) -> None:
+        """Update the engine's storage nodes and placement groups."""
+        nodes = [
+            (n.node_id, n.host, n.port, member_uri(cluster_map.cluster_id, n.role, n.name))
+            for n in cluster_map.nodes
+            if n.role == Role.STORAGE and n.state in SERVING
+        ]
+        self.engine.set_map(nodes, cluster_map.placement)
+
+    def share_keys(self) -> None:
+        """Pass the client's current volume keys to the engine."""
+        keys = self.cipher().native
+        if keys != self._keys:
+            self._keys = dict(keys)
+            self.engine.set_keys(list(keys.items()))
+
+    async def read(self, parts: Sequence[Part]) -> list[bytes] | None:
+        """Return the verified plaintext of each part, or None if Python must read them."""
+        self.share_keys()
+        plains: list[bytes] = []
+        for batch in _batches(parts):
+            ticket = next(self._tickets)
+            if len(self._fetches) >= FETCHES_MAX or not self.engine.submit(ticket, batch):
+                return None
+            fetch = self._fetches[ticket] = _Fetch()
+            await fetch.done.wait()
+            if fetch.plains is None:
+                return None
+            plains += fetch.plains
+        return plains
+
+    def collect(self) -> None:
+        """Add the engine's recent work to the statistics, and log its failures."""
+        report = self.engine.report()
+        self.fetched_bytes += report.fetched_bytes
+        self.failures += report.failures
+        if report.failures and trio.current_time() >= self._logged_at + REPEAT_LOG_S:
+            self._logged_at = trio.current_time()
+            LOG.info("engine_fallback", reason=report.first_error)
+        for callback in self.on_report:
+            callback(report)
+
+    def _complete(self) -> None:
+        for ticket, plains in self.engine.completions():
+            fetch = self._fetches.pop(ticket)
+            fetch.plains = plains
+            fetch.done.set()
+
+
+def _batches(parts: Sequence[Part]) -> Iterator[Sequence[Part]]:
+    first = size = 0
+    for index, (_, start, stop) in enumerate(parts):
+        if size + stop - start > BATCH_BYTES or index - first >= BATCH_PARTS:
+            yield parts[first:index]
+            first, size = index, 0
+        size += stop - start
+    yield parts[first:]

@@ -1,0 +1,89 @@
+"""A FUSE session that also lets the native engine serve bursts of small writes and fsyncs.
+
+`cfs.fs.client.bursts` has the file's side. Here are the mount's conditions: no other request is in
+progress, and the write needs neither privileges removed nor cached pages dropped.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+import trio
+
+from cfs.core.meta.files import SIZE_MAX
+from cfs.fs.gateway.fuse.invalidate import Invalidator
+from cfs.fs.gateway.fuse.kernel.message import WRITE_OUT, Request
+from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
+from cfs.fs.gateway.fuse.kernel.replies import HandlerResult
+from cfs.fs.gateway.fuse.kernel.turns import SharedSession
+from cfs.fs.gateway.privileges import may_have_privileges
+
+if TYPE_CHECKING:
+    import cfs_engine
+
+BUSY_S = 0.0005
+"""CPU time of other tasks after a burst from which the event loop counts as busy."""
+BUSY_PAUSE_S = 0.1
+
+
+class SyncingSession(SharedSession):
+    """A `SharedSession` with bursts; call `allow_bursts` after `share`."""
+
+    def allow_bursts(self, invalidator: Invalidator) -> None:
+        """Offer the engine each WRITE to a file that is synced often."""
+        self._invalidator = invalidator
+        self._bursts = self._files.bursts(self._native)
+        self._write_in_python = self._handlers[Opcode.WRITE]
+        self._handlers[Opcode.WRITE] = self._write_or_burst
+
+    def _write_or_burst(self, request: Request) -> HandlerResult:
+        fh, outcome = request.fields[0], None
+        if self._bursts.is_due(self._files.handle(fh).file) and self._may_burst(request):
+            outcome = self._bursts.serve(self._device, fh, bytes(self._head) + request.data)
+        if outcome is None:
+            return self._write_in_python(request)
+        self._after_request = self._yield
+        if self._meter is not None:
+            self._meter.add_burst(outcome.writes_s, outcome.fsyncs_s, outcome.written_bytes)
+        if outcome.unanswered:
+            self._take_back(outcome)
+        return None
+
+    def _may_burst(self, request: Request) -> bool:
+        return (
+            self._engine is not None
+            and self._turn is None
+            and not self._waiting
+            and len(request.data) <= self._files.client.limits.inline_awaited
+            and not may_have_privileges(self._files, request.node, ids=True)
+            and not self._invalidator.padding_hides(request.node, SIZE_MAX)
+        )
+
+    def _take_back(self, outcome: cfs_engine.BurstOutcome) -> None:
+        """Dispatch the request that ended a burst, without starting another burst."""
+        self._handlers[Opcode.WRITE] = (
+            self._sync_only if outcome.accepted else self._write_in_python
+        )
+        try:
+            self._restart(outcome.unanswered)
+        finally:
+            self._handlers[Opcode.WRITE] = self._write_or_burst
+
+    async def _sync_only(self, request: Request) -> bytes:
+        """Finish an O_SYNC write that is already in the file; with O_APPEND it cannot be redone."""
+        fh, _, size = request.fields[:3]
+        await self._files.fsync(fh)
+        return WRITE_OUT.pack(size, 0)
+
+    async def _yield(self) -> None:
+        """Run the tasks that a burst delayed, and pause bursts if they have much to do.
+
+        The process may also serve S3 or NFS, whose requests this session does not see.
+        """
+        self._after_request = None
+        began = time.thread_time()
+        await trio.lowlevel.checkpoint()
+        await trio.lowlevel.checkpoint()  # this task may have been the first of its pass
+        if time.thread_time() - began >= BUSY_S:
+            self._bursts.defer(BUSY_PAUSE_S)

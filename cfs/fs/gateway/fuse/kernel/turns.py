@@ -1,0 +1,157 @@
+"""A FUSE session that shares /dev/fuse with the native engine.
+
+Python offers the engine each READ of a large file. After `TURN_READS` in a row it also gives the
+engine the turn: the engine reads the device until a request arrives that it cannot serve. That
+request and every failed read come back in wire format, and are dispatched like any other.
+
+When `serve` returns, the engine holds no request, so a handover needs no native state.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from typing import TYPE_CHECKING
+
+import trio
+
+from cfs.fs.client.files import Files
+from cfs.fs.client.numbers import SNAPSHOT_BIT
+from cfs.fs.data.native_reader import NativeReader
+from cfs.fs.gateway.fuse.kernel.message import HEADER, Request
+from cfs.fs.gateway.fuse.kernel.metering import Meter
+from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
+from cfs.fs.gateway.fuse.kernel.prefetch import RegionPrefetcher
+from cfs.fs.gateway.fuse.kernel.relay import Relay
+from cfs.fs.gateway.fuse.kernel.replies import HandlerResult
+from cfs.net.histogram import BOUNDS_S
+from cfs.net.tasks import open_tasks
+
+if TYPE_CHECKING:
+    import cfs_engine
+
+FILE_BYTES_MIN = 1 << 20
+"""Smaller files are never lent: they take too few reads to repay a table."""
+TURN_READS = 4
+"""Consecutive native reads after which the engine gets the turn, which costs two wakeups."""
+INTERRUPTS_MAX = 256
+"""Interrupts remembered for reads that may come back; the engine holds at most this many."""
+
+
+class SharedSession(Relay):
+    """A `Relay` whose healthy reads the engine answers; call `share` before `serve`."""
+
+    def share(
+        self, files: Files, native: NativeReader, prefetcher: RegionPrefetcher, meter: Meter | None
+    ) -> None:
+        """Route READ requests to the engine, and its statistics to the prefetcher and meter."""
+        self._files = files
+        self._native = native
+        self._prefetcher = prefetcher
+        self._meter = meter
+        self._loans = files.lend_to(native.engine)
+        self._engine: cfs_engine.Device | None = None
+        """The engine's side of the device, while it accepts reads."""
+        self._run_length = 0
+        self._offered = False
+        self._turn: trio.Event | None = None
+        """An event that exists while the engine reads the device."""
+        self._interrupted: deque[int] = deque(maxlen=INTERRUPTS_MAX)
+        self._read_in_python = self._handlers[Opcode.READ]
+        self._handlers[Opcode.READ] = self._read
+        native.on_report.append(self._count)
+
+    async def serve(self, nursery: trio.Nursery) -> bool:
+        """Serve as `Session.serve` does, then take back every request that the engine holds."""
+        import cfs_engine  # noqa: PLC0415 - optional
+
+        engine = self._engine = cfs_engine.Device(self._native.engine, self._device, BOUNDS_S)
+        try:
+            async with open_tasks() as tasks:
+                tasks.start_soon(self._follow, engine)
+                paused = await super().serve(nursery)
+                tasks.cancel_scope.cancel()
+            self._engine = self._after_request = None
+            engine.recall()
+            while self._turn is not None or engine.in_flight():
+                await trio.lowlevel.wait_readable(engine.fileno())
+                self._dispatch(engine.events())
+            self._dispatch(engine.events())
+        finally:
+            self._engine = None
+            engine.close()
+        return paused
+
+    def _read(self, request: Request) -> HandlerResult:
+        if not self._offer(request):
+            return self._read_in_python(request)
+        self._offered = True
+        self._after_request = self._pass_turn
+        return None
+
+    def _offer(self, request: Request) -> bool:
+        """Lend the extents of the READ in the buffer; return whether the engine took it."""
+        fh, offset, size = request.fields[:3]
+        handle = self._files.handle(fh)
+        file = handle.file
+        if file.ino >= SNAPSHOT_BIT or self._engine is None:
+            return False
+        cached = file.inode.attr
+        if cached is None or cached.size < FILE_BYTES_MIN:
+            return False
+        attr = self._loans.renew(file)
+        # Python prefetches the next files at a first read, and tracks the padding of a short one.
+        if attr is None or file.loan is None or not offset or offset + size > attr.size:
+            return False
+        taken = False
+        if not file.is_dirty(offset, size):
+            file.loan.cover(offset, offset + size)
+            self._native.share_keys()
+            taken = self._engine.offer(bytes(self._head))
+        # without cached extents, the engine takes over once Python has fetched them
+        file.loan.reads_ahead = taken or file.cached_tiles(offset, offset + size) is None
+        if taken and not handle.flags & os.O_NOATIME:
+            self._files.client.access_times.note(file.inode, attr, file.mtime_ns)
+        return taken
+
+    async def _pass_turn(self) -> None:
+        """Count consecutive native reads; after enough, wait while the engine has the turn."""
+        self._run_length = self._run_length + 1 if self._offered else 0
+        self._offered = False
+        if not self._run_length:
+            self._after_request = None
+        elif self._run_length >= TURN_READS and self._engine is not None:
+            self._run_length = 0
+            self._turn = trio.Event()
+            self._engine.take_turn()
+            await self._turn.wait()
+
+    async def _follow(self, engine: cfs_engine.Device) -> None:
+        while True:
+            await trio.lowlevel.wait_readable(engine.fileno())
+            self._dispatch(engine.events())
+
+    def _dispatch(self, events: cfs_engine.DeviceEvents) -> None:
+        for ino in events.failed:
+            self._loans.failed(ino)
+        for message in events.requests:
+            self._restart(message)
+            unique = HEADER.unpack_from(message)[2]
+            if unique in self._waiting and unique in self._interrupted:
+                self._nursery.start_soon(self._cancel_if_killed, self._waiting[unique][0])
+        for ino, offset in events.wanted:
+            self._loans.extend(ino, offset)
+        if events.turn_ended and self._turn is not None:
+            self._turn.set()
+            self._turn = None
+
+    def _interrupt(self, request: Request) -> HandlerResult:
+        if request.fields[0] not in self._waiting:
+            self._interrupted.append(request.fields[0])
+        return super()._interrupt(request)
+
+    def _count(self, report: cfs_engine.ReadReport) -> None:
+        if self._meter is not None:
+            self._meter.add_reads(*report.served)
+        for sample in report.samples:
+            self._prefetcher.fetched(*sample)

@@ -1,0 +1,140 @@
+"""The cluster's record of its backup destinations. No backup depends on it.
+
+It is one secret of the root group, wrapped under the master key: a msgpack array [1, `Contents`].
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import msgspec
+
+from cfs.core import levels
+from cfs.core.api.backup import BACKUP_LEVEL, Target
+from cfs.core.errors import CfsError, NotFound
+from cfs.core.formats import Format
+from cfs.core.kv import Reader
+from cfs.core.root import commands
+from cfs.fs.bucket.port import Account
+from cfs.fs.root.health import kinds
+from cfs.fs.root.health.kinds import DAY_S, Problem
+from cfs.fs.root.keys.vault import Vault
+from cfs.fs.root.replica import RootReplica
+from cfs.net.clocks import format_duration
+
+SECRET = "backups"  # noqa: S105 - a name
+MAX_AGE_S = 7 * DAY_S
+"""The default age at which the last backup to an unscheduled destination is too old."""
+_FORMAT = Format("the list of backup destinations", "no backups are taken", levels=(BACKUP_LEVEL,))
+
+
+class Schedule(msgspec.Struct, kw_only=True):
+    """The options of automatic backups. A directory has no `account`."""
+
+    every_s: int
+    keep: dict[str, int]
+    full_every_s: int
+    rate: int
+    account: Account | None
+    started_ms: int = 0
+    """When the last job was started."""
+
+
+class Destination(msgspec.Struct, kw_only=True):
+    """A destination, with the number and time of its last good backup."""
+
+    target: Target
+    added_ms: int
+    number: int = 0
+    taken_ms: int = 0
+    newest_ms: int = 0
+    """The time of the newest backup, even if it lacks data that the cluster had lost."""
+    max_age_s: int = MAX_AGE_S
+    error: str = ""
+    damaged_ms: int = 0
+    masters: dict[str, tuple[int, int]] = {}
+    """The first and last backup that each master key opens, by its fingerprint."""
+    schedule: Schedule | None = None
+
+    def is_stale(self, now_ms: int) -> bool:
+        """Return whether the last good backup is too old, or the first is overdue."""
+        return now_ms - (self.taken_ms or self.added_ms) > 1000 * self.max_age_s
+
+
+class Contents(msgspec.Struct, kw_only=True):
+    """All destinations, the keys of their manifests, and any unfinished restore."""
+
+    destinations: list[Destination] = []
+    manifest_keys: dict[str, bytes] = {}
+    restoring: str = ""
+    cursor: bytes = b""
+
+    def find(self, target: Target) -> Destination | None:
+        """Return a destination, or None if it is unknown."""
+        return next((known for known in self.destinations if known.target == target), None)
+
+
+class Catalog:
+    """Reads and changes the record of backup destinations on the root leader."""
+
+    def __init__(self, replica: RootReplica, vault: Vault) -> None:
+        self._replica = replica
+        self._vault = vault
+
+    def read(self) -> Contents:
+        """Return the applied contents. Raises Corrupt, Newer."""
+        return read_contents(self._vault, self._replica.state)
+
+    @asynccontextmanager
+    async def changing(self) -> AsyncIterator[Contents]:
+        """Yield the contents, and store the block's changes durably unless it raises."""
+        levels.require(BACKUP_LEVEL, self._replica.require().level, "cfs backup")
+        async with self._vault.changing:
+            await self._replica.read()
+            contents = self.read()
+            yield contents
+            if contents != self.read():
+                secret = msgspec.msgpack.encode([_FORMAT.version, contents])
+                blob = self._vault.wrap_named(SECRET, secret)
+                await self._replica.propose(commands.PutSecret(name=SECRET, blob=blob))
+
+
+def read_contents(vault: Vault, state: Reader) -> Contents:
+    """Read and decrypt the record of backup destinations. Raises Corrupt, Newer."""
+    try:
+        secret = vault.unwrap_named(state, SECRET)
+    except NotFound:
+        return Contents()
+    version, contents, *_ = msgspec.msgpack.decode(secret)
+    if version != _FORMAT.version:
+        raise _FORMAT.later(version)
+    return msgspec.convert(contents, Contents)
+
+
+def backup_problems(catalog: Catalog, now_ms: int) -> tuple[Problem, ...]:
+    """Report stale and failed backups, and an unfinished restore."""
+    try:
+        contents = catalog.read()
+    except CfsError as error:
+        return (Problem(kinds.BACKUP_FAILED, f"the state of backups is unknown: {error}"),)
+    problems = []
+    for destination in contents.destinations:
+        location = destination.target.location
+        if destination.is_stale(now_ms):
+            age_ms = now_ms - (destination.taken_ms or destination.added_ms)
+            message = (
+                f"{location} has had no good backup for {format_duration(age_ms / 1000)}: "
+                "run cfs backup create, or cfs backup forget"
+            )
+            problems.append(Problem(kinds.BACKUP_STALE, message))
+        if destination.error:
+            message = f"the backup to {location} failed: {destination.error}"
+            problems.append(Problem(kinds.BACKUP_FAILED, message))
+    if contents.restoring:
+        message = (
+            f"the file system is read-only until {contents.restoring} is restored: if cfs "
+            "backup restore has stopped, run it again"
+        )
+        problems.append(Problem(kinds.BACKUP_RESTORING, message))
+    return tuple(problems)

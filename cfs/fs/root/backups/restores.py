@@ -1,0 +1,150 @@
+"""The root leader's steps in restoring a full backup into an empty cluster.
+
+The cluster keeps its own identity, nodes and master key. It adopts the backup's volume keys under
+new version numbers, so that chunks need no re-encryption. Every step may be repeated.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import trio
+from msgspec.structs import replace
+
+from cfs.core import levels
+from cfs.core.api import backup as api
+from cfs.core.api import meta
+from cfs.core.errors import NotFound, Refused
+from cfs.core.kv import Reader
+from cfs.core.meta.mirror_commands import BeginLoad, EndLoad
+from cfs.core.root import commands, quotas, records, sites
+from cfs.core.root.quotas import QuotaPhase, QuotaRecord
+from cfs.fs.root.all_shards import AllShards
+from cfs.fs.root.backups.catalog import Catalog
+from cfs.fs.root.commands import nfs, s3, smb
+from cfs.fs.root.jobs.runner import Jobs
+from cfs.fs.root.keys.vault import SECRET_CUTS, Vault
+from cfs.fs.root.quotas import Quotas
+from cfs.fs.root.replica import RootReplica
+
+COMMAND_S = 15.0
+SECRETS = (s3.SECRET, nfs.SECRET, smb.SECRET, SECRET_CUTS)
+
+
+def read_settings(state: Reader, vault: Vault) -> api.Settings:
+    """Return the settings that a backup saves."""
+    secrets = {}
+    for name in SECRETS:
+        with suppress(NotFound):
+            secrets[name] = vault.unwrap_named(state, name)
+    shared = (pair for pair in sites.shared(state) if pair[0][:1] != records.SNAPSHOT_PREFIX)
+    return api.Settings(records=tuple(shared), secrets=secrets)
+
+
+class Restores:
+    """Begins, tracks and finishes the restore of a whole file system."""
+
+    def __init__(
+        self, *, replica: RootReplica, vault: Vault, catalog: Catalog, shards: AllShards,
+        limits: Quotas, jobs: Jobs,
+    ) -> None:  # fmt: skip
+        self._replica = replica
+        self._vault = vault
+        self._catalog = catalog
+        self._shards = shards
+        self._limits = limits
+        self._jobs = jobs
+        self._lock = trio.Lock()
+
+    async def begin(self, request: api.BeginRestore) -> api.RestoreState:
+        """Begin or resume a restore. Raises Refused unless the cluster is empty and unused."""
+        async with self._lock:
+            levels.require(api.BACKUP_LEVEL, self._replica.require().level, "cfs backup")
+            await self._replica.settle()
+            if not self._catalog.read().restoring:
+                await self._close_shards()
+                async with self._catalog.changing() as contents:
+                    contents.restoring, contents.cursor = request.backup, b""
+            self._require(request.backup)
+            versions = {v: await self._adopt(key) for v, key in sorted(request.volume_keys.items())}
+            return api.RestoreState(versions=versions, cursor=self._catalog.read().cursor)
+
+    async def advance(self, request: api.AdvanceRestore) -> meta.Empty:
+        """Apply settings and save the cursor, or finish the restore."""
+        async with self._lock:
+            await self._replica.read()
+            if request.finish and not self._catalog.read().restoring:  # a repeated request
+                return meta.Empty()
+            self._require(request.backup)
+            if request.settings is not None:
+                await self._apply(request.settings)
+            if request.finish:
+                await self._shards.command(EndLoad(), timeout_s=COMMAND_S)
+                text = f"{request.backup} was restored"
+                await self._replica.propose(commands.NoteEvent(kind="backup", text=text))
+            async with self._catalog.changing() as contents:
+                contents.cursor = max(contents.cursor, request.cursor)
+                contents.restoring = "" if request.finish else request.backup
+        return meta.Empty()
+
+    def _require(self, backup: str) -> None:
+        restoring = self._catalog.read().restoring
+        if not restoring:
+            raise Refused(f"another process has finished restoring {backup}")
+        if restoring != backup:
+            raise Refused(f"{restoring} is partly restored here: finish it, or use a new cluster")
+
+    async def _close_shards(self) -> None:
+        state = self._replica.state
+        if sites.read_site(state) is not None or quotas.read_all(state):
+            raise Refused(
+                "this cluster has quotas or a second site: restore into a new cluster, or "
+                "restore one directory with --path"
+            )
+        # Shard 0 has the root directory and the clients' claims. If the cluster is in use, it
+        # refuses before any empty shard becomes read-only.
+        await self._shards.first().command(BeginLoad(), timeout_s=COMMAND_S)
+        try:
+            await self._shards.command(BeginLoad(), timeout_s=COMMAND_S)
+        except Refused:
+            await self._shards.command(EndLoad(), timeout_s=COMMAND_S)
+            raise
+
+    async def _adopt(self, key: bytes) -> int:
+        """Add a volume key unless the cluster has it; return its version."""
+        async with self._vault.changing:
+            known = self._vault.volume_keys(self._replica.state)
+            version = next((v for v in known if known[v] == key), max(known) + 1)
+            if version not in known:
+                blob = self._vault.wrap_volume_key(version, key)
+                await self._replica.propose(commands.AddVolumeKey(version=version, blob=blob))
+        return version
+
+    async def _apply(self, settings: api.Settings) -> None:
+        propose = self._replica.propose
+        for name in settings.secrets.keys() & SECRETS:
+            async with self._vault.changing:
+                blob = self._vault.wrap_named(name, settings.secrets[name])
+                await propose(commands.PutSecret(name=name, blob=blob))
+        for key, value in settings.records:
+            if key.startswith(quotas.QUOTA_PREFIX):
+                await self._set_quota(records.decode(QuotaRecord, value))
+            elif key.startswith(records.SCHEDULE_PREFIX):
+                plan = records.decode(records.ScheduleRecord, value)
+                await propose(
+                    commands.SetSchedule(scope=plan.scope, path=plan.path, keep=plan.keep)
+                )
+            elif key == records.TRASH_KEY:
+                trash = records.decode(records.TrashRecord, value)
+                await propose(commands.KeepTrash(keep_s=trash.keep_s))
+
+    async def _set_quota(self, saved: QuotaRecord) -> None:
+        phase = QuotaPhase.LIMITING if saved.phase == QuotaPhase.ACTIVE else saved.phase
+        record = quotas.find(self._replica.state, saved.domain)
+        record = record or await self._limits.put(replace(saved, version=0, phase=phase))
+        if record.phase == QuotaPhase.LIMITING:
+            await self._limits.enforce(record)
+        elif record.phase != QuotaPhase.ACTIVE:  # it was being set or removed during the backup
+            spec = {"kind": record.domain.kind, "id": record.domain.id}
+            with suppress(Refused):  # an earlier attempt has started the job
+                await self._jobs.start("quota", spec, started_by="cluster")

@@ -1,0 +1,202 @@
+"""Starts scheduled backups, and runs them as `backup` jobs on the root leader.
+
+    spec    location, endpoint
+    result  number, added_bytes, removed
+
+The job needs no cursor, because its checkpoints are in the repository. A failed job is replaced by
+a new one after `RETRY_S`, so that a broken destination does not cause a stream of snapshots.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import trio
+
+from cfs.core.api import admin
+from cfs.core.api import backup as api
+from cfs.core.errors import CfsError, Malformed, NotFound, Refused
+from cfs.core.ids import ROOT_GROUP
+from cfs.core.root.records import JobState
+from cfs.fs.bucket.port import Account, parse_url
+from cfs.fs.membership.view import ClusterView
+from cfs.fs.repository import retention
+from cfs.fs.repository.cluster import CALL_TIMEOUT_S, Cluster
+from cfs.fs.repository.directory import LocalObjects
+from cfs.fs.repository.prune import prune
+from cfs.fs.repository.store import Objects, Store
+from cfs.fs.repository.writer import Options, Writer
+from cfs.fs.root.backups.catalog import MAX_AGE_S, Catalog, Destination, Schedule
+from cfs.fs.root.backups.service import BackupService
+from cfs.fs.root.commands.admin import Table
+from cfs.fs.root.health.status import Shards
+from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
+from cfs.fs.root.jobs.runner import Jobs
+from cfs.fs.root.replica import RootReplica
+from cfs.net.periodic import run_periodically
+from cfs.net.ports import Calls
+
+KIND = "backup"
+POLL_S = 5.0
+RETRY_S = 600
+EVERY_S_MIN = 60
+PROBE_S = 20.0
+"""How long the root leader tries to reach the destination of a new schedule."""
+
+
+class BackupScheduler:
+    """Stores backup schedules and carries them out."""
+
+    def __init__(
+        self, *, replica: RootReplica, catalog: Catalog, service: BackupService, jobs: Jobs,
+        shards: Shards, view: ClusterView, calls: Calls,
+    ) -> None:  # fmt: skip
+        self._replica = replica
+        self._catalog = catalog
+        self._service = service
+        self._jobs = jobs
+        self._shards = shards
+        self._cluster = Cluster(view, calls, self._call)
+        jobs.register(JobKind(name=KIND, run=self._run, key=_key, check=self._check))
+        self.table: Table = {admin.BackupSchedule: self._set}
+
+    async def run(self) -> None:
+        """Start the backups that are due, until cancelled."""
+        await run_periodically(self._poll, POLL_S, failure_event="backup_not_started")
+
+    async def _poll(self) -> None:
+        contents = self._catalog.read()
+        for destination in () if contents.restoring else contents.destinations:
+            target, now_ms = destination.target, self._replica.now_ms()
+            if not is_due(destination, now_ms) or self._service.is_running(target):
+                continue
+            if any(job.state != JobState.FAILED for job in self._jobs_of(target)):
+                continue
+            await self._cancel_jobs(target)
+            async with self._catalog.changing() as latest:
+                schedule = _schedule_of(latest.find(target))
+                schedule.started_ms = now_ms
+            spec = msgspec.structs.asdict(target)
+            await self._jobs.start(KIND, spec, started_by="schedule", rate=schedule.rate)
+
+    async def _set(self, request: admin.BackupSchedule, _by: str) -> admin.Done:
+        target = api.Target(request.location, request.endpoint)
+        schedule = _parse(request) if request.every_s else None
+        if schedule is None:
+            _schedule_of(self._catalog.read().find(target))
+        else:
+            await self._probe(target, schedule)
+        async with self._catalog.changing() as contents:
+            destination = self._service.register(contents, target)
+            destination.schedule = schedule
+            destination.max_age_s = request.max_age_s or 2 * request.every_s or MAX_AGE_S
+        await self._cancel_jobs(target)  # they have the old options and credentials
+        return admin.Done()
+
+    async def _probe(self, target: api.Target, schedule: Schedule) -> None:
+        reason = "it does not respond"
+        with trio.move_on_after(PROBE_S):
+            try:
+                store = Store(await _open(target, schedule))
+                return await store.check_owner(self._replica.cluster().cluster_id)
+            except CfsError as error:
+                reason = str(error)
+        raise Refused(f"the root leader cannot use {target.location}: {reason}")
+
+    def _check(self, spec: dict[str, Any]) -> None:
+        _schedule_of(self._catalog.read().find(_target(spec)))
+
+    async def _run(self, job: Job, context: JobContext) -> dict[str, Any]:
+        target = _target(job.spec)
+        schedule = _schedule_of(self._catalog.read().find(target))
+
+        async def meter(count: int) -> None:
+            await context.pace(count)
+            context.advance(count)
+
+        store = Store(await _open(target, schedule), meter)
+        options = Options(full_every_s=schedule.full_every_s, rate=job.rate, create=False)
+        removed: list[int] = []
+        try:
+            context.message = target.location
+            *_, header = await Writer(self._cluster, store, target, options).run()
+            if schedule.keep:
+                context.message = f"pruning {target.location}"
+                keys = await self._service.keys(api.GetBackupKeys())
+                pruned = await prune(store, keys.manifest_keys, schedule.keep)
+                removed, left = pruned.removed, (*pruned.kept, *pruned.locked)
+                await self._service.report(api.ReportBackup(target=target, retained=left))
+        except CfsError as error:
+            self._replica.require()  # otherwise the next leader resumes the job
+            raise Refused(str(error)) from error
+        return {"number": header.number, "added_bytes": header.added_bytes, "removed": removed}
+
+    async def _call(self, group: int, method: str, request: Any) -> Any:
+        if group == ROOT_GROUP:
+            return await self._service.methods[method](request)
+        return await self._shards.call(group, method, request, timeout_s=CALL_TIMEOUT_S)
+
+    def _jobs_of(self, target: api.Target) -> list[Job]:
+        return [job for job in self._jobs.active(KIND) if _target(job.spec) == target]
+
+    async def _cancel_jobs(self, target: api.Target) -> None:
+        for job in self._jobs_of(target):
+            await self._jobs.control(job.number, state=JobState.CANCELLED.value)
+
+
+def is_due(destination: Destination, now_ms: int) -> bool:
+    """Return whether the current interval lacks a backup. Intervals count from 1970, in UTC."""
+    schedule = destination.schedule
+    if schedule is None:
+        return False
+    began_ms = now_ms - now_ms % (1000 * schedule.every_s)
+    may_start = schedule.started_ms < max(began_ms, now_ms - 1000 * RETRY_S)
+    return may_start and destination.newest_ms < max(began_ms, destination.damaged_ms)
+
+
+def _parse(request: admin.BackupSchedule) -> Schedule:
+    retention.check(request.keep)
+    if request.every_s < EVERY_S_MIN:
+        raise Malformed(f"backups must be at least {EVERY_S_MIN} s apart")
+    if min(request.rate, request.max_age_s, request.full_every_s) < 0:
+        raise Malformed("the rate and the times of a backup schedule cannot be negative")
+    account = None
+    if not Path(request.location).is_absolute():
+        parse_url(request.location)
+        account = Account(
+            endpoint=request.endpoint, region=request.region, key_id=request.key_id,
+            secret=request.secret, token=request.token, ca_certificate=request.ca_certificate,
+        )  # fmt: skip
+    return Schedule(
+        every_s=request.every_s, keep=request.keep, full_every_s=request.full_every_s,
+        rate=request.rate, account=account,
+    )  # fmt: skip
+
+
+async def _open(target: api.Target, schedule: Schedule) -> Objects:
+    """Open a destination in a thread, since loading the S3 library would delay heartbeats."""
+
+    def connect() -> Objects:
+        if schedule.account is None:
+            return LocalObjects(Path(target.location))
+        from cfs.fs.bucket.client import S3Bucket  # noqa: PLC0415 - 5 MB that few nodes need
+
+        return S3Bucket(*parse_url(target.location), schedule.account, checksums=True)
+
+    return await trio.to_thread.run_sync(connect)
+
+
+def _schedule_of(destination: Destination | None) -> Schedule:
+    if destination is None or destination.schedule is None:
+        raise NotFound("this destination has no schedule; see cfs backup status")
+    return destination.schedule
+
+
+def _target(spec: dict[str, Any]) -> api.Target:
+    return api.Target(str(spec.get("location")), str(spec.get("endpoint", "")))
+
+
+def _key(spec: dict[str, Any]) -> str:
+    return f"backup {spec.get('endpoint', '')} {spec.get('location')}"

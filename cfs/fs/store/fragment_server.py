@@ -1,0 +1,80 @@
+"""The Python side of the native engine's fragment server.
+
+The engine serves range reads on its own threads, on connections that the node's listener passes to
+it. This module tells it where fragments are, and adds its work to the statistics of `store.get`.
+"""
+
+from __future__ import annotations
+
+import resource
+import socket
+from typing import TYPE_CHECKING
+from urllib.parse import unquote
+
+from cfs.core.api.methods import BY_NAME
+from cfs.fs.store.service import StorageService
+from cfs.net import engine_events
+from cfs.net.certificates import member_uri
+from cfs.net.histogram import BOUNDS_S
+from cfs.net.tls import TlsTransport
+from cfs.net.usage import Usage
+
+if TYPE_CHECKING:
+    import cfs_engine
+
+CONNECTIONS_MAX = 512
+"""Each connection takes a thread and up to 0.6 MiB. Further clients read through RPC."""
+DESCRIPTOR_SHARE = 8
+"""Connections may use at most the limit of open files divided by this number."""
+_METHOD = "store.get"
+
+
+class FragmentServer:
+    """Serves a storage node's fragments to the engines of clients."""
+
+    def __init__(
+        self,
+        *,
+        service: StorageService,
+        transport: TlsTransport,
+        trust: cfs_engine.Trust,
+        usage: Usage,
+    ) -> None:
+        import cfs_engine  # noqa: PLC0415 - optional
+
+        self._service = service
+        self._counters = transport.counters
+        self._usage = usage
+        cluster_id = transport.subject.cluster_id
+        callers = [member_uri(cluster_id, role, "") for role in BY_NAME[_METHOD].callers]
+        descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        limit = min(CONNECTIONS_MAX, descriptors // DESCRIPTOR_SHARE)
+        self._engine = cfs_engine.Server(trust, callers, limit, BOUNDS_S)
+        service.on_changed = self._engine.invalidate
+        transport.protocols[cfs_engine.FRAGMENTS_ALPN] = self._adopt
+
+    async def run(self) -> None:
+        """Answer the engine's lookups and collect its statistics until cancelled."""
+        try:
+            await engine_events.follow(self._engine, self._answer, self.collect)
+        finally:
+            self._engine.close()
+
+    def collect(self) -> None:
+        """Add the engine's recent reads to the node's statistics."""
+        by_member, segments, refused = self._engine.report()
+        for uri, totals in by_member.items():
+            self._usage.add_served(_METHOD, unquote(uri.rpartition("/")[2]), *totals)
+        if refused:
+            self._counters.add("engine_refused", refused)
+        for segment in segments:  # only clients read natively
+            self._service.note_read(segment)
+
+    def _adopt(self, sock: socket.socket) -> None:
+        try:
+            self._engine.adopt(sock.fileno())
+        except OSError:
+            self._counters.add("engine_refused")
+
+    def _answer(self) -> None:
+        self._engine.answer_lookups(self._service.location)

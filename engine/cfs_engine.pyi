@@ -1,0 +1,187 @@
+"""The native data path of CFS."""
+
+from collections.abc import Callable, Sequence
+from typing import TypeAlias, TypedDict, final
+
+_Buffer: TypeAlias = bytes | bytearray | memoryview
+_Identity: TypeAlias = tuple[bytes, bytes, bytes]  # key, certificate, CA bundle
+_Totals: TypeAlias = tuple[list[int], float, int]  # requests per latency bucket, seconds, bytes
+
+VERSION: str
+INTERFACE: int
+FRAGMENTS_ALPN: bytes
+
+@final
+class Trust:
+    """A process's identity and the serial numbers of revoked certificates. Raises ValueError."""
+
+    def __new__(cls, identity: _Identity, revoked: Sequence[int]) -> Trust: ...
+    def replace(self, identity: _Identity, revoked: Sequence[int]) -> None:
+        """Apply new values, to open connections from their next request on."""
+
+@final
+class ReadReport:
+    """A reader's work since the previous report; see `read::Report`."""
+
+    fetches: int
+    fetched_bytes: int
+    hits: int
+    misses: int
+    failures: int
+    first_error: str
+    served: _Totals
+    samples: list[tuple[int, int, int, int]]
+
+class DiskActivity(TypedDict):
+    """A reader's use of the disk cache since the previous call; see `disk_cache::Activity`."""
+
+    hit_bytes: int
+    miss_bytes: int
+    dropped_bytes: int
+    corrupt: int
+    errors: int
+    last_error: str
+    fills: list[tuple[bytes, int, bytes]]
+
+@final
+class Reader:
+    """One client's read threads. Implements `loans.Tables` and `engine_events.EventSource`."""
+
+    def __new__(cls, trust: Trust) -> Reader: ...
+    def set_map(
+        self, nodes: Sequence[tuple[int, str, int, str]], placement: Sequence[Sequence[int]]
+    ) -> None:
+        """Set the serving nodes as (id, host, port, member URI), and the placement groups."""
+    def set_keys(self, keys: Sequence[tuple[int, VolumeKey]]) -> None: ...
+    def use_disk_cache(self, prefix: str) -> None:
+        """Look for each range in the file named `prefix` plus its segment id in hexadecimal."""
+    def disk_activity(self) -> DiskActivity: ...
+    def submit(self, ticket: int, parts: Sequence[tuple[object, int, int]]) -> bool:
+        """Start fetching each (extent, start, stop in its chunk), or return False."""
+    def completions(self) -> list[tuple[int, list[bytes] | None]]:
+        """Return the tickets of finished fetches, with their plaintext unless they failed."""
+    def report(self) -> ReadReport: ...
+    def fileno(self) -> int: ...
+    def trim(self) -> None: ...
+    def now(self) -> float: ...
+    def renew(self, ino: int, until: float) -> None: ...
+    def gap(self, ino: int, start: int, stop: int) -> tuple[int, int] | None: ...
+    def lend(self, ino: int, start: int, stop: int, extents: Sequence[object]) -> None: ...
+    def withdraw_range(self, ino: int, start: int, stop: int) -> None: ...
+    def withdraw(self, ino: int) -> None: ...
+
+@final
+class DeviceEvents:
+    """What the engine passes back to a FUSE session; see `fuse::Event`."""
+
+    failed: list[int]
+    requests: list[bytes]
+    wanted: list[tuple[int, int]]
+    turn_ended: bool
+
+@final
+class Device:
+    """The engine's side of a FUSE connection. It duplicates the non-blocking descriptor."""
+
+    def __new__(
+        cls, reader: Reader, descriptor: int, latency_bounds_s: Sequence[float]
+    ) -> Device: ...
+    def offer(self, request: bytes) -> bool:
+        """Take a READ if a table covers it. It is either answered or returned by `events`."""
+    def take_turn(self) -> None:
+        """Read the device until `events` reports the end of the turn."""
+    def recall(self) -> None:
+        """End the turn, and signal `fileno` when no read is in flight any more."""
+    def events(self) -> DeviceEvents: ...
+    def fileno(self) -> int: ...
+    def in_flight(self) -> int: ...
+    def close(self) -> None: ...
+
+@final
+class Server:
+    """The fragment server; `callers` are URI prefixes. Implements `engine_events.EventSource`."""
+
+    def __new__(
+        cls,
+        trust: Trust,
+        callers: Sequence[str],
+        connections_max: int,
+        latency_bounds_s: Sequence[float],
+    ) -> Server: ...
+    def adopt(self, socket: int) -> None:
+        """Serve a duplicate of an accepted socket. Raises OSError above the limits."""
+    def answer_lookups(self, locate: Callable[[bytes, int], tuple[str, int, int] | None]) -> None:
+        """Resolve each awaited (segment, index) to (path, offset, length)."""
+    def invalidate(self, segment: bytes) -> None: ...
+    def report(self) -> tuple[dict[str, _Totals], list[bytes], int]:
+        """Return the reads by member URI, their segments, and the refused connections."""
+    def fileno(self) -> int: ...
+    def trim(self) -> None: ...
+    def close(self) -> None: ...
+
+@final
+class VolumeKey:
+    """One version of the volume key. A panic in a method raises RuntimeError.
+
+    Buffers are read in place without the GIL, and must not change during a call.
+    """
+
+    def __new__(cls, key: bytes) -> VolumeKey: ...
+    def split(
+        self, pieces: Sequence[tuple[_Buffer, bool]], seed: int
+    ) -> list[list[tuple[int, bytes]]]:
+        """Return (length, id) for the chunks of each (data, whether the data ends there)."""
+    def encrypt(
+        self, chunks: Sequence[tuple[_Buffer, bytes]], *, fast: bool, framed: bool
+    ) -> list[bytes]:
+        """Compress and encrypt each (plaintext, id)."""
+    def decrypt(
+        self, chunk: tuple[bytes, int, int, bytes], start: int, stop: int, data: _Buffer
+    ) -> bytes:
+        """Return plaintext `[start, stop)` of a chunk, given as (id, raw, stored, frame index).
+
+        `data` holds the frames of that range, or the whole chunk if the range touches every frame
+        or there is no index. Raises ValueError.
+        """
+
+@final
+class JournalLink:
+    """A connection to a metadata node. The constructor blocks for up to 5 s; raises OSError."""
+
+    def __new__(cls, trust: Trust, host: str, port: int, uri: str, hello: bytes) -> JournalLink: ...
+
+class _Run(TypedDict):
+    offset: int
+    data: bytes
+    time_ns: int
+
+@final
+class BurstOutcome:
+    """What a burst did. After an `error`, its links must not be used again."""
+
+    durable: list[_Run]
+    """The data of each record that became durable, in order."""
+    pending: _Run | None
+    """Data that was written afterwards."""
+    in_doubt: bool
+    """Whether `pending` was sent as a record, which may or may not be durable."""
+    unanswered: bytes
+    """A FUSE request that the caller must serve, or empty."""
+    accepted: bool
+    """Whether that request is a WRITE whose data is already in `pending`."""
+    error: str | None
+    writes_s: list[float]
+    fsyncs_s: list[float]
+    written_bytes: int
+
+def serve_burst(
+    device: int,
+    first: bytes,
+    grant: object,
+    key: VolumeKey,
+    quorum: Sequence[tuple[JournalLink, bytes]],
+) -> BurstOutcome:
+    """Serve the request `first`, then those from /dev/fuse, within a `cfs.fs.client.bursts.Grant`.
+
+    Each link comes with the reply that acknowledges a record. Raises OSError if it cannot start.
+    """

@@ -1,0 +1,113 @@
+//! Chunking, hashing and encryption for Python. Each call releases the GIL once for a whole batch.
+
+#![forbid(unsafe_code)]
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use fastcdc::v2020::{FastCDC, Normalization};
+use pyo3::buffer::PyBuffer;
+use pyo3::exceptions::{PyRuntimeError, PyValueError};
+use pyo3::prelude::*;
+use pyo3::types::PyBytes;
+
+use crate::buffer::contents;
+use crate::chunk::{self, CHUNK_BYTES_MAX, Chunk, ChunkId, Keys, Options};
+
+// The frozen parameters of `cfs.core.data.chunking`.
+const CHUNK_BYTES_MIN: u32 = 64 << 10;
+const CHUNK_BYTES_NOMINAL: u32 = 128 << 10;
+
+/// Less data than this is processed faster than the GIL can be released and taken again.
+const DETACH_BYTES_MIN: usize = 32 << 10;
+
+/// One version of the volume key.
+#[pyclass(frozen, module = "cfs_engine")]
+pub struct VolumeKey(pub Arc<Keys>);
+
+#[pymethods]
+impl VolumeKey {
+    #[new]
+    fn new(key: [u8; 32]) -> Self {
+        Self(Arc::new(Keys::derive(&key)))
+    }
+
+    fn split(
+        &self,
+        py: Python<'_>,
+        pieces: Vec<(PyBuffer<u8>, bool)>,
+        seed: u64,
+    ) -> PyResult<Vec<Vec<(usize, ChunkId)>>> {
+        let pieces = borrow(&pieces)?;
+        let size = pieces.iter().map(|(data, _)| data.len()).sum();
+        compute(py, size, || {
+            pieces.iter().map(|&(data, last)| split(&self.0, data, seed, last)).collect()
+        })
+    }
+
+    #[pyo3(signature = (chunks, *, fast, framed))]
+    fn encrypt<'py>(
+        &self,
+        py: Python<'py>,
+        chunks: Vec<(PyBuffer<u8>, ChunkId)>,
+        fast: bool,
+        framed: bool,
+    ) -> PyResult<Vec<Bound<'py, PyBytes>>> {
+        let chunks = borrow(&chunks)?;
+        let size = chunks.iter().map(|(plain, _)| plain.len()).sum();
+        let encrypt = |(plain, id): &(&[u8], ChunkId)| {
+            // Leave room for the tags and for zstd's worst case.
+            let mut blob = Vec::with_capacity(plain.len() + 2048);
+            chunk::encrypt(&self.0, id, plain, Options { fast, framed }, &mut blob);
+            blob.shrink_to_fit();
+            blob
+        };
+        let blobs: Vec<_> = compute(py, size, || chunks.iter().map(encrypt).collect())?;
+        Ok(blobs.into_iter().map(|blob| PyBytes::new(py, &blob)).collect())
+    }
+
+    fn decrypt<'py>(
+        &self,
+        py: Python<'py>,
+        chunk: (ChunkId, usize, usize, Vec<u8>),
+        start: usize,
+        stop: usize,
+        data: PyBuffer<u8>,
+    ) -> PyResult<Bound<'py, PyBytes>> {
+        let unreadable = |_| PyValueError::new_err("the chunk is damaged or has a newer format");
+        let (id, raw, stored, frames) = chunk;
+        let chunk = Chunk::new(id, raw, stored, &frames).map_err(unreadable)?;
+        let mut data = data.to_vec(py)?;
+        PyBytes::new_with(py, (start..stop).len().min(raw), |out| {
+            compute(py, out.len(), || chunk.decode(&self.0, start..stop, &mut data, out))?
+                .map_err(unreadable)
+        })
+    }
+}
+
+fn borrow<T: Copy>(pairs: &[(PyBuffer<u8>, T)]) -> PyResult<Vec<(&[u8], T)>> {
+    pairs.iter().map(|(buffer, other)| Ok((contents(buffer)?, *other))).collect()
+}
+
+/// Run `work` on `size` bytes. A panic becomes RuntimeError, because the BaseException that PyO3
+/// would raise ends the process.
+fn compute<T: Send>(py: Python<'_>, size: usize, work: impl FnOnce() -> T + Send) -> PyResult<T> {
+    let guarded = || catch_unwind(AssertUnwindSafe(work));
+    let result = if size > DETACH_BYTES_MIN { py.detach(guarded) } else { guarded() };
+    result.map_err(|_| PyRuntimeError::new_err("the native engine panicked"))
+}
+
+/// Return the length and id of each chunk. Unless `last`, omit a tail that more data could extend.
+fn split(keys: &Keys, data: &[u8], seed: u64, last: bool) -> Vec<(usize, ChunkId)> {
+    FastCDC::with_level_and_seed(
+        data,
+        CHUNK_BYTES_MIN,
+        CHUNK_BYTES_NOMINAL,
+        CHUNK_BYTES_MAX as u32,
+        Normalization::Level2,
+        seed,
+    )
+    .filter(|cut| last || cut.offset + cut.length < data.len() || cut.length == CHUNK_BYTES_MAX)
+    .map(|cut| (cut.length, keys.chunk_id(&data[cut.offset..][..cut.length])))
+    .collect()
+}

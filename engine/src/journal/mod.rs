@@ -1,0 +1,11 @@
+//! Serves a burst of small writes and fsyncs of one file, appending to its open journal.
+//!
+//! A burst runs inside one call from Python's event loop, so no Python state changes meanwhile.
+//! `cfs.fs.client.bursts` decides what a burst may do, and applies its outcome.
+
+#![forbid(unsafe_code)]
+
+pub mod burst;
+pub mod link;
+mod record;
+pub mod request;

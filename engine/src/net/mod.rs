@@ -1,0 +1,6 @@
+//! Mutual TLS between cluster members, and the fragment protocol on top of it.
+#![forbid(unsafe_code)]
+
+pub mod protocol;
+pub mod stream;
+pub mod trust;

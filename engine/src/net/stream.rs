@@ -1,0 +1,213 @@
+//! A mutually authenticated TLS 1.3 connection whose calls block until a deadline.
+//!
+//! After any error the stream's position is unknown, and it must be dropped.
+
+use std::io::{self, BufReader, ErrorKind, IoSlice, Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::{Arc, mpsc};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::io::Errno;
+use rustls::{ClientConnection, Connection, ServerConnection};
+use webpki::KeyUsage;
+
+use super::trust::{Policy, Trust, refused};
+
+/// rustls reads 4 KiB at a time, which would cost a system call each.
+const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
+/// How long a connection may be used after the peer's certificate has expired.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A node's address, and the URI that its certificate must carry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Endpoint {
+    pub host: String,
+    pub port: u16,
+    pub uri: String,
+}
+
+pub struct Stream {
+    socket: BufReader<TcpStream>,
+    tls: Connection,
+    trust: Arc<Trust>,
+    verified: Option<(Arc<Policy>, Instant)>,
+    peer: String,
+}
+
+impl Stream {
+    /// Connect to a node. The error is `Unsupported` if the node does not speak `alpn`.
+    pub fn connect(
+        trust: &Arc<Trust>,
+        endpoint: &Endpoint,
+        alpn: Option<&[u8]>,
+        deadline: Instant,
+    ) -> io::Result<Self> {
+        let socket = dial(endpoint, deadline)?;
+        let mut config = trust.policy().client.clone();
+        config.alpn_protocols.extend(alpn.map(<[u8]>::to_vec));
+        let tls = ClientConnection::new(Arc::new(config), socket.peer_addr()?.ip().into());
+        let stream =
+            Self::handshake(trust, socket, tls.map_err(io::Error::other)?.into(), deadline)?;
+        if stream.peer != endpoint.uri {
+            return Err(refused(format!("it names {}", stream.peer)));
+        }
+        if stream.tls.alpn_protocol() != alpn {
+            return Err(io::Error::new(ErrorKind::Unsupported, "the node runs without the engine"));
+        }
+        Ok(stream)
+    }
+
+    /// Authenticate an incoming connection. The caller checks the role in `peer`.
+    pub fn accept(
+        trust: &Arc<Trust>,
+        socket: TcpStream,
+        alpn: &[u8],
+        deadline: Instant,
+    ) -> io::Result<Self> {
+        let mut config = trust.policy().server.clone();
+        config.alpn_protocols.push(alpn.to_vec());
+        let tls = ServerConnection::new(Arc::new(config)).map_err(io::Error::other)?;
+        Self::handshake(trust, socket, tls.into(), deadline)
+    }
+
+    /// The peer's member URI, `cfs://<cluster>/<role>/<name>`.
+    pub fn peer(&self) -> &str {
+        &self.peer
+    }
+
+    /// Fail if the peer's certificate is no longer acceptable. Call this for every request.
+    pub fn verify(&mut self) -> io::Result<()> {
+        let policy = self.trust.policy();
+        let current = |(used, at): &(Arc<Policy>, Instant)| {
+            Arc::ptr_eq(used, &policy) && at.elapsed() < VERIFY_INTERVAL
+        };
+        if self.verified.as_ref().is_some_and(current) {
+            return Ok(());
+        }
+        let usage = match self.tls {
+            Connection::Client(_) => KeyUsage::server_auth(),
+            Connection::Server(_) => KeyUsage::client_auth(),
+        };
+        let certificate = self.tls.peer_certificates().and_then(<[_]>::first);
+        self.peer =
+            policy.verifier.member(certificate.ok_or_else(|| refused("missing"))?, usage)?;
+        self.verified = Some((policy, Instant::now()));
+        Ok(())
+    }
+
+    /// Send all parts, in as few TLS records as possible.
+    pub fn send(&mut self, parts: &[&[u8]], deadline: Instant) -> io::Result<()> {
+        let slices: Vec<_> = parts.iter().map(|part| IoSlice::new(part)).collect();
+        let accepted = self.tls.writer().write_vectored(&slices)?;
+        if accepted != parts.iter().map(|part| part.len()).sum::<usize>() {
+            return Err(ErrorKind::WriteZero.into());
+        }
+        self.flush(deadline)
+    }
+
+    /// Fill `out` completely.
+    pub fn receive(&mut self, mut out: &mut [u8], deadline: Instant) -> io::Result<()> {
+        while !out.is_empty() {
+            match self.tls.reader().read(out) {
+                Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
+                Ok(count) => out = &mut out[count..],
+                Err(error) if error.kind() == ErrorKind::WouldBlock => self.pull(deadline)?,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    fn handshake(
+        trust: &Arc<Trust>,
+        socket: TcpStream,
+        mut tls: Connection,
+        deadline: Instant,
+    ) -> io::Result<Self> {
+        socket.set_nodelay(true)?;
+        socket.set_nonblocking(true)?;
+        tls.set_buffer_limit(None); // `send` flushes before it returns
+        let socket = BufReader::with_capacity(RECEIVE_BUFFER_BYTES, socket);
+        let mut stream =
+            Self { socket, tls, trust: trust.clone(), verified: None, peer: String::new() };
+        stream.flush(deadline)?;
+        while stream.tls.is_handshaking() {
+            stream.pull(deadline)?;
+            stream.flush(deadline)?;
+        }
+        stream.verify()?;
+        Ok(stream)
+    }
+
+    fn flush(&mut self, deadline: Instant) -> io::Result<()> {
+        while self.tls.wants_write() {
+            if let Err(error) = self.tls.write_tls(self.socket.get_mut()) {
+                self.wait_after(error, PollFlags::OUT, deadline)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Decrypt more of the input, or wait until there is some.
+    fn pull(&mut self, deadline: Instant) -> io::Result<()> {
+        match self.tls.read_tls(&mut self.socket) {
+            Ok(0) => Err(ErrorKind::UnexpectedEof.into()),
+            Ok(_) => self.tls.process_new_packets().map(drop).map_err(io::Error::other),
+            Err(error) => self.wait_after(error, PollFlags::IN, deadline),
+        }
+    }
+
+    fn wait_after(&self, error: io::Error, ready: PollFlags, deadline: Instant) -> io::Result<()> {
+        if error.kind() != ErrorKind::WouldBlock {
+            return Err(error);
+        }
+        poll(&mut [PollFd::new(self, ready)], time_left(deadline)?)
+    }
+}
+
+impl AsFd for Stream {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.get_ref().as_fd()
+    }
+}
+
+/// Wait until a descriptor is ready, the timeout passes or a signal arrives.
+pub fn poll(descriptors: &mut [PollFd<'_>], timeout: Duration) -> io::Result<()> {
+    let timeout = Timespec::try_from(timeout).map_err(io::Error::other)?;
+    match rustix::event::poll(descriptors, Some(&timeout)) {
+        Ok(_) | Err(Errno::INTR) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn time_left(deadline: Instant) -> io::Result<Duration> {
+    deadline.checked_duration_since(Instant::now()).ok_or_else(|| ErrorKind::TimedOut.into())
+}
+
+/// Try a host's addresses in order, leaving half of the time for those that follow.
+fn dial(endpoint: &Endpoint, deadline: Instant) -> io::Result<TcpStream> {
+    let mut failure = ErrorKind::AddrNotAvailable.into();
+    for address in resolve(endpoint, deadline)? {
+        match TcpStream::connect_timeout(&address, time_left(deadline)? / 2) {
+            Ok(socket) => return Ok(socket),
+            Err(error) => failure = error,
+        }
+    }
+    Err(failure)
+}
+
+/// Resolve a host name in another thread, because getaddrinfo(3) has no timeout.
+fn resolve(endpoint: &Endpoint, deadline: Instant) -> io::Result<Vec<SocketAddr>> {
+    if let Ok(address) = endpoint.host.parse::<IpAddr>() {
+        return Ok(vec![SocketAddr::new(address, endpoint.port)]);
+    }
+    let (sender, receiver) = mpsc::channel();
+    let name = (endpoint.host.clone(), endpoint.port);
+    thread::Builder::new()
+        .name("cfs-resolve".into())
+        .spawn(move || drop(sender.send(name.to_socket_addrs().map(Iterator::collect))))?;
+    receiver.recv_timeout(time_left(deadline)?).map_err(|_| ErrorKind::TimedOut)?
+}

@@ -1,0 +1,70 @@
+//! The Python class of the fragment server.
+#![forbid(unsafe_code)]
+
+use std::collections::HashMap;
+use std::os::fd::{AsFd, AsRawFd, RawFd};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use pyo3::prelude::*;
+
+use super::{Totals, Trust, duplicate, totals};
+use crate::net::protocol::{ANY, SegmentId};
+use crate::serve::{self, Settings};
+
+#[pyclass(frozen, module = "cfs_engine")]
+pub struct Server(Arc<serve::Server>);
+
+#[pymethods]
+impl Server {
+    #[new]
+    fn new(
+        trust: &Trust,
+        callers: Vec<String>,
+        connections_max: usize,
+        latency_bounds_s: Vec<f64>,
+    ) -> PyResult<Self> {
+        let settings = Settings { callers, connections_max, latency_bounds_s };
+        Ok(Self(Arc::new(serve::Server::new(trust.0.clone(), settings)?)))
+    }
+
+    fn fileno(&self) -> RawFd {
+        self.0.locations.lookups.as_fd().as_raw_fd()
+    }
+
+    fn adopt(&self, socket: RawFd) -> PyResult<()> {
+        Ok(self.0.adopt(duplicate(socket)?.into())?)
+    }
+
+    fn answer_lookups(&self, locate: &Bound<'_, PyAny>) -> PyResult<()> {
+        for lookup in self.0.locations.lookups.take() {
+            let index = if lookup.index == ANY { -1 } else { i32::from(lookup.index) };
+            let found: Option<(PathBuf, u64, u32)> =
+                locate.call1((lookup.segment, index))?.extract()?;
+            if let Some((volume, at, length)) = found {
+                self.0.locations.found(&lookup, &volume, at, length);
+            }
+        }
+        Ok(())
+    }
+
+    fn invalidate(&self, segment: &[u8]) {
+        if let Ok(segment) = segment.try_into() {
+            self.0.locations.invalidate(segment);
+        }
+    }
+
+    fn report(&self) -> (HashMap<String, Totals>, Vec<SegmentId>, u64) {
+        let report = self.0.take_report();
+        let by_member = report.by_member.into_iter().map(|(uri, served)| (uri, totals(served)));
+        (by_member.collect(), Vec::from_iter(report.segments), report.refused)
+    }
+
+    fn trim(&self) {
+        self.0.locations.close_files();
+    }
+
+    fn close(&self) {
+        self.0.close();
+    }
+}

@@ -1,0 +1,271 @@
+//! Fetches and decrypts parts of chunks from the nodes that hold their data fragments.
+//!
+//! Nothing is reconstructed or retried: any error leaves the whole read to Python.
+
+use std::collections::HashMap;
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, RwLock};
+
+use super::disk_cache::{DiskCache, Fill};
+use super::extent::{Chunk, Segment};
+use super::nodes::{Node, Nodes};
+use crate::chunk::Keys;
+use crate::net::protocol::{ABSENT, ANY, FOUND, LENGTH_MAX, Request, SegmentId};
+use crate::net::stream::Stream;
+
+/// The time for a connection or a reply, equal to `HEDGE_S` in `cfs.fs.data.fragments`.
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// The largest gap between two chunks that is read to save a request.
+const GAP_BYTES_MAX: usize = 4 << 10;
+/// Limits of one fetch, which bound a thread's memory and its pipelined requests.
+const STORED_BYTES_MAX: usize = 2 << 20;
+const PLAIN_BYTES_MAX: usize = 2 << 20;
+const PARTS_MAX: usize = 1024;
+/// How long Python reads a segment that was absent or damaged.
+const RETRY_SEGMENT: Duration = Duration::from_secs(10);
+const FAILED_SEGMENTS_MAX: usize = 4096;
+
+/// Called before a thread blocks, with the socket that it waits for if there is just one.
+pub type BeforeWait<'a> = &'a mut dyn FnMut(Option<BorrowedFd<'_>>);
+
+/// A range of a chunk's plaintext.
+pub struct Part {
+    pub chunk: Arc<Chunk>,
+    pub range: Range<usize>,
+}
+
+/// A range of a segment that holds the ciphertext of consecutive parts.
+pub struct Span {
+    pub segment: Segment,
+    pub range: Range<usize>,
+    parts: Range<usize>,
+}
+
+/// One request, with the nodes that remain to be asked, last first.
+struct Get<'a> {
+    request: Request,
+    nodes: Vec<Arc<Node>>,
+    out: &'a mut [u8],
+}
+
+pub struct Fetcher {
+    pub nodes: Nodes,
+    pub keys: RwLock<HashMap<u32, Arc<Keys>>>,
+    pub disk: OnceLock<DiskCache>,
+    failed: Mutex<HashMap<SegmentId, Instant>>,
+}
+
+impl Fetcher {
+    pub fn new(nodes: Nodes) -> Self {
+        Self { nodes, keys: RwLock::default(), disk: OnceLock::new(), failed: Mutex::default() }
+    }
+
+    /// Return whether a fetch of these parts is worth trying. Does not block.
+    pub fn accepts(&self, parts: &[Part]) -> bool {
+        spans_of(parts).is_ok_and(|spans| spans.iter().all(|span| self.route(span).is_ok()))
+    }
+
+    /// Return the verified plaintext of each part, and the segment ranges that nodes supplied.
+    pub fn fetch(
+        &self,
+        parts: &[Part],
+        before_wait: BeforeWait<'_>,
+    ) -> io::Result<(Vec<Vec<u8>>, Vec<Span>)> {
+        let disk = self.disk.get();
+        let mut plains = vec![Vec::new(); parts.len()];
+        let mut spans = spans_of(parts)?;
+        if let Some(disk) = disk.filter(|_| !spans.is_empty()) {
+            before_wait(None);
+            spans.retain(|span| {
+                let decode = |stored: &mut [u8]| self.decode(span, parts, stored);
+                let Some(mut decoded) = disk.read(&span.segment.id, &span.range, decode) else {
+                    return true;
+                };
+                plains[span.parts.clone()].swap_with_slice(&mut decoded);
+                false
+            });
+        }
+        let mut buffers: Vec<_> = spans.iter().map(|span| vec![0; span.range.len()]).collect();
+        self.download(spans.iter().zip(&mut buffers), before_wait)?;
+        for (span, stored) in spans.iter().zip(&mut buffers) {
+            let copies = disk.map(|_| ciphertext_of(span, parts, stored)); // decoding overwrites it
+            let decoded = self.decode(span, parts, stored);
+            let mut decoded = decoded.map_err(|error| self.fail(&span.segment.id, &error))?;
+            plains[span.parts.clone()].swap_with_slice(&mut decoded);
+            if let Some((disk, copies)) = disk.zip(copies) {
+                disk.offer(copies);
+            }
+        }
+        Ok((plains, spans))
+    }
+
+    fn decode(&self, span: &Span, parts: &[Part], stored: &mut [u8]) -> io::Result<Vec<Vec<u8>>> {
+        let decode = |Part { chunk, range }: &Part| {
+            let keys = self.keys.read().get(&chunk.key_version).cloned();
+            let keys = keys.ok_or_else(|| io::Error::other("its key is not loaded"))?;
+            let at = chunk.stored_range(range);
+            chunk.decode(&keys, &mut stored[at.start - span.range.start..][..at.len()], range)
+        };
+        parts[span.parts.clone()].iter().map(decode).collect()
+    }
+
+    /// Fill each buffer with the ciphertext of its span.
+    fn download<'a>(
+        &self,
+        spans: impl Iterator<Item = (&'a Span, &'a mut Vec<u8>)>,
+        before_wait: BeforeWait<'_>,
+    ) -> io::Result<()> {
+        let mut gets = Vec::new();
+        for (span, buffer) in spans {
+            let mut rest = buffer.as_mut_slice();
+            for (request, nodes) in self.route(span)? {
+                let out;
+                (out, rest) = rest.split_at_mut(request.length as usize);
+                gets.push(Get { request, nodes, out });
+            }
+        }
+        while !gets.is_empty() {
+            gets = self.exchange(gets, before_wait)?;
+        }
+        Ok(())
+    }
+
+    /// Split a span into requests, each with the nodes that may hold its fragment.
+    fn route(&self, span: &Span) -> io::Result<Vec<(Request, Vec<Arc<Node>>)>> {
+        let Segment { id, length, data, .. } = span.segment;
+        let failed = self.failed.lock().get(&id).is_some_and(|at| at.elapsed() < RETRY_SEGMENT);
+        let members = self.nodes.members(&id);
+        let fragment_bytes = length.div_ceil(data.into());
+        let (mut at, end) = (span.range.start as u32, span.range.end as u32);
+        let mut routes = Vec::new();
+        while at < end {
+            let (index, offset) = (at / fragment_bytes, at % fragment_bytes);
+            let length = (end - at).min(fragment_bytes - offset).min(LENGTH_MAX);
+            let (index, nodes): (_, Vec<_>) = if data == 1 {
+                (ANY, members.iter().rev().flatten().cloned().collect())
+            } else {
+                (index as u16, members.get(index as usize).into_iter().flatten().cloned().collect())
+            };
+            if failed || nodes.is_empty() {
+                return Err(io::Error::other("the node is down, or the segment failed recently"));
+            }
+            routes.push((Request { segment: id, index, offset, length }, nodes));
+            at += length;
+        }
+        Ok(routes)
+    }
+
+    /// Send each request to its next node, then receive the replies. Return the absent ones.
+    fn exchange<'a>(
+        &self,
+        gets: Vec<Get<'a>>,
+        before_wait: BeforeWait<'_>,
+    ) -> io::Result<Vec<Get<'a>>> {
+        let mut batches: Vec<(Arc<Node>, Vec<Get<'a>>)> = Vec::new();
+        for mut get in gets {
+            let Some(node) = get.nodes.pop() else {
+                return Err(self.fail(&get.request.segment, &ErrorKind::NotFound.into()));
+            };
+            match batches.iter_mut().find(|(other, _)| Arc::ptr_eq(other, &node)) {
+                Some((_, batch)) => batch.push(get),
+                None => batches.push((node, vec![get])),
+            }
+        }
+        let mut streams = Vec::new();
+        for (node, batch) in &batches {
+            streams.push(self.send(node, batch, before_wait).map_err(|error| node.fail(&error))?);
+        }
+        let mut absent = Vec::new();
+        for ((node, batch), mut stream) in batches.into_iter().zip(streams) {
+            before_wait((batch.len() == 1).then(|| stream.as_fd()));
+            for get in batch {
+                if !receive(&mut stream, get.out).map_err(|error| node.fail(&error))? {
+                    absent.push(get);
+                }
+            }
+            self.nodes.release(&node, stream);
+        }
+        Ok(absent)
+    }
+
+    fn send(
+        &self,
+        node: &Node,
+        gets: &[Get<'_>],
+        before_wait: BeforeWait<'_>,
+    ) -> io::Result<Stream> {
+        let mut stream = match node.reuse() {
+            Some(stream) => stream,
+            None => {
+                before_wait(None);
+                self.nodes.connect(node, Instant::now() + TIMEOUT)?
+            }
+        };
+        let mut message = Vec::new();
+        gets.iter().for_each(|get| get.request.encode(&mut message));
+        stream.send(&[&message], Instant::now() + TIMEOUT)?;
+        Ok(stream)
+    }
+
+    /// Leave a segment to Python for a while, and return the error with the segment's id.
+    fn fail(&self, segment: &SegmentId, error: &io::Error) -> io::Error {
+        let mut failed = self.failed.lock();
+        if failed.len() >= FAILED_SEGMENTS_MAX {
+            failed.clear();
+        }
+        failed.insert(*segment, Instant::now());
+        let id = u128::from_be_bytes(*segment);
+        io::Error::new(error.kind(), format!("segment {id:032x}: {error}"))
+    }
+}
+
+/// Copy the ciphertext of a span's parts, without the gaps between them, which no tag covers.
+fn ciphertext_of(span: &Span, parts: &[Part], stored: &[u8]) -> Vec<Fill> {
+    let mut runs: Vec<Range<usize>> = Vec::new();
+    for at in parts[span.parts.clone()].iter().map(|part| part.chunk.stored_range(&part.range)) {
+        match runs.last_mut() {
+            Some(last) if last.end == at.start => last.end = at.end,
+            _ => runs.push(at),
+        }
+    }
+    let copy = |at: &Range<usize>| stored[at.start - span.range.start..][..at.len()].to_vec();
+    runs.iter().map(|at| (span.segment.id, at.start, copy(at))).collect()
+}
+
+/// Receive one reply, and return whether the node has the fragment.
+fn receive(stream: &mut Stream, out: &mut [u8]) -> io::Result<bool> {
+    let (mut status, deadline) = ([0], Instant::now() + TIMEOUT);
+    stream.receive(&mut status, deadline)?;
+    match status {
+        [FOUND] => stream.receive(out, deadline).map(|()| true),
+        [ABSENT] => Ok(false),
+        _ => Err(ErrorKind::InvalidData.into()),
+    }
+}
+
+/// Coalesce consecutive parts that lie close together in a segment.
+fn spans_of(parts: &[Part]) -> io::Result<Vec<Span>> {
+    let mut spans: Vec<Span> = Vec::new();
+    for (number, part) in parts.iter().enumerate() {
+        let (segment, range) = (part.chunk.segment, part.chunk.stored_range(&part.range));
+        let near = |end| (end..=end + GAP_BYTES_MAX).contains(&range.start);
+        match spans.last_mut() {
+            Some(last) if last.segment == segment && near(last.range.end) => {
+                (last.range.end, last.parts.end) = (range.end, number + 1);
+            }
+            _ => spans.push(Span { segment, range, parts: number..number + 1 }),
+        }
+    }
+    if parts.len() > PARTS_MAX
+        || parts.iter().map(|part| part.range.len()).sum::<usize>() > PLAIN_BYTES_MAX
+        || spans.iter().map(|span| span.range.len()).sum::<usize>() > STORED_BYTES_MAX
+    {
+        return Err(io::Error::other("the read is too fragmented"));
+    }
+    Ok(spans)
+}

@@ -1,0 +1,111 @@
+//! A cache of where fragments lie in the node's volume files.
+//!
+//! Python owns the fragment index. It answers each miss, and invalidates the segments that a commit
+//! deletes or rewrites. A read that races with a deletion returns zeroes, which fail the client's
+//! authentication.
+
+use std::collections::{HashMap, HashSet};
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use parking_lot::{Mutex, RwLock};
+
+use crate::events::Events;
+use crate::net::protocol::{Request, SegmentId};
+
+/// This many entries fit a hash table of 13 MiB.
+const LOCATIONS_MAX: usize = 200_000;
+const OPEN_FILES_MAX: usize = 64;
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Clone)]
+struct Location {
+    /// The index as requested. A node holds one fragment of a segment, except during a move.
+    index: u16,
+    volume: Arc<Path>,
+    at: u64,
+    length: u32,
+}
+
+/// A connection thread's question to Python. Dropping it answers that the fragment is absent.
+pub struct Lookup {
+    pub segment: SegmentId,
+    pub index: u16,
+    reply: mpsc::Sender<Location>,
+}
+
+#[derive(Default)]
+struct Cache {
+    by_segment: HashMap<SegmentId, Location>,
+    volumes: HashSet<Arc<Path>>,
+}
+
+pub struct Locations {
+    pub lookups: Events<Lookup>,
+    cache: RwLock<Cache>,
+    files: Mutex<HashMap<Arc<Path>, Arc<File>>>,
+}
+
+impl Locations {
+    pub fn new() -> io::Result<Self> {
+        Ok(Self { lookups: Events::new()?, cache: RwLock::default(), files: Mutex::default() })
+    }
+
+    /// Answer a lookup with the position of the fragment's payload.
+    pub fn found(&self, lookup: &Lookup, volume: &Path, at: u64, length: u32) {
+        let mut cache = self.cache.write();
+        if cache.by_segment.len() + cache.volumes.len() >= LOCATIONS_MAX {
+            *cache = Cache::default();
+        }
+        let volume = cache.volumes.get(volume).cloned().unwrap_or_else(|| volume.into());
+        cache.volumes.insert(volume.clone());
+        let location = Location { index: lookup.index, volume, at, length };
+        cache.by_segment.insert(lookup.segment, location.clone());
+        let _ = lookup.reply.send(location); // the connection may have stopped waiting
+    }
+
+    pub fn invalidate(&self, segment: &SegmentId) {
+        self.cache.write().by_segment.remove(segment);
+    }
+
+    /// Close the volume files, so that removed ones are freed. Reads reopen them.
+    pub fn close_files(&self) {
+        self.files.lock().clear();
+    }
+
+    pub fn read(&self, request: &Request, out: &mut [u8]) -> io::Result<()> {
+        let location = self.locate(request).ok_or(ErrorKind::NotFound)?;
+        let offset = u64::from(request.offset);
+        if offset + out.len() as u64 > u64::from(location.length) {
+            return Err(ErrorKind::InvalidInput.into());
+        }
+        self.open(&location.volume)?.read_exact_at(out, location.at + offset)
+    }
+
+    fn locate(&self, request: &Request) -> Option<Location> {
+        let Request { segment, index, .. } = *request;
+        let cached = self.cache.read().by_segment.get(&segment).cloned();
+        cached.filter(|location| location.index == index).or_else(|| {
+            let (reply, answer) = mpsc::channel();
+            self.lookups.post(Lookup { segment, index, reply });
+            answer.recv_timeout(LOOKUP_TIMEOUT).ok()
+        })
+    }
+
+    fn open(&self, volume: &Arc<Path>) -> io::Result<Arc<File>> {
+        if let Some(file) = self.files.lock().get(volume) {
+            return Ok(file.clone());
+        }
+        let file = Arc::new(File::open(volume)?);
+        let mut files = self.files.lock();
+        if files.len() >= OPEN_FILES_MAX {
+            files.clear();
+        }
+        files.insert(volume.clone(), file.clone());
+        Ok(file)
+    }
+}

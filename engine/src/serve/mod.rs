@@ -1,0 +1,161 @@
+//! The fragment server of a storage node, with one thread per connection.
+//!
+//! It skips the node's block checksums, which cover 64 KiB each. The client verifies each frame's
+//! authentication tag instead, and repeats a failed read as an RPC, which finds the damage.
+#![forbid(unsafe_code)]
+
+pub mod locations;
+
+use std::collections::{HashMap, HashSet};
+use std::io::{self, ErrorKind};
+use std::net::TcpStream;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::latency::Served;
+use crate::net::protocol::{ABSENT, ALPN, FOUND, REQUEST_BYTES, Request, SegmentId};
+use crate::net::stream::Stream;
+use crate::net::trust::Trust;
+use locations::Locations;
+
+/// The limit for one member, and for the unfinished handshakes of one host.
+const PEER_CONNECTIONS_MAX: usize = 64;
+const IO_TIMEOUT: Duration = Duration::from_secs(5);
+/// Clients stop using an idle connection long before this.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const REPORTED_SEGMENTS_MAX: usize = 1 << 16;
+
+/// The work done since Python last collected it.
+#[derive(Default)]
+pub struct Report {
+    pub by_member: HashMap<String, Served>,
+    pub segments: HashSet<SegmentId>,
+    /// Connections that failed authentication or exceeded a limit.
+    pub refused: u64,
+}
+
+pub struct Settings {
+    /// The URI prefixes, `cfs://<cluster>/<role>/`, of the members that may read.
+    pub callers: Vec<String>,
+    pub connections_max: usize,
+    pub latency_bounds_s: Vec<f64>,
+}
+
+pub struct Server {
+    pub locations: Locations,
+    trust: Arc<Trust>,
+    settings: Settings,
+    /// Open connections by member URI or, during the handshake, by IP address.
+    connections: Mutex<HashMap<String, usize>>,
+    report: Mutex<Option<Report>>,
+    closed: AtomicBool,
+}
+
+impl Server {
+    pub fn new(trust: Arc<Trust>, settings: Settings) -> io::Result<Self> {
+        Ok(Self {
+            locations: Locations::new()?,
+            trust,
+            settings,
+            connections: Mutex::default(),
+            report: Mutex::default(),
+            closed: AtomicBool::new(false),
+        })
+    }
+
+    /// Serve an accepted socket from its TLS handshake on. A panic ends only this connection.
+    pub fn adopt(self: &Arc<Self>, socket: TcpStream) -> io::Result<()> {
+        let slot = self.reserve(socket.peer_addr()?.ip().to_string())?;
+        let server = self.clone();
+        let run = move || match server.admit(socket, slot) {
+            Ok((stream, _slot)) => drop(server.serve(stream)), // the client reports failures
+            Err(_) => server.note(|report| report.refused += 1),
+        };
+        thread::Builder::new().name("cfs-serve".into()).spawn(run).map(drop)
+    }
+
+    pub fn take_report(&self) -> Report {
+        self.report.lock().take().unwrap_or_default()
+    }
+
+    /// Answer no more requests.
+    pub fn close(&self) {
+        self.closed.store(true, Ordering::Relaxed);
+        self.locations.close_files();
+    }
+
+    fn admit(self: &Arc<Self>, socket: TcpStream, slot: Slot) -> io::Result<(Stream, Slot)> {
+        let stream = Stream::accept(&self.trust, socket, ALPN, Instant::now() + IO_TIMEOUT)?;
+        if !self.settings.callers.iter().any(|prefix| stream.peer().starts_with(prefix)) {
+            return Err(ErrorKind::PermissionDenied.into());
+        }
+        drop(slot);
+        let slot = self.reserve(stream.peer().to_owned())?;
+        Ok((stream, slot))
+    }
+
+    fn serve(&self, mut stream: Stream) -> io::Result<()> {
+        let (mut message, mut buffer) = ([0; REQUEST_BYTES], Vec::new());
+        loop {
+            stream.receive(&mut message, Instant::now() + IDLE_TIMEOUT)?;
+            if self.closed.load(Ordering::Relaxed) {
+                return Ok(());
+            }
+            stream.verify()?;
+            let began = Instant::now();
+            let request = Request::decode(&message).ok_or(ErrorKind::InvalidData)?;
+            let length = request.length as usize;
+            buffer.resize(buffer.len().max(length), 0);
+            let data = &mut buffer[..length];
+            if self.locations.read(&request, data).is_err() {
+                stream.send(&[&[ABSENT]], Instant::now() + IO_TIMEOUT)?;
+                continue;
+            }
+            self.note(|report| {
+                let served = report.by_member.entry(stream.peer().to_owned()).or_default();
+                served.record(&self.settings.latency_bounds_s, began, length);
+                if report.segments.len() < REPORTED_SEGMENTS_MAX {
+                    report.segments.insert(request.segment);
+                }
+            });
+            stream.send(&[&[FOUND], data], Instant::now() + IO_TIMEOUT)?;
+        }
+    }
+
+    fn note(&self, change: impl FnOnce(&mut Report)) {
+        change(self.report.lock().get_or_insert_with(|| {
+            self.locations.lookups.wake();
+            Report::default()
+        }));
+    }
+
+    fn reserve(self: &Arc<Self>, peer: String) -> io::Result<Slot> {
+        let mut connections = self.connections.lock();
+        if connections.values().sum::<usize>() >= self.settings.connections_max
+            || connections.get(&peer).is_some_and(|count| *count >= PEER_CONNECTIONS_MAX)
+        {
+            return Err(io::Error::other("too many connections"));
+        }
+        *connections.entry(peer.clone()).or_default() += 1;
+        Ok(Slot { server: self.clone(), peer })
+    }
+}
+
+/// One connection's share of the limits, which is released on drop.
+struct Slot {
+    server: Arc<Server>,
+    peer: String,
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let mut connections = self.server.connections.lock();
+        if let Some(count @ 2..) = connections.remove(&self.peer) {
+            connections.insert(std::mem::take(&mut self.peer), count - 1);
+        }
+    }
+}

@@ -1,0 +1,77 @@
+"""Runs SeaweedFS, an independent S3 server, on loopback and without telemetry."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cfs.core.errors import CfsError
+from cfs.fs.bucket.client import Retries
+from tests.buckets.service import Service
+
+WEED = Path(sys.executable).with_name("weed")
+START_S = 180
+
+
+@contextlib.contextmanager
+def seaweedfs(directory: Path) -> Iterator[Service]:
+    """Serve one empty bucket from a new directory. Signatures are checked."""
+    if not WEED.exists():
+        pytest.skip("SeaweedFS is missing: run make seaweedfs")
+    directory.mkdir(parents=True)
+    ports = _free_ports()
+    service = Service(f"http://127.0.0.1:{ports['s3.port']}")
+    key = {"accessKey": service.key_id, "secretKey": service.secret}
+    user = {"name": "test", "credentials": [key], "actions": ["Admin", "Read", "Write", "List"]}
+    (directory / "s3.json").write_text(json.dumps({"identities": [user]}))
+    command = [
+        WEED, "-logtostderr", "server", "-dir=.", "-ip=127.0.0.1", "-ip.bind=127.0.0.1",
+        "-master.telemetry=false", "-master.telemetry.url=", "-master.peers=none",
+        "-master.volumeSizeLimitMB=1024", "-volume.max=64", "-s3", "-s3.config=s3.json",
+        "-s3.port.iceberg=0", "-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock",
+        *(f"-{name}={port}" for name, port in ports.items()),
+    ]  # fmt: skip
+    log = directory / "weed.log"
+    with (
+        log.open("wb") as output,
+        subprocess.Popen(
+            command, cwd=directory, stdout=output, stderr=output, env={"HOME": str(directory)}
+        ) as process,
+    ):
+        try:
+            _wait_until_writable(service, process, log)
+            yield service
+        finally:
+            process.kill()
+
+
+def _free_ports() -> dict[str, int]:
+    servers = ("master", "volume", "filer", "s3")
+    with contextlib.ExitStack() as stack:
+        return {
+            f"{server}.{port}": stack.enter_context(
+                socket.create_server(("127.0.0.1", 0))
+            ).getsockname()[1]
+            for server in servers
+            for port in ("port", "port.grpc")
+        }
+
+
+def _wait_until_writable(service: Service, process: subprocess.Popen, log: Path) -> None:
+    client = service.client(retries=Retries(attempts=1, request_s=30))
+    deadline = time.monotonic() + START_S
+    while process.poll() is None and time.monotonic() < deadline:
+        with contextlib.suppress(CfsError):
+            client.put("ready", bytes(4096))  # an administrator's first upload creates the bucket
+            client.delete(["ready"])
+            return
+        time.sleep(0.2)
+    pytest.fail(f"SeaweedFS did not start:\n{log.read_text()[-3000:]}")

@@ -1,0 +1,446 @@
+"""One suite for reads in Python and in the native engine, on real disks and TLS connections."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import random
+import socket
+import ssl
+import struct
+import time
+
+import msgspec
+import pytest
+import trio
+
+from cfs.core import levels
+from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role
+from cfs.core.api.meta import Extent
+from cfs.core.api.store import DeleteSegments, GetFragment, PutFragment
+from cfs.core.data.pipeline import ChunkCipher
+from cfs.core.errors import Corrupt, NotFound, Unavailable
+from cfs.core.kv import MemoryStore
+from cfs.fs.data.cache_directory import CacheDirectory
+from cfs.fs.data.disk_cache import DiskCache
+from cfs.fs.data.fetcher import Fetcher
+from cfs.fs.data.native_reader import NativeReader
+from cfs.fs.data.nodes import Nodes
+from cfs.fs.data.uploader import Run, Uploader
+from cfs.fs.disk.real import RealDirectory
+from cfs.fs.store.fragment_server import FragmentServer
+from cfs.fs.store.service import DiskHandle, StorageService
+from cfs.net import native
+from cfs.net.certificates import Authority, make_request, new_key
+from cfs.net.histogram import BOUNDS_S
+from cfs.net.identity import Identity
+from cfs.net.system import SystemClock, SystemEntropy, TrioThreads
+from cfs.net.tls import TlsTransport
+from cfs.net.usage import Usage
+
+if not native.available():
+    pytest.skip(native.why_unavailable(), allow_module_level=True)
+
+import cfs_engine
+
+CLUSTER = b"c" * 16
+DATA = random.Random(1).randbytes(1_500_000) + b"".join(b"%d," % n for n in range(300_000))
+PATHS = pytest.mark.parametrize("path", ["python", "engine", "engine without server"])
+TIMEOUT_S = 120
+
+
+async def hold(_connection):
+    await trio.sleep_forever()
+
+
+class Storage:
+    """Three storage nodes. RPCs are direct calls, and the engine connects through TLS."""
+
+    def __init__(self, nursery):
+        self.nursery = nursery
+        self.authority = Authority.create(CLUSTER, now_s=int(time.time()))
+        self.cipher = ChunkCipher({1: bytes(32)}, 1, engine=native.volume_key)
+        self.services, self.servers, self.trusts, self.identities, self.scopes = {}, {}, {}, {}, {}
+        self.usage = Usage()
+        self.map = None
+        self.rpc_reads = 0
+
+    def identity(self, role, name, *, age_s=0, authority=None):
+        key, now_s = new_key(), int(time.time()) - age_s
+        issuer = authority or self.authority
+        certificate = issuer.issue(make_request(key), role=role, name=name, now_s=now_s)
+        return Identity(key, certificate, self.authority.bundle)
+
+    async def run_node(self, number, directory, serves, task_status):
+        files = RealDirectory(directory)
+        service = self.services[number] = StorageService(
+            node_id=number, cluster_id=CLUSTER, threads=TrioThreads(), clock=SystemClock(),
+            disks=[DiskHandle(name="d", directory=files, open_store=lambda _: MemoryStore())],
+            entropy=SystemEntropy(), cluster_map=lambda: self.map, reserve_bytes=0,
+        )  # fmt: skip
+        self.usage.wrap(service.handlers)
+        identity = self.identities[number] = self.identity("storage", f"node {number}")
+        transport = TlsTransport(identity)
+        listener = await transport.listen("127.0.0.1", 0)
+        async with trio.open_nursery() as nursery:
+            self.scopes[number] = nursery.cancel_scope
+            if serves:
+                trust = self.trusts[number] = cfs_engine.Trust(identity, ())
+                self.servers[number] = FragmentServer(
+                    service=service, transport=transport, trust=trust, usage=self.usage
+                )
+                nursery.start_soon(self.servers[number].run)
+            await nursery.start(service.run)
+            nursery.start_soon(listener.serve, hold)
+            node = Node(
+                node_id=number, name=f"node {number}", role=Role.STORAGE, host="127.0.0.1",
+                port=listener.port, domain=str(number), state=NodeState.IN,
+            )  # fmt: skip
+            task_status.started(node)
+
+    async def call(self, node, method, request, payload=b"", **_options):
+        if self.scopes[node].cancel_called:
+            raise Unavailable("down")
+        self.rpc_reads += method == "store.get"
+        answer = self.services[node].handlers[method](None, request, payload)
+        if hasattr(answer, "__await__"):
+            answer = await answer
+        return answer if isinstance(answer, tuple) else (answer, b"")
+
+    async def write(self):
+        uploader = Uploader(
+            pool=self, cluster_map=lambda: self.map, cipher=self.cipher, threads=TrioThreads(),
+            session=lambda: 1, refresh=trio.lowlevel.checkpoint,
+        )  # fmt: skip
+        [self.extents] = await uploader.write([Run(0, DATA)])
+        self.segment = self.extents[0].segment
+        self.members = Nodes(lambda: self.map).members(self.segment)
+
+    def reader(self, revoked=()):
+        trust = cfs_engine.Trust(self.identity("client", "a client"), revoked)
+        reader = NativeReader(trust, lambda: self.cipher)
+        reader.set_map(self.map)
+        self.nursery.start_soon(reader.run)
+        return reader
+
+    def fetcher(self, path, disk=None):
+        fetcher = Fetcher(
+            pool=self, cluster_map=lambda: self.map, cipher=self.cipher, threads=TrioThreads(),
+            cache_bytes=0, disk=disk,
+        )  # fmt: skip
+        if path != "python":
+            fetcher.use(self.reader())
+        return fetcher
+
+    def damage(self, index):
+        path, at, length = self.services[self.members[index]].location(self.segment, index)
+        with open(path, "r+b") as volume:  # noqa: PTH123
+            volume.seek(at)
+            volume.write(bytes(length))
+
+    @contextlib.asynccontextmanager
+    async def connected(self, identity):
+        """Yield a function that reads the first fragment through OpenSSL; b"" if disconnected."""
+        context = identity.context(server=False)
+        context.set_alpn_protocols([cfs_engine.FRAGMENTS_ALPN.decode()])
+        tcp = await trio.open_tcp_stream("127.0.0.1", self.map.node(self.members[0]).port)
+        stream = trio.SSLStream(tcp, context)
+
+        async def get(offset=0, length=100):
+            try:
+                await stream.send_all(struct.pack(">16sHII", self.segment, 0, offset, length))
+                return bytes(await stream.receive_some())
+            except (trio.BrokenResourceError, ssl.SSLError):
+                return b""
+
+        async with tcp:
+            yield get
+
+
+@pytest.fixture
+def run(tmp_path):
+    async def main(test, path="engine", profile=(2, 1), level=0):
+        with trio.fail_after(TIMEOUT_S):
+            async with trio.open_nursery() as nursery:
+                storage, nodes = Storage(nursery), []
+                for number in (1, 2, 3):
+                    directory = tmp_path / str(number)
+                    directory.mkdir()
+                    start = functools.partial(storage.run_node, number, directory, path == "engine")
+                    nodes.append(await nursery.start(start))
+                storage.map = ClusterMap(
+                    epoch=1, cluster_id=CLUSTER, name="c", site=0, shard_count=1, key_version=1,
+                    profile=Profile(*profile), nodes=tuple(nodes), groups=(),
+                    placement=((1, 2, 3), (2, 3, 1), (3, 1, 2)), level=level or levels.newest(),
+                )  # fmt: skip
+                await storage.write()
+                await test(storage)
+                nursery.cancel_scope.cancel()
+
+    return functools.partial(trio.run, main)
+
+
+# --- both paths
+
+
+@PATHS
+@pytest.mark.parametrize(("profile", "level"), [((2, 1), 0), ((1, 2), 0), ((2, 1), 3)])
+def test_any_range_reads_back(run, path, profile, level):
+    async def read_all(storage):
+        fetcher, rng = storage.fetcher(path), random.Random(2)
+        storage.rpc_reads = 0
+        assert await fetcher.read(storage.extents, 0, len(DATA)) == DATA
+        for length in (1, 4096, 40_000, 300_000) * 5:
+            at = rng.randrange(len(DATA) - length)
+            assert await fetcher.read(storage.extents, at, length) == DATA[at : at + length]
+        if fetcher.native is not None:
+            fetcher.native.collect()
+        assert fetcher.counters.bytes_read >= sum(extent.stored for extent in storage.extents)
+        return not storage.rpc_reads
+
+    async def test(storage):
+        # on a stalled machine the engine may time out and fall back; `run` has a timeout
+        while not (natively := await read_all(storage)) and path == "engine":
+            await trio.lowlevel.checkpoint()
+        assert natively == (path == "engine")
+
+    run(test, path, profile, level)
+
+
+@pytest.mark.parametrize(("first", "second"), [("python", "engine"), ("engine", "python")])
+@pytest.mark.parametrize(("at", "length"), [(0, 600_000), (40_000, 4096)])
+def test_both_paths_fill_read_and_repair_one_disk_cache(
+    run, tmp_path, monkeypatch, first, second, at, length
+):
+    async def read(storage, path):
+        """Read through a new client, and wait until it has cached all that it fetched."""
+        disk = DiskCache(CacheDirectory(tmp_path / "cache", CLUSTER, 64 << 20))
+        await disk.start(storage.nursery)
+        fetcher = storage.fetcher(path, disk)
+        assert await fetcher.read(storage.extents, at, length) == DATA[at : at + length]
+        if fetcher.native is not None:
+            fetcher.native.collect()
+        while disk.counters.written_bytes < fetcher.counters.bytes_read:  # noqa: ASYNC110
+            await trio.sleep(0.01)
+        return disk.counters
+
+    async def test(storage):
+        assert (await read(storage, first)).corrupt == 0
+        cached = await read(storage, second)
+        assert (cached.miss_bytes, cached.written_bytes) == (0, 0)
+        assert 0 < cached.hit_bytes < max(2 * length, 33 << 10)
+        for file in (tmp_path / "cache").glob("*/*-*"):
+            file.write_bytes(b"x" * file.stat().st_size)
+        assert (await read(storage, second)).corrupt > 0
+        assert (await read(storage, first)).hit_bytes == cached.hit_bytes
+
+    monkeypatch.setattr("cfs.fs.data.disk_cache.READ_TIMEOUT_S", TIMEOUT_S)
+    run(test)
+
+
+@PATHS
+def test_a_stopped_node_is_bypassed(run, path):
+    async def test(storage):
+        fetcher = storage.fetcher(path)
+        assert await fetcher.read(storage.extents, 0, len(DATA)) == DATA
+        storage.scopes[storage.members[0]].cancel()
+        while not fetcher.counters.degraded:
+            assert await fetcher.read(storage.extents, 0, len(DATA)) == DATA
+
+    run(test, path)
+
+
+@PATHS
+def test_damage_is_reported_to_the_node_and_never_returned(run, path):
+    async def test(storage):
+        suspects = []
+        storage.services[storage.members[0]].suspect = lambda *fragment: suspects.append(fragment)
+        storage.damage(0)
+        assert await storage.fetcher(path).read(storage.extents, 10, 4096) == DATA[10:4106]
+        assert (storage.segment, 0) in suspects
+        storage.damage(2)
+        with pytest.raises(Corrupt):
+            await storage.fetcher(path).read(storage.extents, 10, 4096)
+
+    run(test, path)
+
+
+@PATHS
+def test_a_deleted_segment_is_not_found(run, path):
+    async def test(storage):
+        fetcher = storage.fetcher(path)
+        assert await fetcher.read(storage.extents, 0, 10) == DATA[:10]
+        delete = DeleteSegments(segments=(storage.segment,), round_number=1)
+        for node in storage.members:
+            await storage.call(node, "store.delete", delete)
+        with pytest.raises(NotFound):
+            await fetcher.read(storage.extents, 0, 10)
+
+    run(test, path)
+
+
+@PATHS
+def test_invalid_extents_are_corrupt(run, path):
+    async def test(storage):
+        for change in ({"data": 0}, {"at": 1 << 40}, {"raw": 1 << 30}, {"key_version": 9}):
+            extent = msgspec.structs.replace(storage.extents[0], **change)
+            with pytest.raises(Corrupt):
+                await storage.fetcher(path).read([extent], 0, extent.length)
+
+    run(test, path)
+
+
+# --- the fragment server
+
+
+def test_the_server_checks_ranges_counts_reads_and_follows_a_repair(run):
+    async def test(storage):
+        node, segments = storage.members[0], []
+        storage.services[node].note_read = segments.append
+        request = GetFragment(segment=storage.segment, index=0)
+        info, fragment = await storage.call(node, "store.get", request)
+        async with storage.connected(storage.identity("reader", "r")) as get:
+            assert await get(7) == b"\0" + fragment[7:107]
+            assert await get(info.length - 99) == b"\1"
+            storage.damage(0)
+            put = PutFragment(
+                segment=storage.segment, index=0, data=2, parity=1, repair=True, replace=True,
+                segment_length=info.segment_length,
+            )  # fmt: skip
+            await storage.call(node, "store.put", put, bytes(fragment))
+            assert await get(7) == b"\0" + fragment[7:107]
+            assert await get(0, 1 << 30) == b""
+        storage.servers[node].collect()
+        assert (storage.usage.totals()["store.get"].count, storage.usage.sent_bytes) == (2, 200)
+        assert set(segments) == {storage.segment}
+
+    run(test)
+
+
+def test_the_server_refuses_tokens_expired_certificates_and_other_authorities(run):
+    async def test(storage):
+        other = Authority.create(CLUSTER, now_s=int(time.time()))
+        for identity in (
+            storage.identity("enrol", "token"),
+            storage.identity("client", "old", age_s=40 * 86_400),
+            storage.identity("client", "foreign", authority=other),
+        ):
+            async with storage.connected(identity) as get:
+                assert await get() == b""
+
+    run(test)
+
+
+@pytest.mark.parametrize("change", ["revoked", "retired"])
+def test_a_change_of_trust_ends_open_connections(run, change):
+    async def test(storage):
+        node, client = storage.members[0], storage.identity("client", "c")
+        async with storage.connected(client) as get:
+            assert len(await get()) == 101
+            if change == "retired":
+                storage.authority = storage.authority.rotated(now_s=int(time.time())).retired()
+            revoked = [client.subject.serial] if change == "revoked" else []
+            storage.trusts[node].replace(storage.identity("storage", f"node {node}"), revoked)
+            assert await get() == b""
+        async with storage.connected(storage.identity("client", "c")) as renewed:
+            assert len(await renewed()) == 101
+
+    run(test)
+
+
+def test_the_client_refuses_a_revoked_or_different_node(run):
+    async def test(storage):
+        node, parts = storage.members[0], [(storage.extents[0], 0, 10)]
+        assert await storage.reader([storage.identities[node].subject.serial]).read(parts) is None
+        for role, name in (("storage", "another"), ("meta", f"node {node}")):
+            storage.trusts[node].replace(storage.identity(role, name), ())
+            assert await storage.reader().read(parts) is None
+        storage.trusts[node].replace(storage.identities[node], ())
+        while (plains := await storage.reader().read(parts)) is None:  # noqa: ASYNC110
+            await trio.sleep(1)  # on a stalled machine the engine may time out
+        assert plains == [DATA[:10]]
+
+    run(test)
+
+
+# --- lent tables, with a socket in place of /dev/fuse
+
+INO = 7
+
+
+def fuse_read(offset, size, opcode=15):
+    return struct.pack("=IIQQ16xQQI20x", 80, opcode, 2, INO, 1, offset, size)
+
+
+@contextlib.contextmanager
+def lent(storage, extents):
+    reader = storage.reader()
+    reader.share_keys()
+    tables = reader.engine
+    tables.renew(INO, tables.now() + 3600)
+    tables.lend(INO, 0, len(DATA), extents)
+    kernel, daemon = trio.socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    device = cfs_engine.Device(tables, daemon.fileno(), BOUNDS_S)
+    with kernel, daemon, contextlib.closing(device):
+        yield tables, device, kernel
+
+
+async def returned(device):
+    while not (requests := device.events().requests):
+        await trio.lowlevel.wait_readable(device.fileno())
+    return requests
+
+
+def test_a_table_serves_only_lent_bytes_until_it_expires(run):
+    async def test(storage):
+        with lent(storage, [Extent(offset=0, length=len(DATA))]) as (tables, device, kernel):
+            tables.withdraw_range(INO, 5000, 5001)
+            assert not device.offer(fuse_read(4096, 4096))
+            assert not device.offer(fuse_read(len(DATA) - 1, 2))
+            assert device.offer(fuse_read(5001, 10))
+            assert await kernel.recv(100) == struct.pack("=IiQ", 26, 0, 2) + bytes(10)
+            tables.renew(INO, tables.now())
+            assert not device.offer(fuse_read(5001, 10))
+
+    run(test)
+
+
+@pytest.mark.parametrize("end", ["withdrawn", "expired"])
+def test_a_read_in_flight_comes_back_when_its_loan_ends(run, end):
+    async def test(storage):
+        with lent(storage, storage.extents) as (tables, device, kernel):
+            assert device.offer(fuse_read(0, 10))  # it waits for this thread, which runs the nodes
+            if end == "withdrawn":
+                tables.withdraw(INO)
+            tables.renew(INO, tables.now() + (3600 if end == "withdrawn" else 0))
+            assert await returned(device) == [fuse_read(0, 10)]
+            assert not kernel.is_readable()
+
+    run(test)
+
+
+def test_a_failed_read_comes_back_and_further_ones_are_declined(run):
+    async def test(storage):
+        storage.damage(0)
+        with lent(storage, storage.extents) as (tables, device, kernel):
+            assert device.offer(fuse_read(0, 10))
+            assert await returned(device) == [fuse_read(0, 10)]
+            assert not kernel.is_readable()
+            tables.set_map([], storage.map.placement)
+            assert not device.offer(fuse_read(0, 10))
+
+    run(test)
+
+
+def test_the_turn_ends_at_the_first_other_request(run):
+    async def test(storage):
+        with lent(storage, [Extent(offset=0, length=len(DATA))]) as (_, device, kernel):
+            write = fuse_read(0, 3, opcode=16) + b"new"
+            for request in (fuse_read(0, 10), write, fuse_read(0, 10)):
+                await kernel.send(request)
+            device.take_turn()
+            assert await returned(device) == [write]
+            assert len(await kernel.recv(100)) == 26
+            assert not kernel.is_readable()
+
+    run(test)

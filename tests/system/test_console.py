@@ -1,0 +1,340 @@
+"""The console, the admin API and the audit log on a real cluster."""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+import os
+import shutil
+import ssl
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from cfs.cli.commands.up import free_port
+from cfs.fs.node import processes
+from tests.system.cluster import FULL, cfs, cfs_json, run, until
+from tests.system.conftest import running
+from tests.system.console import Api, chromium, confirm, show, sign_in_link, visit
+
+GROUPS = 16
+SMALL = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 1)
+OPTIONS = (*SMALL, "--newest-level")
+ROLES = ("viewer", "operator", "administrator")
+PRIVATE = "confidential"
+HOSTILE = {
+    "<script>alert(1)<": "<script>alert(1)<",
+    "<img src=x onerror=alert(1)>": "<img src=x onerror=alert(1)>",
+    'it\'s "$(quoted)" & #?%': 'it\'s "$(quoted)" & #?%',
+    "two\nforged=lines\x1b[2J": r"two\nforged=lines\x1b[2J",
+    "=cmd|' calc'!A1": "=cmd|' calc'!A1",
+    os.fsdecode(b"latin\xe9"): r"latin\xe9",
+}
+"""File names, and how the page shows them."""
+LEAST_ROLE = {
+    "viewer": {
+        "GET": "status performance jobs site settings forecast backups session",
+        "POST": "session session/revoke",
+    },
+    "operator": {
+        "GET": "events shares snapshots snapshots/files trash usage cost",
+        "POST": "jobs jobs/control nodes/drain nodes/undrain site/pause site/resume "
+        "gateways/forget snapshots snapshots/restore trash/restore",
+    },
+    "administrator": {
+        "GET": "tokens audit audit.csv audit/verification",
+        "POST": "nodes/remove site/failover settings snapshots/delete trash/retention tokens "
+        "tokens/revoke",
+    },
+}
+OPEN_VIEWS = ("overview", "nodes", "jobs", "sites", "gateways", "reduction")
+VIEWS = (*OPEN_VIEWS, "usage", "snapshots", "trash", "audit", "tokens")
+
+
+def admin(cluster, *words):
+    """Run a command with --json, and check the published fields of tokens and audit entries."""
+    arguments = (*words, "--dir", cluster.state / "admin")
+    checked = words[:2] == ("admin", "token") or words == ("admin", "audit")
+    return (cfs_json(*arguments) if checked else cfs(*arguments, "--json")).stdout
+
+
+def connect(cluster):
+    url = (cluster.state / "admin/console/url").read_text()
+    created = admin(cluster, "admin", "token", "create", "script", "--role", "administrator")
+    return Api(url, json.loads(created)["token"])
+
+
+def as_role(api, role, **options):
+    return Api(api.url, api.post("/tokens", name=f"a-{role}", role=role, **options)["secret"])
+
+
+def recorded(api, **fields):
+    """Wait for an audit entry with these fields, and return the newest."""
+
+    def matching():
+        return [e for e in api.get("/audit")["entries"] if fields.items() <= e.items()]
+
+    return until(matching, seconds=90, what=f"an audit entry with {fields}")[-1]
+
+
+@pytest.fixture(scope="module")
+def api(cluster):
+    api = connect(cluster)
+    admin(cluster, "trash", "keep", "1d")
+    for name in HOSTILE:
+        (cluster.mount / PRIVATE / name).mkdir(parents=True)
+        (cluster.mount / PRIVATE / name / name).write_text("first")
+    api.post("/snapshots", name=PRIVATE, path=f"/{PRIVATE}")
+    return api
+
+
+def test_every_route_with_every_role(api):
+    least = {
+        (method, f"/api/v1/{path}"): role
+        for role, methods in LEAST_ROLE.items()
+        for method, paths in methods.items()
+        for path in paths.split()
+    }
+    paths = json.loads(Api(api.url).send("GET", "/openapi.json")[2])["paths"]
+    assert {(m.upper(), p): o["x-role"] for p in paths for m, o in paths[p].items()} == least
+    callers = {role: as_role(api, role) for role in ROLES}
+    for (method, path), needed in least.items():
+        target = f"{path}?unknown=1"  # refused after the role check, so nothing changes
+        assert Api(api.url).send(method, target)[0] == 401
+        for role, caller in callers.items():
+            allowed = ROLES.index(role) >= ROLES.index(needed)
+            assert caller.send(method, target)[0] == (400 if allowed else 403), (role, path)
+    recorded(api, action="api_request", user="a-viewer", outcome="denied")
+
+
+def test_a_viewer_sees_no_file_names_or_secrets(cluster, api):
+    secret = json.loads(admin(cluster, "s3", "key", "create", "--user", "root"))["secret"]
+    job = api.post("/snapshots/restore", name=PRIVATE, path=f"/{PRIVATE}")["id"]
+
+    def finished():
+        return [j for j in api.get("/jobs")["jobs"] if (j["id"], j["state"]) == (job, "done")]
+
+    until(finished, seconds=90, what="the restore")
+    assert PRIVATE in admin(cluster, "admin", "jobs", "--all")
+    viewer = as_role(api, "viewer")
+    seen = json.dumps([viewer.get(f"/{path}") for path in LEAST_ROLE["viewer"]["GET"].split()])
+    assert "storage1" in seen
+    assert [text for text in (PRIVATE, secret, api.token, viewer.token) if text in seen] == []
+
+
+def test_tokens_expire_are_revoked_and_links_work_once(cluster, api):
+    brief, revoked = as_role(api, "viewer", valid_s=1), as_role(api, "operator")
+    admin(cluster, "admin", "token", "revoke", revoked.get("/session")["token_id"])
+    assert "revoked" in revoked.get("/status", expect=401)["error"]
+    recorded(api, action="sign_in", outcome="denied", user="a-operator", address="127.0.0.1")
+    until(lambda: brief.send("GET", "/api/v1/session")[0] == 401, seconds=60, what="the expiry")
+    link = Api(api.url, sign_in_link(cluster, "ann", "viewer")["link"].partition("#token=")[2])
+    link.get("/status", expect=401)
+    session = Api(api.url, link.post("/session")["secret"])
+    link.post("/session", expect=401)
+    assert session.get("/session")["name"] == "ann"
+    stored = admin(cluster, "admin", "token", "list") + admin(cluster, "admin", "audit")
+    stored += (cluster.state / "meta1/log/node.log").read_text()
+    assert [c.token for c in (api, revoked, link, session) if c.token in stored] == []
+
+
+def test_other_hosts_origins_and_files_are_refused(api):
+    for target in ("/", "/api/v1/status"):
+        assert api.send("GET", target, host="localhost:1")[0] == 200
+        assert api.send("GET", target, host="127.0.0.1.rebound.invalid")[0] == 421
+        assert api.send("GET", target, origin="http://other.invalid")[0] == 403
+    for target in ("/../handler.py", "/%2e%2e/handler.py", f"/{PRIVATE}", "/metrics"):
+        assert api.send("GET", target)[0] == 404
+    assert "default-src 'none'" in api.send("GET", "/")[1]["content-security-policy"]
+
+
+def test_a_deleted_tree_returns_with_its_owners_links_and_attributes(cluster, api):
+    def links_reach_the_trash():  # a mount learns of the trash when it next renews its session
+        (cluster.mount / "probe").touch()
+        (cluster.mount / "probe-link").hardlink_to(cluster.mount / "probe")
+        (cluster.mount / "probe-link").unlink()
+        return api.get("/trash", search="probe-link")["entries"]
+
+    until(links_reach_the_trash, seconds=90, what="a removed hard link in the trash")
+    top = cluster.mount / "tree"
+    (top / "inner").mkdir(parents=True)
+    (top / "inner/file").write_text("kept")
+    (top / "link").hardlink_to(top / "inner/file")
+    (top / "symbolic").symlink_to("inner/file")
+    os.setxattr(top / "inner", "user.colour", b"red")
+    run("chown", "-R", "1001:1002", top)
+    (top / "inner").chmod(0o2750)
+
+    def listing():
+        return sorted(run("find", top, "-printf", r"%p %y %m %U %G %n\n").stdout.splitlines())
+
+    before = listing()
+    shutil.rmtree(top)
+    top.mkdir()
+    cfs("sync", cluster.mount)
+    assert [e["path"] for e in api.get("/trash", search="inner/file")["entries"]] == ["/tree"]
+    assert "File exists" in api.post("/trash/restore", path="/tree", expect=409)["error"]
+    top.rename(cluster.mount / "moved")
+    assert api.post("/trash/restore", path="/tree") == {"restored": 5}
+    assert listing() == before
+    assert (top / "symbolic").read_text() == "kept"
+    assert os.getxattr(top / "inner", "user.colour") == b"red"
+    assert api.get("/trash", search="/tree")["entries"] == []
+
+
+def test_the_audit_log_covers_every_caller_and_keeps_names_as_text(cluster, api):
+    recorded(api, action="trash_keep", via="cli", identity="admin", outcome="ok")
+    recorded(api, action="snapshot_create", via="api", user="script", outcome="ok")
+    assert cfs("admin", "settings", "--dir", cluster.state / "client", check=False).returncode
+    recorded(api, action="sign_in", identity="client", outcome="denied")
+    cluster.join("newcomer")
+    until(
+        lambda: "newcomer" in recorded(api, action="node_join", outcome="ok")["arguments"],
+        seconds=90,
+        what="the audit entry of the join",
+    )
+    for name in HOSTILE:
+        api.post("/trash/restore", path=f"/{name}", expect=404)
+        entry = recorded(api, action="undelete", outcome="failed")
+        assert json.loads(entry["arguments"]) == {"path": f"/{name}"}
+    exported = api.send("GET", "/api/v1/audit.csv")[2]
+    assert len(list(csv.reader(io.StringIO(exported)))) == len(exported.splitlines())
+    printed = cfs("admin", "audit", "--dir", cluster.state / "admin").stdout
+    for text in (exported, printed, (cluster.state / "meta1/log/node.log").read_text()):
+        assert "forged" in text
+        assert "\nforged" not in text
+        assert "\x1b" not in text
+    anchor = api.get("/audit/verification")["anchor"]
+    assert json.loads(admin(cluster, "admin", "audit", "--verify", "--anchor", anchor))["entries"]
+
+
+@pytest.mark.acceptance
+def test_every_view_shows_hostile_names_as_text_and_fits_a_phone(cluster, api):
+    link = sign_in_link(cluster, "cat", "administrator")["link"]
+    phone = {"viewport": {"width": 375, "height": 700}, "color_scheme": "dark"}
+    with chromium() as browser, visit(browser, link, **phone) as page:
+        for view in VIEWS:
+            show(page, view)
+            assert page.get_by_text("Not available").count() == 0, view
+            assert page.evaluate("() => document.documentElement.scrollWidth") <= 375, view
+        show(page, "usage")
+        page.locator("a.tile", has_text=PRIVATE).click()
+        for shown in HOSTILE.values():
+            page.locator("a.file", has_text=shown).click()
+            page.get_by_text("in 1 file,").wait_for()
+            page.go_back()
+        show(page, "snapshots")
+        page.get_by_role("link", name=PRIVATE).click()
+        for name, shown in HOSTILE.items():
+            file = cluster.mount / PRIVATE / name / name
+            file.write_text("second")
+            page.locator("a.file", has_text=shown).click()
+            page.locator("span.file", has_text=shown).wait_for()
+            confirm(page, page.locator("td button"))
+            until(lambda file=file: file.read_text() == "first", seconds=90, what=shown)
+            page.go_back()
+        show(page, "jobs")
+        page.keyboard.press("Tab")
+        for _ in range(len(VIEWS) + 3):
+            if page.locator(":focus").inner_text() != "Start scrub":
+                page.keyboard.press("Tab")
+        page.keyboard.press("Enter")
+        page.get_by_text("cfs admin scrub --detach").wait_for()
+        for key in ("Tab", "Tab", "Enter"):
+            page.keyboard.press(key)
+        page.get_by_text("Scrub #").wait_for()
+        assert page.locator(":focus").inner_text() == "Start scrub"
+        page.get_by_role("button", name="Sign out").click()
+        recorded(api, action="api_token_revoke", user="cat", via="console", outcome="ok")
+
+
+def test_an_operator_restores_a_file_while_a_viewer_sees_a_node_die(cluster, api):
+    for name in HOSTILE:
+        (cluster.mount / name).write_text("precious")
+        (cluster.mount / name).unlink()
+    cfs("sync", cluster.mount)
+    links = [
+        sign_in_link(cluster, *user)["link"] for user in (("bo", "operator"), ("vi", "viewer"))
+    ]
+    with (
+        chromium() as browser,
+        visit(browser, links[0], outage=not FULL) as operator,
+        visit(browser, links[1], outage=not FULL) as viewer,
+    ):
+        show(operator, "trash")
+        assert "token" not in operator.url
+        for shown in HOSTILE.values():
+            operator.get_by_text(f"/{shown}", exact=True).wait_for()
+        name = next(iter(HOSTILE))
+        command = confirm(operator, operator.locator("tr", has_text=name).get_by_role("button"))
+        assert command == f"cfs undelete \"$MOUNT\"'/{name}'"
+        assert (cluster.mount / name).read_text() == "precious"
+        recorded(api, action="undelete", user="bo", via="console", outcome="ok")
+        for view in reversed(OPEN_VIEWS):
+            show(viewer, view)
+            assert viewer.locator("main button").count() == 0
+        assert viewer.locator("nav a").count() == len(OPEN_VIEWS)
+        cluster.kill("storage1")
+        killed = time.monotonic()
+        viewer.locator(".problems li", has_text="storage1").get_by_text("start it").first.wait_for()
+        assert not FULL or time.monotonic() - killed < 10
+
+
+@pytest.mark.acceptance
+def test_schemathesis_finds_no_server_error(tmp_path):
+    with running(tmp_path / "cluster", "--groups", GROUPS, *OPTIONS) as cluster:
+        api = connect(cluster)
+        checks = "not_a_server_error,status_code_conformance,response_schema_conformance"
+        done = run(
+            Path(sys.prefix, "clients/bin/schemathesis"), "run", f"{api.url}/openapi.json",
+            "--header", f"Authorization: Bearer {api.token}", "--checks", checks,
+            "--phases", "coverage,fuzzing", "--max-examples", 25, "--seed", 1,
+            "--exclude-path-regex", "/revoke$",  # it would revoke its own token
+            "--request-timeout", 120, "--suppress-health-check", "all", cwd=tmp_path, timeout=1800,
+        )  # fmt: skip
+        print(done.stdout)
+        assert api.get("/audit/verification")["intact"]
+
+
+@pytest.mark.acceptance
+def test_the_page_and_the_audit_log_outlive_the_leader(tmp_path):
+    with running(tmp_path, "--groups", GROUPS, *OPTIONS, "--meta", 3) as cluster:
+        api, link = connect(cluster), sign_in_link(cluster, "ann", "operator")["link"]
+        anchor = api.get("/audit/verification")["anchor"]
+        with chromium() as browser, visit(browser, link, outage=True) as page:
+            show(page, "overview")
+            for expected in ("The cluster is degraded", "The cluster is unreachable"):
+                admin(cluster, "admin", "audit", "--verify", "--anchor", anchor)
+                (leader,) = (n["name"] for n in api.get("/status")["nodes"] if n["root_leader"])
+                cluster.kill(leader)
+                page.get_by_text(expected).wait_for(timeout=10_000)
+            cluster.up()
+            page.get_by_text("The cluster is unreachable").wait_for(state="detached")
+        cfs("down", "--state", cluster.state)
+        with pytest.raises(ConnectionRefusedError):
+            api.get("/status")
+
+
+@pytest.mark.acceptance
+def test_other_addresses_get_tls_and_only_the_audit_log_needs_level_4(tmp_path):
+    with running(tmp_path, "--groups", GROUPS, *SMALL) as cluster:
+        token, directory, port = connect(cluster).token, cluster.state / "admin", free_port()
+        admin(cluster, "console", "--stop")
+        # This spelling of 127.0.0.1 is not taken for loopback, yet exposes nothing to the network.
+        words = ["serve", "console", "--dir", str(directory), "--listen", f"0x7f000001:{port}"]
+        log = tmp_path / "console.log"
+        processes.start(words, directory / "console", log)
+        until(lambda: "console_serving" in log.read_text(), seconds=90, what=log.read_text)
+        assert Api(f"http://127.0.0.1:{port}", token).send("GET", "/")[0] == 400
+        trust = ssl.create_default_context(cafile=next(directory.rglob("ca.pem")))
+        api = Api(f"https://localhost:{port}", token, trust)
+        api.post("/snapshots", name="early")
+        assert "upgrade finish" in api.get("/audit", expect=409)["error"]
+        assert "action=snapshot_create" in (cluster.state / "meta1/log/node.log").read_text()
+        assert sign_in_link(cluster, "ann", "viewer")["url"].startswith("https://")
+        cluster.join("stolen", role="admin")
+        admin(cluster, "node", "lost", "stolen")
+        api.get("/status", expect=401)

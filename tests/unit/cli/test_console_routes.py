@@ -1,0 +1,69 @@
+"""The admin API's equivalent commands, its manual page, and what it hides from viewers."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import msgspec
+import pytest
+import trio
+from msgspec import inspect
+
+from cfs.cli.console.api import health, operations
+from cfs.cli.console.handler import ROUTES
+from cfs.cli.console.routing import PREFIX, Call, Input, shell
+from cfs.core.api import admin, gateways, root
+from cfs.core.api.audit import Actor
+from cfs.core.api.cluster import ClusterMap, Profile
+from tests.unit.cli.test_manual import accept
+from tests.unit.fs.root.test_admin import example
+
+PAGE = Path(__file__).parents[3] / "docs/admin-api.md"
+
+
+@pytest.mark.parametrize("route", [r for r in ROUTES if r.command], ids=lambda r: r.path)
+def test_every_action_has_a_valid_command(route):
+    assert accept(route.command(example(inspect.type_info(route.request))))
+
+
+@pytest.mark.parametrize("name", ["-n $(echo x)", "-'\"\\", "-a\nb'", os.fsdecode(b"-\xe9a")])
+def test_a_command_passes_any_name_through_the_shell(name):
+    script = "MOUNT='/m n'; cfs() { printf '%s\\0' \"$@\"; }; " + shell("x", name, path=f"/{name}")
+    words = subprocess.run(["bash", "-c", script], capture_output=True, check=True).stdout
+    assert os.fsdecode(words).split("\0") == ["x", "--", name, f"/m n/{name}", ""]
+
+
+def test_the_manual_lists_every_route_under_its_role():
+    rows = {line.split()[1]: line for line in PAGE.read_text().splitlines() if line[:2] == "| "}
+    for route in ROUTES:
+        cell = rows[route.role].split("|")[2 if route.method == "GET" else 3]
+        assert f"`{route.path.removeprefix(PREFIX)}`" in cell
+
+
+@pytest.mark.parametrize(("role", "mentions"), [("viewer", 0), ("operator", 9)])
+def test_error_messages_with_file_names_are_hidden_from_viewers(role, mentions):
+    text = "cannot read /payroll"
+    cluster_map = ClusterMap(
+        epoch=1, cluster_id=b"", name="c", site=0, shard_count=1, profile=Profile(1, 0),
+        key_version=1, nodes=(), groups=(), placement=(),
+    )  # fmt: skip
+    service = gateways.ServiceReport(protocol="smb", listen="", error=text)
+    status = root.Status(
+        map=cluster_map, leader=1, nodes=(), logical_bytes=0, inodes=0, inline_bytes=0, health="ok",
+        problems=(text, text), problem_kinds=("job_failed", "of_a_later_release"),
+        workers=(root.WorkerStatus(name="w", node="n", state=text, last_error=text),),
+        gateways=(gateways.GatewayStatus(name="g", state="up", services=(service,), error=text),),
+    )  # fmt: skip
+    job = msgspec.structs.replace(
+        example(inspect.type_info(admin.Job)),
+        spec={"path": text}, result={"path": text}, message=text, last_error=text,
+    )  # fmt: skip
+    cluster = Mock(
+        status=AsyncMock(return_value=status), command=AsyncMock(return_value=Mock(jobs=[job]))
+    )
+    call = Call(cluster=cluster, token=Mock(role=role), secret="", actor=Actor())
+    replies = [trio.run(run, call, Input()) for run in (health.get_status, operations.list_jobs)]
+    assert msgspec.json.encode(replies).count(b"payroll") == mentions

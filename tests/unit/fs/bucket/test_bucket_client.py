@@ -1,0 +1,131 @@
+"""The bucket client against a server that fails, and against SeaweedFS."""
+
+from dataclasses import replace
+
+import pytest
+
+from cfs.core.errors import Corrupt, NotFound, Refused, Unavailable
+from cfs.fs.bucket import client
+from cfs.fs.bucket.client import Retries, S3Bucket
+from cfs.fs.bucket.failures import translate
+from cfs.fs.bucket.port import parse_url
+from tests.buckets.faulty import faulty_bucket
+from tests.buckets.seaweed import seaweedfs
+
+QUICK = Retries(attempts=4, backoff_s=0.001)
+DATA = bytes(range(256)) * 40
+
+
+@pytest.fixture
+def server():
+    with faulty_bucket() as served:
+        served.objects["a"] = DATA
+        yield served
+
+
+def check_contract(bucket):
+    names = [f"many/{number:02}" for number in range(12)]
+    for name in names:
+        bucket.put(name, DATA)
+    assert bucket.get(names[0]) == DATA
+    assert bucket.get_range(names[0], 300, 50) == DATA[300:350]
+    assert (bucket.size(names[0]), bucket.size("none")) == (len(DATA), None)
+    assert [row.name for row in bucket.page("many", names[1], 7)] == names[2:9]
+    assert bucket.create("owner", b"first") == bucket.create("owner", b"second") == b"first"
+    for offset in (len(DATA) - 1, len(DATA) + 1):
+        with pytest.raises(Corrupt):
+            bucket.get_range(names[0], offset, 10)
+    bucket.delete([names[0], "none"])
+    assert [row.name for row in bucket.list_all("many")] == bucket.names("many") == names[1:]
+    with pytest.raises(NotFound):
+        bucket.get(names[0])
+
+
+def test_the_contract_holds_with_short_pages(server):
+    server.page_size = 3
+    check_contract(server.client("some/prefix", retries=QUICK))
+
+
+@pytest.mark.acceptance
+def test_the_contract_holds_on_seaweedfs(tmp_path):
+    with seaweedfs(tmp_path / "weed") as service:
+        check_contract(service.client("some/prefix", checksums=True))
+        with pytest.raises(Refused, match="rejects these credentials"):
+            replace(service, secret="wrong").client().get("a")
+
+
+@pytest.mark.parametrize(
+    ("fault", "error", "message"),
+    [
+        ("throttle", Unavailable, "throttling"),
+        ("too_many", Unavailable, "throttling"),
+        ("error", Unavailable, "HTTP 500"),
+        ("idle", Unavailable, "RequestTimeout"),
+        ("unreachable", Unavailable, "cannot be reached"),
+        ("cut", Unavailable, "cannot be reached"),
+        ("short", Corrupt, "instead of 100"),
+        ("wrong", Corrupt, "checksum"),
+    ],
+)
+def test_a_fault_is_retried_within_the_budget_and_then_named(server, fault, error, message):
+    bucket = server.client(retries=QUICK)
+    server.fail(fault, 2)
+    assert bucket.get_range("a", 0, 100, DATA.startswith) == DATA[:100]
+    server.fail(fault)
+    with pytest.raises(error, match=message):
+        bucket.get_range("a", 0, 100, DATA.startswith)
+    assert len(server.requests) <= 3 + QUICK.attempts
+
+
+def test_a_stalled_request_times_out(server):
+    server.delay_s = 600
+    server.fail("slow")
+    with pytest.raises(Unavailable, match="timed out"):
+        server.client(retries=Retries(attempts=1, request_s=0.05)).get("a")
+
+
+def test_a_conditional_write_survives_a_lost_reply(server):
+    server.fail("lost_reply", 1, method="PUT")
+    assert server.client(retries=QUICK).create("new", b"mine") == b"mine"
+
+
+def test_expired_credentials_are_renewed_or_named(server):
+    fixed, renewing = server.client(), server.client(renew=lambda: server.account)
+    server.key_id = "next-key"
+    assert renewing.size("a") == len(DATA)
+    with pytest.raises(Refused, match="expired") as refused:
+        fixed.get("a")
+    assert "private" not in str(refused.value)
+
+
+def test_a_missing_bucket_is_not_a_missing_object(server):
+    with pytest.raises(Refused, match="no such bucket"):
+        S3Bucket("other", "", server.account).get("a")
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"key_id": ""}, {"secret": ""}, {"endpoint": "a b"}, {"region": "a/b"}, {"token": "a\nb"}],
+)
+def test_an_unusable_account_never_reaches_the_library(server, monkeypatch, change):
+    monkeypatch.setattr(client, "S3Store", lambda *_, **__: pytest.fail("the library was called"))
+    with pytest.raises(Refused):
+        S3Bucket("bucket", "", replace(server.account, **change))
+
+
+def test_only_a_configured_metadata_service_is_passed_on(server, monkeypatch):
+    seen = {}
+    monkeypatch.setattr(client, "S3Store", lambda *_, **options: seen.update(options))
+    S3Bucket("bucket", "", replace(server.account, key_id="", metadata_endpoint=server.endpoint))
+    assert seen["metadata_endpoint"] == server.endpoint
+
+
+@pytest.mark.parametrize("url", ["bucket", "s3://", "s3://a b/c", "s3://a/b//c", "s3://a/../b"])
+def test_an_invalid_url_is_refused(url):
+    with pytest.raises(Refused):
+        parse_url(url)
+
+
+def test_a_missing_iam_role_is_not_a_missing_object():
+    error = OSError("GET /latest/meta-data/iam/security-credentials/ - status code: 404 Not Found")
+    assert isinstance(translate(error, "s3://bucket", "a"), Unavailable)

@@ -1,0 +1,50 @@
+"""Tests that a shard deletes a session's record exactly when no retry can need it."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from cfs.core.meta import commands, read
+from cfs.fs.meta.leases.leases import FORGET_S
+from cfs.fs.meta.shard import session_sweep
+from tests.unit.fs.client.test_closing import write
+from tests.unit.fs.client.world import World, run
+
+
+@pytest.mark.parametrize(("level", "kept"), [(3, {"writer", "reader", "open"}), (4, {"open"})])
+def test_ended_sessions_are_deleted_with_their_replies(level: int, kept: set[str]) -> None:
+    async def scenario(world: World) -> None:
+        world.map = replace(world.map, level=level)
+        writer, reader, staying = [await world.client(n) for n in ("writer", "reader", "open")]
+        await write(writer, b"f", b"x")
+        for files in (reader, staying):
+            await files.lookup(1, b"f")
+        await writer.close()
+        await reader.close()
+        await trio.sleep(session_sweep.KEEP_S + FORGET_S / 2)
+        state = world.shared.state
+        assert {record.name for record in read.sessions(state).values()} == kept
+        assert bool(list(state.scan(b"a", b"b"))) == ("writer" in kept)
+        assert await staying.read_file("/f") == b"x"
+
+    run(scenario, seeds=1)
+
+
+def test_abandoned_sessions_are_found_on_every_page(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(session_sweep, "PAGE", 3)
+
+    async def scenario(world: World) -> None:
+        world.map = replace(world.map, level=4)
+        vanished = await world.client("vanished")
+        await write(vanished, b"f", b"x")
+        await trio.sleep(5)
+        assert vanished.client.session.hold()
+        opened = tuple(commands.OpenSession(session=100 + n, name="idle") for n in range(10))
+        await world.groups[1].propose(commands.encode_batch(commands.Batch(1, opened)))
+        await trio.sleep(5 * FORGET_S)
+        left = read.sessions(world.shared.state).values()
+        assert [(record.name, record.open) for record in left] == [("vanished", False)]
+
+    run(scenario, seeds=1)

@@ -1,0 +1,249 @@
+"""Runs the real repair and drain jobs against simulated storage nodes, in virtual time."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from bench.synthetic import Stores
+from cfs.core.api import admin
+from cfs.core.api.cluster import NodeState
+from cfs.core.api.store import StoreStat
+from cfs.core.errors import Refused, Unavailable
+from cfs.core.root import commands
+from cfs.core.root.records import JobRecord, JobState
+from cfs.fs.root.commands.nodes import NodeCommands
+from cfs.fs.root.jobs.jobs import JobContext
+from cfs.fs.root.jobs.pace import Pace
+from cfs.fs.root.placement import listing
+from cfs.fs.root.placement.batches import next_batch, targets_for
+from cfs.fs.root.placement.fragments import Fragments
+from cfs.fs.root.placement.mover import Mover
+from cfs.fs.root.placement.plans import Plans
+from cfs.fs.root.placement.redundancy import Redundancy
+from cfs.fs.root.placement.throttle import READERS_MAX, Throttle
+from tests.unit.fs.root.fakes import InlineThreads
+from tests.unit.fs.root.test_service import run
+
+MIB = 1 << 20
+NODE_RATE = 50 * MIB
+FIRST = 2
+"""The id of the first storage node. Node N is named sN."""
+
+
+class Rig:
+    """The placement jobs of a root leader whose first storage node holds a given amount of data."""
+
+    def __init__(self, cluster):
+        self.cluster, self.replica = cluster, cluster.replica
+        self.replica.now_ms = lambda: 1 + int(1000 * trio.current_time())
+        self.stores = Stores(cluster.view.map.profile)
+        self.fragments = Fragments(
+            view=cluster.view, calls=cluster.calls, unreferred=self._unreferred,
+            throttle=Throttle(lambda: NODE_RATE, cluster.detector.clients_queue_at),
+        )  # fmt: skip
+        parts = {
+            "replica": self.replica,
+            "mover": Mover(replica=self.replica, fragments=self.fragments),
+            "detector": cluster.detector,
+            "threads": InlineThreads(),
+        }
+        plans = Plans(**parts)
+        self.jobs = Redundancy(**parts, fragments=self.fragments, plans=plans, store_of=None)
+        self.commands = NodeCommands(self.replica, self.jobs, plans, None).table
+
+    async def _unreferred(self, _segments):
+        return []
+
+    @property
+    def placement(self):
+        return self.cluster.view.map.placement
+
+    async def fill(self, nodes, segments):
+        stat = StoreStat(stored=segments * self.stores.fragment_bytes)
+        for node in range(FIRST, FIRST + nodes):
+            assert await self.cluster.add_storage(f"s{node}") == node
+            await self.cluster.beat(node, f"s{node}", store=stat)
+            self.cluster.calls.handlers[node] = self.stores.add(node).handlers
+        await self.cluster.settle()
+        await self.replica.propose(commands.IssueSessions())
+        self.stores.write(self.placement, FIRST, segments)
+        return self
+
+    async def stop(self, node):
+        del self.cluster.calls.handlers[node]
+        change = commands.StateChange(node, NodeState.IN, NodeState.DOWN, False)
+        await self.replica.propose(commands.SetStates(changes=(change,)))
+
+    async def out(self, node):
+        await self.commands[admin.NodeOut](admin.NodeOut(node=f"s{node}"), "admin")
+
+    async def lose(self, node):
+        await self.stop(node)
+        await self.out(node)
+
+    async def run(self, kind, rate=0, **spec):
+        """Run a job, check that it leaves every fragment in place, and return its duration."""
+        job = JobRecord(
+            number=1, kind=kind, spec=spec, key="", state=JobState.RUNNING, started_by="",
+            started_ms=0, updated_ms=0,
+        )  # fmt: skip
+        context = JobContext(job, Pace(lambda: rate, lambda: False))
+        began = trio.current_time()
+        await getattr(self.jobs, kind)(job, context)
+        assert not any(FIRST in members for members in self.placement)
+        assert (self.stores.missing(self.placement), context.findings) == (0, 0)
+        return trio.current_time() - began
+
+
+def rebuild(path, nodes, segments, rate=0):
+    """Rebuild one node of a cluster with 20 placement groups for each node."""
+    result = SimpleNamespace()
+
+    async def scenario(cluster):
+        rig = await Rig(cluster).fill(nodes, segments)
+        await rig.lose(FIRST)
+        result.seconds = await rig.run("repair", rate)
+        result.received = rig.stores.received
+        assert result.received.total() == segments * rig.stores.fragment_bytes
+
+    run(path / str(nodes), scenario, groups=20 * nodes)
+    return result
+
+
+@pytest.mark.acceptance
+def test_a_rebuild_on_100_nodes_is_ten_times_as_fast_as_on_6(tmp_path):
+    small, large = (rebuild(tmp_path, nodes, 51_200).seconds for nodes in (6, 100))
+    print(f"100 GiB rebuilt in {small:.0f} s on 6 nodes, in {large:.0f} s on 100")
+    assert small >= 10 * large
+
+
+def test_all_nodes_rebuild_in_parallel_at_their_own_rate(tmp_path):
+    result = rebuild(tmp_path, 13, 6000)
+    assert len(result.received) == 12
+    assert result.seconds == pytest.approx(max(result.received.values()) / NODE_RATE, rel=0.2)
+
+
+def test_the_rate_of_a_job_limits_all_nodes_together(tmp_path):
+    result = rebuild(tmp_path, 13, 1000, rate=60 * MIB)
+    assert result.seconds == pytest.approx(2000 / 60, rel=0.05)
+
+
+@pytest.mark.parametrize("rows", [1, 7])
+@pytest.mark.parametrize("kind", ["repair", "drain"])
+def test_no_fragment_is_missed_between_windows(tmp_path, monkeypatch, kind, rows):
+    monkeypatch.setattr(listing, "MEMBER_ROWS_MAX", rows)
+
+    async def scenario(cluster):
+        rig = await Rig(cluster).fill(5, 100)
+        if kind == "repair":
+            await rig.lose(FIRST)
+            await rig.run("repair")
+        else:
+            await rig.run("drain", node=FIRST)
+            assert not rig.stores.nodes[FIRST].fragments
+
+    run(tmp_path, scenario)
+
+
+def test_windows_are_bounded_and_never_split_a_segment(tmp_path, monkeypatch):
+    monkeypatch.setattr(listing, "WINDOW_ROWS", 48)
+
+    async def scenario(cluster):
+        rig = await Rig(cluster).fill(3, 200)
+        for segment in rig.stores.group_of:  # pages can end between two fragments of a segment
+            rig.stores.nodes[FIRST].fragments.update((segment, index) for index in range(3, 7))
+        seen, after = [], b""
+        while after is not None:
+            groups, after = await rig.fragments.window(dict(enumerate(rig.placement)), after)
+            found = {s: len(c.held) for group in groups.values() for s, c in group.items()}
+            assert set(found.values()) == {7}
+            assert sum(found.values()) <= 48
+            seen += sorted(found)
+        assert seen == sorted(rig.stores.group_of)
+        assert await rig.fragments.occupied(FIRST, range(8)) == set(range(8))
+
+    run(tmp_path, scenario)
+
+
+def test_a_drain_ends_although_clients_write_faster_than_it_copies(tmp_path, monkeypatch):
+    monkeypatch.setattr(listing, "MEMBER_ROWS_MAX", 4)
+
+    async def write(rig):
+        while any(FIRST in members for members in rig.placement):
+            rig.stores.write(rig.placement, FIRST, 10, rig.replica.now_ms())
+            await trio.sleep(1)
+
+    async def scenario(cluster):
+        rig = await Rig(cluster).fill(5, 50)
+        with trio.fail_after(300):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(write, rig)
+                await rig.run("drain", 10 * MIB, node=FIRST)
+
+    run(tmp_path, scenario)
+
+
+def test_a_second_failure_between_windows_suspends_the_affected_groups(tmp_path, monkeypatch):
+    monkeypatch.setattr(listing, "MEMBER_ROWS_MAX", 4)
+
+    async def scenario(cluster):
+        rig = await Rig(cluster).fill(5, 100)
+        other = next(n for m in rig.placement if FIRST in m for n in m if n != FIRST)
+        await rig.lose(FIRST)
+
+        async def fail():
+            await trio.sleep(5.05)
+            await rig.stop(other)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fail)
+            with pytest.raises(Unavailable, match=f"need s{other}"):
+                await rig.run("repair", 10 * MIB)
+        cluster.calls.handlers[other] = rig.stores.nodes[other].handlers
+        await cluster.admin("node_state", node=other, state="in")
+        await rig.run("repair")
+
+    run(tmp_path, scenario)
+
+
+def test_only_a_failed_and_replaceable_node_can_be_marked_out(tmp_path):
+    async def scenario(cluster):
+        rig = await Rig(cluster).fill(4, 1)
+        with pytest.raises(Refused, match=r"s2 is in, not down.*cfs node drain"):
+            await rig.out(2)
+        await rig.lose(2)
+        await rig.out(2)
+        assert cluster.view.node(2).state == NodeState.OUT
+        with pytest.raises(Refused, match="2 failure domains are in service and 3 are needed"):
+            await rig.lose(3)
+        await cluster.beat(2, "s2")
+        await cluster.settle()
+        assert cluster.view.node(2).state == NodeState.IN
+
+    run(tmp_path, scenario)
+
+
+def test_a_node_that_died_under_load_does_not_slow_its_own_repair(tmp_path):
+    async def scenario(cluster):
+        await Rig(cluster).fill(3, 1)
+        await cluster.beat(2, "s2", store=StoreStat(queued_bytes=60 * MIB))
+        assert [cluster.detector.clients_queue_at(n) for n in (2, 3)] == [True, False]
+        for _ in range(8):
+            await trio.sleep(0.5)
+            await cluster.settle()
+        assert not cluster.detector.clients_queue()
+
+    run(tmp_path, scenario)
+
+
+@pytest.mark.parametrize(
+    ("rate", "lost", "width"),
+    [(0, {1}, 50), (100 * MIB, {1}, 4), (MIB, {1}, 1), (0, set(), READERS_MAX)],
+)
+def test_a_batch_has_the_most_urgent_large_groups_that_can_move_at_once(rate, lost, width):
+    moves = [(group, 1, 2 + group % 50) for group in range(120)]
+    batch, rest = next_batch(moves, {1: 40 << 30}, lost, targets_for(rate, 0))
+    assert (batch, rest) == (moves[:width], moves[width:])

@@ -1,0 +1,100 @@
+"""Tests the small updates that members get from the root group: map deltas and free space."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+import trio
+
+from cfs.core.api import meta, root
+from cfs.core.api.store import StoreStat
+from cfs.core.errors import NotLeader
+from cfs.core.place.capacity import Capacity
+from cfs.core.root import commands
+from cfs.fs.membership.map_delta import STEPS_MAX, apply_delta
+from cfs.fs.membership.view import ClusterView
+from cfs.fs.root.health.detector import Beat
+from cfs.fs.root.health.skew import MedianClock
+from cfs.fs.root.health.status import SPACE_AGE_S
+from tests.unit.fs.root.test_rebuild import FIRST, Rig
+from tests.unit.fs.root.test_service import run
+
+
+async def refreshed(cluster, old):
+    """Return the map that a process with an old one fetches, and the number of its requests."""
+    view = ClusterView(old)
+    view.attach(cluster.calls)
+    cluster.calls.log.clear()
+    await view.refresh()
+    return view.map, len(cluster.calls.log)
+
+
+def test_a_delta_leads_from_every_recent_map_to_the_current_one(tmp_path):
+    async def scenario(c):
+        rig = await Rig(c).fill(12, 1)
+        maps = [c.view.map]
+        c.view.watch(maps.append)
+        await rig.lose(FIRST)
+        await rig.run("repair")
+        await c.replica.propose(commands.RemoveNode(node_id=FIRST))
+        await c.add_storage("new")
+        assert len(maps) > 6
+        for old in maps[:-1]:
+            reply = await c.call("root.map", root.GetMap(have_epoch=old.epoch, accepts_delta=True))
+            assert reply.map is None
+            assert len(reply.delta.nodes) <= 2
+            assert len(reply.delta.placement) <= 10
+            assert apply_delta(old, reply.delta) == c.view.map
+            assert await refreshed(c, old) == (c.view.map, 1)
+            older_release = await c.call("root.map", root.GetMap(have_epoch=old.epoch))
+            assert (older_release.map, older_release.delta) == (c.view.map, None)
+
+    run(tmp_path, scenario, groups=40)
+
+
+def test_the_entire_map_is_fetched_if_no_delta_fits(tmp_path):
+    async def scenario(c):
+        await Rig(c).fill(3, 1)
+        old = c.view.map
+        await c.replica.propose(commands.SetNode(node_id=FIRST, port=1))
+        unseen = msgspec.structs.replace(old, nodes=old.nodes[:-1])
+        assert await refreshed(c, unseen) == (c.view.map, 2)
+        for port in range(STEPS_MAX):
+            await c.replica.propose(commands.SetNode(node_id=FIRST + 1, port=port))
+        assert await refreshed(c, old) == (c.view.map, 1)
+
+    run(tmp_path, scenario)
+
+
+def test_free_space_agrees_with_the_status_and_is_cached_briefly(tmp_path):
+    async def scenario(c):
+        rig = await Rig(c).fill(3, 1)
+        for node in rig.stores.nodes:
+            await c.beat(node, f"s{node}", store=StoreStat(free=3000))
+        space = await c.call("root.space", meta.Empty())
+        status = await c.call("root.status", root.GetStatus())
+        assert space == Capacity().measure(status.map, status.nodes, status.inodes)
+        assert (space.free, space.inodes, space.known) == (6000, 3, True)
+        await c.beat(FIRST, f"s{FIRST}", store=StoreStat(full=True))
+        await trio.sleep(0.05)
+        assert await c.call("root.space", meta.Empty()) == msgspec.structs.replace(space, age_ms=50)
+        await trio.sleep(SPACE_AGE_S)
+        space = await c.call("root.space", meta.Empty())
+        assert (space.free, space.full_nodes) == (3000, (FIRST,))
+        await c.host.groups[0].transfer(9)
+        with pytest.raises(NotLeader):
+            await c.call("root.space", meta.Empty())
+
+    run(tmp_path, scenario)
+
+
+def test_the_median_of_many_clocks_follows_a_correction():
+    clock, beats = MedianClock(), {}
+    for common_ms in (50_000, 80_000):
+        for node in range(300):
+            now_ms = 90_000 if node == 299 else common_ms
+            beats[node] = Beat(
+                1.0, root.Heartbeat(node_id=node, epoch=1, started_ms=0, now_ms=now_ms)
+            )
+            ahead_ms = clock.ahead_ms(beats, 1.0, node)
+        assert ahead_ms == 90_000 - common_ms
