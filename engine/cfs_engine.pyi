@@ -162,7 +162,7 @@ class BurstOutcome:
     durable: list[_Run]
     """The data of each record that became durable, in order."""
     pending: _Run | None
-    """Data that was written afterwards."""
+    """Data that was written afterwards; without a durable record, it includes `Grant.dirty`."""
     in_doubt: bool
     """Whether `pending` was sent as a record, which may or may not be durable."""
     unanswered: bytes
@@ -173,6 +173,12 @@ class BurstOutcome:
     writes_s: list[float]
     fsyncs_s: list[float]
     written_bytes: int
+
+def encrypted_bytes() -> int:
+    """Return the bytes of plaintext that `VolumeKey.encrypt` has processed in this process."""
+
+def set_failpoint(name: str, armed: bool) -> bool:
+    """For tests: make the next `fetch` or `serve` panic. Returns whether it was still armed."""
 
 def serve_burst(
     device: int,

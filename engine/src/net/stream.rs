@@ -12,9 +12,8 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::Errno;
 use rustls::{ClientConnection, Connection, ServerConnection};
-use webpki::KeyUsage;
 
-use super::trust::{Policy, Trust, refused};
+use super::trust::{Policy, Side, Trust, refused};
 
 /// rustls reads 4 KiB at a time, which would cost a system call each.
 const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
@@ -35,6 +34,8 @@ pub struct Stream {
     trust: Arc<Trust>,
     verified: Option<(Arc<Policy>, Instant)>,
     peer: String,
+    /// Nothing was received since the last `send`, so a read would most likely find no data.
+    awaits_peer: bool,
 }
 
 impl Stream {
@@ -87,13 +88,12 @@ impl Stream {
         if self.verified.as_ref().is_some_and(current) {
             return Ok(());
         }
-        let usage = match self.tls {
-            Connection::Client(_) => KeyUsage::server_auth(),
-            Connection::Server(_) => KeyUsage::client_auth(),
+        let side = match self.tls {
+            Connection::Client(_) => Side::Server,
+            Connection::Server(_) => Side::Client,
         };
         let certificate = self.tls.peer_certificates().and_then(<[_]>::first);
-        self.peer =
-            policy.verifier.member(certificate.ok_or_else(|| refused("missing"))?, usage)?;
+        self.peer = policy.verifier.member(certificate.ok_or_else(|| refused("missing"))?, side)?;
         self.verified = Some((policy, Instant::now()));
         Ok(())
     }
@@ -105,6 +105,7 @@ impl Stream {
         if accepted != parts.iter().map(|part| part.len()).sum::<usize>() {
             return Err(ErrorKind::WriteZero.into());
         }
+        self.awaits_peer = true;
         self.flush(deadline)
     }
 
@@ -131,8 +132,14 @@ impl Stream {
         socket.set_nonblocking(true)?;
         tls.set_buffer_limit(None); // `send` flushes before it returns
         let socket = BufReader::with_capacity(RECEIVE_BUFFER_BYTES, socket);
-        let mut stream =
-            Self { socket, tls, trust: trust.clone(), verified: None, peer: String::new() };
+        let mut stream = Self {
+            socket,
+            tls,
+            trust: trust.clone(),
+            verified: None,
+            peer: String::new(),
+            awaits_peer: false,
+        };
         stream.flush(deadline)?;
         while stream.tls.is_handshaking() {
             stream.pull(deadline)?;
@@ -153,6 +160,10 @@ impl Stream {
 
     /// Decrypt more of the input, or wait until there is some.
     fn pull(&mut self, deadline: Instant) -> io::Result<()> {
+        if std::mem::take(&mut self.awaits_peer) && self.socket.buffer().is_empty() {
+            let timeout = deadline.saturating_duration_since(Instant::now());
+            poll(&mut [PollFd::new(self, PollFlags::IN)], timeout)?;
+        }
         match self.tls.read_tls(&mut self.socket) {
             Ok(0) => Err(ErrorKind::UnexpectedEof.into()),
             Ok(_) => self.tls.process_new_packets().map(drop).map_err(io::Error::other),
