@@ -32,5 +32,6 @@ interfaces    moves IP addresses between machines
 histogram     latency histograms
 log           a logger that does not import structlog
 usage         recent request statistics by method, client, user and directory
+pages         large buffers in huge pages
 system        the real clock, entropy source and thread pool
 """

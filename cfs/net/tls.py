@@ -170,7 +170,11 @@ class TlsConnection:
     async def send(self, parts: list[bytes | bytearray | memoryview]) -> None:
         """Send all the given bytes. Raises Unavailable if the peer is gone."""
         write = self._sock.write
+        # OpenSSL sends each record by itself, which would cost a packet and a wakeup of the peer.
+        corked = sum(map(len, parts)) > 2 * RECORD_BYTES
         try:
+            if corked:
+                self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
             for part in parts:
                 view = memoryview(part)
                 sent, total = 0, len(view)
@@ -182,6 +186,8 @@ class TlsConnection:
                     else:
                         if sent < total:
                             await trio.lowlevel.checkpoint()
+            if corked:
+                self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 0)
         except (OSError, ValueError, trio.ClosedResourceError) as error:
             raise self._failure(error) from None
 

@@ -67,8 +67,9 @@ class Log:
                 self.stop.set()
 
     def wait_for_bursts(self):
+        """Wait for 20 native fsyncs. Under load, a burst has one and is tried every 10 s."""
         wanted = metric(self.cluster, FSYNCS) + 20
-        until(lambda: metric(self.cluster, FSYNCS) >= wanted, seconds=120, what="no bursts")
+        until(lambda: metric(self.cluster, FSYNCS) >= wanted, seconds=900, what="no bursts")
 
     def verify(self, mount):
         count = self.count
@@ -112,8 +113,29 @@ def test_recalls_and_a_remount_interrupt_bursts(cluster, python_mount, flags):
     assert log.path.stat().st_size == log.count * RECORD
 
 
-def test_acknowledged_records_survive_the_leader_and_then_the_mount(cluster, python_mount):
-    log = Log(cluster, "killed", os.O_APPEND | os.O_SYNC)
+def test_a_page_that_several_descriptors_rewrite_keeps_every_record(cluster, python_mount):
+    """The pattern of PostgreSQL's log, in which each burst has a single record."""
+    path, expected = cluster.mount / "wal", bytearray()
+    path.touch()
+    wanted = metric(cluster, FSYNCS) + 20
+    with path.open("r+b") as one, path.open("r+b") as other:
+
+        def commit():
+            for file in (one, other) * 10:
+                page = len(expected) // 8192 * 8192
+                expected.extend(record(len(expected)))
+                os.pwrite(file.fileno(), expected[page:], page)
+                os.fdatasync(file)
+            return metric(cluster, FSYNCS) >= wanted
+
+        until(commit, seconds=900, what="no bursts")
+        assert (python_mount / "wal").read_bytes() == expected
+
+
+@pytest.mark.parametrize("flags", [0, os.O_APPEND | os.O_SYNC])
+def test_acknowledged_records_survive_the_leader_and_then_the_mount(cluster, python_mount, flags):
+    cluster.up(*OPTIONS)  # restarts what the previous case killed
+    log = Log(cluster, f"killed{flags}", flags)
     with log.running():
         cluster.kill(shard_leader(cluster))
         log.wait_for_bursts()
