@@ -56,6 +56,7 @@ class Names:
 
     def __init__(self, client: Client, snapshots: Snapshots, annexes: Annexes) -> None:
         self.client = client
+        self.check_target: Callable[[bytes], None] = lambda _target: None
         self.annexes = annexes
         self._snapshots = snapshots
         self.keeps_versions = False
@@ -400,6 +401,7 @@ class Names:
     def _target(self, ino: int, attr: Attr) -> bytes:
         if not stat.S_ISLNK(attr.mode):
             raise FsError(errno.EINVAL)
+        self.check_target(attr.target)
         self.touch(ino)
         return attr.target
 
