@@ -22,6 +22,7 @@ from cfs.fs.disk.advice import one_line
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node import processes
 from cfs.fs.node.cache_settings import CacheSettings
+from cfs.fs.node.capabilities import drop_network_capabilities
 from cfs.fs.node.crash import allow_crash
 from cfs.fs.node.malloc import METADATA
 from cfs.fs.node.process import run_until_signal
@@ -131,6 +132,8 @@ def gateway(
     The gateway serves the same files as a mount. Grant access with `cfs s3 key create`,
     `cfs nfs export add`, or `cfs smb share add` and `cfs smb user add`.
     """
+    if not (nfs or smb):  # S3 has no service addresses
+        drop_network_capabilities()
     builders: list[Builder] = []
     if s3:
         builders.append(_s3(s3, certificate, key, domain, trusted_proxy, https=https))
