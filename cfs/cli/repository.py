@@ -68,7 +68,8 @@ def open_repository(
     if not place.startswith("s3://"):
         if endpoint or region or credentials or ca:
             raise ConfigurationError(f"{place} is a directory: omit the --s3 options")
-        return Repository(api.Target(location), LocalObjects(Path(location)), None)
+        # As it was typed, because resolving the path would hide whose links it leads through.
+        return Repository(api.Target(location), LocalObjects(Path(place), location), None)
     from cfs.fs.bucket.client import S3Bucket  # noqa: PLC0415 - 5 MB that few commands need
 
     section = configuration_of(directory).s3 if directory else None
