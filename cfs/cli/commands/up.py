@@ -198,7 +198,7 @@ def _gateway(state: Path, protocols: list[str], addresses: Addresses | NoMetrics
 def _console(state: Path) -> str:
     """Start the web console and return its URL. The cluster also works without it."""
     try:
-        return launcher.ensure_running(state / "admin")
+        return launcher.ensure_running(state / "admin")[0]
     except (OSError, processes.ProcessError) as error:
         typer.echo(f"! the web console did not start ({error}); run cfs console later", err=True)
         return ""
