@@ -361,6 +361,8 @@ cfs s3 key remove CWX4ZK2QFN7LRJ3T5UYA
 cfs gateway list
 # Stop reporting a gateway whose machine is gone
 cfs gateway forget gateway2
+# Issue gateways' HTTPS certificates only for one domain and one network
+cfs gateway domains s3.example.com 192.0.2.0/24
 # Add a floating address for NFS and SMB clients
 cfs gateway address add 192.0.2.10
 # Show which gateway serves each address

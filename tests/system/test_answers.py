@@ -102,6 +102,7 @@ smb share list
 smb user list
 gateway address list
 gateway list
+gateway domains s3.example.com
 s3 defaults
 
 backup prune BESIDE/files --keep daily=7

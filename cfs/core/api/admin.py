@@ -279,6 +279,22 @@ class GatewayAddressRemove(Request[Done], frozen=True, kw_only=True):
     address: str
 
 
+class GatewayDomains(msgspec.Struct, frozen=True, kw_only=True):
+    """The domains and networks for which gateways get HTTPS certificates; none means any."""
+
+    domains: tuple[str, ...]
+
+
+class GatewayDomainsGet(Request[GatewayDomains], frozen=True, kw_only=True):
+    """Get the domains and networks for which gateways get HTTPS certificates."""
+
+
+class GatewayDomainsSet(Request[GatewayDomains], frozen=True, kw_only=True):
+    """Replace the domains and networks for which gateways get HTTPS certificates."""
+
+    domains: tuple[str, ...]
+
+
 class GatewayForget(Request[Done], frozen=True, kw_only=True):
     """Stop reporting a gateway that is down. Raises NotFound, Refused."""
 
@@ -1557,6 +1573,8 @@ COMMANDS: tuple[Command, ...] = (
     _row("nfs_export_list", NfsExportList, NfsExports),
     _row("gateway_address_add", GatewayAddressAdd, Done),
     _row("gateway_address_remove", GatewayAddressRemove, Done),
+    _row("gateway_domains_get", GatewayDomainsGet, GatewayDomains),
+    _row("gateway_domains_set", GatewayDomainsSet, GatewayDomains),
     _row("gateway_forget", GatewayForget, Done),
     _row("node_list", NodeList, Nodes),
     _row("node_state", NodeSetState, NodeStateReply),

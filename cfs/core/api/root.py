@@ -159,6 +159,8 @@ class WebCertificate(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     """An HTTPS server certificate in PEM format."""
 
     certificate: bytes
+    omitted: tuple[str, ...] = ()
+    """The requested names that the caller may not have."""
 
 
 class GroupLoad(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
