@@ -19,6 +19,7 @@ prefetch      fills the page cache around random reads
 notify        sends cache notifications to the kernel
 signals       detects callers that are being killed
 entries       timeouts and expiry of the kernel's cached directory entries
+aliases       evicts the old entry of a directory that another client moved
 revalidation  forces lookups of directory entries that a shard is about to change
 retries       detects whether the kernel retries a call after ESTALE
 reopening     makes the second attempt at an open succeed

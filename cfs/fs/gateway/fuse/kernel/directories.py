@@ -16,7 +16,7 @@ import stat
 from bisect import bisect_right
 from operator import attrgetter
 
-from cfs.core.api.meta import Caller
+from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
 from cfs.fs.client.inodes.name import CachedEntry
 from cfs.fs.client.listing import Listed
@@ -234,6 +234,13 @@ class Directories(Handlers):
                 return
             page.add(name.ino, name.cookie, name.kind, name.name)
 
+    def _may_instantiate(self, attr: Attr, parent: int, name: bytes) -> bool:
+        """Return whether READDIRPLUS may return an inode; otherwise its LOOKUP has to wait."""
+        return not (
+            self.invalidator.padding_hides(attr.ino, attr.size)
+            or self.aliases.has_moved(attr.ino, parent, name)
+        )
+
     def _add_cached(self, page: _Page, parent: int, cached: list[Listed]) -> None:
         """Add directory entries from the client's cache to a READDIRPLUS reply."""
         left_s = self.attr_s(parent)
@@ -242,9 +249,10 @@ class Directories(Handlers):
             if attr is None or not page.fits(name):
                 return
             entry = NO_ENTRY
-            if not self.invalidator.padding_hides(ino, attr.size):
+            if self._may_instantiate(attr, parent, name):
                 self.inodes.looked_up(ino)
                 self.inodes.reported(attr)
+                self.aliases.given(attr, parent, name)
                 name_s = self.entries.grant_timeout(parent, name, left_s, raced=None)
                 entry = message.entry(attr, name_s, self.attr_s(ino))
             page.add(ino, listed.cookie, listed.kind, name, entry)
@@ -259,10 +267,7 @@ class Directories(Handlers):
                 if not page.fits(listed.name):
                     return False
                 entry = NO_ENTRY
-                size_is_safe = attr is not None and not self.invalidator.padding_hides(
-                    listed.ino, attr.size
-                )
-                if page.plus and attr is not None and size_is_safe:
+                if page.plus and attr and self._may_instantiate(attr, listing.ino, listed.name):
                     entry = self.entry(attr, listing.ino, listed.name)
                 page.add(listed.ino, listed.cookie, listed.kind, listed.name, entry)
             listing.index += 1

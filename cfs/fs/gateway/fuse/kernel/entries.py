@@ -26,6 +26,7 @@ import structlog
 import trio
 
 from cfs.core.errors import FsError
+from cfs.fs.gateway.fuse.kernel.reopening import RETRY_S
 
 _LOG = structlog.get_logger()
 
@@ -141,6 +142,12 @@ class Entries:
         while len(self._refused_last) > REFUSED_MAX:
             del self._refused_last[next(iter(self._refused_last))]
         raise FsError(errno.ESTALE)
+
+    def retry_spent(self, pid: int) -> None:
+        """Record that the kernel itself may cause a thread's one retry after ESTALE."""
+        self._refused_last[pid] = frozenset(), trio.current_time() + RETRY_S
+        if len(self._refused_last) > REFUSED_MAX:
+            del self._refused_last[next(iter(self._refused_last))]
 
     @property
     def awaiting(self) -> bool:

@@ -126,6 +126,7 @@ def build(
         inodes, with_root_node(options.root, notifier.drop), entries.end, notifier.store
     )
     operations = Operations(files, inodes, invalidator, entries)
+    operations.replies.aliases.invalidate = with_root_node(options.root, notifier.drop_entry)
     operations.replies.permissions.callers = Callers(squash=options.root_squash)
     wanted = WANTED | LOCKS if hasattr(files, "setlk") else WANTED
     if not options.root_squash:  # root squash needs the uid of every request

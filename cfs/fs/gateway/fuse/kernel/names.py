@@ -44,7 +44,7 @@ class Names(Handlers):
             if error.errno != errno.ENOENT:
                 raise
             return self._absent(parent, name, error)
-        if attr is None:
+        if attr is None or self.aliases.has_moved(attr.ino, parent, name):
             return self._lookup(self.files.lookup, parent, name, caller, request.pid)
         entry = functools.partial(self.entry, attr, parent, name, thread=request.pid)
         return self.sized_reply(attr, entry)
@@ -69,6 +69,15 @@ class Names(Handlers):
     ) -> bytes:  # fmt: skip
         try:
             attr = await find(parent, name, caller=caller)
+            for _ in range(LOOKUP_ATTEMPTS_MAX):
+                moved = attr.ino
+                if not self.aliases.has_moved(moved, parent, name):
+                    break
+                if not await self.aliases.evict(moved, parent):
+                    self.entries.retry_spent(thread)
+                attr = await find(parent, name, caller=caller)
+                if attr.ino == moved:
+                    break
         except FsError as error:
             if error.errno != errno.ENOENT:
                 raise
@@ -90,14 +99,20 @@ class Names(Handlers):
 
     def forget(self, request: Request) -> HandlerResult:
         """Handle the FUSE FORGET request."""
-        self.inodes.forget(((request.node, request.fields[0]),))
+        self._forget(request.node, request.fields[0])
         return None
 
     def batch_forget(self, request: Request) -> HandlerResult:
         """Handle the FUSE BATCH_FORGET request."""
         size = FORGET_ONE.size * request.fields[0]
-        self.inodes.forget(FORGET_ONE.iter_unpack(request.data[:size]))
+        for ino, count in FORGET_ONE.iter_unpack(request.data[:size]):
+            self._forget(ino, count)
         return None
+
+    def _forget(self, ino: int, count: int) -> None:
+        self.inodes.forget(((ino, count),))
+        if not self.inodes.is_cached(ino):
+            self.aliases.forgotten(ino)
 
     def readlink(self, request: Request) -> HandlerResult:
         """Handle the FUSE READLINK request."""
@@ -177,7 +192,7 @@ class Names(Handlers):
                 whiteout.move, self.files, move, flags, temporary=b".whiteout-%d" % request.unique,
                 creator=self.creator(request),
             )  # fmt: skip
-            return self._remove(request, moving, move[:2], move[2:])
+            return self._move(request, moving, (move[:2], move[2:]), flags)
         if flags & ~_RENAME:
             raise FsError(errno.EINVAL)
         return self._rename(request, new_parent, flags)
@@ -186,6 +201,16 @@ class Names(Handlers):
         move = request.node, request.names[0], new_parent, request.names[1]
         names, caller = (move[:2], move[2:]), self.caller(request)
         if not (self._is_decided(*names) and self.files.try_rename(*move, flags, caller=caller)):
-            return self._remove(request, functools.partial(self.files.rename, *move, flags), *names)
+            moving = functools.partial(self.files.rename, *move, flags)
+            return self._move(request, moving, names, flags)
         self.entries.moved(*move)
+        self.aliases.renamed(*names, exchange=bool(flags & RENAME_EXCHANGE))
+        return DONE
+
+    async def _move(
+        self, request: Request, move: Callable[..., Awaitable[None]], names: tuple[Name, Name],
+        flags: int,
+    ) -> bytes:  # fmt: skip
+        await self._remove(request, move, *names)
+        self.aliases.renamed(*names, exchange=bool(flags & RENAME_EXCHANGE))
         return DONE

@@ -78,6 +78,10 @@ class Notifier:
             with contextlib.suppress(FileNotFoundError):
                 os.write(self._device, invalidate_entry(parent, name, EXPIRE_ONLY))
 
+    def drop_entry(self, parent: int, name: bytes) -> None:
+        """Drop a cached directory entry; blocks on the directory lock. Raises FileNotFoundError."""
+        os.write(self._device, invalidate_entry(parent, name))
+
     def drop_attributes(self, inos: Iterable[int]) -> None:
         """Invalidate the attributes of inodes, skipping those that are not cached."""
         for ino in inos:

@@ -22,6 +22,7 @@ from cfs.fs.client.files import Files
 from cfs.fs.gateway.fuse.callers import Callers
 from cfs.fs.gateway.fuse.invalidate import Invalidator
 from cfs.fs.gateway.fuse.kernel import message
+from cfs.fs.gateway.fuse.kernel.aliases import Aliases
 from cfs.fs.gateway.fuse.kernel.entries import Entries
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.prefetch import RegionPrefetcher
@@ -54,6 +55,7 @@ class Replies:
         self.prefetcher = RegionPrefetcher(files, invalidator)
         self.permissions = Permissions(files, inodes, Callers())
         self.reopening = Reopening()
+        self.aliases = Aliases()
         self._unleased: dict[int, float] = {}
         """When each inode's attributes were last sent to the kernel as uncacheable."""
         self.root = 0
@@ -90,6 +92,7 @@ class Replies:
         raced = thread if thread is not None and self.inodes.is_cached(ino) else None
         self.inodes.looked_up(ino)
         self.inodes.reported(attr)
+        self.aliases.given(attr, parent, name)
         return message.entry(attr, self.entry_s(parent, name, ino, raced=raced), self.attr_s(ino))
 
     def sized_reply(self, attr: Attr, reply: Callable[[], bytes]) -> HandlerResult:
@@ -125,6 +128,7 @@ class Handlers:
         self.entries = replies.entries
         self.prefetcher = replies.prefetcher
         self.reopening = replies.reopening
+        self.aliases = replies.aliases
         self.permissions = replies.permissions
         self.caller, self.creator = self.permissions.caller, self.permissions.creator
         self.attr_s, self.attributes = replies.attr_s, replies.attributes

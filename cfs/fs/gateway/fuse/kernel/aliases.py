@@ -1,0 +1,101 @@
+"""Evicts the kernel's old entry for a directory that another client moved to a new parent.
+
+The kernel keeps at most one entry (an *alias*) for a directory. When a LOOKUP finds the directory
+under another parent, the kernel moves that entry, but only if neither the old parent nor the
+mount's rename lock is held (`__d_unalias` in fs/dcache.c). Otherwise the call fails with ESTALE,
+and its retry usually does too. Such a LOOKUP therefore invalidates the old entry, and waits until
+the kernel has forgotten the inode.
+
+The wait is limited for two reasons. The invalidation needs the old parent's lock, which the caller
+may hold until its retry. And an open or working directory is not forgotten at all.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import stat
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import trio
+
+from cfs.core.api.meta import Attr
+from cfs.fs.client.numbers import SNAPSHOT_BIT
+from cfs.fs.gateway.fuse.kernel.entries import THREADS, Name
+
+WAIT_S = 0.5
+"""How long one LOOKUP waits for the kernel to forget a moved directory."""
+WAITS_MAX = 4
+"""The number of LOOKUPs that wait: a call and its retry may each revalidate, then look up."""
+_DOTS = (b".", b"..")
+
+
+@dataclass(slots=True)
+class _Eviction:
+    """The progress of evicting one moved directory."""
+
+    forgotten: trio.Event
+    waits: int = 0
+
+
+class Aliases:
+    """Tracks the name under which the kernel caches each live directory."""
+
+    def __init__(self) -> None:
+        self.invalidate: Callable[[int, bytes], None] = lambda _parent, _name: None
+        """Drops a cached directory entry; may block on the parent's lock."""
+        self._names: dict[int, Name] = {}
+        self._inodes: dict[Name, int] = {}
+        self._evictions: dict[int, _Eviction] = {}
+        self._limiter = trio.CapacityLimiter(THREADS)
+
+    def given(self, attr: Attr, parent: int, name: bytes) -> None:
+        """Record a directory entry that is returned to the kernel."""
+        if stat.S_ISDIR(attr.mode) and attr.ino < SNAPSHOT_BIT and name not in _DOTS:
+            self._place(attr.ino, (parent, name))
+
+    def renamed(self, old: Name, new: Name, *, exchange: bool = False) -> None:
+        """Record a rename through this mount, for which the kernel moves its entries itself."""
+        source, target = self._inodes.get(old), self._inodes.get(new)
+        if source is not None:
+            self._place(source, new)
+        if exchange and target is not None:
+            self._place(target, old)
+
+    def forgotten(self, ino: int) -> None:
+        """Record that the kernel no longer caches an inode."""
+        self._remove(ino)
+        if eviction := self._evictions.pop(ino, None):
+            eviction.forgotten.set()
+
+    def has_moved(self, ino: int, parent: int, name: bytes) -> bool:
+        """Return whether the kernel may cache this inode as a directory under another parent."""
+        known = self._names.get(ino)
+        if known is None or name in _DOTS:
+            return False
+        return known[0] != parent or ino in self._evictions
+
+    async def evict(self, ino: int, parent: int) -> bool:
+        """Make the kernel forget a directory that is now in `parent`; return whether it did."""
+        old = self._names[ino]
+        eviction = self._evictions.setdefault(ino, _Eviction(trio.Event()))
+        eviction.waits = 1 if old[0] != parent else eviction.waits + 1
+        with trio.move_on_after(WAIT_S):
+            if old[0] != parent and self._inodes.get(old) == ino:
+                with contextlib.suppress(FileNotFoundError):
+                    await trio.to_thread.run_sync(
+                        self.invalidate, *old, limiter=self._limiter, abandon_on_cancel=True
+                    )
+            await eviction.forgotten.wait()
+        if eviction.waits >= WAITS_MAX:
+            self._evictions.pop(ino, None)
+        return eviction.forgotten.is_set()
+
+    def _place(self, ino: int, name: Name) -> None:
+        self._remove(ino)
+        self._names[ino], self._inodes[name] = name, ino
+
+    def _remove(self, ino: int) -> None:
+        name = self._names.pop(ino, None)
+        if name is not None and self._inodes.get(name) == ino:
+            del self._inodes[name]

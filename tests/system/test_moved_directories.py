@@ -1,0 +1,66 @@
+"""A directory that another mount has moved to a new parent is usable there, without ESTALE."""
+
+import os
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.system.cluster import full
+
+
+@pytest.fixture(scope="module")
+def other(cluster):
+    with cluster.mounted(cluster.mount.with_name("mover")) as mount:
+        yield mount
+
+
+@pytest.fixture
+def views(cluster, other, request):
+    here, there = (mount / request.node.name for mount in (cluster.mount, other))
+    for name in ("todo", "doing", "done"):
+        (here / name).mkdir(parents=True)
+    return here, there
+
+
+@pytest.mark.parametrize("target", ["done", "todo"])
+def test_a_moved_directory_can_be_moved_again(views, target):
+    here, there = views
+    (here / "todo/job/part").mkdir(parents=True)
+    (there / "todo/job").rename(there / "doing/job")
+    (here / "doing/job").rename(here / target / "finished")
+    assert (there / target / "finished/part").is_dir()
+
+
+def test_a_moved_directory_is_found_while_its_old_parent_is_busy(views):
+    here, there = views
+    stop = threading.Event()
+
+    def churn():
+        for _ in range(100_000):
+            os.mkfifo(here / "todo/pipe")
+            (here / "todo/pipe").unlink()
+            if stop.is_set():
+                break
+
+    with ThreadPoolExecutor() as pool:
+        churning = pool.submit(churn)
+        try:
+            for name in map(str, range(full(200, 5))):
+                (here / "todo" / name).mkdir()
+                ino = (here / "todo" / name).stat().st_ino
+                (there / "todo" / name).rename(there / "doing" / name)
+                assert (here / "doing" / name).stat().st_ino == ino
+        finally:
+            stop.set()
+        churning.result()
+
+
+def test_a_working_directory_follows_the_move(views):
+    here, there = views
+    (here / "todo/job").mkdir()
+    script = 'mv "$2/todo/job" "$2/doing" && test -d "$1/doing/job" && touch made && env pwd -P'
+    shown = subprocess.check_output(["sh", "-c", script, "sh", here, there], cwd=here / "todo/job")
+    assert shown.decode() == f"{here}/doing/job\n"
+    assert (there / "doing/job/made").exists()
