@@ -147,7 +147,9 @@ class Flow:
                     # A stream has a short piece between two buffers, not worth a dedupe query.
                     if self._gathered.held >= self._engine.limits.batch_bytes // 2:
                         self._prepare()
-                    while len(self._preparing) >= _PREPARING_MAX:
+                    while self._preparing and (
+                        self._preparing[0].ready.is_set() or len(self._preparing) >= _PREPARING_MAX
+                    ):
                         await self._pack_oldest()
                 await self._drain()
         finally:
