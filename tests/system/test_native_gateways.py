@@ -97,5 +97,5 @@ def test_python_api(cluster, other, monkeypatch):
 
     monkeypatch.setattr(NativeReader, "read", counted)
     counters = {ENCRYPTED: native.encrypted_bytes, NATIVE_BYTES: lambda: sum(fetched)}
-    with cfs.connect(cluster.state) as api:
+    with cfs.connect(cluster.state / "client") as api:
         check(other / "api", write, read, lambda name: counters[name]())

@@ -1,7 +1,4 @@
-"""Native streams and small fsyncs on a real cluster, with recalls and killed processes.
-
-Bursts need replicas that answer within milliseconds, so these tests are not part of `make test`.
-"""
+"""Native streams and small fsyncs on a real cluster, with recalls and killed processes."""
 
 import contextlib
 import os
@@ -21,6 +18,23 @@ GROUPS = 16
 OPTIONS = ("--newest-level", "--metrics", "--shards", 1)
 FSYNCS = "cfs_client_engine_fsyncs_total"
 RECORD = 1000
+PATIENT_BURSTS = """
+import functools, sys
+if "mount" in sys.orig_argv:
+    from cfs.fs.client import bursts
+    bursts.Grant = functools.partial(bursts.Grant, duration_s=0.1, idle_s=0.02, timeout_s=0.5)
+    bursts.SINGLE_S, bursts.PAUSE_S_MAX = 1.0, 0.05
+"""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def patient_bursts(tmp_path_factory):
+    """Raise the time limits in the mount daemons, which rightly stop bursts on a busy machine."""
+    directory = tmp_path_factory.mktemp("site")
+    (directory / "sitecustomize.py").write_text(PATIENT_BURSTS)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(directory), prepend=os.pathsep)
+        yield
 
 
 def record(number):
@@ -67,9 +81,8 @@ class Log:
                 self.stop.set()
 
     def wait_for_bursts(self):
-        """Wait for 20 native fsyncs. Under load, a burst has one and is tried every 10 s."""
         wanted = metric(self.cluster, FSYNCS) + 20
-        until(lambda: metric(self.cluster, FSYNCS) >= wanted, seconds=900, what="no bursts")
+        until(lambda: metric(self.cluster, FSYNCS) >= wanted, seconds=120, what="no bursts")
 
     def verify(self, mount):
         count = self.count
@@ -128,7 +141,7 @@ def test_a_page_that_several_descriptors_rewrite_keeps_every_record(cluster, pyt
                 os.fdatasync(file)
             return metric(cluster, FSYNCS) >= wanted
 
-        until(commit, seconds=900, what="no bursts")
+        until(commit, seconds=120, what="no bursts")
         assert (python_mount / "wal").read_bytes() == expected
 
 
