@@ -46,7 +46,7 @@ SITES = 2
 SITE_CONTROLS = 4
 """The feature level for local snapshots, replication controls and secondary eviction."""
 LARGE_CLUSTERS = 4
-"""The feature level for `root.space` and the deletion of session records."""
+"""The feature level for `root.space`, `store.repack`, scaled rates and deleting session records."""
 TIERING = 4
 """The cluster feature level that introduced tiering to an S3 bucket."""
 DRILLS = 4

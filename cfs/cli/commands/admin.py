@@ -104,15 +104,15 @@ def settings(
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Show the cluster settings that `cfs admin set` can change."""
-    values = call_admin(directory, admin.SettingsGet()).settings
-    typer.echo(json.dumps(values, indent=2) if as_json else _settings_text(values))
+    reply = call_admin(directory, admin.SettingsGet())
+    typer.echo(json.dumps(reply.settings, indent=2) if as_json else _settings_text(reply))
 
 
 @app.command("set")
 def set_setting(
     name: Annotated[str, typer.Argument(help="A setting listed by `cfs admin settings`.")],
     value: Annotated[
-        str, typer.Argument(help="A number, or a value such as 50M, 10m, 80% or none.")
+        str, typer.Argument(help="A number, or a value such as 50M, 10m, 80%, none or auto.")
     ],
     directory: Directory = ADMIN,
     as_json: Json = False,  # noqa: FBT002
@@ -121,9 +121,12 @@ def set_setting(
     current = call_admin(directory, admin.SettingsGet()).settings
     if name not in current:
         raise ConfigurationError(f"there is no setting '{name}'{nearest(name, current)}")
-    number = _parse_setting(name, value)
-    values = call_admin(directory, admin.SettingSet(name=name, value=number)).settings
-    report("set", _settings_text(values), as_json=as_json, name=name, value=values[name])
+    if value == "auto":
+        reply = call_admin(directory, admin.SettingAuto(name=name))
+    else:
+        number = _parse_setting(name, value)
+        reply = call_admin(directory, admin.SettingSet(name=name, value=number))
+    report("set", _settings_text(reply), as_json=as_json, name=name, value=reply.settings[name])
 
 
 @profile_app.command("show")
@@ -170,11 +173,13 @@ def _parse_setting(name: str, value: str) -> float:
     return number
 
 
-def _settings_text(values: dict[str, int | float]) -> str:
+def _settings_text(reply: admin.Settings) -> str:
     lines = []
-    for name, value in values.items():
+    for name, value in reply.settings.items():
         shown = f"{size(int(value))}/s" if name.endswith("_rate") and value else f"{value:g}"
         lines.append(f"{name:16} {shown:>12}   {_MEANING.get(name, '')}")
+        if name in reply.scaled:
+            lines[-1] += f", for each node; {size(reply.scaled[name])}/s in all (auto)"
     return "\n".join(lines)
 
 
@@ -191,7 +196,8 @@ def _attach_to_existing(
     if rate:
         limit = parse_rate(rate)
     else:
-        limit = int(call_admin(directory, admin.SettingsGet()).settings["move_rate"])
+        reply = call_admin(directory, admin.SettingsGet())
+        limit = reply.scaled.get("move_rate", int(reply.settings["move_rate"]))
     ensure_running(directory, job, limit)
     if not as_json:
         typer.echo(f"job {job.id} is already running, started by {job.started_by}")

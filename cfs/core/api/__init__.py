@@ -27,6 +27,7 @@
     insight       diagnostics: lease holders, request statistics, state export
     drills        crashing a node on purpose (administrator -> node)
     scrub         scrub requests and findings
+    repack        re-encoding and compaction (root leader -> storage node)
     moving        moving fragments between storage nodes
     site          replication and failover between sites (root leader -> root leader)
     methods       the method table: number, types, allowed callers, idempotence

@@ -471,10 +471,18 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """All settings that the cluster leader knows, by name."""
 
     settings: dict[str, int | float]
+    scaled: dict[str, int] = {}
+    """The limit for the whole cluster of each default rate that has grown with its size."""
 
 
 class SettingsGet(Request[Settings], frozen=True, kw_only=True):
     """Return the cluster settings."""
+
+
+class SettingAuto(Request[Settings], frozen=True, kw_only=True):
+    """Restore the default of a rate, which grows with the cluster. Raises NotFound, Refused."""
+
+    name: str
 
 
 class SettingSet(Request[Settings], frozen=True, kw_only=True):
@@ -1588,6 +1596,7 @@ COMMANDS: tuple[Command, ...] = (
     _row("profile_set", ProfileSet, CurrentProfile),
     _row("settings", SettingsGet, Settings),
     _row("set", SettingSet, Settings),
+    _row("set_auto", SettingAuto, Settings),
     _row("certificate_list", CertificateList, Certificates),
     _row("revoke", Revoke, Revoked),
     _row("readmit", Readmit, Readmitted),

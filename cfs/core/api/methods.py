@@ -27,6 +27,7 @@ from cfs.core.api import (
     meta,
     moving,
     quota,
+    repack,
     reports,
     rollout,
     root,
@@ -301,6 +302,7 @@ METHODS: tuple[Method, ...] = (
     _row(76, "store.fetch", moving.FetchFragments, moving.FetchReply, _metas, idempotent=True),
     _row(77, "store.seal", moving.FenceAt, _E, _metas, idempotent=True),
     _row(78, "store.drop", moving.DropFragments, moving.DropReply, _metas, idempotent=True),
+    _row(176, "store.repack", repack.Repack, repack.Repacked, _metas, idempotent=True),
     _row(
         79, "node.usage", insight.GetUsage, insight.UsageReply, _metas | {_ADMIN}, idempotent=True
     ),

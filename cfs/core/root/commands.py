@@ -7,14 +7,15 @@ tagged msgpack array.
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
+# ruff: noqa: PLC0414 - these names are re-exported
+from typing import Annotated, Any, ClassVar
 
 import msgspec
 
-# ruff: noqa: PLC0414 - these names are re-exported
 from cfs.core.api.cluster import Node, Profile, ShardPlacement
 from cfs.core.errors import CfsError, Malformed
 from cfs.core.formats import UNREADABLE, Format
+from cfs.core.levels import Since
 from cfs.core.root.audit import Audit as Audit
 from cfs.core.root.command import Command
 from cfs.core.root.notes import CloseFindings as CloseFindings
@@ -219,6 +220,8 @@ class Set(Command, frozen=True, kw_only=True, tag="set"):
     name: str
     value: float
     now_ms: int = 0
+    automatic: Annotated[bool, Since(4)] = False
+    """Restore the default of a rate, which grows with the cluster, instead of using `value`."""
 
 
 class Replacement(msgspec.Struct, frozen=True, array_like=True):
@@ -373,6 +376,7 @@ class StartJob(Command, frozen=True, kw_only=True, tag="job"):
     unit: str
     started_by: str
     now_ms: int
+    node_rate: Annotated[int, Since(4)] = 0
 
 
 class ReportJob(Command, frozen=True, kw_only=True, tag="report"):
@@ -400,6 +404,7 @@ class ControlJob(Command, frozen=True, kw_only=True, tag="control"):
     now_ms: int
     state: str = ""
     rate: int | None = None
+    node_rate: Annotated[int, Since(4)] = 0
 
 
 class SetLevel(Command, frozen=True, kw_only=True, tag="level"):

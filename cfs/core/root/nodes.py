@@ -13,6 +13,7 @@ import msgspec
 from cfs.core.api.cluster import Node, NodeState, Role, ShardPlacement
 from cfs.core.errors import Malformed, NotFound, Refused, Retryable
 from cfs.core.kv import Reader, Writer
+from cfs.core.levels import LARGE_CLUSTERS
 from cfs.core.root import commands, records
 from cfs.core.root.records import (
     ClusterRecord,
@@ -29,6 +30,8 @@ from cfs.core.root.records import (
 _OFFLINE = (NodeState.DOWN, NodeState.OUT)
 PROFILE_DATA_MAX = 16
 PROFILE_PARITY_MAX = 4
+SCALING_RATES = ("repair_rate", "move_rate", "quiet_rate")
+"""The settings whose defaults grow with the cluster; see `cfs.core.root.rates`."""
 _SETTINGS = {
     "grace_s": (1.0, 30 * 86_400.0),
     "share_max": (0.0, 1.0),
@@ -272,11 +275,18 @@ def set_setting(kv: Writer, command: commands.Set) -> int:
     settings = read_settings(kv)
     if command.name not in _SETTINGS:
         raise NotFound(f"there is no setting {command.name!r}; choose from {', '.join(_SETTINGS)}")
+    if command.automatic and command.name not in SCALING_RATES:
+        raise Refused(f"{command.name} cannot be auto; only {', '.join(SCALING_RATES)} can")
     low, high = _SETTINGS[command.name]
     if not low <= command.value <= high:
         raise Refused(f"{command.name} must be between {low:g} and {high:g}")
     value = type(getattr(settings, command.name))(command.value)
-    changed = msgspec.structs.replace(settings, **{command.name: value})
+    fixed = tuple(name for name in settings.fixed_rates if name != command.name)
+    if command.automatic:
+        value = getattr(SettingsRecord(), command.name)
+    elif command.name in SCALING_RATES and records.get_counters(kv).level >= LARGE_CLUSTERS:
+        fixed += (command.name,)
+    changed = msgspec.structs.replace(settings, fixed_rates=fixed, **{command.name: value})
     kv.put(records.SETTINGS_KEY, records.encode(changed))
     return 0
 

@@ -51,6 +51,7 @@ from cfs.fs.node.version import VERSION
 from cfs.fs.node.volume_keys import VolumeKeys
 from cfs.fs.root import bootstrap
 from cfs.fs.root.health.skew import MedianCappedClock
+from cfs.fs.root.segments.dispatcher import Dispatcher
 from cfs.fs.root.segments.rewriter import DataPath
 from cfs.fs.root.server import RootServer
 from cfs.fs.root.upgrade import MOUNTS_MAX
@@ -154,6 +155,7 @@ class MetaNode:
             ),
             uploader=uploader,
             ready=self._ensure_session,
+            dispatcher=Dispatcher(calls=self.process.pool, uploader=uploader),
         )
 
     def _open(self, directory: Path, *, rebuilt: bool) -> None:

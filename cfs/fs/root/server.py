@@ -142,9 +142,7 @@ class RootServer:
         self.vault = Vault(home.master_key(), entropy)
         sweep_of_shards = Sweep(view=view, shards=shards, calls=calls)
         self.collector = self._collector(view, calls, shards, sweep_of_shards)
-        self.jobs = Jobs(
-            node=name, replica=self.replica, clock=clock, busy=self.detector.clients_queue
-        )
+        self.jobs = self._build_jobs(name, clock)
         """The runner of background jobs (`cfs.fs.root.jobs.jobs`); register job kinds first."""
         insight = self._build_checks(view, calls, shards, clock, scrub_days)
         fragments = self._build_fragments(view, calls, sweep_of_shards)
@@ -183,6 +181,12 @@ class RootServer:
         self._build_tiering(view, calls, shards, entropy)
         self.admin = self._admin(clock, entropy, redundancy, plans, insight)
         self.handlers = self._all_handlers(self._build_service(home, view, clock, number))
+
+    def _build_jobs(self, name: str, clock: WallClock) -> Jobs:
+        return Jobs(
+            node=name, replica=self.replica, clock=clock, busy=self.detector.clients_queue,
+            busy_at=self.detector.clients_queue_at,
+        )  # fmt: skip
 
     def _build_service(
         self, home: NodeDirectory, view: ClusterView, clock: WallClock, number: Number
@@ -421,6 +425,8 @@ class RootServer:
     def _register_rewriter(
         self, mover: Mover, fragments: Fragments, shards: Shards, data: DataPath
     ) -> None:
+        if data.dispatcher is not None:
+            data.dispatcher.throttle = fragments.throttle.receive
         rewriter = Rewriter(
             replica=self.replica, mover=mover, fragments=fragments, shards=shards, data=data,
             free=self.collector.free,
@@ -471,6 +477,7 @@ class RootServer:
             free=self.collector.free,
             worker=self.workers["compactor"],
             busy=self.detector.clients_queue,
+            busy_at=self.detector.clients_queue_at,
             nearly_full=self._nearly_full,
             held=lambda: self._collection_suspended() or bool(self.jobs.active("reencode")),
         )

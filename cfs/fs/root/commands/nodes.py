@@ -11,7 +11,8 @@ from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.place import domains
 from cfs.core.place.replicas import REPLICAS
 from cfs.core.root import commands
-from cfs.core.root.nodes import read_settings
+from cfs.core.root.nodes import SCALING_RATES, read_settings
+from cfs.core.root.rates import default_rate
 from cfs.core.root.records import JobState, NodeRecord, SettingsRecord
 from cfs.fs.root.commands.admin import Table
 from cfs.fs.root.jobs.runner import Jobs
@@ -40,6 +41,7 @@ class NodeCommands:
             admin.ProfileSet: self._profile_set,
             admin.SettingsGet: self._settings_get,
             admin.SettingSet: self._set,
+            admin.SettingAuto: self._set_auto,
         }
 
     async def _drain_check(self, request: admin.DrainCheck, _by: str) -> admin.Done:
@@ -154,8 +156,18 @@ class NodeCommands:
         await self._replica.propose(commands.Set(name=request.name, value=request.value))
         return self._settings()
 
+    async def _set_auto(self, request: admin.SettingAuto, _by: str) -> admin.Settings:
+        levels.require(levels.LARGE_CLUSTERS, self._replica.require().level, "the value auto")
+        await self._replica.propose(commands.Set(name=request.name, value=0, automatic=True))
+        return self._settings()
+
     def _settings(self) -> admin.Settings:
-        return admin.Settings(settings=msgspec.structs.asdict(read_settings(self._replica.state)))
+        state = self._replica.state
+        values = msgspec.structs.asdict(read_settings(state))
+        del values["fixed_rates"]
+        rates = {name: default_rate(state, name) for name in SCALING_RATES}
+        scaled = {name: rate.total for name, rate in rates.items() if rate.per_node}
+        return admin.Settings(settings=values, scaled=scaled)
 
     def _profile(self) -> admin.CurrentProfile:
         profile = self._replica.cluster().profile

@@ -538,7 +538,7 @@ class Follower:
     async def _stage_all(self, link: Link, point: RecoveryPoint, site: SiteRecord) -> Chunks:
         self._worker.state = "bringing"
         count = self._replica.cluster().shard_count
-        _, uploader, ready = self._data
+        uploader, ready = self._data.uploader, self._data.ready
         await ready()
         reader = Metered(link.fragments, self._spend)
         remote_relocator = Relocator(shards=self._shards, data=DataPath(reader, uploader, ready))

@@ -11,8 +11,8 @@ import trio
 from cfs.core.api.cluster import ClusterMap
 from cfs.core.kv import Reader
 from cfs.fs.client.files import Files
+from cfs.fs.data import segment_reader
 from cfs.fs.root.replica import RootReplica
-from cfs.fs.root.segments import relocator
 
 
 class Incoming(Protocol):
@@ -52,7 +52,7 @@ class Link(Protocol):
         ...
 
     @property
-    def fragments(self) -> relocator.Reader:
+    def fragments(self) -> segment_reader.Reader:
         """The reader of the other site's segments."""
         ...
 
