@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import errno
 import math
+from itertools import takewhile
 from typing import Any
 
 import trio
@@ -37,8 +38,8 @@ from cfs.net.tasks import open_tasks
 CLOSE_TIMEOUT_S = 2.0
 ADOPTED_S = 3.0
 """Lease duration assumed after taking over another process's session, until a shard reports it."""
-DROPS_MAX = 4096
-"""Maximum leases released in one renewal."""
+DROPS_MAX = 16_384
+"""Maximum leases released in one renewal: about as many as `du` acquires between two."""
 
 
 class Session:
@@ -414,8 +415,9 @@ class Session:
         drops: list[Held] = []
         now = trio.current_time()
         for state in states:
-            while state.deferred_drops and next(iter(state.deferred_drops.values())) <= now:
-                del state.deferred_drops[ino := next(iter(state.deferred_drops))]
+            # One pass: finding a dict's first item steps over all that were deleted before it.
+            for ino, _ in list(takewhile(lambda due: due[1] <= now, state.deferred_drops.items())):
+                del state.deferred_drops[ino]
                 state.drops[ino] = state.drops.get(ino, 0) | Lease.READ
             later = {ino: state.drops.pop(ino) for ino in self._pins_in_use(state)}
             while state.drops and len(drops) < DROPS_MAX:
