@@ -2,6 +2,7 @@
 
 state           LMDB behind an in-memory overlay
 overlay         in-memory changes on top of a sorted store
+flush_delay     postpones flushes while a large directory is changing
 group_record    a group's header record in LMDB, key layout and record hashes
 transaction     one command's changes, applied atomically
 snapshot        streams a group's state to another replica

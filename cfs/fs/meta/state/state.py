@@ -212,6 +212,11 @@ class GroupState:
         """The 16-byte multiset hash of the replica's applied state; equal on equal replicas."""
         return self._digest.to_bytes(16, "little")
 
+    @property
+    def unflushed(self) -> Layer:
+        """The changes that the next flush will write."""
+        return self._active
+
     def get(self, key: bytes) -> bytes | None:
         """Return the value stored under `key`, or None."""
         values = self._active.values
