@@ -49,6 +49,8 @@ LARGE_CLUSTERS = 4
 """The feature level for `root.space` and the deletion of session records."""
 TIERING = 4
 """The cluster feature level that introduced tiering to an S3 bucket."""
+SHARD_INDEXES = 4
+"""The feature level for the trash index and the name indexes of large directories."""
 DRILLS = 4
 """Software that supports this level serves `node.crash`, whatever the cluster's level."""
 ROLLOUTS = 4

@@ -16,6 +16,7 @@
     admin         administrative commands and their replies (administrator -> root leader)
     rollout       canary upgrades (upgrade agent -> root leader)
     snapshots     listing and taking snapshots (root leader -> shard leader)
+    sorted_names  listing a large directory in key order (S3 gateway -> shard leader)
     trash         listing and purging the trash (client -> shard leader)
     s3            access keys and buckets (gateway -> root leader)
     trees         cloning and restoring directory trees (client -> root leader)

@@ -34,6 +34,7 @@ from cfs.core.api import (
     site,
     smb,
     snapshots,
+    sorted_names,
     store,
     tier,
     trash,
@@ -259,6 +260,15 @@ METHODS: tuple[Method, ...] = (
     _row(169, "meta.names", snapshots.FindNames, snapshots.FoundNames, _READERS, idempotent=True),
     _row(53, "meta.trash", trash.ListTrash, trash.ListTrashReply, _READERS, idempotent=True),
     _row(54, "meta.purge", trash.PurgeTrash, _E, _USERS, idempotent=True),
+    _row(131, "meta.find_trash", trash.FindTrash, trash.FindTrashReply, _READERS, idempotent=True),
+    _row(
+        132,
+        "meta.sorted_names",
+        sorted_names.SortedNames,
+        sorted_names.SortedNamesReply,
+        _READERS,
+        idempotent=True,
+    ),
     _row(
         55,
         "meta.limits",

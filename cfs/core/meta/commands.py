@@ -31,6 +31,8 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     DropSnapshot       Done            delete a snapshot, or prevent its creation
     SetTrash           Done            set the trash retention time
     EmptyTrash         Emptied         turn inodes in the trash into orphans
+    IndexTrash         Done            add a batch of entries to the trash index
+    IndexNames         Done            add a batch of entries to a directory's name index
     SetCaps            Capped          set the shard's shares of quotas
     MarkTree           Marked          assign a page of a directory to a quota tree
     Recount            Reclaimed       fsck: recount quota usage
@@ -66,6 +68,8 @@ from cfs.core.api.meta import ClientOp as ClientOp
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import Malformed
 from cfs.core.formats import UNREADABLE, Format
+from cfs.core.meta.index_commands import IndexNames as IndexNames
+from cfs.core.meta.index_commands import IndexTrash as IndexTrash
 from cfs.core.meta.mirror_commands import BeginLoad as BeginLoad
 from cfs.core.meta.mirror_commands import EndLoad as EndLoad
 from cfs.core.meta.mirror_commands import Evict as Evict
@@ -456,6 +460,8 @@ Command: TypeAlias = (
     | DropSnapshot
     | SetTrash
     | EmptyTrash
+    | IndexTrash
+    | IndexNames
     | SetCaps
     | MarkTree
     | Recount

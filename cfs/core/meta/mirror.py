@@ -26,7 +26,7 @@ from cfs.core.meta.records import INODE, PAGE, PRESENT, STATE, Present, since_of
 from cfs.core.meta.results import Done, Scanned, Shown
 from cfs.core.meta.versions import EPOCH_MAX
 
-SHARED = frozenset(b"idebnxouhHNygqm")
+SHARED = frozenset(b"idEebnxouhHNyYgqm")
 """The record kinds that are replicated between sites; see `keys`."""
 SERIAL_LEAP = 1 << 24
 """How many inode numbers a site failover skips, since the old primary may have used them."""

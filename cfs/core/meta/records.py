@@ -300,6 +300,18 @@ class Trashed(msgspec.Struct, frozen=True, array_like=True):
     name: bytes
 
 
+class IndexState(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The build progress of the trash index, or of a directory's name index."""
+
+    LEVEL: ClassVar[int] = levels.SHARD_INDEXES
+
+    complete: bool = False
+    after: bytes = b""
+    """The key of the last record that an incomplete build has indexed."""
+    quoted: bool = False
+    """Whether a name index orders its names as percent-encoded S3 keys."""
+
+
 class Usage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The usage of a tree, user or group in this shard, and its caps (-1 means unlimited)."""
 
@@ -432,5 +444,7 @@ DELETED = Codec(Deleted)
 TRIM = Codec(Trim)
 LOCAL_SNAPSHOTS = Codec(LocalSnapshots)
 TRASHED = Codec(Trashed)
+INDEX_STATE = Codec(IndexState)
+SLOT = Codec(Slot)
 USAGE = Codec(Usage)
 STATE = Codec(State)

@@ -26,6 +26,7 @@ from cfs.core.meta import (
     loading,
     local_snapshots,
     mirror,
+    name_index,
     namespace,
     orphans,
     packing,
@@ -36,6 +37,7 @@ from cfs.core.meta import (
     sessions,
     transactions,
     trash,
+    trash_index,
     trimming,
     versions,
 )
@@ -55,6 +57,8 @@ from cfs.core.meta.commands import (
     ExpireSession,
     Follow,
     ForgetSession,
+    IndexNames,
+    IndexTrash,
     InitShard,
     Lead,
     LoadRecords,
@@ -182,6 +186,8 @@ _RUN: dict[type[Any], Callable[[Draft, Any], Any]] = {
     Lead: mirror.lead,
     SetTrash: trash.set_trash,
     EmptyTrash: trash.empty,
+    IndexTrash: trash_index.build,
+    IndexNames: name_index.build,
     Accessed: attributes.accessed,
 }
 

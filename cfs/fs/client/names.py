@@ -27,9 +27,8 @@ from cfs.core.api.meta import Attr, Caller, Lease
 from cfs.core.api.protection import PROTECTION_LEVEL
 from cfs.core.errors import CfsError, FsError
 from cfs.core.ids import Ino, shard_of
-from cfs.core.meta import access
+from cfs.core.meta import access, link_notes
 from cfs.core.meta.entries import DOTS, NAME_BYTES_MAX, RESERVED, SNAPSHOTS
-from cfs.fs.client import link_notes
 from cfs.fs.client.annexes import Annexes
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.client import Client
