@@ -34,8 +34,10 @@ BACKLOG_MAX = 8192
 
 A leader keeps the orphans in memory, and a new one reads them all before it serves.
 """
-BACKLOG_WAIT_S = 0.5
-"""The longest such wait for one log entry, because open files may keep the backlog large."""
+PURGE_RATE_MIN = 1000
+"""The entries per second that are purged anyway, because open files may keep the backlog large."""
+BACKLOG_WAIT_S = 2.0
+"""The longest wait for the reaper. A client repeats its request after twice this time."""
 
 
 def page(leader: ShardLeader, request: ListTrash) -> Any:
@@ -72,6 +74,7 @@ def find(leader: ShardLeader, request: FindTrash) -> Any:
 async def purge(leader: ShardLeader, request: PurgeTrash) -> meta.Empty:
     """Permanently delete the requested inodes from the trash."""
     inos = request.inos
+    await _wait_for_reaper(leader, len(inos))
     for start in range(0, len(inos), EMPTIED_MAX):
         await _empty(leader, commands.EmptyTrash(inos=inos[start : start + EMPTIED_MAX]))
     return meta.Empty()
@@ -98,6 +101,7 @@ async def maintain(leader: ShardLeader, clock: WallClock, is_full: Callable[[], 
     async def step() -> None:
         while before_ns := is_due(leader.group.state, clock.time_ns()):
             await _empty(leader, commands.EmptyTrash(before_ns=before_ns))
+            await _wait_for_reaper(leader, EMPTIED_MAX)
         while _needs_index(leader) and not is_full():
             _, (result,) = await leader.work(commands.IndexTrash())
             if isinstance(result, results.Failed):
@@ -121,10 +125,13 @@ def _entries(state: Reader, rows: Iterable[TrashRow]) -> tuple[TrashEntry, ...]:
     )
 
 
-async def _empty(leader: ShardLeader, command: commands.EmptyTrash) -> None:
-    with trio.move_on_after(BACKLOG_WAIT_S):
+async def _wait_for_reaper(leader: ShardLeader, entries: int) -> None:
+    with trio.move_on_after(min(BACKLOG_WAIT_S, entries / PURGE_RATE_MIN)):
         while len(leader.orphans) > BACKLOG_MAX:  # noqa: ASYNC110 - briefly, and rarely
-            await trio.sleep(BACKLOG_WAIT_S / 10)
+            await trio.sleep(0.05)
+
+
+async def _empty(leader: ShardLeader, command: commands.EmptyTrash) -> None:
     _, (result,) = await leader.work(command)
     if isinstance(result, results.Emptied):
         for ino in result.inos:

@@ -106,16 +106,17 @@ def test_concurrent_callers_create_the_same_parents():
 
 def test_a_purge_slows_down_for_a_stalled_reaper_but_finishes(monkeypatch):
     monkeypatch.setattr(shard_trash, "BACKLOG_MAX", 0)
-    monkeypatch.setattr(shard_trash, "EMPTIED_MAX", 1)
+    monkeypatch.setattr(shard_trash, "PURGE_RATE_MIN", 1)
 
     async def scenario(world):
         files = await world.client("a")
         await fill_trash(world, files, 10)
         inos = [b"%d" % entry["ino"] for entry in await trash_entries(files)]
         world.services[1].shard_leader(0).table.opened = lambda _ino: True
+        await files.setxattr(TRASH, trash.PURGE, inos.pop())
         began = trio.current_time()
-        await files.setxattr(TRASH, trash.PURGE, b" ".join(inos[:4]))
-        assert trio.current_time() - began >= 3 * shard_trash.BACKLOG_WAIT_S
-        assert len(await trash_entries(files)) == len(inos) - 4
+        await files.setxattr(TRASH, trash.PURGE, b" ".join(inos))
+        assert trio.current_time() - began >= shard_trash.BACKLOG_WAIT_S
+        assert (await trash_entries(files), world.calls("meta.purge")) == ([], 2)
 
     run(scenario, seeds=1)
