@@ -145,8 +145,7 @@ class Dispatcher:
             check = await self._call(verifier, msgspec.structs.replace(request, verify=True), pace)
             if _outcome(check) != _outcome(built):
                 raise Unavailable(f"{self._name(builder)} and {self._name(verifier)} disagree")
-        names = {source.segment for source in request.sources}
-        if len(built.refs) not in (0, len(names)) or not names.issuperset(_unreadable(built)):
+        if not _answers(request, built):
             raise Unavailable(f"{self._name(builder)} reported on other segments than requested")
         return built
 
@@ -170,6 +169,19 @@ class Dispatcher:
     def _name(self, node_id: int) -> str:
         node = self._nodes.map.node(node_id)
         return f"node {node_id}" if node is None else node.name
+
+
+def _answers(request: Repack, reply: Repacked) -> bool:
+    """Return whether a reply names only the request's sources and its new segment."""
+    sizes = [source.size for source in request.sources]
+    profile, length = request.profile, container.built_length(0, sum(sizes))
+    copied = [sum(ref.stored + container.ROW_BYTES for ref in refs) for refs in reply.refs]
+    targets = {(r.segment, r.data, r.parity, r.segment_length) for refs in reply.refs for r in refs}
+    return (
+        copied in ([], sizes)
+        and targets <= {(request.segment, profile.data, profile.parity, length)}
+        and _unreadable(reply).keys() <= {source.segment for source in request.sources}
+    )
 
 
 def _unreadable(reply: Repacked) -> dict[bytes, bool]:

@@ -173,3 +173,14 @@ def test_more_nodes_copy_faster():
         return trio.current_time()
 
     assert run(scenario, 3) > 3 * run(scenario, 24)
+
+
+def test_without_a_verifier_a_builder_still_cannot_name_another_segment():
+    async def scenario(rig):
+        rig.fault = lambda _request, reply: Repacked(
+            refs=(tuple(replace(ref, segment=bytes(16)) for ref in reply.refs[0]),)
+        )
+        with pytest.raises(Unavailable, match="other segments than requested"):
+            await rig.copy(await rig.source())
+
+    run(scenario, 2, (1, 0))
