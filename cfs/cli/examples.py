@@ -169,6 +169,10 @@ cfs admin profile show
 cfs admin rebalance --dry-run
 # Rebalance in the background, at up to 100 MiB/s
 cfs admin rebalance --max-rate 100M --detach
+# See whether a split is due
+cfs admin groups show
+# Prepare for 200 storage nodes
+cfs admin groups set 4096
 # Restore the newest backup
 cfs admin restore /mnt/elsewhere/cfs --dir /var/lib/cfs/meta --master-key /media/usb/master.key
 # Verify and repair the entire cluster

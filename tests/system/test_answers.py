@@ -44,6 +44,7 @@ trash list MOUNT
 explain MOUNT/tree/large
 admin findings --all --files
 admin profile show
+admin groups show
 admin rebalance
 admin rebalance --dry-run
 admin node set storage1 --weight 2 --dry-run
@@ -87,6 +88,7 @@ admin jobs --all
 admin upgrade finish
 
 admin token create answers --role viewer
+admin groups set 1024
 backup create BESIDE/files
 nfs export add MOUNT/tree --to 192.0.2.0/24
 smb share add answers MOUNT/tree

@@ -17,6 +17,7 @@ from cfs.cli.commands import (
     events,
     index,
     jobs,
+    placement_groups,
     restore,
     scrub,
     top,
@@ -66,6 +67,7 @@ app.command("restore")(restore.restore)
 app.command("preflight")(preflight)
 app.add_typer(drill_app, name="drill")
 app.add_typer(admin_node.aliases, name="node")
+app.add_typer(placement_groups.app, name="groups")
 app.add_typer(upgrade.app, name="upgrade")
 profile_app = typer.Typer(help="Show or change the erasure coding profile.", no_args_is_help=True)
 app.add_typer(profile_app, name="profile")
@@ -167,6 +169,8 @@ def _parse_setting(name: str, value: str) -> float:
         raise ConfigurationError(f"'{value}' is not a number; use 0 or more") from None
     if not math.isfinite(number) or number < 0:
         raise ConfigurationError(f"{name} cannot be {value}; use 0 or more")
+    if name == "groups_per_node" and not number.is_integer():
+        raise ConfigurationError(f"{name} cannot be {value}; use a whole number")
     return number
 
 
@@ -209,6 +213,7 @@ _MEANING = {
     "warn_share": "storage disk usage that raises a warning",
     "critical_share": "storage disk usage that raises a critical alert",
     "uneven_share": "deviation from a node's fair share that triggers a rebalance; 0 disables it",
+    "groups_per_node": "placement groups per storage node below which they split; 0 disables it",
     "quiet_rate": "rate limit of automatic rebalancing and compaction",
     "site_period_s": "seconds between recovery points fetched by the secondary site",
     "audit_days": "days that entries stay in the audit log",

@@ -61,7 +61,7 @@ def init(
         ),
     ] = SHARD_COUNT,
     groups: Annotated[
-        int, typer.Option(help="Number of placement groups (permanent).")
+        int, typer.Option(help="Initial number of placement groups.")
     ] = PLACEMENT_COUNT,
     log_file: Annotated[str, typer.Option(help="Log file. Default: standard error.")] = "",
     follow: Annotated[

@@ -20,6 +20,7 @@ from cfs.fs.backup.format import (
     read_manifest,
     root_state,
 )
+from cfs.fs.backup.newer_map import adopt_map
 from cfs.fs.backup.quorum import make_sole_voter, require_all_groups
 from cfs.fs.backup.restore import require_empty, restore_node
 from cfs.fs.disk.real import RealDirectory
@@ -40,6 +41,13 @@ def restore(
     ] = None,
     name: Annotated[str, typer.Option("--backup", help="Backup name. Default: the newest.")] = "",
     node: Annotated[str, typer.Option(help="Metadata node to replace. Default: the first.")] = "",
+    map_from: Annotated[
+        Path | None,
+        typer.Option(
+            help="A directory with a storage node's 'map' file. Needed if data has moved between "
+            "nodes since the backup."
+        ),
+    ] = None,
     log_file: Annotated[str, typer.Option(help="Log file. Default: standard error.")] = "",
     endpoint: Endpoint = "",
     region: Region = "",
@@ -62,6 +70,11 @@ def restore(
         raise NotFound(f"the master key is not in {source}: specify it with --master-key FILE")
     if len(master) != MASTER_KEY_BYTES:
         raise Refused(f"{key} is not a master key; combine shares first with 'cfs key combine'")
+    if map_from is not None:
+        newer = NodeDirectory(map_from).load_map() if map_from.is_dir() else None
+        if newer is None:
+            raise NotFound(f"{map_from}/map does not exist: copy it from a storage node")
+        adopt_map(state, newer, int(time.time() * 1000))
     total = sum(group["records"] for group in manifest["groups"].values())
     replaced = restore_node(
         directory, objects, manifest, state, master, node=node, log_file=log_file,

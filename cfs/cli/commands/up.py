@@ -101,7 +101,7 @@ def up(
         int | None, typer.Option(help=f"Metadata shards (permanent). Default: {SHARD_COUNT}.")
     ] = None,
     groups: Annotated[
-        int | None, typer.Option(help=f"Placement groups (permanent). Default: {PLACEMENT_COUNT}.")
+        int | None, typer.Option(help=f"Initial placement groups. Default: {PLACEMENT_COUNT}.")
     ] = None,
     name: Annotated[str, typer.Option(help="Name of the cluster.")] = "local",
     follow: Annotated[

@@ -428,6 +428,30 @@ class RebalancePlan(Request[Plan], frozen=True, kw_only=True):
     weight: float | None = None
 
 
+class PlacementGroups(msgspec.Struct, frozen=True, kw_only=True):
+    """The number of placement groups, and the state of automatic splitting."""
+
+    groups: int
+    limit: int
+    storage_nodes: int
+    """The nodes that should hold data: not those that are joining, draining or out."""
+    groups_per_node: int
+    target: int
+    """The number after the automatic split that is due; otherwise equal to `groups`."""
+    blocked_by: str
+    """The reason why that split must wait, or empty."""
+
+
+class GroupsGet(Request[PlacementGroups], frozen=True, kw_only=True):
+    """Return the number of placement groups."""
+
+
+class GroupsSet(Request[PlacementGroups], frozen=True, kw_only=True):
+    """Split the placement groups. Raises Refused for an invalid count, or while data is moving."""
+
+    count: int
+
+
 # --- profile and settings
 
 
@@ -1566,6 +1590,8 @@ COMMANDS: tuple[Command, ...] = (
     _row("node_out", NodeOut, NodeName),
     _row("node_remove", NodeRemove, NodeName),
     _row("rebalance_plan", RebalancePlan, Plan),
+    _row("groups_get", GroupsGet, PlacementGroups),
+    _row("groups_set", GroupsSet, PlacementGroups),
     _row("profile_get", ProfileGet, CurrentProfile),
     _row("profile_set", ProfileSet, CurrentProfile),
     _row("settings", SettingsGet, Settings),

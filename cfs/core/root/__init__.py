@@ -8,6 +8,7 @@ machine            the deterministic state machine
 nodes              nodes, placement, settings and session ids
 rounds             garbage collection rounds
 moves              replacement of placement group members
+splits             splitting of placement groups
 jobs               background job records
 events             the cluster's event log
 audit              the audit log

@@ -279,6 +279,15 @@ class EndMoves(Command, frozen=True, kw_only=True, tag="end"):
     unproven: tuple[int, ...] = ()
 
 
+class SplitGroups(Command, frozen=True, kw_only=True, tag="split"):
+    """Raise the number of placement groups to a multiple of it; return how many were added."""
+
+    LEVEL: ClassVar[int] = 4
+
+    count: int
+    now_ms: int = 0
+
+
 class IssueSessions(Command, frozen=True, kw_only=True, tag="sessions"):
     """Allocate `count` session ids and return the first.
 
@@ -420,7 +429,7 @@ AnyCommand = (
     | RetireVolumeKeys | RotateAuthority | OpenRound | AdvanceRound | RoundDeleted | CloseRound
     | StartJob | ReportJob | ControlJob | NoteFindings | CloseFindings | NoteEvent | Audit
     | SetDisks | Tidied | Whole | RemoveNode | SetProfile | Set | BeginMoves | SwitchMoves
-    | CutLists | TurnMoves | EndMoves
+    | CutLists | TurnMoves | EndMoves | SplitGroups
     | BeginSnapshot | SettleSnapshot | DeleteSnapshot | ForgetSnapshot | SetSchedule
     | KeepTrash | PutQuota | ForgetQuota | RaiseTerm | SetLevel
     | SetSite | Mirror

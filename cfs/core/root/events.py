@@ -173,6 +173,9 @@ _DESCRIBERS: dict[type, Callable[[Reader, Any, int], list[tuple[str, str]]]] = {
     commands.Place: lambda _kv, c, _: [
         ("config", f"{len(c.lists)} placement groups are placed anew")
     ],
+    commands.SplitGroups: lambda _kv, c, added: (
+        [("config", f"{c.count - added} placement groups split into {c.count}")] if added else []
+    ),
     commands.RemoveNode: lambda _kv, c, _: [("node", f"node {c.node_id}{_REMOVED}")],
     commands.SetProfile: lambda _kv, c, _: [
         ("config", f"the erasure profile is {c.profile.data}+{c.profile.parity} from now on")

@@ -74,7 +74,7 @@ def start(kv: Writer, command: commands.StartJob) -> int:
     active = [j for j in jobs if not is_over(j)]
     refuse_duplicate(jobs, command.key)
     if len(active) >= ACTIVE_MAX:
-        raise Refused(f"{len(active)} jobs are unfinished: cancel some first")
+        raise Refused(f"{len(active)} jobs are unfinished, which is the limit: cancel some first")
     finished = [j for j in jobs if is_over(j)]
     for old in finished[: max(0, len(finished) + 1 - OVER_KEPT)]:
         kv.delete(long_key(records.JOB_PREFIX, old.number))

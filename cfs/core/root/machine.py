@@ -36,6 +36,7 @@ from cfs.core.root import (
     rounds,
     sites,
     snapshots,
+    splits,
 )
 from cfs.core.root.commands import Result
 from cfs.core.root.records import (
@@ -376,6 +377,7 @@ _APPLY: dict[type, Any] = {
     commands.CutLists: moves.cut,
     commands.TurnMoves: moves.turn,
     commands.EndMoves: moves.end,
+    commands.SplitGroups: splits.split,
     commands.IssueSessions: nodes.issue_sessions,
     commands.PutSecret: _put_secret_command,
     commands.AddVolumeKey: _add_volume_key,

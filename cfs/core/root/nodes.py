@@ -38,6 +38,7 @@ _SETTINGS = {
     "warn_share": (0.0, 1.0),
     "critical_share": (0.0, 1.0),
     "uneven_share": (0.0, 1.0),
+    "groups_per_node": (0.0, 200.0),
     "quiet_rate": (0.0, float(1 << 40)),
     "site_period_s": (1.0, 86_400.0),
     "audit_days": (1.0, 36_500.0),
@@ -223,7 +224,10 @@ def set_profile(kv: Writer, command: commands.SetProfile) -> int:
     """Change the erasure profile for new writes."""
     profile = command.profile
     if not (1 <= profile.data <= PROFILE_DATA_MAX and 1 <= profile.parity <= PROFILE_PARITY_MAX):
-        raise Malformed(f"{profile.data}+{profile.parity} is not a usable erasure profile")
+        raise Malformed(
+            f"{profile.data}+{profile.parity} is not a usable erasure profile: use 1 to "
+            f"{PROFILE_DATA_MAX} data and 1 to {PROFILE_PARITY_MAX} parity fragments"
+        )
     cluster = get(kv, ClusterRecord, records.CLUSTER_KEY)
     assert cluster is not None
     nodes = [r.node for r in records.get_all(kv, NodeRecord, records.NODE_PREFIX)]

@@ -248,6 +248,8 @@ class SettingsRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     """How long entries stay in the audit log."""
     node_rate: Annotated[int, Since(4)] = 0
     """The bytes per second that one node may receive from repairs and moves; 0 is unlimited."""
+    groups_per_node: Annotated[int, Since(4)] = 20
+    """Placement groups split when there are fewer than this per storage node; 0 disables it."""
 
 
 class DegradedRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -62,6 +62,7 @@ from cfs.fs.root.placement.placer import Placer
 from cfs.fs.root.placement.plans import Plans
 from cfs.fs.root.placement.redundancy import Redundancy
 from cfs.fs.root.placement.shortener import Shortener
+from cfs.fs.root.placement.splitter import Splitter
 from cfs.fs.root.placement.throttle import Throttle
 from cfs.fs.root.ports import Host
 from cfs.fs.root.quotas import Quotas
@@ -344,6 +345,8 @@ class RootServer:
     ) -> AdminCommands:
         self._audit: AuditLog = AuditLog(self.replica)
         self._smb = SmbCommands(self.replica, self.vault)
+        splitter = Splitter(self.replica, self.jobs)
+        self._leadership.other_workers.append(splitter.run)
         admin = AdminCommands(
             replica=self.replica,
             vault=self.vault,
@@ -356,6 +359,7 @@ class RootServer:
                 **JobCommands(self.jobs).table,
                 **NodeCommands(self.replica, redundancy, plans, self.jobs).table,
                 **insight.table,
+                **splitter.table,
                 **self.reports.table,
                 **self.tiering.table,
                 **self._smb.table,

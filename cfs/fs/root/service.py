@@ -211,6 +211,7 @@ class RootService:
         if again:
             admission.check_again(state, command.role, command.name)
             return await self._replica.propose(command)
+        admission.check_node_limit(state, command.role)
         superseded = admission.claim_name(state, command.role, command.name, command.now_ms)
         node_id = await self._replica.propose(command)
         if superseded:

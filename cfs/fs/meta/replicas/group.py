@@ -174,7 +174,8 @@ class Group:
         if len(command) > self._host.settings.entry_bytes_max:
             raise FsError(
                 errno.E2BIG,
-                f"a command of {len(command)} bytes is too long for the log: change less at a time",
+                f"a command of {len(command)} bytes is too long for the log, whose limit is "
+                f"{self._host.settings.entry_bytes_max} bytes: change less at a time",
             )
         result: tuple[int, Any] = await self._submit(
             lambda token: raft.Propose(token=token, data=command)

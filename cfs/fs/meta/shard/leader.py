@@ -514,8 +514,8 @@ class ShardLeader:
         owner = peer.role, peer.name
         count = sum(entry.owner == owner for entry in self.table.sessions.values())
         if count >= BOUNDS.sessions and peer.role != Role.META:
-            raise Refused(f"{peer.role} {peer.name} has {count} sessions open: stop some of its "
-            "mounts and programs, or wait a minute")  # fmt: skip
+            raise Refused(f"{peer.role} {peer.name} has {count} sessions open, the limit for one "
+            "member: stop some of its mounts and programs, or wait a minute")  # fmt: skip
 
     def renew(self, session: int, peer: Any, drop: Iterable[Held]) -> bool:
         """Renew a client session; return False if it is unknown or expiring. Raises Refused."""

@@ -7,7 +7,7 @@ job ends or is interrupted. The next leader resumes from the saved progress.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import msgspec
@@ -43,6 +43,7 @@ class _Running:
 
     def __init__(self, record: JobRecord, busy: Callable[[], bool]) -> None:
         self.rate = record.rate
+        self.kind = record.kind
         self.scope = trio.CancelScope()
         self.context = JobContext(record, Pace(lambda: self.rate, busy))
         self.saved = self.progress_fields()
@@ -137,6 +138,12 @@ class Jobs:
         """Return the unfinished background jobs of a kind."""
         records = jobs.read_jobs(self._replica.state)
         return [j for j in records if j.kind == kind and not jobs.is_over(j)]
+
+    def is_stopping(self, kinds: Collection[str]) -> bool:
+        """Return whether a job of these kinds has been stopped, but its task has not ended yet."""
+        records = jobs.read_jobs(self._replica.state)
+        wanted = {job.number for job in records if job.state == JobState.RUNNING}
+        return any(r.kind in kinds and n not in wanted for n, r in self._running.items())
 
     def describe(self) -> list[Job]:
         """Return every recorded job with its current progress, oldest first."""

@@ -59,6 +59,9 @@ class Placer:
             self._worker.state = "idle"
 
     async def _propose(self, cluster_map: ClusterMap, counters: records.Counters) -> None:
+        if not counters.written and _may_hold_replicated_data(cluster_map):
+            await self._replica.propose(commands.IssueSessions())  # this sets `written`
+            return
         epoch = counters.placement_epoch
         # In a thread, because 1024 groups over 100 nodes take a second and Raft shares this event
         # loop. A concurrent change makes the state machine reject the plan.
@@ -74,6 +77,12 @@ class Placer:
         if not lists and not groups:
             self._planned = epoch
             self._worker.progress = f"as planned at epoch {epoch}"
+
+
+def _may_hold_replicated_data(cluster_map: ClusterMap) -> bool:
+    """Return whether this is a secondary site that can store data, which needs no client."""
+    copies = cluster_map.profile.parity + 1
+    return bool(cluster_map.follows) and any(len(m) >= copies for m in cluster_map.placement)
 
 
 def plan_lists(
