@@ -38,7 +38,9 @@ def adopt_map(state: Writer, newer: ClusterMap, now_ms: int) -> None:
             f"the map (epoch {newer.epoch}) is older than the backup (epoch {counters.epoch}): "
             "use the map of a storage node that ran until the metadata nodes were lost"
         )
+    _check_consistent(state, newer, cluster.placement_count)
     _adopt_nodes(state, newer, now_ms)
+    _adopt_revocations(state, newer, now_ms)
     _adopt_groups(state, newer)
     cluster = msgspec.structs.replace(
         cluster, placement_count=len(newer.placement), profile=newer.profile
@@ -50,6 +52,23 @@ def adopt_map(state: Writer, newer: ClusterMap, now_ms: int) -> None:
     records.put_counters(
         state, msgspec.structs.replace(counters, epoch=newer.epoch, next_node=next_node)
     )
+
+
+def _check_consistent(state: Writer, newer: ClusterMap, old_count: int) -> None:
+    """Raise Refused for a map that cannot follow from the backup; its file has no checksum."""
+    known = [r.node for r in records.get_all(state, NodeRecord, records.NODE_PREFIX)]
+    storage = {node.node_id for node in newer.nodes if node.role == Role.STORAGE}
+    members = {node for group in newer.placement for node in group}
+    members |= {node for move in newer.moves for node in (move.source, move.target) if node}
+    if (
+        not storage
+        or not members <= storage
+        or any(node.role != Role.STORAGE and node.node_id in storage for node in known)
+        or len(newer.placement) % old_count
+    ):
+        raise Refused(
+            "the map's nodes or placement groups are inconsistent: use another storage node's map"
+        )
 
 
 def _adopt_nodes(state: Writer, newer: ClusterMap, now_ms: int) -> None:
@@ -74,8 +93,19 @@ def _adopt_nodes(state: Writer, newer: ClusterMap, now_ms: int) -> None:
     for removed in known:
         state.delete(records.number_key(records.NODE_PREFIX, removed))
     for certificate in records.get_all(state, CertificateRecord, records.CERTIFICATE_PREFIX):
-        if certificate.node_id in known or certificate.serial in newer.revoked:
+        if certificate.node_id in known:
             records.put_certificate(state, msgspec.structs.replace(certificate, revoked=True))
+
+
+def _adopt_revocations(state: Writer, newer: ClusterMap, now_ms: int) -> None:
+    for serial in newer.revoked:
+        key = records.long_key(records.CERTIFICATE_PREFIX, serial)
+        # Of a member that joined after the backup, only the serial number is known.
+        certificate = records.get(state, CertificateRecord, key) or CertificateRecord(
+            serial=serial, role=Role.CLIENT.value, name=f"unknown-{serial:x}", node_id=0,
+            expires_ms=now_ms + 1000 * LEAF_VALID_S,
+        )  # fmt: skip
+        records.put_certificate(state, msgspec.structs.replace(certificate, revoked=True))
 
 
 def _record_certificate(state: Writer, node: Node, now_ms: int) -> None:

@@ -107,6 +107,15 @@ def test_a_backup_adopts_the_nodes_groups_and_moves_of_a_later_map():
     move(root, 5, nodes[0], joined)
     root.do(c.BeginMoves(moves=(c.Replacement(6, nodes[1], joined),)))
     new = read_map(root.kv)
+    new = msgspec.structs.replace(new, revoked=(*new.revoked, 1 << 60))
+    usurper = msgspec.structs.replace(new.node(joined), node_id=1)
+    for damage in (
+        {"placement": new.placement[:7]},
+        {"placement": ((99,),) * 8},
+        {"nodes": (usurper, *new.nodes[1:])},
+    ):
+        with pytest.raises(Refused, match="inconsistent"):
+            adopt_map(backup.kv, msgspec.structs.replace(new, **damage), 1)
     adopt_map(backup.kv, new, 1)
     assert read_map(backup.kv) == msgspec.structs.replace(new, list_epochs=(new.epoch,) * 8)
     assert backup.kv.get(records.CLUSTER_KEY) == root.kv.get(records.CLUSTER_KEY)
