@@ -165,6 +165,10 @@ cfs admin node set b-disk --domain zone1/rack2/b --dry-run
 cfs admin profile set 4+2
 # Print the profile as DATA+PARITY
 cfs admin profile show
+# Show the size and the leader of each metadata shard
+cfs admin shards list
+# Grow to 16 metadata shards
+cfs admin shards set 16
 # Show how much data would move
 cfs admin rebalance --dry-run
 # Rebalance in the background, at up to 100 MiB/s

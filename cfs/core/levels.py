@@ -47,6 +47,8 @@ SITE_CONTROLS = 4
 """The feature level for local snapshots, replication controls and secondary eviction."""
 LARGE_CLUSTERS = 4
 """The feature level for `root.space` and the deletion of session records."""
+SHARD_GROWTH = 4
+"""The feature level for adding shards and for spreading directories automatically."""
 TIERING = 4
 """The cluster feature level that introduced tiering to an S3 bucket."""
 DRILLS = 4

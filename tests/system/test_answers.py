@@ -44,6 +44,7 @@ trash list MOUNT
 explain MOUNT/tree/large
 admin findings --all --files
 admin profile show
+admin shards list
 admin rebalance
 admin rebalance --dry-run
 admin node set storage1 --weight 2 --dry-run
@@ -129,6 +130,7 @@ ELSEWHERE = {
     "cfs tier evict", "cfs tier recall", "cfs tier remove",
     # Checked through their aliases in `cfs admin node`:
     "cfs node add", "cfs node drain", "cfs node remove", "cfs node set", "cfs node usage",
+    "cfs admin shards set",
     "cfs admin preflight", "cfs admin drill leader", "cfs admin drill node",
     "cfs admin drill restore", "cfs admin drill site", "cfs bench",
     "cfs admin query", "cfs admin top-users", "cfs admin top-dirs", "cfs admin find",

@@ -19,6 +19,7 @@ from cfs.cli.commands import (
     jobs,
     restore,
     scrub,
+    shards,
     top,
     upgrade,
     webhook,
@@ -66,6 +67,7 @@ app.command("restore")(restore.restore)
 app.command("preflight")(preflight)
 app.add_typer(drill_app, name="drill")
 app.add_typer(admin_node.aliases, name="node")
+app.add_typer(shards.app, name="shards")
 app.add_typer(upgrade.app, name="upgrade")
 profile_app = typer.Typer(help="Show or change the erasure coding profile.", no_args_is_help=True)
 app.add_typer(profile_app, name="profile")

@@ -98,7 +98,7 @@ def up(
         typer.Option(help="Erasure coding profile. Default: 2+1, or 4+2 from six storage nodes."),
     ] = "",
     shards: Annotated[
-        int | None, typer.Option(help=f"Metadata shards (permanent). Default: {SHARD_COUNT}.")
+        int | None, typer.Option(help=f"Metadata shards at first. Default: {SHARD_COUNT}.")
     ] = None,
     groups: Annotated[
         int | None, typer.Option(help=f"Placement groups (permanent). Default: {PLACEMENT_COUNT}.")
@@ -244,10 +244,12 @@ def unapplied_options(
             f"{cluster_map.profile.data}+{cluster_map.profile.parity}; change it with "
             f"'cfs admin profile set {profile.data}+{profile.parity}'"
         )
-    for requested, actual, noun in (
-        (shards, cluster_map.shard_count, "shards"),
-        (groups, len(cluster_map.placement), "placement groups"),
-    ):
+    if shards not in (None, cluster_map.shard_count):
+        warnings.append(
+            f"the cluster keeps its {cluster_map.shard_count} shards; add more with "
+            "'cfs admin shards set'"
+        )
+    for requested, actual, noun in ((groups, len(cluster_map.placement), "placement groups"),):
         if requested not in (None, actual):
             warnings.append(
                 f"the cluster keeps its {actual} {noun}: the number is fixed at creation"

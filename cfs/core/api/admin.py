@@ -642,6 +642,34 @@ class JobControl(Request[JobReply], frozen=True, kw_only=True):
     """The new limit for the `rate` action, in bytes per second; 0 means unlimited."""
 
 
+# --- shards
+
+
+class ShardRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A metadata shard; `inodes` is None and `leader` is empty if it does not respond."""
+
+    shard: int
+    inodes: int | None
+    leader: str
+    replicas: tuple[str, ...]
+
+
+class ShardRows(msgspec.Struct, frozen=True, kw_only=True):
+    """The metadata shards, in order."""
+
+    shards: tuple[ShardRow, ...]
+
+
+class ShardList(Request[ShardRows], frozen=True, kw_only=True):
+    """List the metadata shards."""
+
+
+class ShardCountSet(Request[JobId], frozen=True, kw_only=True):
+    """Start the job that raises the number of metadata shards. Raises Refused."""
+
+    count: int
+
+
 # --- quotas
 
 
@@ -1566,6 +1594,8 @@ COMMANDS: tuple[Command, ...] = (
     _row("node_out", NodeOut, NodeName),
     _row("node_remove", NodeRemove, NodeName),
     _row("rebalance_plan", RebalancePlan, Plan),
+    _row("shard_list", ShardList, ShardRows),
+    _row("shard_count_set", ShardCountSet, JobId),
     _row("profile_get", ProfileGet, CurrentProfile),
     _row("profile_set", ProfileSet, CurrentProfile),
     _row("settings", SettingsGet, Settings),

@@ -123,6 +123,10 @@ class ClusterMap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     follows: str = ""
     """The name of the primary site if this site is read-only, otherwise empty."""
 
+    def is_pending(self, group: int) -> bool:
+        """Return whether a Raft group belongs to a shard that is still being added."""
+        return group > self.shard_count
+
     def node(self, node_id: int) -> Node | None:
         """Find a node in the cluster map by its id."""
         return next((n for n in self.nodes if n.node_id == node_id), None)

@@ -52,6 +52,9 @@ steps              transaction steps: check, hold, apply, release
 intents            stored transaction state
 mirror             a shard at a secondary site
 mirror_commands    the site replication commands
+seeding            initialises a shard that is added to a running cluster
+seed_commands      the commands for that
+spreading          rules for placing new directories in other shards
 loading            restores the records of a full backup
 snapshot_records   reads a local snapshot, or its differences from another
 changed_inodes     finds what has changed since a snapshot

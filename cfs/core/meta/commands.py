@@ -41,6 +41,9 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     Follow             Done            make the shard a read-only secondary
     Lead               Done            make the shard writable
     Evict              Scanned         release data that the primary has deleted
+    SetShardCount      Done            record that shards are being added
+    AddDeleted         Done            copy ranges of deleted segments into a new shard
+    Seed               Done            give a new shard the state that all shards share
     BeginLoad          Done            make an empty shard read-only for a restore
     LoadRecords        Done            add records from a backup
     EndLoad            Done            make a restored shard writable
@@ -77,6 +80,9 @@ from cfs.core.meta.mirror_commands import Unstage as Unstage
 from cfs.core.meta.quota_commands import MarkTree as MarkTree
 from cfs.core.meta.quota_commands import Recount as Recount
 from cfs.core.meta.quota_commands import SetCaps as SetCaps
+from cfs.core.meta.seed_commands import AddDeleted as AddDeleted
+from cfs.core.meta.seed_commands import Seed as Seed
+from cfs.core.meta.seed_commands import SetShardCount as SetShardCount
 from cfs.core.meta.snapshot_commands import DropLocalSnapshot as DropLocalSnapshot
 from cfs.core.meta.snapshot_commands import DropSnapshot as DropSnapshot
 from cfs.core.meta.snapshot_commands import EmptyTrash as EmptyTrash
@@ -467,6 +473,9 @@ Command: TypeAlias = (
     | TakeLocalSnapshot
     | DropLocalSnapshot
     | PurgeRetired
+    | SetShardCount
+    | AddDeleted
+    | Seed
     | BeginLoad
     | LoadRecords
     | EndLoad

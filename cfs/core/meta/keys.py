@@ -37,6 +37,7 @@
     S key                           staged record from the primary site; see `mirror`
     F                               the shard is a secondary
     V                               the staged records are partly applied
+    A                               the addition of shards; see `seeding`
     L                               a backup is being restored; see `loading`
     P                               the current replication pass; see `mirror`
 
@@ -78,6 +79,7 @@ FOLLOWS = b"F"
 SHOWING = b"V"
 PASS = b"P"
 LOADING = b"L"
+GROWTH = b"A"
 RENAME_LOCK = b"lR"
 LOCAL_SNAPSHOTS = b"M"
 KEPT_PAGES = (b"he", b"ve")

@@ -293,6 +293,16 @@ class LocalSnapshots(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     """The highest number of any site-local (unreplicated) snapshot ever taken or deleted."""
 
 
+class Growth(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """A shard's record of the addition of shards; see `seeding`."""
+
+    LEVEL: ClassVar[int] = levels.SHARD_GROWTH
+
+    shard_count: int = 0
+    seed: int = 0
+    """The number of the last `Seed` command that was applied."""
+
+
 class Trashed(msgspec.Struct, frozen=True, array_like=True):
     """The last name and parent directory of an inode in the trash."""
 
@@ -431,6 +441,7 @@ CONDEMNATION = Codec(Condemnation)
 DELETED = Codec(Deleted)
 TRIM = Codec(Trim)
 LOCAL_SNAPSHOTS = Codec(LocalSnapshots)
+GROWTH = Codec(Growth)
 TRASHED = Codec(Trashed)
 USAGE = Codec(Usage)
 STATE = Codec(State)

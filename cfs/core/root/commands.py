@@ -25,6 +25,8 @@ from cfs.core.root.quotas import PutQuota as PutQuota
 from cfs.core.root.quotas import RaiseTerm as RaiseTerm
 from cfs.core.root.records import CertificateRecord
 from cfs.core.root.replication import SetReplication as SetReplication
+from cfs.core.root.shards import ActivateShards as ActivateShards
+from cfs.core.root.shards import AddShards as AddShards
 from cfs.core.root.sites import Mirror as Mirror
 from cfs.core.root.sites import SetSite as SetSite
 from cfs.core.root.snapshot_commands import BeginLocalSnapshot as BeginLocalSnapshot
@@ -423,7 +425,7 @@ AnyCommand = (
     | CutLists | TurnMoves | EndMoves
     | BeginSnapshot | SettleSnapshot | DeleteSnapshot | ForgetSnapshot | SetSchedule
     | KeepTrash | PutQuota | ForgetQuota | RaiseTerm | SetLevel
-    | SetSite | Mirror
+    | SetSite | Mirror | AddShards | ActivateShards
     | BeginLocalSnapshot | SetLocalSchedule | SetReplication
 )  # fmt: skip
 

@@ -177,6 +177,7 @@ _DESCRIBERS: dict[type, Callable[[Reader, Any, int], list[tuple[str, str]]]] = {
     commands.SetProfile: lambda _kv, c, _: [
         ("config", f"the erasure profile is {c.profile.data}+{c.profile.parity} from now on")
     ],
+    commands.ActivateShards: lambda _kv, c, _: [("config", f"the cluster has {c.count} shards")],
     commands.Set: lambda _kv, c, _: [("config", f"{c.name} set to {c.value:g}")],
     commands.StartJob: lambda _kv, c, value: [
         ("job", f"job {value} ({c.kind}) started by {c.started_by}")

@@ -34,6 +34,7 @@ from cfs.core.root import (
     records,
     replication,
     rounds,
+    shards,
     sites,
     snapshots,
 )
@@ -404,6 +405,8 @@ _APPLY: dict[type, Any] = {
     commands.PutQuota: quotas.put,
     commands.ForgetQuota: quotas.forget,
     commands.RaiseTerm: quotas.raise_term,
+    commands.AddShards: shards.add,
+    commands.ActivateShards: shards.activate,
     commands.SetLevel: _set_level,
     commands.SetSite: sites.set_site,
     commands.Mirror: sites.mirror,

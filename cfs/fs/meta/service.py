@@ -195,6 +195,8 @@ class MetaService:
         with scope:
             try:
                 if leader.group.state.get(keys.STATE) is None:
+                    if leader.shard >= self._shard_count():  # it is being added
+                        await leader.group.log_config()
                     await leader.propose(commands.InitShard(root=leader.shard == ROOT_SHARD))
                 await leader.run(*self._workers)
             except Retryable as error:
@@ -337,9 +339,11 @@ class MetaService:
         return self.shard_leader(ROOT_SHARD).deadlock_detector.report(request)
 
     async def _watch_locks(self, leader: ShardLeader) -> None:
-        while self._shard_count() > 1:
-            await trio.sleep(lock_graph.PERIOD_S)
-            await lock_graph.report_waits(leader.shard, leader.locks, self.transactions.leaders)
+        async def step() -> None:
+            if self._shard_count() > 1:
+                await lock_graph.report_waits(leader.shard, leader.locks, self.transactions.leaders)
+
+        await run_periodically(step, lock_graph.PERIOD_S, wait_first=True)
 
     async def _session(
         self, context: Context, request: meta.OpenSession, _payload: Any

@@ -9,6 +9,7 @@ for the group's leader to contact it. A group that this node leads changes one s
 4. Leadership moves to the preferred voter, if that voter is up and has caught up. Nodes that
    are being upgraded give up their leaderships and receive none.
 
+The voters of a shard that is being added create its group with themselves as the membership.
 A node is removed from a group's membership before its replica is deleted.
 """
 
@@ -141,8 +142,9 @@ class Members:
             if mine and wanted.group not in self._host.groups:
                 if self._host.disk_space.full_reason:
                     return
+                founders = wanted.voters if self._view.map.is_pending(wanted.group) else ()
                 try:
-                    self._host.create(wanted.group, ())
+                    self._host.create(wanted.group, founders)
                 except NoSpace as error:  # retried in the next pass
                     if not self._disk_full:
                         _LOG.warning("disk_full", group=wanted.group, error=str(error))

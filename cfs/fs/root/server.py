@@ -39,6 +39,7 @@ from cfs.fs.root.commands.nfs import NfsCommands
 from cfs.fs.root.commands.nodes import NodeCommands
 from cfs.fs.root.commands.quotas import QuotaCommands
 from cfs.fs.root.commands.s3 import S3Commands
+from cfs.fs.root.commands.shards import ShardCommands
 from cfs.fs.root.commands.smb import SmbCommands
 from cfs.fs.root.commands.snapshots import SnapshotCommands
 from cfs.fs.root.commands.usage import ClusterUsage
@@ -79,6 +80,7 @@ from cfs.fs.root.segments.rewriter import DataPath, Rewriter
 from cfs.fs.root.segments.survey import SegmentUsage, Survey
 from cfs.fs.root.segments.sweep import Sweep
 from cfs.fs.root.service import Number, RootService, plain_session_number
+from cfs.fs.root.shard_growth import ShardGrowth
 from cfs.fs.root.sites.link import Links
 from cfs.fs.root.sites.replication import SiteReplication
 from cfs.fs.root.snapshots import Snapshots
@@ -165,6 +167,7 @@ class RootServer:
         self._gateways = Gateways(self.replica, self.vault)
         self.status = self._status(node_id, view, shards, outgrown)
         self.reports = self._build_reports(name, home, shards)
+        self._build_shard_growth(view, shards, quotas)
         self._replication = self._build_replication(links, shards, all_shards, data)
         self._build_upgrades()
         self._leadership = RootLeadership(
@@ -219,6 +222,14 @@ class RootServer:
         self.jobs.register(master.kind)
         return master
 
+    def _build_shard_growth(self, view: ClusterView, shards: Shards, quotas: Quotas) -> None:
+        self._growth: ShardGrowth = ShardGrowth(replica=self.replica, shards=shards, jobs=self.jobs)
+        self._growth.locks += self._restores.excluded, self.snapshots.excluded, quotas.excluded
+        self.jobs.register(self._growth.kind)
+        self._shard_commands = ShardCommands(
+            replica=self.replica, view=view, shards=shards, jobs=self.jobs, nodes=self.status.nodes
+        )
+
     def _build_snapshots(self, shards: AllShards) -> Snapshots:
         return Snapshots(replica=self.replica, shards=shards, worker=self.workers["snapshots"])
 
@@ -254,7 +265,7 @@ class RootServer:
             replica=self.replica, shards=shards, all_shards=all_shards, snapshots=self.snapshots,
             vault=self.vault, data=data, links=links, worker=self.workers["site"],
             client=self._trees.client, capacity=self._capacity, jobs=self.jobs,
-            resolve=self._paths.resolve, observed=self.status.observed,
+            resolve=self._paths.resolve, observed=self.status.observed, growth=self._growth,
         )  # fmt: skip
 
     def _capacity(self) -> int | None:
@@ -356,6 +367,7 @@ class RootServer:
                 **JobCommands(self.jobs).table,
                 **NodeCommands(self.replica, redundancy, plans, self.jobs).table,
                 **insight.table,
+                **self._shard_commands.table,
                 **self.reports.table,
                 **self.tiering.table,
                 **self._smb.table,
@@ -455,7 +467,7 @@ class RootServer:
 
     def _collection_suspended(self) -> bool:
         arriving = self._replication is not None and self._replication.arriving
-        return arriving or relinker.in_progress(self.jobs.active)
+        return arriving or self._growth.busy or relinker.in_progress(self.jobs.active)
 
     def _compactor(
         self, shards: Shards, data: DataPath | None, sweep_of_shards: Sweep
@@ -501,12 +513,16 @@ class RootServer:
     ) -> None:
         replica, vault = self.replica, self.vault
         catalog = self.backup_catalog = BackupCatalog(replica, vault)
-        restores = Restores(
+        self._restores: Restores = Restores(
             replica=replica, vault=vault, catalog=catalog, limits=quotas, jobs=self.jobs,
             shards=AllShards(shards, lambda: view.map.shard_count),
         )  # fmt: skip
         self._backups: BackupService = BackupService(
-            replica=replica, vault=vault, catalog=catalog, worker=self.snapshots, restores=restores
+            replica=replica,
+            vault=vault,
+            catalog=catalog,
+            worker=self.snapshots,
+            restores=self._restores,
         )
         self._backup_scheduler: BackupScheduler = BackupScheduler(
             replica=replica, catalog=catalog, service=self._backups, jobs=self.jobs, shards=shards,

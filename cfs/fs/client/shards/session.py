@@ -99,6 +99,15 @@ class Session:
         state = self._shards.get(shard)
         return state is not None and state.full
 
+    def is_loaded(self, shard: int) -> bool:
+        """Return whether a shard spreads new directories automatically, as of its last reply."""
+        state = self._shards.get(shard)
+        return state is not None and state.loaded and self._router.shards() > 1
+
+    def level(self) -> int:
+        """Return the cluster's feature level."""
+        return self._router.level()
+
     def check_space(self, shard: int) -> None:
         """Raise ENOSPC if the shard is full; call before acknowledging a change locally."""
         if self.is_full(shard):
@@ -241,7 +250,7 @@ class Session:
                     assert isinstance(reply, meta.MutateReply)
                     state.limits = max(state.limits, reply.limits)
                     state.at = max(state.at, reply.at)
-                    state.full = reply.full
+                    state.full, state.loaded = reply.full, reply.loaded
                     if any(r.error and r.error[0] == SessionExpired.code for r in reply.results):
                         await self._open(state, deadline, state.trust_until, expired=True)
                     return reply

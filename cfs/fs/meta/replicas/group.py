@@ -249,6 +249,15 @@ class Group:
                 raise Unavailable(f"group {self.group}: leadership lost while changing members")
             await self._progress.park()
 
+    async def log_config(self) -> None:
+        """Commit the initial membership as a log entry, for replicas that start without it."""
+        config = self.machine.config
+        await self._submit(
+            lambda token: raft.ProposeConfig(
+                token=token, voters=config.voters, learners=config.learners
+            )
+        )
+
     async def transfer(self, peer: int) -> None:
         """Hand leadership to `peer`. Raises NotLeader, Unavailable when it did not take over."""
         if self.machine.role != "leader":

@@ -10,6 +10,7 @@ changes        feeds the file index
 backups        reads and loads the records of full backups
 access_times   stores the access times that clients report
 quota_share    requests more quota before an operation needs it
+spreader       chooses the new directories that go to other shards
 full_disk      refuses operations while the metadata disks are full
 packer         moves small files into deduplicated segments
 reaper         reclaims unlinked inodes

@@ -53,6 +53,7 @@ from cfs.fs.meta.shard.freezer import Freezer
 from cfs.fs.meta.shard.quota_share import QuotaShares
 from cfs.fs.meta.shard.read_barrier import ReadBarrier
 from cfs.fs.meta.shard.session_sweep import SessionSweep
+from cfs.fs.meta.shard.spreader import Spreader
 from cfs.net.accounts import BOUNDS
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
@@ -125,6 +126,7 @@ class ShardLeader:
         self.locks = LockQueue(group=group, table=self.table, recalls=self.recalls)
         self.freezer = Freezer(group=group, recalls=self.recalls, propose=self.propose)
         self.replayer = Replayer(group, self._propose)
+        self.spreader = Spreader(group, clock)
         self.quota_shares = QuotaShares(shard=shard, group=group)
         self.barrier = ReadBarrier(closed=mirror.showing(group.state))
         self.deadlock_detector = DeadlockDetector()

@@ -101,7 +101,11 @@ class Mutations:
             at = max(at, index)
         at = at or leader.group.applied
         return meta.MutateReply(
-            at=at, results=tuple(results), limits=leader.quota_shares.version, full=full
+            at=at,
+            results=tuple(results),
+            limits=leader.quota_shares.version,
+            full=full,
+            loaded=leader.spreader.is_loaded(),
         )
 
     async def _refuse_for_space(

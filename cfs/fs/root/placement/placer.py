@@ -68,6 +68,8 @@ class Placer:
             await self._replica.propose(commands.Place(placement_epoch=epoch, lists=lists))
             epoch = records.get_counters(self._replica.state).placement_epoch
         groups = await self._threads.run(plan_groups, cluster_map)
+        # All voters of a new group must create it with the same membership.
+        groups = tuple(g for g in groups if not cluster_map.is_pending(g.group))
         if groups:
             _LOG.info("replicas_change", groups=len(groups))
             await self._replica.propose(commands.PlaceGroups(placement_epoch=epoch, groups=groups))

@@ -106,13 +106,15 @@ class Follower:
         connect: Connect, data: DataPath, worker: Worker, invite: Callable[[], Awaitable[str]],
         site_state: SiteState, capacity: Callable[[], int | None],
         raise_level: Callable[[], Awaitable[object]] | None = None,
+        match_shards: Callable[[int], Awaitable[None]] | None = None,
     ) -> None:  # fmt: skip
         """Create the worker that replicates from the primary site.
 
         `invite` creates an invitation to this site, `capacity` returns its size (see `_fits`),
-        and `raise_level` runs `cfs admin upgrade finish`.
+        and `raise_level` runs `cfs admin upgrade finish`. `match_shards` is `ShardGrowth.match`.
         """
         self._raise_level = raise_level
+        self._match_shards = match_shards
         self._site_state = site_state
         self._capacity = capacity
         self._all = all_shards
@@ -327,6 +329,7 @@ class Follower:
             return False
         self.busy = True
         point = await self._request_point(link, site)
+        await self._follow_shards(point)
         before = read_replication(self._replica.state).evicted_moment
         await self._replica.propose(commands.SetReplication(evicted_moment=site.moment))
         released = await space.evict(
@@ -422,6 +425,7 @@ class Follower:
         requested_ms = self._replica.now_ms()
         await self._fits(link, site)  # before the primary marks a recovery point
         point = given or await self._request_point(link, site)
+        await self._follow_shards(point)
         await self._keys(link)
         copied = await self._stage_all(link, point, site)
         if any(self._lacking.values()):
@@ -468,13 +472,14 @@ class Follower:
     async def _fits(self, link: Link, site: SiteRecord) -> None:
         """Raise Refused if this site's shard count, feature level or capacity does not fit."""
         local, remote = self._replica.cluster(), link.map
-        if remote.shard_count != local.shard_count:
+        level = self._replica.require().level
+        can_grow = max(level, remote.level) >= levels.SHARD_GROWTH
+        if remote.shard_count != local.shard_count and not can_grow:
             raise Refused(
                 f"{remote.name} has {remote.shard_count} shards, {local.name} "
                 f"{local.shard_count}: recreate {local.name} with an invitation from "
                 f"{remote.name}"
             )
-        level = self._replica.require().level
         if levels.of_records(remote.level) > level:
             raise Refused(
                 f"{remote.name} is at feature level {remote.level}, {local.name} at "
@@ -490,6 +495,11 @@ class Follower:
                 f"{remote.name} has {amount(needed)} of data, and {local.name} has space "
                 f"for {amount(capacity)}: add storage nodes or disks to {local.name}"
             )
+
+    async def _follow_shards(self, point: RecoveryPoint) -> None:
+        """Add the shards that the primary has added."""
+        if self._match_shards is not None:
+            await self._match_shards(point.shard_count)
 
     async def _request_point(self, link: Link, site: SiteRecord) -> RecoveryPoint:
         self._worker.state = "asking"
