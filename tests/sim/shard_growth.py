@@ -128,7 +128,7 @@ async def round_in_flight(scene: Scene) -> None:
         await trio.sleep(8.0)
         assert replica.cluster().shard_count == 1
         with pytest.raises(Refused, match="cannot be paused"):
-            await scene.command("job_control", id=job, state="cancelled")
+            await scene.command("job_control", id=job, action="cancel")
         release.set()
         await grow(cluster, 2)
     assert read.is_deleted(shard_states(scene)[1], segment)
@@ -171,6 +171,7 @@ async def leader_dies_at_every_step(scene: Scene) -> None:
             await grow(cluster, count)
             assert left[0] < 0
             await cluster.wait_healthy(60)
+            await trio.sleep(1.0)  # the new map reaches the leader of shard 0
             await scene.write(f"{directory_in(count - 1, count)}/file")
     assert all(read.totals(state).inodes for state in shard_states(scene))
 

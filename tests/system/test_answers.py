@@ -131,7 +131,6 @@ ELSEWHERE = {
     "cfs tier evict", "cfs tier recall", "cfs tier remove",
     # Checked through their aliases in `cfs admin node`:
     "cfs node add", "cfs node drain", "cfs node remove", "cfs node set", "cfs node usage",
-    "cfs admin shards set",
     "cfs admin preflight", "cfs admin drill leader", "cfs admin drill node",
     "cfs admin drill restore", "cfs admin drill site", "cfs bench",
     "cfs admin query", "cfs admin top-users", "cfs admin top-dirs", "cfs admin find",
@@ -142,6 +141,7 @@ ELSEWHERE = {
 }  # fmt: skip
 """The `cfs` commands whose JSON output is checked in other test modules."""
 UNRECORDED = {
+    "cfs admin shards set",
     "cfs admin audit", "cfs admin node out", "cfs admin token revoke", "cfs admin upgrade abort",
     "cfs admin upgrade start", "cfs backup schedule", "cfs console", "cfs gateway forget",
     "cfs key replace-master", "cfs node out", "cfs site pause", "cfs site resume",

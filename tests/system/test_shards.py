@@ -16,7 +16,7 @@ import pytest
 from cfs import core
 from cfs.core.ids import shard_of
 from cfs.core.meta.spreading import SPREAD_XATTR
-from tests.system.cluster import Cluster, cfs, cfs_json, make_accessible, run, until
+from tests.system.cluster import Cluster, cfs, make_accessible, run, until
 from tests.system.nodes import runs, stop
 from tests.system.test_s3 import client
 from tests.system.test_sites import Load, until_same
@@ -40,12 +40,12 @@ def admin(cluster, *words, **options):
 
 
 def shards(cluster):
-    listed = cfs_json("admin", "shards", "list", "--dir", cluster.state / "admin")
+    listed = admin(cluster, "admin", "shards", "list", "--json")
     return json.loads(listed.stdout)["shards"]
 
 
 def grow(cluster, count, *options):
-    cfs_json("admin", "shards", "set", count, *options, "--dir", cluster.state / "admin")
+    admin(cluster, "admin", "shards", "set", count, *options)
 
 
 def directory_in(shard, parent):

@@ -14,10 +14,10 @@ import msgspec
 from cfs.core.api.meta import Rename
 from cfs.core.ids import ROOT_INO, Ino, shard_of
 from cfs.core.kv import Reader
-from cfs.core.meta import entries, read
+from cfs.core.meta import entries, keys
 from cfs.core.meta.commands import Adjust, Attach, ClientOp, Detach, Empty, Step
 from cfs.core.meta.operations import OPERATIONS
-from cfs.core.meta.records import Slot
+from cfs.core.meta.records import INODE, Slot
 from cfs.core.meta.renaming import EXCHANGE
 
 _DEPTH_MAX = 4096
@@ -86,10 +86,9 @@ def _leaves_shard(kv: Reader, parent: int, name: bytes, new_parent: int) -> bool
             break
         if shard_of(Ino(ino)) != shard_of(Ino(parent)):
             return True
-        inode = read.inode(kv, ino)
-        if inode is None or not inode.parent:
+        value = kv.get(keys.inode(ino))
+        if value is None or not (ino := INODE.decode(value).parent):
             break
-        ino = inode.parent
     return False
 
 

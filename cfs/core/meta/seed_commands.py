@@ -28,7 +28,7 @@ class AddDeleted(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag
 
 
 class Seed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="seed"):
-    """Give an unused shard the state that all shards share. See `records.State` for the fields."""
+    """Initialise an unused shard with the state that all shards share; see `records.State`."""
 
     LEVEL: ClassVar[int] = SHARD_GROWTH
 

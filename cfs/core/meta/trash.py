@@ -11,12 +11,13 @@ From an annex, only non-empty files other than uploads are kept, as entries of t
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import msgspec
 from msgspec.structs import replace
 
 from cfs.core.api.annex import IN_ANNEX, TRASHED_PREFIX, UPLOADS
+from cfs.core.api.meta import Attr
 from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import entries, keys
 from cfs.core.meta.commands import EmptyTrash, SetTrash
@@ -44,11 +45,10 @@ def move_to_trash(draft: Draft, ino: int, parent: int, name: bytes) -> None:
     inode = draft.inode(ino)
     if inode.nlink or inode.flags & IN_ANNEX:
         return
-    if chain := _annex_ancestors(draft, parent):
-        uploads = entries.find(draft, chain[-2], UPLOADS)
-        if not inode.size or inode.target or (uploads is not None and uploads.ino in chain):
+    if chain := annex_ancestors(lambda i: draft.find(i) if draft.is_local(i) else None, parent):
+        parent, name = annex_entry(draft, chain, inode, name)
+        if not parent:
             return
-        parent, name = chain[-1], TRASHED_PREFIX + name
     draft.delete(keys.orphan(ino))
     record = TRASHED.encode(Trashed(parent, name), draft.state.epoch)
     draft.put(keys.trashed(draft.now, ino), record)
@@ -56,13 +56,21 @@ def move_to_trash(draft: Draft, ino: int, parent: int, name: bytes) -> None:
     draft.set_inode(ino, replace(inode, trashed=draft.now))
 
 
-def _annex_ancestors(draft: Draft, ino: int) -> list[int]:
+def annex_entry(kv: Reader, chain: list[int], file: Inode | Attr, name: bytes) -> tuple[int, bytes]:
+    """Return the parent and name in the trash of a file from an annex; parent 0 bypasses it."""
+    uploads = entries.find(kv, chain[-2], UPLOADS)
+    if not file.size or file.target or (uploads is not None and uploads.ino in chain):
+        return 0, b""
+    return chain[-1], TRASHED_PREFIX + name
+
+
+def annex_ancestors(find: Callable[[int], Inode | None], ino: int) -> list[int]:
     """List a directory and its ancestors if it lies in a gateway's hidden state directory.
 
     The list ends at the parent of that annex, and is empty for any other directory.
     """
     chain = [ino]
-    while draft.is_local(ino) and (inode := draft.find(ino)) and inode.flags & IN_ANNEX:
+    while (inode := find(ino)) and inode.flags & IN_ANNEX:
         ino = inode.parent
         chain.append(ino)
     return chain if len(chain) > 1 else []

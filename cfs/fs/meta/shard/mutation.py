@@ -191,6 +191,8 @@ class Mutations:
         await leader.latches.take(names)
         try:
             while True:
+                if names and not request.chained:
+                    self._check_local(leader, ops)
                 index, answers = await self._attempt(leader, session, request, first_seq, ops)
                 lock = _first_lock(answers)
                 if lock is None:
@@ -255,6 +257,12 @@ class Mutations:
         }
         self._after(leader, session, ops, answers, gone)
         return index, answers
+
+    def _check_local(self, leader: ShardLeader, ops: Sequence[Any]) -> None:
+        """Force a retry if an entry came to name another shard's inode during a wait."""
+        for op in ops:
+            if not isinstance(op, meta.Create) and self._transactions.spans(leader, op):
+                raise PlanAgain("the directory entries changed meanwhile; try again")
 
     def _check_unchanged(
         self, leader: ShardLeader, ops: Sequence[Any], inos: Sequence[int]

@@ -35,8 +35,9 @@ from cfs.core.errors import (
     from_wire,
 )
 from cfs.core.ids import Ino, ShardId, group_of, shard_of
-from cfs.core.meta import commands, read, receipts, results, seeding
-from cfs.core.meta.commands import Attach
+from cfs.core.kv import Reader
+from cfs.core.meta import commands, read, receipts, results, seeding, trash
+from cfs.core.meta.commands import Adjust, Attach
 from cfs.core.meta.conflict import has_remote_ancestors, touched
 from cfs.core.meta.operations import OPERATIONS
 from cfs.fs.meta.shard.leader import ShardLeader
@@ -103,6 +104,8 @@ class Transactions:
             txn_plan = await plan(space, op, home)
             if not txn_plan.order:
                 return OpResult()
+            if isinstance(op, meta.Unlink):
+                await _hide_annex(leader.group.state, space, op, txn_plan)
             result = await self._begin(leader, session, seq, txn_plan, request_id)
         except FsError as error:
             if _is_impossible(op, error) or await space.changed():
@@ -374,6 +377,16 @@ class _NamespaceReader:
         if lock := self._leader.locked(target):
             txid, coordinator = lock
             raise Locked(f"a transaction holds {target!r}", txid=txid, coordinator=coordinator)
+
+
+async def _hide_annex(kv: Reader, space: _NamespaceReader, op: meta.Unlink, txn_plan: Plan) -> None:
+    """Apply the trash's rules for annexes, because the file's own shard cannot see the annex."""
+    if chain := trash.annex_ancestors(lambda ino: read.inode(kv, ino), op.parent):
+        shard, index = txn_plan.order[0]
+        step = txn_plan.steps[shard][index]
+        assert isinstance(step, Adjust)
+        entry = trash.annex_entry(kv, chain, await space.attr(step.ino), op.name)
+        txn_plan.steps[shard][index] = msgspec.structs.replace(step, thrown_from=entry)
 
 
 def _is_impossible(op: Any, error: FsError) -> bool:
