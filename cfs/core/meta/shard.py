@@ -26,6 +26,7 @@ from cfs.core.meta import (
     loading,
     local_snapshots,
     mirror,
+    name_index,
     namespace,
     orphans,
     packing,
@@ -37,6 +38,7 @@ from cfs.core.meta import (
     sessions,
     transactions,
     trash,
+    trash_index,
     trimming,
     versions,
 )
@@ -57,6 +59,8 @@ from cfs.core.meta.commands import (
     ExpireSession,
     Follow,
     ForgetSession,
+    IndexNames,
+    IndexTrash,
     InitShard,
     Lead,
     LoadRecords,
@@ -189,6 +193,8 @@ _RUN: dict[type[Any], Callable[[Draft, Any], Any]] = {
     Lead: mirror.lead,
     SetTrash: trash.set_trash,
     EmptyTrash: trash.empty,
+    IndexTrash: trash_index.build,
+    IndexNames: name_index.build,
     Accessed: attributes.accessed,
 }
 
