@@ -49,6 +49,8 @@ LARGE_CLUSTERS = 4
 """The feature level for `root.space` and the deletion of session records."""
 SPLITS = 4
 """The cluster feature level from which placement groups can be split."""
+SHARD_GROWTH = 4
+"""The feature level for adding shards and for spreading directories automatically."""
 TIERING = 4
 """The cluster feature level that introduced tiering to an S3 bucket."""
 SHARD_INDEXES = 4

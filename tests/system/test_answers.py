@@ -45,6 +45,7 @@ explain MOUNT/tree/large
 admin findings --all --files
 admin profile show
 admin groups show
+admin shards list
 admin rebalance
 admin rebalance --dry-run
 admin node set storage1 --weight 2 --dry-run
@@ -142,6 +143,7 @@ ELSEWHERE = {
 }  # fmt: skip
 """The `cfs` commands whose JSON output is checked in other test modules."""
 UNRECORDED = {
+    "cfs admin shards set",
     "cfs admin audit", "cfs admin node out", "cfs admin token revoke", "cfs admin upgrade abort",
     "cfs admin upgrade start", "cfs backup schedule", "cfs console", "cfs gateway forget",
     "cfs key replace-master", "cfs node out", "cfs site pause", "cfs site resume",

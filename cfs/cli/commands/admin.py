@@ -20,6 +20,7 @@ from cfs.cli.commands import (
     placement_groups,
     restore,
     scrub,
+    shards,
     top,
     upgrade,
     webhook,
@@ -68,6 +69,7 @@ app.command("preflight")(preflight)
 app.add_typer(drill_app, name="drill")
 app.add_typer(admin_node.aliases, name="node")
 app.add_typer(placement_groups.app, name="groups")
+app.add_typer(shards.app, name="shards")
 app.add_typer(upgrade.app, name="upgrade")
 profile_app = typer.Typer(help="Show or change the erasure coding profile.", no_args_is_help=True)
 app.add_typer(profile_app, name="profile")
