@@ -165,10 +165,18 @@ cfs admin node set b-disk --domain zone1/rack2/b --dry-run
 cfs admin profile set 4+2
 # Print the profile as DATA+PARITY
 cfs admin profile show
+# Show the size and the leader of each metadata shard
+cfs admin shards list
+# Grow to 16 metadata shards
+cfs admin shards set 16
 # Show how much data would move
 cfs admin rebalance --dry-run
 # Rebalance in the background, at up to 100 MiB/s
 cfs admin rebalance --max-rate 100M --detach
+# See whether a split is due
+cfs admin groups show
+# Prepare for 200 storage nodes
+cfs admin groups set 4096
 # Restore the newest backup
 cfs admin restore /mnt/elsewhere/cfs --dir /var/lib/cfs/meta --master-key /media/usb/master.key
 # Verify and repair the entire cluster

@@ -47,6 +47,10 @@ SITE_CONTROLS = 4
 """The feature level for local snapshots, replication controls and secondary eviction."""
 LARGE_CLUSTERS = 4
 """The feature level for `root.space`, `store.repack`, scaled rates and deleting session records."""
+SPLITS = 4
+"""The cluster feature level from which placement groups can be split."""
+SHARD_GROWTH = 4
+"""The feature level for adding shards and for spreading directories automatically."""
 TIERING = 4
 """The cluster feature level that introduced tiering to an S3 bucket."""
 SHARD_INDEXES = 4

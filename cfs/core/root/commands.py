@@ -26,6 +26,8 @@ from cfs.core.root.quotas import PutQuota as PutQuota
 from cfs.core.root.quotas import RaiseTerm as RaiseTerm
 from cfs.core.root.records import CertificateRecord
 from cfs.core.root.replication import SetReplication as SetReplication
+from cfs.core.root.shards import ActivateShards as ActivateShards
+from cfs.core.root.shards import AddShards as AddShards
 from cfs.core.root.sites import Mirror as Mirror
 from cfs.core.root.sites import SetSite as SetSite
 from cfs.core.root.snapshot_commands import BeginLocalSnapshot as BeginLocalSnapshot
@@ -282,6 +284,15 @@ class EndMoves(Command, frozen=True, kw_only=True, tag="end"):
     unproven: tuple[int, ...] = ()
 
 
+class SplitGroups(Command, frozen=True, kw_only=True, tag="split"):
+    """Raise the number of placement groups to a multiple of it; return how many were added."""
+
+    LEVEL: ClassVar[int] = 4
+
+    count: int
+    now_ms: int = 0
+
+
 class IssueSessions(Command, frozen=True, kw_only=True, tag="sessions"):
     """Allocate `count` session ids and return the first.
 
@@ -425,10 +436,10 @@ AnyCommand = (
     | RetireVolumeKeys | RotateAuthority | OpenRound | AdvanceRound | RoundDeleted | CloseRound
     | StartJob | ReportJob | ControlJob | NoteFindings | CloseFindings | NoteEvent | Audit
     | SetDisks | Tidied | Whole | RemoveNode | SetProfile | Set | BeginMoves | SwitchMoves
-    | CutLists | TurnMoves | EndMoves
+    | CutLists | TurnMoves | EndMoves | SplitGroups
     | BeginSnapshot | SettleSnapshot | DeleteSnapshot | ForgetSnapshot | SetSchedule
     | KeepTrash | PutQuota | ForgetQuota | RaiseTerm | SetLevel
-    | SetSite | Mirror
+    | SetSite | Mirror | AddShards | ActivateShards
     | BeginLocalSnapshot | SetLocalSchedule | SetReplication
 )  # fmt: skip
 

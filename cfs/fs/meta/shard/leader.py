@@ -53,6 +53,7 @@ from cfs.fs.meta.shard.freezer import Freezer
 from cfs.fs.meta.shard.quota_share import QuotaShares
 from cfs.fs.meta.shard.read_barrier import ReadBarrier
 from cfs.fs.meta.shard.session_sweep import SessionSweep
+from cfs.fs.meta.shard.spreader import Spreader
 from cfs.net.accounts import BOUNDS
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
@@ -125,6 +126,7 @@ class ShardLeader:
         self.locks = LockQueue(group=group, table=self.table, recalls=self.recalls)
         self.freezer = Freezer(group=group, recalls=self.recalls, propose=self.propose)
         self.replayer = Replayer(group, self._propose)
+        self.spreader = Spreader(group, clock)
         self.quota_shares = QuotaShares(shard=shard, group=group)
         self.barrier = ReadBarrier(closed=mirror.showing(group.state))
         self.deadlock_detector = DeadlockDetector()
@@ -514,8 +516,8 @@ class ShardLeader:
         owner = peer.role, peer.name
         count = sum(entry.owner == owner for entry in self.table.sessions.values())
         if count >= BOUNDS.sessions and peer.role != Role.META:
-            raise Refused(f"{peer.role} {peer.name} has {count} sessions open: stop some of its "
-            "mounts and programs, or wait a minute")  # fmt: skip
+            raise Refused(f"{peer.role} {peer.name} has {count} sessions open, the limit for one "
+            "member: stop some of its mounts and programs, or wait a minute")  # fmt: skip
 
     def renew(self, session: int, peer: Any, drop: Iterable[Held]) -> bool:
         """Renew a client session; return False if it is unknown or expiring. Raises Refused."""
