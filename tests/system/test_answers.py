@@ -44,6 +44,8 @@ trash list MOUNT
 explain MOUNT/tree/large
 admin findings --all --files
 admin profile show
+admin groups show
+admin shards list
 admin rebalance
 admin rebalance --dry-run
 admin node set storage1 --weight 2 --dry-run
@@ -87,6 +89,7 @@ admin jobs --all
 admin upgrade finish
 
 admin token create answers --role viewer
+admin groups set 1024
 backup create BESIDE/files
 nfs export add MOUNT/tree --to 192.0.2.0/24
 smb share add answers MOUNT/tree
@@ -140,6 +143,7 @@ ELSEWHERE = {
 }  # fmt: skip
 """The `cfs` commands whose JSON output is checked in other test modules."""
 UNRECORDED = {
+    "cfs admin shards set",
     "cfs admin audit", "cfs admin node out", "cfs admin token revoke", "cfs admin upgrade abort",
     "cfs admin upgrade start", "cfs backup schedule", "cfs console", "cfs gateway forget",
     "cfs key replace-master", "cfs node out", "cfs site pause", "cfs site resume",

@@ -16,6 +16,7 @@
     admin         administrative commands and their replies (administrator -> root leader)
     rollout       canary upgrades (upgrade agent -> root leader)
     snapshots     listing and taking snapshots (root leader -> shard leader)
+    sorted_names  listing a large directory in key order (S3 gateway -> shard leader)
     trash         listing and purging the trash (client -> shard leader)
     s3            access keys and buckets (gateway -> root leader)
     trees         cloning and restoring directory trees (client -> root leader)
@@ -27,6 +28,7 @@
     insight       diagnostics: lease holders, request statistics, state export
     drills        crashing a node on purpose (administrator -> node)
     scrub         scrub requests and findings
+    repack        re-encoding and compaction (root leader -> storage node)
     moving        moving fragments between storage nodes
     site          replication and failover between sites (root leader -> root leader)
     methods       the method table: number, types, allowed callers, idempotence

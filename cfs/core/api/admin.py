@@ -444,6 +444,30 @@ class RebalancePlan(Request[Plan], frozen=True, kw_only=True):
     weight: float | None = None
 
 
+class PlacementGroups(msgspec.Struct, frozen=True, kw_only=True):
+    """The number of placement groups, and the state of automatic splitting."""
+
+    groups: int
+    limit: int
+    storage_nodes: int
+    """The nodes that should hold data: not those that are joining, draining or out."""
+    groups_per_node: int
+    target: int
+    """The number after the automatic split that is due; otherwise equal to `groups`."""
+    blocked_by: str
+    """The reason why that split must wait, or empty."""
+
+
+class GroupsGet(Request[PlacementGroups], frozen=True, kw_only=True):
+    """Return the number of placement groups."""
+
+
+class GroupsSet(Request[PlacementGroups], frozen=True, kw_only=True):
+    """Split the placement groups. Raises Refused for an invalid count, or while data is moving."""
+
+    count: int
+
+
 # --- profile and settings
 
 
@@ -471,10 +495,18 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """All settings that the cluster leader knows, by name."""
 
     settings: dict[str, int | float]
+    scaled: dict[str, int] = {}
+    """The limit for the whole cluster of each default rate that has grown with its size."""
 
 
 class SettingsGet(Request[Settings], frozen=True, kw_only=True):
     """Return the cluster settings."""
+
+
+class SettingAuto(Request[Settings], frozen=True, kw_only=True):
+    """Restore the default of a rate, which grows with the cluster. Raises NotFound, Refused."""
+
+    name: str
 
 
 class SettingSet(Request[Settings], frozen=True, kw_only=True):
@@ -656,6 +688,34 @@ class JobControl(Request[JobReply], frozen=True, kw_only=True):
     """The action to take on the background job: `pause`, `resume`, `cancel` or `rate`."""
     rate: int | None = None
     """The new limit for the `rate` action, in bytes per second; 0 means unlimited."""
+
+
+# --- shards
+
+
+class ShardRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A metadata shard; `inodes` is None and `leader` is empty if it does not respond."""
+
+    shard: int
+    inodes: int | None
+    leader: str
+    replicas: tuple[str, ...]
+
+
+class ShardRows(msgspec.Struct, frozen=True, kw_only=True):
+    """The metadata shards, in order."""
+
+    shards: tuple[ShardRow, ...]
+
+
+class ShardList(Request[ShardRows], frozen=True, kw_only=True):
+    """List the metadata shards."""
+
+
+class ShardCountSet(Request[JobId], frozen=True, kw_only=True):
+    """Start the job that raises the number of metadata shards. Raises Refused."""
+
+    count: int
 
 
 # --- quotas
@@ -1584,10 +1644,15 @@ COMMANDS: tuple[Command, ...] = (
     _row("node_out", NodeOut, NodeName),
     _row("node_remove", NodeRemove, NodeName),
     _row("rebalance_plan", RebalancePlan, Plan),
+    _row("groups_get", GroupsGet, PlacementGroups),
+    _row("groups_set", GroupsSet, PlacementGroups),
+    _row("shard_list", ShardList, ShardRows),
+    _row("shard_count_set", ShardCountSet, JobId),
     _row("profile_get", ProfileGet, CurrentProfile),
     _row("profile_set", ProfileSet, CurrentProfile),
     _row("settings", SettingsGet, Settings),
     _row("set", SettingSet, Settings),
+    _row("set_auto", SettingAuto, Settings),
     _row("certificate_list", CertificateList, Certificates),
     _row("revoke", Revoke, Revoked),
     _row("readmit", Readmit, Readmitted),

@@ -27,6 +27,7 @@ from cfs.core.api import (
     meta,
     moving,
     quota,
+    repack,
     reports,
     rollout,
     root,
@@ -34,6 +35,7 @@ from cfs.core.api import (
     site,
     smb,
     snapshots,
+    sorted_names,
     store,
     tier,
     trash,
@@ -259,6 +261,15 @@ METHODS: tuple[Method, ...] = (
     _row(169, "meta.names", snapshots.FindNames, snapshots.FoundNames, _READERS, idempotent=True),
     _row(53, "meta.trash", trash.ListTrash, trash.ListTrashReply, _READERS, idempotent=True),
     _row(54, "meta.purge", trash.PurgeTrash, _E, _USERS, idempotent=True),
+    _row(131, "meta.find_trash", trash.FindTrash, trash.FindTrashReply, _READERS, idempotent=True),
+    _row(
+        132,
+        "meta.sorted_names",
+        sorted_names.SortedNames,
+        sorted_names.SortedNamesReply,
+        _READERS,
+        idempotent=True,
+    ),
     _row(
         55,
         "meta.limits",
@@ -301,6 +312,7 @@ METHODS: tuple[Method, ...] = (
     _row(76, "store.fetch", moving.FetchFragments, moving.FetchReply, _metas, idempotent=True),
     _row(77, "store.seal", moving.FenceAt, _E, _metas, idempotent=True),
     _row(78, "store.drop", moving.DropFragments, moving.DropReply, _metas, idempotent=True),
+    _row(176, "store.repack", repack.Repack, repack.Repacked, _metas, idempotent=True),
     _row(
         79, "node.usage", insight.GetUsage, insight.UsageReply, _metas | {_ADMIN}, idempotent=True
     ),

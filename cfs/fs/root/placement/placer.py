@@ -59,6 +59,9 @@ class Placer:
             self._worker.state = "idle"
 
     async def _propose(self, cluster_map: ClusterMap, counters: records.Counters) -> None:
+        if not counters.written and _may_hold_replicated_data(cluster_map):
+            await self._replica.propose(commands.IssueSessions())  # this sets `written`
+            return
         epoch = counters.placement_epoch
         # In a thread, because 1024 groups over 100 nodes take a second and Raft shares this event
         # loop. A concurrent change makes the state machine reject the plan.
@@ -68,12 +71,20 @@ class Placer:
             await self._replica.propose(commands.Place(placement_epoch=epoch, lists=lists))
             epoch = records.get_counters(self._replica.state).placement_epoch
         groups = await self._threads.run(plan_groups, cluster_map)
+        # All voters of a new group must create it with the same membership.
+        groups = tuple(g for g in groups if not cluster_map.is_pending(g.group))
         if groups:
             _LOG.info("replicas_change", groups=len(groups))
             await self._replica.propose(commands.PlaceGroups(placement_epoch=epoch, groups=groups))
         if not lists and not groups:
             self._planned = epoch
             self._worker.progress = f"as planned at epoch {epoch}"
+
+
+def _may_hold_replicated_data(cluster_map: ClusterMap) -> bool:
+    """Return whether this is a secondary site that can store data, which needs no client."""
+    copies = cluster_map.profile.parity + 1
+    return bool(cluster_map.follows) and any(len(m) >= copies for m in cluster_map.placement)
 
 
 def plan_lists(
