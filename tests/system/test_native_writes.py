@@ -3,12 +3,13 @@
 import contextlib
 import os
 import random
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.system.cluster import cfs, until
+from tests.system.cluster import run, until
 from tests.system.test_native_reads import metric
 from tests.unit.chunks import mixed
 
@@ -27,14 +28,17 @@ if "mount" in sys.orig_argv:
 """
 
 
-@pytest.fixture(scope="module", autouse=True)
-def patient_bursts(tmp_path_factory):
-    """Raise the time limits in the mount daemons, which rightly stop bursts on a busy machine."""
-    directory = tmp_path_factory.mktemp("site")
+def remount(mount, **environment):
+    """Remount from a new process, since the fork server behind `cfs` has a fixed environment."""
+    run(sys.executable, "-m", "cfs.cli.main", "remount", mount, env=os.environ | environment)
+
+
+def remount_patiently(cluster):
+    """Raise the time limits in the mount daemon, which rightly stops bursts on a busy machine."""
+    directory = cluster.state.parent / "site"
+    directory.mkdir(exist_ok=True)
     (directory / "sitecustomize.py").write_text(PATIENT_BURSTS)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", str(directory), prepend=os.pathsep)
-        yield
+    remount(cluster.mount, PYTHONPATH=str(directory))
 
 
 def record(number):
@@ -93,11 +97,9 @@ class Log:
 
 @pytest.fixture(scope="module")
 def python_mount(cluster):
-    mount = cluster.mount.parent / "python"
-    with contextlib.ExitStack() as stack:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("CFS_ENGINE", "off")
-            stack.enter_context(cluster.mounted(mount))
+    remount_patiently(cluster)
+    with cluster.mounted(cluster.mount.parent / "python") as mount:
+        remount(mount, CFS_ENGINE="off")
         yield mount
 
 
@@ -119,7 +121,7 @@ def test_recalls_and_a_remount_interrupt_bursts(cluster, python_mount, flags):
         for _ in range(2):
             log.verify(python_mount)
             log.wait_for_bursts()
-        cfs("remount", cluster.mount)
+        remount_patiently(cluster)
         log.wait_for_bursts()
     log.writer.result()
     log.verify(python_mount)
@@ -148,6 +150,7 @@ def test_a_page_that_several_descriptors_rewrite_keeps_every_record(cluster, pyt
 @pytest.mark.parametrize("flags", [0, os.O_APPEND | os.O_SYNC])
 def test_acknowledged_records_survive_the_leader_and_then_the_mount(cluster, python_mount, flags):
     cluster.up(*OPTIONS)  # restarts what the previous case killed
+    remount_patiently(cluster)
     log = Log(cluster, f"killed{flags}", flags)
     with log.running():
         cluster.kill(shard_leader(cluster))
