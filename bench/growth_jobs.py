@@ -35,7 +35,8 @@ JOBS = (
     Job("tree", "undelete_directory", "`undelete`, 50 files"),
     Job("tree", "empty_directory", "`trash empty`, 50 files"),
     Job("tree", "empty_all", "`trash empty`, all files, until reclaimed"),
-    Job("flat", "flat_create", "one directory: create 10,000 more files"),
+    Job("flat", "flat_first", "one directory: a new mount creates 1 % more files"),
+    Job("flat", "flat_create", "one directory: it then creates 10,000 more files"),
     Job("flat", "flat_index", "one directory: first S3 listing, which indexes all files"),
     Job("flat", "flat_page", "one directory: 5 S3 pages, each after a change"),
     Job("flat", "flat_all", "one directory: S3 listing, all keys"),
@@ -147,14 +148,15 @@ class Flat:
     def fill(self):
         in_batches(self._cluster.admin, fill_flat, self._files)
 
-    def flat_create(self):
-        def create():
-            for number in range(SAMPLE):
-                (self._directory / f"more-{number}").write_bytes(b"")
-            self._cluster.run("sync", self._directory)
-            time.sleep(DELAY_S)  # the last flush counts too
+    def flat_first(self):
+        """Measure the synchronous creates that earn a mount the directory's delegation."""
+        count = self._files // 100
+        return self._cluster.measure(count, self._create, "first", count)
 
-        return self._cluster.measure(SAMPLE, create)
+    def flat_create(self):
+        if not (self._directory / "first-0").exists():
+            self._create("first", self._files // 100)
+        return self._cluster.measure(SAMPLE, self._create, "more", SAMPLE)
 
     def flat_index(self):
         _restart_gateway(self._cluster)
@@ -174,6 +176,12 @@ class Flat:
     def flat_all(self):
         self._index()
         return _cold_listing(self._cluster, "flat", self._directory.stat().st_size)
+
+    def _create(self, prefix, count):
+        for number in range(count):
+            (self._directory / f"{prefix}-{number}").write_bytes(b"")
+        self._cluster.run("sync", self._directory)
+        time.sleep(DELAY_S)  # the last flush counts too
 
     def _index(self):
         self._cluster.list_keys("flat", 1)
