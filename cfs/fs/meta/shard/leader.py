@@ -19,6 +19,7 @@ state has reasserted its leases, or a lease term has passed.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, TypeVar
@@ -131,7 +132,7 @@ class ShardLeader:
         """The cross-shard deadlock detector; used only on shard 0."""
         self.orphans: set[int] = set()
         """Unlinked inodes, to be deleted once no client session holds them open."""
-        self.lingering: dict[int, float] = {}
+        self.lingering: OrderedDict[int, float] = OrderedDict()
         """Recently unlinked inodes, each with the time at which it may be reclaimed."""
         self.reap = trio.Event()
         self._reaping: dict[int, trio.Event] = {}
@@ -433,12 +434,15 @@ class ShardLeader:
         With `lingers` it is kept for `LINGER_S`: a program that looked its name up just before
         the removal, and uses the inode next, finds it, as on a local file system.
         """
+        if (inode := read.inode(self.group.state, ino)) is not None and inode.trashed:
+            return  # it is reported again when it is purged
         if not lingers:
             self.orphans.add(ino)
             self.wake_reaper()
             return
         self.lingering[ino] = trio.current_time() + LINGER_S
         if not 1 < len(self.lingering) <= LINGERING_MAX:  # else the reaper's timer is running
+            self.end_lingering()  # the reaper may be in a long round
             self.wake_reaper()
 
     def may_linger(self, attr: meta.Attr) -> bool:

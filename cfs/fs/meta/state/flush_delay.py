@@ -42,6 +42,8 @@ def _changes_large_directory(group: GroupState) -> bool:
     changes = group.unflushed.values
     if group.group == ROOT_GROUP or not changes:
         return False
+    if any(key[:1] == b"E" for key in changes):  # only large directories have a name index
+        return True
     # A directory's inode changes with its entries.
     parents = {keys.number_at(key, 1) for key in changes if key[:1] == b"d"}
     inodes = (changes.get(keys.inode(parent)) for parent in parents)

@@ -14,6 +14,7 @@ from cfs.fs.client import sorted_names, trash
 from cfs.fs.client.trash import TRASH
 from cfs.fs.gateway.s3.objects import order
 from cfs.fs.meta.shard import trash as shard_trash
+from cfs.fs.meta.shard.leader import LINGERING_MAX
 from cfs.net.tasks import run_all
 from tests.unit.fs.client.test_trash_directory import fill_trash, trash_entries
 from tests.unit.fs.client.world import run
@@ -118,5 +119,17 @@ def test_a_purge_slows_down_for_a_stalled_reaper_but_finishes(monkeypatch):
         await files.setxattr(TRASH, trash.PURGE, b" ".join(inos))
         assert trio.current_time() - began >= shard_trash.BACKLOG_WAIT_S
         assert (await trash_entries(files), world.calls("meta.purge")) == ([], 2)
+
+    run(scenario, seeds=1)
+
+
+def test_mass_deletions_do_not_pile_up_in_front_of_the_reaper():
+    async def scenario(world):
+        await fill_trash(world, await world.client("a"), 10)
+        leader = world.services[1].shard_leader(0)
+        assert (len(leader.lingering), len(leader.orphans)) == (0, 0), "the trash keeps them"
+        for ino in range(LINGERING_MAX + 10):
+            leader.orphaned(10**6 + ino, lingers=True)
+        assert (len(leader.lingering), len(leader.orphans)) == (LINGERING_MAX, 10)
 
     run(scenario, seeds=1)
