@@ -263,6 +263,8 @@ cfs node remove b-disk
 cfs node set b-disk --domain zone1/rack2/b --dry-run
 # Assign a node twice the default share of data
 cfs node set b-disk --weight 2
+# Spread the shards of a metadata node over four cores
+cfs node processes b 4
 # Show how much data each node stores
 cfs node usage
 # Join as a server and start its services; paste the token when prompted

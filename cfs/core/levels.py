@@ -47,6 +47,8 @@ SITE_CONTROLS = 4
 """The feature level for local snapshots, replication controls and secondary eviction."""
 LARGE_CLUSTERS = 4
 """The feature level for `root.space` and the deletion of session records."""
+META_PROCESSES = 4
+"""The feature level from which a metadata node can run several processes."""
 TIERING = 4
 """The cluster feature level that introduced tiering to an S3 bucket."""
 DRILLS = 4

@@ -141,6 +141,7 @@ ELSEWHERE = {
 UNRECORDED = {
     "cfs admin audit", "cfs admin node out", "cfs admin token revoke", "cfs admin upgrade abort",
     "cfs admin upgrade start", "cfs backup schedule", "cfs console", "cfs gateway forget",
+    "cfs node processes",
     "cfs key replace-master", "cfs node out", "cfs site pause", "cfs site resume",
     "cfs site throttle", "cfs smb user add", "cfs smb user remove",
 }  # fmt: skip

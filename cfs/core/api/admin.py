@@ -363,6 +363,20 @@ class DrainUndo(Request[NodeName], frozen=True, kw_only=True):
     node: int | str
 
 
+class ProcessAddresses(msgspec.Struct, frozen=True, kw_only=True):
+    """The address of each process of a metadata node, by name, without the surplus ones."""
+
+    processes: dict[str, str]
+
+
+class NodeProcesses(Request[ProcessAddresses], frozen=True, kw_only=True):
+    """Set the number of processes of a metadata node. Raises NotFound, Refused."""
+
+    node: int | str
+    count: int
+    first_port: int | None = None
+
+
 class NodeOut(Request[NodeName], frozen=True, kw_only=True):
     """End the grace period of a node that is down, so that its data is rebuilt now.
 
@@ -1563,6 +1577,7 @@ COMMANDS: tuple[Command, ...] = (
     _row("node_set", NodeSet, NodeId),
     _row("drain_check", DrainCheck, Done),
     _row("drain_undo", DrainUndo, NodeName),
+    _row("node_processes", NodeProcesses, ProcessAddresses),
     _row("node_out", NodeOut, NodeName),
     _row("node_remove", NodeRemove, NodeName),
     _row("rebalance_plan", RebalancePlan, Plan),

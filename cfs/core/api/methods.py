@@ -95,6 +95,13 @@ class RaftMessages(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """
 
 
+class DiscardReplica(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Delete a replica that its Raft group had removed as of a cluster map epoch."""
+
+    group: int
+    epoch: int
+
+
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """One piece of a Raft snapshot sent to a replica; the payload holds the data.
 
@@ -198,6 +205,7 @@ METHODS: tuple[Method, ...] = (
         frozenset({Role.GATEWAY, _ADMIN}),
         idempotent=True,
     ),
+    _row(195, "raft.discard", DiscardReplica, _E, _metas, idempotent=True),
     _row(15, "root.master", root.MasterKeys, root.MasterKeys, _metas, idempotent=True),
     # metadata
     _row(20, "meta.mutate", meta.Mutate, meta.MutateReply, _readers_and_metas, idempotent=True),

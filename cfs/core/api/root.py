@@ -171,6 +171,8 @@ class GroupLoad(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     applied: int
     committed: int
     last: int
+    voters: tuple[int, ...] = ()
+    """The committed voters; only a leader reports them, and not while they change."""
 
 
 class RequestTotals(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -6,6 +6,7 @@ notes              commands that record findings and events
 commands           all commands and their encoding
 machine            the deterministic state machine
 nodes              nodes, placement, settings and session ids
+processes          the number of processes of a metadata node
 rounds             garbage collection rounds
 moves              replacement of placement group members
 jobs               background job records

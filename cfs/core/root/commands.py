@@ -11,7 +11,6 @@ from typing import Any, ClassVar
 
 import msgspec
 
-# ruff: noqa: PLC0414 - these names are re-exported
 from cfs.core.api.cluster import Node, Profile, ShardPlacement
 from cfs.core.errors import CfsError, Malformed
 from cfs.core.formats import UNREADABLE, Format
@@ -20,6 +19,9 @@ from cfs.core.root.command import Command
 from cfs.core.root.notes import CloseFindings as CloseFindings
 from cfs.core.root.notes import NoteEvent as NoteEvent
 from cfs.core.root.notes import NoteFindings as NoteFindings
+
+# ruff: noqa: PLC0414 - these names are re-exported
+from cfs.core.root.processes import SetProcesses as SetProcesses
 from cfs.core.root.quotas import ForgetQuota as ForgetQuota
 from cfs.core.root.quotas import PutQuota as PutQuota
 from cfs.core.root.quotas import RaiseTerm as RaiseTerm
@@ -420,7 +422,7 @@ AnyCommand = (
     | RetireVolumeKeys | RotateAuthority | OpenRound | AdvanceRound | RoundDeleted | CloseRound
     | StartJob | ReportJob | ControlJob | NoteFindings | CloseFindings | NoteEvent | Audit
     | SetDisks | Tidied | Whole | RemoveNode | SetProfile | Set | BeginMoves | SwitchMoves
-    | CutLists | TurnMoves | EndMoves
+    | CutLists | TurnMoves | EndMoves | SetProcesses
     | BeginSnapshot | SettleSnapshot | DeleteSnapshot | ForgetSnapshot | SetSchedule
     | KeepTrash | PutQuota | ForgetQuota | RaiseTerm | SetLevel
     | SetSite | Mirror

@@ -167,6 +167,9 @@ _DESCRIBERS: dict[type, Callable[[Reader, Any, int], list[tuple[str, str]]]] = {
     commands.SetNode: lambda kv, c, _: [
         ("config", f"{_node(kv, c.node_id)}: address, domain or weight changed")
     ],
+    commands.SetProcesses: lambda kv, c, _: [
+        ("config", f"{_node(kv, c.node_id)}: number of processes set to {c.count}")
+    ],
     commands.PlaceGroups: lambda _kv, c, _: [
         ("config", f"replicas of {len(c.groups)} Raft groups are placed anew")
     ],

@@ -30,6 +30,7 @@ from cfs.core.root import (
     jobs,
     moves,
     nodes,
+    processes,
     quotas,
     records,
     replication,
@@ -188,7 +189,7 @@ def _rotate_authority(kv: Writer, command: commands.RotateAuthority) -> int:
         node = record.node
         certificate = get(kv, CertificateRecord, long_key(records.CERTIFICATE_PREFIX, node.serial))
         renewed = certificate is not None and certificate.authority == cluster.authority
-        if node.state != NodeState.OUT and not renewed:
+        if node.state != NodeState.OUT and not renewed and not node.parent:
             raise Refused(
                 f"node {node.name} has not renewed its certificate since the last CA "
                 "change: start it and wait, or set it out"
@@ -363,6 +364,7 @@ _APPLY: dict[type, Any] = {
     commands.RevokeCertificates: _revoke,
     commands.SetStates: nodes.set_states,
     commands.SetNode: nodes.set_node,
+    commands.SetProcesses: processes.set_processes,
     commands.Place: nodes.place,
     commands.PlaceGroups: nodes.place_groups,
     commands.SetDisks: nodes.set_disks,

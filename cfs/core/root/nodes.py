@@ -84,6 +84,9 @@ def set_node(kv: Writer, command: commands.SetNode) -> int:
     node = msgspec.structs.replace(record.node, **fields)
     if node != record.node:
         records.put_node(kv, msgspec.structs.replace(record, node=node))
+        for process in _shard_processes(kv, node):
+            moved = msgspec.structs.replace(process.node, host=node.host, domain=node.domain)
+            records.put_node(kv, msgspec.structs.replace(process, node=moved))
         records.bump(kv, placed=True)
     return command.node_id
 
@@ -197,7 +200,7 @@ def tidied(kv: Writer, command: commands.Tidied) -> int:
 
 
 def remove_node(kv: Writer, command: commands.RemoveNode) -> int:
-    """Remove a node and revoke its certificates."""
+    """Remove a node with its shard processes, and revoke its certificates."""
     node = _node(kv, command.node_id).node
     if node.state == NodeState.IN:
         raise Refused(f"{node.name} is in service: drain it first (cfs admin node drain)")
@@ -209,9 +212,11 @@ def remove_node(kv: Writer, command: commands.RemoveNode) -> int:
     if held:
         raise Refused(f"{node.name} is still a member of {held} placement groups: drain it first")
     groups = records.get_all(kv, ShardPlacement, records.GROUP_PREFIX)
-    if any(node.node_id in g.voters + g.learners for g in groups):
+    removed = [node.node_id, *(process.node.node_id for process in _shard_processes(kv, node))]
+    if any(member in removed for g in groups for member in g.voters + g.learners):
         raise Refused(f"{node.name} still holds metadata: drain it first")
-    kv.delete(number_key(records.NODE_PREFIX, node.node_id))
+    for node_id in removed:
+        kv.delete(number_key(records.NODE_PREFIX, node_id))
     for certificate in records.get_all(kv, records.CertificateRecord, records.CERTIFICATE_PREFIX):
         if certificate.node_id == node.node_id:
             records.put_certificate(kv, msgspec.structs.replace(certificate, revoked=True))
@@ -291,6 +296,11 @@ def _node(kv: Reader, node_id: int) -> NodeRecord:
     if record is None:
         raise NotFound(f"there is no node {node_id}")
     return record
+
+
+def _shard_processes(kv: Reader, node: Node) -> list[NodeRecord]:
+    stored = records.get_all(kv, NodeRecord, records.NODE_PREFIX)
+    return [record for record in stored if record.node.parent == node.node_id]
 
 
 def _parties(move: MoveRecord) -> tuple[int, int]:

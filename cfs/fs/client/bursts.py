@@ -222,7 +222,7 @@ class Bursts:
         node = cluster.node(node_id)
         if node is None:
             raise ConnectionError(f"node {node_id} has left the cluster")
-        uri = member_uri(cluster.cluster_id, node.role, node.name)
+        uri = member_uri(cluster.cluster_id, node.role, node.member_name)
         greeting = msgspec.msgpack.encode(hello.ours(level=cluster.level))
         return await trio.to_thread.run_sync(
             cfs_engine.JournalLink, self._trust, node.host, node.port, uri, greeting

@@ -206,6 +206,7 @@ def load_of(number: int, group: Any) -> GroupLoad:
 
     A voter that may have lost its log tail has the role `doubtful`.
     """
+    settled = group.role == "leader" and group.machine.config_settled
     return GroupLoad(
         group=number,
         role="doubtful" if group.doubtful and group.role in _VOTING else group.role,
@@ -214,6 +215,7 @@ def load_of(number: int, group: Any) -> GroupLoad:
         applied=group.applied,
         committed=group.commit,
         last=group.last_index,
+        voters=group.config.voters if settled else (),
     )
 
 

@@ -4,6 +4,7 @@ Assembly
     ports          the interface to the real or simulated machine
     process        the parts common to all processes
     meta_node      a metadata node
+    shard_process  a further process of a metadata node
     storage_node   a storage node
     client_node    a client, and `open_files` for Python programs
     gateway_node   a gateway process, and its S3 service
@@ -29,6 +30,7 @@ Configuration
 
 Process control
     processes      pid files; starting and stopping processes
+    shard_supervisor  runs the shard processes of a metadata node
     crash          freezes and restarts a node for a drill
     daemons        finds the daemons of a mount point
     stopping       delays a node's shutdown until local mounts have flushed

@@ -194,6 +194,7 @@ def run_until_signal(
     claim: bool = True,
     before_stop: Callable[[], Awaitable[None]] | None = None,
     memory: Memory = DATA,
+    configuration: Configuration | None = None,
 ) -> None:
     """Lock the node directory, set up logging and run `main` until SIGTERM or SIGINT.
 
@@ -205,7 +206,7 @@ def run_until_signal(
     """
     from cfs.fs.node import logs  # noqa: PLC0415 - short commands do not need it
 
-    configuration = configuration_of(directory)
+    configuration = configuration or configuration_of(directory)
     logs.configure(configuration.log, directory)
     _test_libraries(name)
     if claim:

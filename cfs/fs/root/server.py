@@ -60,6 +60,7 @@ from cfs.fs.root.placement.fragments import Fragments
 from cfs.fs.root.placement.mover import Mover
 from cfs.fs.root.placement.placer import Placer
 from cfs.fs.root.placement.plans import Plans
+from cfs.fs.root.placement.processes import ProcessPlacer
 from cfs.fs.root.placement.redundancy import Redundancy
 from cfs.fs.root.placement.shortener import Shortener
 from cfs.fs.root.placement.throttle import Throttle
@@ -175,8 +176,7 @@ class RootServer:
             upgrade=self._upgrade, replication=self._replication, directory=home, threads=threads,
             scheduler=scheduler, worker=self.workers["nodes"], backups=self._backup_scheduler,
         )  # fmt: skip
-        self._members = Members(node_id=node_id, host=host, view=view,
-                                worker=self.workers["members"])  # fmt: skip
+        self._members = self._build_members(node_id, host, view, calls)
         self._master = self._build_master_key(home, node_id, calls, entropy, threads)
         if data is not None:
             self._register_reencryptor(shards, data, threads)
@@ -201,6 +201,7 @@ class RootServer:
             **self._gateways.handlers,
             **self._rollouts.handlers,
             **self._master.handlers,
+            "raft.discard": self._members.on_discard,
             **self._backups.handlers,
             **self.tiering.handlers,
             **self._smb.handlers,
@@ -208,6 +209,11 @@ class RootServer:
             **(self._trees.handlers if self._trees is not None else {}),
             **(self._replication.handlers if self._replication is not None else {}),
         }
+
+    def _build_members(self, node_id: int, host: Host, view: ClusterView, calls: Calls) -> Members:
+        placer = ProcessPlacer(self.replica, view, self.detector, calls)
+        self._leadership.other_workers.append(placer.run)
+        return Members(node_id=node_id, host=host, view=view, worker=self.workers["members"])
 
     def _build_master_key(
         self, home: NodeDirectory, node_id: int, calls: Calls, entropy: Entropy, threads: Threads

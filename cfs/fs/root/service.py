@@ -13,6 +13,7 @@ import hashlib
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
+import msgspec
 import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
@@ -322,11 +323,13 @@ class RootService:
     ) -> root.HeartbeatReply:
         self._replica.require()
         node = self._view.node(request.node_id)
-        if node is None or (node.name, node.role) != (context.peer.name, context.peer.role):
+        if node is None or (node.member_name, node.role) != (context.peer.name, context.peer.role):
             raise Refused(f"{context.peer.role} {context.peer.name} is not node {request.node_id}")
         now = trio.current_time()
+        if node.parent:  # a node's clock counts once for the median
+            request = msgspec.structs.replace(request, now_ms=0)
         self._detector.beat(now, request)
-        ahead_ms = self._median_clock.ahead_ms(self._detector.beats, now, request.node_id)
+        ahead_ms = self._median_clock.ahead_ms(self._detector.beats, now, node.main_id)
         return root.HeartbeatReply(
             epoch=self._view.epoch, ahead_ms=ahead_ms, avoid_leaders=self._avoid_leaders()
         )

@@ -111,11 +111,23 @@ def plan_lists(
 
 def plan_groups(cluster_map: ClusterMap) -> tuple[ShardPlacement, ...]:
     """Return the Raft groups whose replicas or preferred leader should change."""
-    metas = [n for n in cluster_map.nodes if n.role == Role.META]
+    metas = [n for n in cluster_map.nodes if n.is_meta_node]
     staying = [n for n in metas if n.state in (NodeState.IN, NodeState.DOWN)]
     hosts = [replicas.Host(node_id=n.node_id, domain=n.domain) for n in staying]
+    parents = {n.node_id: n.parent for n in cluster_map.nodes if n.parent}
+    by_node = [
+        ShardPlacement(group=g.group, voters=tuple(parents.get(v, v) for v in g.voters))
+        for g in cluster_map.groups
+    ]
     if any(n.state == NodeState.DOWN for n in staying):
         stay = {n.node_id for n in staying}
-        if all(set(g.voters) <= stay for g in cluster_map.groups):
+        if all(set(g.voters) <= stay for g in by_node):
             return ()
-    return tuple(replicas.plan(cluster_map.groups, hosts))
+    # A replica that stays on its node stays in its process. A new one starts in the main process.
+    process_of = {(g.group, parents.get(v, v)): v for g in cluster_map.groups for v in g.voters}
+    return tuple(
+        ShardPlacement(
+            group=g.group, voters=tuple(process_of.get((g.group, n), n) for n in g.voters)
+        )
+        for g in replicas.plan(by_node, hosts)
+    )

@@ -25,6 +25,7 @@ from cfs.core.place.replicas import REPLICAS
 from cfs.core.root import commands, records
 from cfs.core.root.commands import Replacement
 from cfs.core.root.nodes import read_settings
+from cfs.core.root.processes import require_node
 from cfs.core.root.records import NodeRecord, PlacementRecord
 from cfs.fs.root.health.detector import Detector
 from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
@@ -192,6 +193,7 @@ class Redundancy:
 
         The nodes in `counted` are treated as in service.
         """
+        require_node(node)
         states = (NodeState.IN, NodeState.DRAINING)
         if node.state not in states and node.node_id not in counted:
             raise Refused(f"{node.name} is {node.state}{REPLACE_ADVICE}")
@@ -199,6 +201,7 @@ class Redundancy:
             r.node
             for r in self._replica.nodes()
             if r.node.role == node.role
+            and not r.node.parent
             and (r.node.state == NodeState.IN or r.node.node_id in counted)
             and r.node.node_id != node.node_id
         ]
@@ -334,13 +337,20 @@ class Redundancy:
             self._require_draining(node)
             state = self._replica.state
             groups = records.get_all(state, ShardPlacement, records.GROUP_PREFIX)
-            planned = sum(node.node_id in g.voters + g.learners for g in groups)
-            beat = self._detector.beats.get(node.node_id)
-            held = len(beat.heartbeat.groups) if beat is not None else 0
+            processes = {
+                r.node.node_id
+                for r in self._replica.nodes()
+                if r.node.main_id == node.node_id and r.node.state != NodeState.JOINING
+            }
+            planned = sum(not processes.isdisjoint(g.voters + g.learners) for g in groups)
+            beats = [self._detector.beats.get(process) for process in processes]
+            held = sum(len(beat.heartbeat.groups) for beat in beats if beat is not None)
             context.total = max(context.total, planned, held)
             context.done = context.total - max(planned, held)
             context.message = f"{held} replicas on {node.name}"
-            if beat is not None and not planned and not held:
+            if not all(beats):
+                context.message = f"waiting for a heartbeat from every process of {node.name}"
+            if all(beats) and not planned and not held:
                 return {"node": node.name, "replicas": context.total}
             await trio.sleep(WAIT_S)
 
