@@ -24,6 +24,7 @@ from cfs.fs.node import processes
 from cfs.fs.node.process import Process
 from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
+from cfs.net.tasks import open_tasks
 
 RESTART_S = 2.0
 RESTART_S_MAX = 30.0
@@ -48,7 +49,7 @@ class ShardSupervisor:
         view, me = self._process.view, self._process.member.node_id
         view.watch(lambda _map: self._changed.set())
         unused = {home.node_id for home in process_directories(self._process.directory)}
-        async with trio.open_nursery() as nursery:
+        async with open_tasks() as nursery:
             while not self._stopping:
                 self._changed = trio.Event()
                 wanted = {node.node_id: node for node in view.map.nodes if node.parent == me}
@@ -129,7 +130,7 @@ async def _stop(child: trio.Process) -> None:
 
 
 def _prepare(home: ProcessDirectory, cluster_map: ClusterMap) -> None:
-    """Give a process's directory the newest known map, from which it learns its name and port."""
+    """Store the newest known map for a process, from which it learns its name and port."""
     if _saved_epoch(home) < cluster_map.epoch and processes.running(home.path) is None:
         try:
             home.create(cluster_map)

@@ -89,6 +89,8 @@ class ProcessPlacer:
         voters: dict[int, frozenset[int]] = {}
         caught_up: set[tuple[int, int]] = set()
         for group, since in self._since.items():
+            if group.group > self._view.map.shard_count:
+                continue  # a shard that is being added keeps its initial voters
             replicas = loads.get(group.group, {})
             leader = max(replicas.values(), key=lambda r: (r.term, r.voters), default=None)
             if leader is None or not leader.voters:

@@ -137,8 +137,8 @@ def test_a_dead_node_is_replaced_only_if_three_machines_remain(count, expected):
 def test_an_upgrade_wave_includes_the_processes_of_its_machine():
     groups = (ShardPlacement(group=1, voters=(12, 22, 32)),)
     nodes = [replace(node, domain=f"rack/{node.domain}") for node in machines(3, 2)]
-    reports = {f"n{n}": Report(version="1.0", nodes=(n,)) for n in (1, 2, 3)}
-    spec = Spec(version="2.0", source="/", soak_s=1, wave_soak_s=1, timeout_s=1, max_slowdown=2)
+    reports = {f"n{n}": Report(version="1.0.0", nodes=(n,)) for n in (1, 2, 3)}
+    spec = Spec(version="2.0.0", source="/", soak_s=1, wave_soak_s=1, timeout_s=1, max_slowdown=2)
     waves = plan_waves(spec, _map(*nodes, placement=(), groups=groups), reports, leader=1)
     assert sorted(wave.nodes for wave in waves) == [(1, 12), (2, 22), (3, 32)]
 
