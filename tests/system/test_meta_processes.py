@@ -210,10 +210,11 @@ def test_nothing_is_lost_when_a_process_or_a_node_dies_under_load(tmp_path):
 @pytest.mark.acceptance
 def test_a_node_is_rebuilt_drained_and_recovered_with_all_its_processes(tmp_path):
     nodes = ("meta1", "meta2", "meta3", "meta2/2", "meta3/2")
-    with running(tmp_path, "--shards", 5, *SMALL) as cluster:
+    with running(tmp_path, "--shards", 3, *SMALL) as cluster:
         write_files(cluster, "first")
         add_process(cluster, "meta2")
         add_process(cluster, "meta3")
+        admin(cluster, "admin", "shards", "set", 5)
         wait_for_leaders(cluster, *nodes)
 
         admin(cluster, "admin", "set", "grace_s", "30s")

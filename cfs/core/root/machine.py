@@ -35,8 +35,10 @@ from cfs.core.root import (
     records,
     replication,
     rounds,
+    shards,
     sites,
     snapshots,
+    splits,
 )
 from cfs.core.root.commands import Result
 from cfs.core.root.records import (
@@ -378,6 +380,7 @@ _APPLY: dict[type, Any] = {
     commands.CutLists: moves.cut,
     commands.TurnMoves: moves.turn,
     commands.EndMoves: moves.end,
+    commands.SplitGroups: splits.split,
     commands.IssueSessions: nodes.issue_sessions,
     commands.PutSecret: _put_secret_command,
     commands.AddVolumeKey: _add_volume_key,
@@ -406,6 +409,8 @@ _APPLY: dict[type, Any] = {
     commands.PutQuota: quotas.put,
     commands.ForgetQuota: quotas.forget,
     commands.RaiseTerm: quotas.raise_term,
+    commands.AddShards: shards.add,
+    commands.ActivateShards: shards.activate,
     commands.SetLevel: _set_level,
     commands.SetSite: sites.set_site,
     commands.Mirror: sites.mirror,

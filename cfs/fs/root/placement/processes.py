@@ -89,7 +89,7 @@ class ProcessPlacer:
         voters: dict[int, frozenset[int]] = {}
         caught_up: set[tuple[int, int]] = set()
         for group, since in self._since.items():
-            if group.group > self._view.map.shard_count:
+            if self._view.map.is_pending(group.group):
                 continue  # a shard that is being added keeps its initial voters
             replicas = loads.get(group.group, {})
             leader = max(replicas.values(), key=lambda r: (r.term, r.voters), default=None)
