@@ -27,6 +27,7 @@ from cfs.core.api import (
     meta,
     moving,
     quota,
+    repack,
     reports,
     rollout,
     root,
@@ -94,6 +95,13 @@ class RaftMessages(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     See `fs.meta.log.disk_space`.
     """
+
+
+class DiscardReplica(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Delete a replica that its Raft group had removed as of a cluster map epoch."""
+
+    group: int
+    epoch: int
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -199,6 +207,7 @@ METHODS: tuple[Method, ...] = (
         frozenset({Role.GATEWAY, _ADMIN}),
         idempotent=True,
     ),
+    _row(195, "raft.discard", DiscardReplica, _E, _metas, idempotent=True),
     _row(15, "root.master", root.MasterKeys, root.MasterKeys, _metas, idempotent=True),
     # metadata
     _row(20, "meta.mutate", meta.Mutate, meta.MutateReply, _readers_and_metas, idempotent=True),
@@ -311,6 +320,7 @@ METHODS: tuple[Method, ...] = (
     _row(76, "store.fetch", moving.FetchFragments, moving.FetchReply, _metas, idempotent=True),
     _row(77, "store.seal", moving.FenceAt, _E, _metas, idempotent=True),
     _row(78, "store.drop", moving.DropFragments, moving.DropReply, _metas, idempotent=True),
+    _row(176, "store.repack", repack.Repack, repack.Repacked, _metas, idempotent=True),
     _row(
         79, "node.usage", insight.GetUsage, insight.UsageReply, _metas | {_ADMIN}, idempotent=True
     ),
