@@ -40,7 +40,7 @@ class Growing(Rig):
         return await self.splitter.table[admin.GroupsGet](admin.GroupsGet(), "")
 
     async def rebalance(self):
-        number = await self.runner.start("rebalance", {}, started_by="")
+        number = await self.runner.start("rebalance", {}, started_by="", rate=0)
         with trio.fail_after(86_400):
             while self.runner.find(number).state == JobState.RUNNING:  # noqa: ASYNC110 - a poll
                 await trio.sleep(1)
