@@ -43,6 +43,8 @@ TABLE = {
 }
 SITES = 2
 """The cluster feature level that introduced replication to a secondary site."""
+SITE_RESUME = 4
+"""From this level, the progress of site replication survives restarts."""
 SITE_CONTROLS = 4
 """The feature level for local snapshots, replication controls and secondary eviction."""
 LARGE_CLUSTERS = 4

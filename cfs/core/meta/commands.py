@@ -37,6 +37,7 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     Accessed           Done            update access times
     Stage              Done            store records from the primary, not yet visible
     Show               Shown           make a batch of staged records visible
+    SwapCheckpoint     Scanned         read or store the progress of staging
     Unstage            Shown           discard a batch of staged records
     Follow             Done            make the shard a read-only secondary
     Lead               Done            make the shard writable
@@ -73,6 +74,7 @@ from cfs.core.meta.mirror_commands import Follow as Follow
 from cfs.core.meta.mirror_commands import Lead as Lead
 from cfs.core.meta.mirror_commands import Show as Show
 from cfs.core.meta.mirror_commands import Stage as Stage
+from cfs.core.meta.mirror_commands import SwapCheckpoint as SwapCheckpoint
 from cfs.core.meta.mirror_commands import Unstage as Unstage
 from cfs.core.meta.quota_commands import MarkTree as MarkTree
 from cfs.core.meta.quota_commands import Recount as Recount
@@ -463,6 +465,7 @@ Command: TypeAlias = (
     | Stage
     | Show
     | Unstage
+    | SwapCheckpoint
     | Evict
     | TakeLocalSnapshot
     | DropLocalSnapshot

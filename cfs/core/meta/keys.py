@@ -38,6 +38,7 @@
     F                               the shard is a secondary
     V                               the staged records are partly applied
     L                               a backup is being restored; see `loading`
+    G                               checkpoint of the staged records; see `mirror`
     P                               the current replication pass; see `mirror`
 
 The bucket has five bytes because file offsets reach 2^63. A name's hash is the first 58 bits of
@@ -76,6 +77,7 @@ STATE = b"m"
 STAGED = b"S"
 FOLLOWS = b"F"
 SHOWING = b"V"
+CHECKPOINT = b"G"
 PASS = b"P"
 LOADING = b"L"
 RENAME_LOCK = b"lR"

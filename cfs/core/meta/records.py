@@ -220,6 +220,19 @@ class Ranges(msgspec.Struct, frozen=True, array_like=True):
     """See `Lock.boot`."""
 
 
+class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
+    """How much of the primary site's metadata a shard has staged (level 4)."""
+
+    base: tuple[int, int, int]
+    """The site's term, its visible recovery point, and its next garbage collection round."""
+    mark: int
+    """The staged records are those of this recovery point, or newer."""
+    after: bytes
+    """The last key of an unfinished full copy; empty if the shard is complete."""
+    lacking: tuple[bytes, ...]
+    """The keys of the pages that were skipped because the primary had deleted their data."""
+
+
 class Present(msgspec.Struct, frozen=True, array_like=True):
     """The placeholder value of a metadata record that matters only by its key's existence.
 
@@ -424,6 +437,7 @@ XATTR = Codec(Xattr)
 SESSION = Codec(Session)
 HOLDER = Codec(Holder)
 RANGES = Codec(Ranges)
+CHECKPOINT = Codec(Checkpoint)
 PRESENT = Codec(Present)
 LOCK = Codec(Lock)
 PINS = Codec(Pins)

@@ -13,7 +13,7 @@ from cfs.core.errors import Refused
 from cfs.core.ids import ROOT_GROUP, ShardId, group_of
 from cfs.core.kv import MemoryStore
 from cfs.core.raft.membership import encode_config
-from cfs.core.raft.message import Config, EntryKind
+from cfs.core.raft.message import Config, Entry, EntryKind
 from cfs.core.root import records
 from cfs.core.root.records import NodeRecord
 from cfs.fs.backup.format import (
@@ -31,6 +31,7 @@ from cfs.fs.meta.state.group_record import (
     record_hash,
 )
 from cfs.fs.meta.state.state import GroupState, State
+from cfs.fs.meta.state.tracker import HEADER_KEY
 
 
 def require_all_groups(name: str, held: Collection[int], shard_count: int) -> None:
@@ -48,12 +49,7 @@ def make_sole_voter(log: Wal, store: LmdbStore, state: State, node_id: int) -> N
     config = Config(voters=(node_id,))
     writes: list[tuple[bytes, bytes | None]] = []
     for number, replayed in log.replayed.items():
-        entries = tuple(
-            msgspec.structs.replace(e, data=encode_config(config))
-            if e.kind is EntryKind.CONFIG
-            else e
-            for e in replayed.entries
-        )
+        entries = tuple(_rewritten(entry, config) for entry in replayed.entries)
         snapshot = msgspec.structs.replace(replayed.snapshot, config=config)
         batch = [Record(Kind.RESET, number, snapshot), Record(Kind.STATE, number, replayed.state)]
         if entries:
@@ -65,7 +61,16 @@ def make_sole_voter(log: Wal, store: LmdbStore, state: State, node_id: int) -> N
             if number == ROOT_GROUP:
                 kept = _remove_other_nodes(held, kept, node_id, writes)
             writes.append((meta_key(number), encode_group(kept)))
+            writes.append((pack_slot(held.slot) + HEADER_KEY, None))  # forget the stored marks
     store.write(writes, sync=True)
+
+
+def _rewritten(entry: Entry, config: Config) -> Entry:
+    if entry.kind is EntryKind.CONFIG:
+        return msgspec.structs.replace(entry, data=encode_config(config))
+    if entry.kind is EntryKind.MARK:  # a lost entry may have moved this recovery point
+        return msgspec.structs.replace(entry, kind=EntryKind.EMPTY, data=b"")
+    return entry
 
 
 def _remove_other_nodes(

@@ -27,6 +27,7 @@ from cfs.core.raft.message import Config, HardState, SnapshotMeta
 from cfs.core.root import records
 from cfs.core.root.map import read_map
 from cfs.core.root.records import CertificateRecord, NodeRecord
+from cfs.core.root.sites import require_full_copy
 from cfs.fs.backup.format import (
     DIGEST_MASK,
     Records,
@@ -165,6 +166,7 @@ def rewrite_root(state: MemoryStore, replaced: Node, identity: Identity | None) 
             next_job=counters.next_job + ID_SKIP,
         ),
     )
+    require_full_copy(state)
     relinker.begin(state, int(time.time() * 1000))
 
 

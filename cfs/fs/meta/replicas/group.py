@@ -201,7 +201,7 @@ class Group:
         if self.machine.role != "leader":
             raise self._not_leader(self.machine.leader)
         levels.require(levels.SITES, self.state.level, "site replication")
-        data = number.to_bytes(8, "big")
+        data = self.state.mark_entry(number)
         await self._submit(lambda token: raft.Propose(token=token, data=data, kind=EntryKind.MARK))
 
     def readable(self) -> bool:

@@ -9,5 +9,5 @@ exporter        streams a group's state to a backup or a secondary site
 recovery_point  reads a group's records as of a mark, for a secondary site
 tracker         tracks the keys that changed between marks
 change_log      the keys that the file index has yet to read
-key_set         a compact set of keys
+key_set         compressed runs of keys
 """

@@ -64,10 +64,11 @@ class Link(Protocol):
         """Return a read-only client of the other site, which lives as long as the nursery."""
         ...
 
-    async def export(self, group: int, mark: int, since: int) -> Incoming:
+    async def export(self, group: int, mark: int, since: int, after: bytes = b"") -> Incoming:
         """Start streaming a Raft group's metadata changes between two recovery points.
 
-        The stream has the records at `mark` that have changed since `since`.
+        The stream has the records at `mark` that have changed since `since`, and all those beyond
+        the key `after`, if it is given.
 
         Raises NotFound if the mark has been discarded.
         """
