@@ -15,7 +15,9 @@ FRAGMENTS_ALPN: bytes
 class Trust:
     """A process's identity and the serial numbers of revoked certificates. Raises ValueError."""
 
-    def __new__(cls, identity: _Identity, revoked: Sequence[int]) -> Trust: ...
+    def __new__(
+        cls, identity: _Identity, revoked: Sequence[int], *, rdma: bool = False
+    ) -> Trust: ...
     def replace(self, identity: _Identity, revoked: Sequence[int]) -> None:
         """Apply new values, to open connections from their next request on."""
 

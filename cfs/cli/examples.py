@@ -185,6 +185,8 @@ cfs admin set grace_s 1h
 cfs admin settings
 # Watch the load until Ctrl-C
 cfs admin top --watch
+# Check that the cluster really uses RDMA
+cfs admin links
 # Raise the feature level after upgrading every machine
 cfs admin upgrade finish
 # Roll back the upgrade that is in progress

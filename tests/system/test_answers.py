@@ -54,6 +54,7 @@ s3 bucket set answers --public
 admin job attach 1
 admin events
 admin top
+admin links
 admin settings
 admin upgrade status
 admin set uneven_share 0.1

@@ -17,6 +17,7 @@ from cfs.cli.commands import (
     events,
     index,
     jobs,
+    links,
     restore,
     scrub,
     top,
@@ -58,6 +59,7 @@ app.command("audit")(audit)
 app.add_typer(token_app, name="token")
 app.command("events")(events.events)
 app.command("top")(top.top)
+app.command("links")(links.links)
 app.add_typer(index.app)
 app.add_typer(cost.app)
 app.add_typer(webhook.app, name="webhook")

@@ -7,6 +7,7 @@
     access_times  atime updates (client -> shard leader)
     audit         entries of the audit log (any node or administrator -> root leader)
     annex         hidden subdirectories for gateway state
+    links         the transport of each connection (administrator -> any node)
     backup        full backups and restores
     protection    file attributes (chattr), retention and legal hold
     journal       records of small fsyncs (client -> shard replicas)

@@ -24,6 +24,7 @@ from cfs.core.api import (
     insight,
     journal,
     layout,
+    links,
     meta,
     moving,
     quota,
@@ -353,6 +354,7 @@ METHODS: tuple[Method, ...] = (
         )
     ),
     # between sites
+    _row(137, "node.links", links.GetLinks, links.Links, frozenset({_ADMIN}), idempotent=True),
     _row(90, "site.moment", site.CreateRecoveryPoint, site.RecoveryPoint, _SITE, idempotent=True),
     _row(91, "site.state", site.GetSite, site.Site, _SITE, idempotent=True),
     _row(92, "site.yield", site.Demote, site.RecoveryPoint, _SITE, idempotent=True),

@@ -215,6 +215,8 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     native_clients: tuple[str, ...] = ()
     python_clients: tuple[str, ...] = ()
     """Samples of this metadata node's mounts and gateways, with and without the engine."""
+    connections: dict[str, int] | None = None
+    """Incoming connections by transport, if the node offers RDMA; empty if they are unknown."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -72,6 +72,7 @@ class HeartbeatSender:
         older_mounts: Callable[[], Sequence[str]] = tuple,
         requests: Callable[[], dict[str, RequestTotals]] = dict,
         peers: Callable[[], Iterable[Peer]] = tuple,
+        connections: Callable[[], dict[str, int] | None] = lambda: None,
     ) -> None:
         self._node_id = node_id
         self._view = view
@@ -91,6 +92,7 @@ class HeartbeatSender:
         self._older_mounts = older_mounts
         self._requests = requests
         self._peers = peers
+        self._connections = connections
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Send heartbeats periodically. A failed heartbeat is dropped, never queued.
@@ -185,6 +187,7 @@ class HeartbeatSender:
             native=native.available(),
             native_clients=_client_names(peer for peer in self._peers() if peer.native),
             python_clients=_client_names(peer for peer in self._peers() if not peer.native),
+            connections=self._connections(),
         )
 
 

@@ -8,6 +8,7 @@ Assembly
     client_node    a client, and `open_files` for Python programs
     gateway_node   a gateway process, and its S3 service
     nfs_service    the NFS service of a gateway
+    links          the RDMA setting, and the transport that each connection uses
     site_link      the connection to the peer site
     cache_settings the directory and size of a client's disk cache
     volume_keys    fetches a client's encryption keys

@@ -222,6 +222,7 @@ class MetaNode:
             counters=self.counters,
             memory=process.ports.memory_bytes,
             requests=process.usage.totals,
+            connections=process.connections,
             older_mounts=lambda: _older_mounts(server.peers),
             peers=lambda: server.peers,
         )

@@ -102,6 +102,7 @@ class StorageNode:
             counters=process.counters.snapshot,
             memory=process.ports.memory_bytes,
             requests=process.usage.totals,
+            connections=process.connections,
         )
 
     async def run(self, nursery: trio.Nursery) -> None:

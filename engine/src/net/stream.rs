@@ -14,6 +14,7 @@ use rustix::io::Errno;
 use rustls::{ClientConnection, Connection, ServerConnection};
 use webpki::KeyUsage;
 
+use super::smc;
 use super::trust::{Policy, Trust, refused};
 
 /// rustls reads 4 KiB at a time, which would cost a system call each.
@@ -45,7 +46,7 @@ impl Stream {
         alpn: Option<&[u8]>,
         deadline: Instant,
     ) -> io::Result<Self> {
-        let socket = dial(endpoint, deadline)?;
+        let socket = dial(endpoint, trust.rdma, deadline)?;
         let mut config = trust.policy().client.clone();
         config.alpn_protocols.extend(alpn.map(<[u8]>::to_vec));
         let tls = ClientConnection::new(Arc::new(config), socket.peer_addr()?.ip().into());
@@ -188,10 +189,11 @@ fn time_left(deadline: Instant) -> io::Result<Duration> {
 }
 
 /// Try a host's addresses in order, leaving half of the time for those that follow.
-fn dial(endpoint: &Endpoint, deadline: Instant) -> io::Result<TcpStream> {
+fn dial(endpoint: &Endpoint, rdma: bool, deadline: Instant) -> io::Result<TcpStream> {
+    let connect = if rdma { smc::connect } else { TcpStream::connect_timeout };
     let mut failure = ErrorKind::AddrNotAvailable.into();
     for address in resolve(endpoint, deadline)? {
-        match TcpStream::connect_timeout(&address, time_left(deadline)? / 2) {
+        match connect(&address, time_left(deadline)? / 2) {
             Ok(socket) => return Ok(socket),
             Err(error) => failure = error,
         }

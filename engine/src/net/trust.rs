@@ -20,20 +20,24 @@ use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, S
 use webpki::{EndEntityCert, KeyUsage};
 
 /// The current policy, shared by all connections of a process.
-pub struct Trust(RwLock<Arc<Policy>>);
+pub struct Trust {
+    policy: RwLock<Arc<Policy>>,
+    /// Whether outgoing connections offer RDMA.
+    pub(super) rdma: bool,
+}
 
 impl Trust {
-    pub fn new(policy: Policy) -> Self {
-        Self(RwLock::new(Arc::new(policy)))
+    pub fn new(policy: Policy, rdma: bool) -> Self {
+        Self { policy: RwLock::new(Arc::new(policy)), rdma }
     }
 
     /// Apply a policy to new connections, and to open ones before their next request.
     pub fn replace(&self, policy: Policy) {
-        *self.0.write() = Arc::new(policy);
+        *self.policy.write() = Arc::new(policy);
     }
 
     pub fn policy(&self) -> Arc<Policy> {
-        self.0.read().clone()
+        self.policy.read().clone()
     }
 }
 

@@ -38,8 +38,9 @@ pub struct Trust(pub Arc<trust::Trust>);
 #[pymethods]
 impl Trust {
     #[new]
-    fn new(identity: Identity, revoked: Vec<u64>) -> PyResult<Self> {
-        Ok(Self(Arc::new(trust::Trust::new(policy(&identity, revoked)?))))
+    #[pyo3(signature = (identity, revoked, *, rdma = false))]
+    fn new(identity: Identity, revoked: Vec<u64>, rdma: bool) -> PyResult<Self> {
+        Ok(Self(Arc::new(trust::Trust::new(policy(&identity, revoked)?, rdma))))
     }
 
     fn replace(&self, identity: Identity, revoked: Vec<u64>) -> PyResult<()> {
