@@ -165,6 +165,10 @@ cfs admin node set b-disk --domain zone1/rack2/b --dry-run
 cfs admin profile set 4+2
 # Print the profile as DATA+PARITY
 cfs admin profile show
+# Show the size and the leader of each metadata shard
+cfs admin shards list
+# Grow to 16 metadata shards
+cfs admin shards set 16
 # Show how much data would move
 cfs admin rebalance --dry-run
 # Rebalance in the background, at up to 100 MiB/s
@@ -363,6 +367,8 @@ cfs s3 key remove CWX4ZK2QFN7LRJ3T5UYA
 cfs gateway list
 # Stop reporting a gateway whose machine is gone
 cfs gateway forget gateway2
+# Issue gateways' HTTPS certificates only for one domain and one network
+cfs gateway domains s3.example.com 192.0.2.0/24
 # Add a floating address for NFS and SMB clients
 cfs gateway address add 192.0.2.10
 # Show which gateway serves each address

@@ -44,6 +44,7 @@ trash list MOUNT
 explain MOUNT/tree/large
 admin findings --all --files
 admin profile show
+admin shards list
 admin rebalance
 admin rebalance --dry-run
 admin node set storage1 --weight 2 --dry-run
@@ -103,6 +104,7 @@ smb share list
 smb user list
 gateway address list
 gateway list
+gateway domains s3.example.com
 s3 defaults
 
 backup prune BESIDE/files --keep daily=7
@@ -140,6 +142,7 @@ ELSEWHERE = {
 }  # fmt: skip
 """The `cfs` commands whose JSON output is checked in other test modules."""
 UNRECORDED = {
+    "cfs admin shards set",
     "cfs admin audit", "cfs admin node out", "cfs admin token revoke", "cfs admin upgrade abort",
     "cfs admin upgrade start", "cfs backup schedule", "cfs console", "cfs gateway forget",
     "cfs key replace-master", "cfs node out", "cfs site pause", "cfs site resume",

@@ -279,6 +279,22 @@ class GatewayAddressRemove(Request[Done], frozen=True, kw_only=True):
     address: str
 
 
+class GatewayDomains(msgspec.Struct, frozen=True, kw_only=True):
+    """The domains and networks for which gateways get HTTPS certificates; none means any."""
+
+    domains: tuple[str, ...]
+
+
+class GatewayDomainsGet(Request[GatewayDomains], frozen=True, kw_only=True):
+    """Get the domains and networks for which gateways get HTTPS certificates."""
+
+
+class GatewayDomainsSet(Request[GatewayDomains], frozen=True, kw_only=True):
+    """Replace the domains and networks for which gateways get HTTPS certificates."""
+
+    domains: tuple[str, ...]
+
+
 class GatewayForget(Request[Done], frozen=True, kw_only=True):
     """Stop reporting a gateway that is down. Raises NotFound, Refused."""
 
@@ -640,6 +656,34 @@ class JobControl(Request[JobReply], frozen=True, kw_only=True):
     """The action to take on the background job: `pause`, `resume`, `cancel` or `rate`."""
     rate: int | None = None
     """The new limit for the `rate` action, in bytes per second; 0 means unlimited."""
+
+
+# --- shards
+
+
+class ShardRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A metadata shard; `inodes` is None and `leader` is empty if it does not respond."""
+
+    shard: int
+    inodes: int | None
+    leader: str
+    replicas: tuple[str, ...]
+
+
+class ShardRows(msgspec.Struct, frozen=True, kw_only=True):
+    """The metadata shards, in order."""
+
+    shards: tuple[ShardRow, ...]
+
+
+class ShardList(Request[ShardRows], frozen=True, kw_only=True):
+    """List the metadata shards."""
+
+
+class ShardCountSet(Request[JobId], frozen=True, kw_only=True):
+    """Start the job that raises the number of metadata shards. Raises Refused."""
+
+    count: int
 
 
 # --- quotas
@@ -1557,6 +1601,8 @@ COMMANDS: tuple[Command, ...] = (
     _row("nfs_export_list", NfsExportList, NfsExports),
     _row("gateway_address_add", GatewayAddressAdd, Done),
     _row("gateway_address_remove", GatewayAddressRemove, Done),
+    _row("gateway_domains_get", GatewayDomainsGet, GatewayDomains),
+    _row("gateway_domains_set", GatewayDomainsSet, GatewayDomains),
     _row("gateway_forget", GatewayForget, Done),
     _row("node_list", NodeList, Nodes),
     _row("node_state", NodeSetState, NodeStateReply),
@@ -1566,6 +1612,8 @@ COMMANDS: tuple[Command, ...] = (
     _row("node_out", NodeOut, NodeName),
     _row("node_remove", NodeRemove, NodeName),
     _row("rebalance_plan", RebalancePlan, Plan),
+    _row("shard_list", ShardList, ShardRows),
+    _row("shard_count_set", ShardCountSet, JobId),
     _row("profile_get", ProfileGet, CurrentProfile),
     _row("profile_set", ProfileSet, CurrentProfile),
     _row("settings", SettingsGet, Settings),

@@ -306,11 +306,33 @@ class LocalSnapshots(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     """The highest number of any site-local (unreplicated) snapshot ever taken or deleted."""
 
 
+class Growth(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """A shard's record of the addition of shards; see `seeding`."""
+
+    LEVEL: ClassVar[int] = levels.SHARD_GROWTH
+
+    shard_count: int = 0
+    seed: int = 0
+    """The number of the last `Seed` command that was applied."""
+
+
 class Trashed(msgspec.Struct, frozen=True, array_like=True):
     """The last name and parent directory of an inode in the trash."""
 
     parent: int
     name: bytes
+
+
+class IndexState(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The build progress of the trash index, or of a directory's name index."""
+
+    LEVEL: ClassVar[int] = levels.SHARD_INDEXES
+
+    complete: bool = False
+    after: bytes = b""
+    """The key of the last record that an incomplete build has indexed."""
+    quoted: bool = False
+    """Whether a name index orders its names as percent-encoded S3 keys."""
 
 
 class Usage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -445,6 +467,9 @@ CONDEMNATION = Codec(Condemnation)
 DELETED = Codec(Deleted)
 TRIM = Codec(Trim)
 LOCAL_SNAPSHOTS = Codec(LocalSnapshots)
+GROWTH = Codec(Growth)
 TRASHED = Codec(Trashed)
+INDEX_STATE = Codec(IndexState)
+SLOT = Codec(Slot)
 USAGE = Codec(Usage)
 STATE = Codec(State)
