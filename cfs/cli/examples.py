@@ -173,6 +173,10 @@ cfs admin shards set 16
 cfs admin rebalance --dry-run
 # Rebalance in the background, at up to 100 MiB/s
 cfs admin rebalance --max-rate 100M --detach
+# See whether a split is due
+cfs admin groups show
+# Prepare for 200 storage nodes
+cfs admin groups set 4096
 # Restore the newest backup
 cfs admin restore /mnt/elsewhere/cfs --dir /var/lib/cfs/meta --master-key /media/usb/master.key
 # Verify and repair the entire cluster
@@ -269,6 +273,8 @@ cfs node remove b-disk
 cfs node set b-disk --domain zone1/rack2/b --dry-run
 # Assign a node twice the default share of data
 cfs node set b-disk --weight 2
+# Spread the shards of a metadata node over four cores
+cfs node processes b 4
 # Show how much data each node stores
 cfs node usage
 # Join as a server and start its services; paste the token when prompted

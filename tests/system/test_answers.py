@@ -44,6 +44,7 @@ trash list MOUNT
 explain MOUNT/tree/large
 admin findings --all --files
 admin profile show
+admin groups show
 admin shards list
 admin rebalance
 admin rebalance --dry-run
@@ -89,6 +90,7 @@ admin jobs --all
 admin upgrade finish
 
 admin token create answers --role viewer
+admin groups set 1024
 backup create BESIDE/files
 nfs export add MOUNT/tree --to 192.0.2.0/24
 smb share add answers MOUNT/tree
@@ -145,6 +147,7 @@ UNRECORDED = {
     "cfs admin shards set",
     "cfs admin audit", "cfs admin node out", "cfs admin token revoke", "cfs admin upgrade abort",
     "cfs admin upgrade start", "cfs backup schedule", "cfs console", "cfs gateway forget",
+    "cfs node processes",
     "cfs key replace-master", "cfs node out", "cfs site pause", "cfs site resume",
     "cfs site throttle", "cfs smb user add", "cfs smb user remove",
 }  # fmt: skip

@@ -59,7 +59,7 @@ def init(
         typer.Option(help="Number of metadata shards at first. 1 keeps inode numbers below 2^32."),
     ] = SHARD_COUNT,
     groups: Annotated[
-        int, typer.Option(help="Number of placement groups (permanent).")
+        int, typer.Option(help="Initial number of placement groups.")
     ] = PLACEMENT_COUNT,
     log_file: Annotated[str, typer.Option(help="Log file. Default: standard error.")] = "",
     follow: Annotated[

@@ -101,7 +101,7 @@ def up(
         int | None, typer.Option(help=f"Metadata shards at first. Default: {SHARD_COUNT}.")
     ] = None,
     groups: Annotated[
-        int | None, typer.Option(help=f"Placement groups (permanent). Default: {PLACEMENT_COUNT}.")
+        int | None, typer.Option(help=f"Initial placement groups. Default: {PLACEMENT_COUNT}.")
     ] = None,
     name: Annotated[str, typer.Option(help="Name of the cluster.")] = "local",
     follow: Annotated[
@@ -249,11 +249,11 @@ def unapplied_options(
             f"the cluster keeps its {cluster_map.shard_count} shards; add more with "
             "'cfs admin shards set'"
         )
-    for requested, actual, noun in ((groups, len(cluster_map.placement), "placement groups"),):
-        if requested not in (None, actual):
-            warnings.append(
-                f"the cluster keeps its {actual} {noun}: the number is fixed at creation"
-            )
+    if groups not in (None, len(cluster_map.placement)):
+        warnings.append(
+            f"the cluster keeps its {len(cluster_map.placement)} placement groups; split them "
+            "with 'cfs admin groups set'"
+        )
     return warnings
 
 

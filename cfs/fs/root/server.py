@@ -61,8 +61,10 @@ from cfs.fs.root.placement.fragments import Fragments
 from cfs.fs.root.placement.mover import Mover
 from cfs.fs.root.placement.placer import Placer
 from cfs.fs.root.placement.plans import Plans
+from cfs.fs.root.placement.processes import ProcessPlacer
 from cfs.fs.root.placement.redundancy import Redundancy
 from cfs.fs.root.placement.shortener import Shortener
+from cfs.fs.root.placement.splitter import Splitter
 from cfs.fs.root.placement.throttle import Throttle
 from cfs.fs.root.ports import Host
 from cfs.fs.root.quotas import Quotas
@@ -144,9 +146,7 @@ class RootServer:
         self.vault = Vault(home.master_key(), entropy)
         sweep_of_shards = Sweep(view=view, shards=shards, calls=calls)
         self.collector = self._collector(view, calls, shards, sweep_of_shards)
-        self.jobs = Jobs(
-            node=name, replica=self.replica, clock=clock, busy=self.detector.clients_queue
-        )
+        self.jobs = self._build_jobs(name, clock)
         """The runner of background jobs (`cfs.fs.root.jobs.jobs`); register job kinds first."""
         insight = self._build_checks(view, calls, shards, clock, scrub_days)
         fragments = self._build_fragments(view, calls, sweep_of_shards)
@@ -178,14 +178,19 @@ class RootServer:
             upgrade=self._upgrade, replication=self._replication, directory=home, threads=threads,
             scheduler=scheduler, worker=self.workers["nodes"], backups=self._backup_scheduler,
         )  # fmt: skip
-        self._members = Members(node_id=node_id, host=host, view=view,
-                                worker=self.workers["members"])  # fmt: skip
+        self._members = self._build_members(node_id, host, view, calls)
         self._master = self._build_master_key(home, node_id, calls, entropy, threads)
         if data is not None:
             self._register_reencryptor(shards, data, threads)
         self._build_tiering(view, calls, shards, entropy)
         self.admin = self._admin(clock, entropy, redundancy, plans, insight)
         self.handlers = self._all_handlers(self._build_service(home, view, clock, number))
+
+    def _build_jobs(self, name: str, clock: WallClock) -> Jobs:
+        return Jobs(
+            node=name, replica=self.replica, clock=clock, busy=self.detector.clients_queue,
+            busy_at=self.detector.clients_queue_at,
+        )  # fmt: skip
 
     def _build_service(
         self, home: NodeDirectory, view: ClusterView, clock: WallClock, number: Number
@@ -204,6 +209,7 @@ class RootServer:
             **self._gateways.handlers,
             **self._rollouts.handlers,
             **self._master.handlers,
+            "raft.discard": self._members.on_discard,
             **self._backups.handlers,
             **self.tiering.handlers,
             **self._smb.handlers,
@@ -211,6 +217,11 @@ class RootServer:
             **(self._trees.handlers if self._trees is not None else {}),
             **(self._replication.handlers if self._replication is not None else {}),
         }
+
+    def _build_members(self, node_id: int, host: Host, view: ClusterView, calls: Calls) -> Members:
+        placer = ProcessPlacer(self.replica, view, self.detector, calls)
+        self._leadership.other_workers.append(placer.run)
+        return Members(node_id=node_id, host=host, view=view, worker=self.workers["members"])
 
     def _build_master_key(
         self, home: NodeDirectory, node_id: int, calls: Calls, entropy: Entropy, threads: Threads
@@ -355,6 +366,8 @@ class RootServer:
     ) -> AdminCommands:
         self._audit: AuditLog = AuditLog(self.replica)
         self._smb = SmbCommands(self.replica, self.vault)
+        splitter = Splitter(self.replica, self.jobs)
+        self._leadership.other_workers.append(splitter.run)
         admin = AdminCommands(
             replica=self.replica,
             vault=self.vault,
@@ -367,6 +380,7 @@ class RootServer:
                 **JobCommands(self.jobs).table,
                 **NodeCommands(self.replica, redundancy, plans, self.jobs).table,
                 **insight.table,
+                **splitter.table,
                 **self._shard_commands.table,
                 **self.reports.table,
                 **self.tiering.table,
@@ -433,6 +447,8 @@ class RootServer:
     def _register_rewriter(
         self, mover: Mover, fragments: Fragments, shards: Shards, data: DataPath
     ) -> None:
+        if data.dispatcher is not None:
+            data.dispatcher.throttle = fragments.throttle.receive
         rewriter = Rewriter(
             replica=self.replica, mover=mover, fragments=fragments, shards=shards, data=data,
             free=self.collector.free,
@@ -483,6 +499,7 @@ class RootServer:
             free=self.collector.free,
             worker=self.workers["compactor"],
             busy=self.detector.clients_queue,
+            busy_at=self.detector.clients_queue_at,
             nearly_full=self._nearly_full,
             held=lambda: self._collection_suspended() or bool(self.jobs.active("reencode")),
         )

@@ -26,7 +26,7 @@ import msgspec
 import trio
 
 from cfs.core import levels
-from cfs.core.api.cluster import NodeState, Role, ShardPlacement
+from cfs.core.api.cluster import NodeState, ShardPlacement
 from cfs.core.api.methods import Internal
 from cfs.core.api.quota import UNLIMITED
 from cfs.core.api.snapshots import LOCAL
@@ -145,7 +145,7 @@ class ShardGrowth:
         groups = [ShardPlacement(group=group_of(shard), voters=()) for shard in missing]
         if not groups:
             return
-        metas = [r.node for r in self._replica.nodes() if r.node.role == Role.META]
+        metas = [r.node for r in self._replica.nodes() if r.node.is_meta_node]
         nodes = [node for node in metas if node.state == NodeState.IN]
         down = [node for node in metas if node.state == NodeState.DOWN]
         nodes += down[: max(0, replicas.REPLICAS - len(nodes))]

@@ -228,3 +228,4 @@ def test_the_stored_bytes_of_a_tracker() -> None:
     }
     assert list(key_set.unpack(run)) == [b"i1"]
     assert tracker.Tracker.load(stored, 9, b"d").save(9, b"d") == stored
+    assert not tracker.Tracker.load(stored | {tracker.HEADER_KEY: b"\2newer"}, 9, b"d").oldest
