@@ -1,6 +1,6 @@
 """A guest that runs a Debian kernel under QEMU's emulation, for drivers such as soft-RoCE.
 
-As in `kernel`, its root is this machine's, read-only, and /run and /mnt are its own. It caches what
+As in `kernel`, its root is this machine's, read-only, and /run is its own. It caches what
 it reads there, so files must be complete before it first looks at them.
 """
 
@@ -29,7 +29,6 @@ mount -t proc proc /proc
 mount -t sysfs sysfs /sys
 mount -t devtmpfs dev /dev
 mount -t tmpfs tmpfs /run
-mount -t tmpfs tmpfs /mnt
 echo {home}/modprobe >/proc/sys/kernel/modprobe
 printf 'link set lo up\\naddress add {address}/24 dev eth0\\nlink set eth0 up\\n' | ip -batch -
 python3 -IS {home}/agent.py

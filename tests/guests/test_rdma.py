@@ -51,7 +51,7 @@ CLIENT_SETTINGS = '[client]\ncache_bytes = 0\n[metrics]\nlisten = "127.0.0.1:910
 
 
 class Rig:
-    """The three machines, with the cluster running and mounted at the client's /mnt."""
+    """The three machines, with the cluster running and mounted at the client's /run/mnt."""
 
     def __init__(self, stack, base):
         self.base, self.hub = base, Host(stack, 1)
@@ -64,12 +64,12 @@ class Rig:
         for guest, roles in ((self.server, "meta storage"), (self.client, "client")):
             guest.wait()
             guest.run(f"{SOFT_ROCE} cd {base}; cp -a {roles} /run")
-        self.client.run(COUNTERS)
+        self.client.run(f"{COUNTERS} mkdir /run/mnt")
         self.serve("meta", 7101)
-        self.client.run(f"{GUEST_CFS} mount --foreground --dir /run/client /mnt &>/run/out &")
+        self.client.run(f"{GUEST_CFS} mount --foreground --dir /run/client /run/mnt &>/run/out &")
         self.serve("storage", 7102)
         self.wait(self.client, "grep -q fuse.cfs /proc/mounts")
-        self.client.run("chmod 777 /mnt")
+        self.client.run("chmod 777 /run/mnt")
 
     def admin(self, *words):
         return self.hub.run(*CFS, *words, "--dir", self.base / "admin").stdout
@@ -144,7 +144,7 @@ def as_users(command):
 
 
 def assert_read_by_rdma(rig):
-    read = "dd if=/mnt/$u bs=1M iflag=direct | md5sum"
+    read = "dd if=/run/mnt/$u bs=1M iflag=direct | md5sum"
     output, by_rdma, by_tcp = rig.traffic(as_users(read))
     for user in USERS:
         assert hashlib.md5((rig.base / str(user)).read_bytes()).hexdigest() in output
@@ -153,7 +153,7 @@ def assert_read_by_rdma(rig):
 
 
 def test_file_data_does_not_travel_by_tcp(rig):
-    write = f"dd of=/mnt/$u bs=1M conv=fsync <{rig.base}/$u"
+    write = f"dd of=/run/mnt/$u bs=1M conv=fsync <{rig.base}/$u"
     _, by_rdma, by_tcp = rig.traffic(as_users(write))
     assert by_rdma > 2 * FILE_BYTES
     assert by_tcp < FILE_BYTES / 50
@@ -190,12 +190,12 @@ def test_the_nodes_outlast_a_client_that_is_unplugged(rig):
     )
     rig.hub.ip("link set tap3 up")
     assert len(rig.links(rig.hub.address)) == 2
-    rig.wait(rig.client, "dd if=/dev/urandom of=/mnt/back bs=200k count=1 conv=fsync")
+    rig.wait(rig.client, "dd if=/dev/urandom of=/run/mnt/back bs=200k count=1 conv=fsync")
 
 
 def test_traffic_falls_back_to_tcp_without_an_adapter(rig):
     """This also shows that the counters would notice file data in TCP."""
     rig.client.run("rdma link delete rxe0")
-    _, _, by_tcp = rig.traffic("dd if=/dev/urandom of=/mnt/tcp bs=1M count=1 conv=fsync")
+    _, _, by_tcp = rig.traffic("dd if=/dev/urandom of=/run/mnt/tcp bs=1M count=1 conv=fsync")
     assert by_tcp > 1 << 20
     assert "adapter" in rig.links(rig.client.address)["storage", "tcp"]["reason"]

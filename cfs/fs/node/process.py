@@ -105,7 +105,8 @@ class Process:
             return None
         import cfs_engine  # noqa: PLC0415 - optional
 
-        trust = cfs_engine.Trust(transport.identity, self.view.map.revoked, rdma=transport.rdma)
+        options = {"rdma": True} if transport.rdma else {}  # earlier builds lack this argument
+        trust = cfs_engine.Trust(transport.identity, self.view.map.revoked, **options)
 
         def update(*_: object) -> None:
             trust.replace(transport.identity, self.view.map.revoked)
