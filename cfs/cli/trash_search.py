@@ -107,12 +107,8 @@ class Search:
             if budget < 0:
                 return None
             try:
-                with os.scandir(f"{self._place.root}{path}") as listing:
-                    found += [
-                        (child.stat(follow_symlinks=False), f"{path}/{child.name}")
-                        for child in listing
-                        if child.is_dir(follow_symlinks=False)
-                    ]
+                children = _subdirectories(f"{self._place.root}{path}", status)
+                found += [(child, f"{path}/{name}") for name, child in children.items()]
             except OSError:  # the tree is changing, or too deep for a path
                 return None
         return [(status.st_ino, path) for status, path in found]
@@ -148,3 +144,22 @@ def _directory_at(path: Path) -> os.stat_result | None:
     except (FileNotFoundError, NotADirectoryError):
         return None
     return status if stat.S_ISDIR(status.st_mode) else None
+
+
+def _subdirectories(path: str, expected: os.stat_result) -> dict[str, os.stat_result]:
+    """List a directory's subdirectories. Raises OSError if the path now leads elsewhere.
+
+    With a symbolic link, its owner could otherwise make root purge another directory's trash.
+    """
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        if not os.path.samestat(os.fstat(descriptor), expected):
+            raise OSError(errno.ESTALE, "the directory was replaced", path)
+        with os.scandir(descriptor) as listing:
+            return {
+                child.name: child.stat(follow_symlinks=False)
+                for child in listing
+                if child.is_dir(follow_symlinks=False)
+            }
+    finally:
+        os.close(descriptor)

@@ -257,7 +257,8 @@ class MetaService:
     def _sorted_names(self, context: Context, request: SortedNames, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
         _session(leader, request.session, context)
-        return self._name_indexes.page(leader, request)
+        writes = context.peer.role not in (Role.READER, Role.SITE)
+        return self._name_indexes.page(leader, request, may_build=writes)
 
     def _layout(self, context: Context, request: meta.Layout, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)

@@ -11,7 +11,7 @@ from typing import Any
 import structlog
 
 from cfs.core.api.sorted_names import SortedNames, SortedNamesReply
-from cfs.core.errors import Retryable
+from cfs.core.errors import CfsError
 from cfs.core.meta import commands, mirror, name_index, results
 from cfs.fs.meta.replicas.host import Group
 from cfs.fs.meta.shard.leader import ShardLeader
@@ -30,8 +30,8 @@ class NameIndexes:
         self._is_full = is_full
         self._building: set[int] = set()
 
-    def page(self, leader: ShardLeader, request: SortedNames) -> Any:
-        """Return one page of a directory in key order."""
+    def page(self, leader: ShardLeader, request: SortedNames, *, may_build: bool) -> Any:
+        """Return one page of a directory in key order; `may_build` is for callers that write."""
         ino, quoted, limit = request.ino, request.quoted, min(max(1, request.limit), PAGE_MAX)
 
         def now() -> SortedNamesReply:
@@ -39,7 +39,9 @@ class NameIndexes:
             state = leader.group.state
             slots = name_index.page(state, ino, request.first, limit + 1, quoted=quoted)
             if slots is None:
-                leader.background(self._build, leader, commands.IndexNames(ino=ino, quoted=quoted))
+                if may_build:
+                    command = commands.IndexNames(ino=ino, quoted=quoted)
+                    leader.background(self._build, leader, command)
                 return SortedNamesReply()
             following = None
             if len(slots) > limit:
@@ -58,7 +60,7 @@ class NameIndexes:
                 _, (result,) = await leader.work(command)
                 if isinstance(result, results.Failed):  # the directory is gone
                     return
-        except Retryable as error:
+        except CfsError as error:
             _LOG.info("name_index_interrupted", ino=command.ino, error=str(error))
         finally:
             self._building.discard(command.ino)
