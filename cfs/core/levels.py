@@ -51,6 +51,8 @@ SPLITS = 4
 """The cluster feature level from which placement groups can be split."""
 SHARD_GROWTH = 4
 """The feature level for adding shards and for spreading directories automatically."""
+META_PROCESSES = 4
+"""The feature level from which a metadata node can run several processes."""
 TIERING = 4
 """The cluster feature level that introduced tiering to an S3 bucket."""
 SHARD_INDEXES = 4
