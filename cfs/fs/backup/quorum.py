@@ -84,6 +84,8 @@ def open_survivor(home: NodeDirectory) -> Iterator[Survivor]:
     paths = {home.membership().node_id: home.path}
     nodes: dict[int, Node] = {}
     for process in process_directories(home.path):
+        if process.load_map() is None and (process.path / "wal").exists():
+            raise Refused(f"{process.path} has a log but no map: copy {home.path}/map there")
         try:
             nodes[process.node_id] = process.node()
         except NotFound:

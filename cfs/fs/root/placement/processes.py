@@ -83,8 +83,9 @@ class ProcessPlacer:
         impaired = {node for beat in beats.values() for node in beat.unreached}
         impaired |= {node for node, beat in beats.items() if beat.full}
         loads: dict[int, dict[int, GroupLoad]] = {}
-        for node, beat in beats.items():
-            for load in beat.groups:
+        # A storage node's claims about Raft groups must not get a replica deleted.
+        for node in sorted(beats.keys() & {r.node.node_id for r in metas}):
+            for load in beats[node].groups:
                 loads.setdefault(load.group, {})[node] = load
         voters: dict[int, frozenset[int]] = {}
         caught_up: set[tuple[int, int]] = set()

@@ -20,6 +20,7 @@ from cfs.core.place.processes import Observed, plan
 from cfs.core.raft.message import Config
 from cfs.core.root import commands
 from cfs.core.root.records import NodeRecord
+from cfs.fs.backup.quorum import open_survivor
 from cfs.fs.membership.process_directory import ProcessDirectory
 from cfs.fs.node.shard_supervisor import _delete
 from cfs.fs.root.commands.nodes import NodeCommands
@@ -165,7 +166,7 @@ class Root(Cluster):
         handler = NodeCommands(self.replica, None, None, jobs).table[admin.NodeProcesses]
         return (await handler(admin.NodeProcesses(node=node, count=count, **fields), "")).processes
 
-    async def report(self, node_id, voters, age=0):
+    async def report(self, node_id, voters, age=0, sender=("meta", "m1")):
         """Send a heartbeat with the voters of some groups, and run the placer."""
         loads = tuple(
             root.GroupLoad(
@@ -176,7 +177,7 @@ class Root(Cluster):
         beat = root.Heartbeat(
             node_id=node_id, epoch=self.view.epoch - age, started_ms=1, groups=loads
         )
-        await self.call("root.heartbeat", beat, peer("meta", "m1"))
+        await self.call("root.heartbeat", beat, peer(*sender))
         await self.processes.poll()
 
 
@@ -227,6 +228,34 @@ def test_a_process_and_its_directory_stay_until_no_group_can_need_it(tmp_path):
         await cluster.report(1, {0: (1,), 1: (1,), 2: (1,)})
         assert _delete(home, cluster.view.map)
         assert not home.path.exists()
+
+    run(main)
+
+
+def test_a_storage_nodes_report_removes_no_process(tmp_path):
+    async def main():
+        cluster = Root(tmp_path / "m1")
+        await cluster.start()
+        await cluster.set(2)
+        await cluster.add_storage("s1")
+        await cluster.set(1)
+        settled = dict.fromkeys(range(3), (1,))
+        await cluster.report(1, {})
+        await cluster.report(3, settled, sender=("storage", "s1"))
+        assert cluster.view.node(2) is not None
+        await cluster.report(1, settled)
+        assert cluster.view.node(2) is None
+
+    run(main)
+
+
+def test_recovery_does_not_skip_a_process_that_lost_its_map(tmp_path):
+    async def main():
+        cluster = Root(tmp_path / "m1")
+        await cluster.start()
+        (ProcessDirectory(cluster.home.path, 2).path / "wal").mkdir(parents=True)
+        with pytest.raises(Refused, match="a log but no map"), open_survivor(cluster.home):
+            pass
 
     run(main)
 
