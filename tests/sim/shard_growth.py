@@ -336,6 +336,12 @@ class GrowingSites(SitesRun):
         self._paths: list[str] = []
         await self._grow()
 
+    async def _planned_failovers(self, failing: trio.Nursery) -> None:
+        if self.report.seed % 2:
+            await super()._planned_failovers(failing)
+        else:  # even seeds always diverge
+            await self._forced_failover(failing)
+
     async def _forced_failover(self, failing: trio.Nursery) -> None:
         self._diverging = True
         await super()._forced_failover(failing)

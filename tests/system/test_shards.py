@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import json
 import os
+import re
 import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -13,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from cfs import core
+from cfs.core import raft
 from cfs.core.ids import shard_of
 from cfs.core.meta.spreading import SPREAD_XATTR
 from tests.system.cluster import Cluster, cfs, make_accessible, run, until
@@ -22,7 +23,7 @@ from tests.system.test_s3 import client
 from tests.system.test_sites import Load, until_same
 
 SMALL = ("--storage", 1, "--profile", "1+0", "--groups", 8)
-SOURCES = Path(core.__file__).parent
+SOURCES = Path(raft.__file__).parent
 
 
 @contextlib.contextmanager
@@ -95,10 +96,11 @@ def test_backups_the_index_and_s3_cover_added_shards(tmp_path):
         admin(cluster, "backup", "create", tmp_path / "full")
         admin(cluster, "admin", "backup", tmp_path / "1", "--with-key", cluster.state / "meta1")
         admin(cluster, "admin", "find", "--name", "early")
+        s3 = _s3_client(cluster)
         grow(cluster, 3)
         late = directory_in(2, cluster.mount) / "late"
         late.write_bytes(b"late" * 50_000)
-        _use_a_spread_bucket(cluster)
+        _use_a_spread_bucket(cluster, s3)
         admin(cluster, "backup", "create", tmp_path / "full")
         admin(cluster, "admin", "backup", tmp_path / "3", "--with-key", cluster.state / "meta1")
         assert late.parent.name in admin(cluster, "admin", "find", "--name", "late").stdout
@@ -124,10 +126,12 @@ def test_backups_the_index_and_s3_cover_added_shards(tmp_path):
         assert (new.mount / late.relative_to(cluster.mount)).read_bytes() == b"late" * 50_000
 
 
-def _use_a_spread_bucket(cluster):
-    s3 = client(
-        json.loads(admin(cluster, "s3", "key", "create", "--user", "root", "--json").stdout)
-    )
+def _s3_client(cluster):
+    printed = re.search(r"s3: +(\S+)  access key (\S+)  secret key (\S+)", cluster.up().stdout)
+    return client(dict(zip(("address", "access", "secret"), printed.groups(), strict=True)))
+
+
+def _use_a_spread_bucket(cluster, s3):
     s3.create_bucket(Bucket="spread")
     s3.put_bucket_versioning(Bucket="spread", VersioningConfiguration={"Status": "Enabled"})
     bucket = next(cluster.mount.rglob("spread"))
@@ -150,29 +154,36 @@ def _use_a_spread_bucket(cluster):
     assert all(f"p{number}/.s3-" in trash for number in range(10)), trash
 
 
+def _keep_busy(directory, done):
+    while not done.is_set():
+        run("sh", "-c", "mkdir $$ && cd $$ && seq 500 | xargs touch", cwd=directory, timeout=300)
+
+
 def _unpack_repeatedly(home, uid, archive, done):
     """As one user, extract an archive into new directories and verify it; return those."""
     made = []
     while not done.is_set():
         made.append(home / f"user{uid}-{len(made)}")
-        script = 'mkdir "$1" && cd "$1" && tar xf "$2" && cp -al core links && diff -r core links'
+        script = 'mkdir "$1" && cd "$1" && tar xf "$2" && cp -al raft links && diff -r raft links'
         run("sh", "-c", script, "-", made[-1], archive, user=uid, timeout=300)
     return made
 
 
 @pytest.mark.acceptance
 def test_a_busy_tree_spreads_over_added_shards_and_nodes(tmp_path):
-    run("tar", "cf", archive := tmp_path / "tar", "--exclude=*.pyc", "-C", SOURCES.parent, "core")
+    run("tar", "cf", archive := tmp_path / "tar", "--exclude=*.pyc", "-C", SOURCES.parent, "raft")
     with running(tmp_path, "--shards", 1, "--newest-level", metas=3) as cluster:
         make_accessible(archive)
         home, done = cluster.mount / "home", threading.Event()
         home.mkdir()
         home.chmod(0o777)
+        (scratch := cluster.mount / "scratch" / "a" / "b").mkdir(parents=True)
         homes = {1001: home, 1002: cluster.second_mount(tmp_path / "second") / "home"}
         cfs("quota", "set", home, "--bytes", "10G")
         admin(cluster, "trash", "keep", "1d")
         with ThreadPoolExecutor() as pool:
             users = [pool.submit(_unpack_repeatedly, homes[u], u, archive, done) for u in homes]
+            busy = pool.submit(_keep_busy, scratch, done)
             try:
                 leader = shards(cluster)[0]["leader"]
                 grow(cluster, 4, "--detach")
@@ -186,6 +197,7 @@ def test_a_busy_tree_spreads_over_added_shards_and_nodes(tmp_path):
                 )  # fmt: skip
             finally:
                 done.set()
+            busy.result()
             made = [home / path.name for user in users for path in user.result()]
         until(lambda: cluster.leads().get("meta4"), seconds=120, what="the new node leads")
         assert any("meta4" in row["replicas"] for row in shards(cluster))

@@ -21,7 +21,7 @@ OFF = frozenset({b"0", b"off"})
 """The values of `SPREAD_XATTR` that disable spreading; any other value forces it."""
 
 LARGE_INODES = 100_000
-BUSY_CHANGES_PER_S = 200
+BUSY_CHANGES_PER_S = 100
 WINDOW_S = 30.0
 """The period over which a shard's changes are averaged, so that a short burst does not count."""
 BUSY_FOR_S = 3600.0

@@ -60,6 +60,8 @@ A metadata backup opens a stream for every shard at once, and one node serves 25
 COMMAND_S = 15.0
 LOCKED_COMMAND_S = 3.0
 """The timeout of a command while snapshots and quota grants wait for it."""
+COPIES_MAX = 3
+"""The collector may open one more round after it is told to pause, which outdates a copy."""
 WAIT_S = 60.0
 POLL_S = 0.1
 
@@ -157,16 +159,19 @@ class ShardGrowth:
 
     async def _copy_deleted(self, new: range) -> int:
         """Copy the ranges of deleted segments; return the first round that they do not cover."""
-        await _until(
-            lambda: all(r.phase == Phase.OWED for r in rounds.read_rounds(self._replica.state)),
-            "a garbage collection round has not finished; see cfs status",
-        )
-        next_round, after = get_counters(self._replica.state).next_round, b""
-        while True:
-            page = await self._template(after)
-            await self._send(new, AddDeleted(ranges=page.deleted))
-            if not (after := page.after):
+        for _ in range(COPIES_MAX):
+            await _until(self._is_collector_idle, "garbage collection is stuck; see cfs status")
+            next_round = get_counters(self._replica.state).next_round
+            page: Template | None = None
+            while page is None or page.after:
+                page = await self._template(page.after if page else b"")
+                await self._send(new, AddDeleted(ranges=page.deleted))
+            if next_round == get_counters(self._replica.state).next_round:
                 return next_round
+        raise Unavailable("garbage collection has not paused yet")
+
+    def _is_collector_idle(self) -> bool:
+        return all(r.phase == Phase.OWED for r in rounds.read_rounds(self._replica.state))
 
     async def _activate(self, new: range, next_round: int) -> None:
         async with AsyncExitStack() as stack:
