@@ -88,7 +88,9 @@ async def inheritance(scene: Scene) -> None:
 
     async def work(files: Any) -> None:
         await files.setxattr(tree, spreading.SPREAD_XATTR, b"1")
+        assert not await files.client.router.has_shard(2, files.client.deadline())
         await grow(scene.cluster, 3)
+        assert await files.client.router.has_shard(2, files.client.deadline())
         await trio.sleep(1.0)
         added = [p for p, shard in (await make_all(files, "/limited", "d", 12)).items() if shard]
         for path in added[:2]:

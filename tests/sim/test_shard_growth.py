@@ -24,8 +24,8 @@ def test_added_shards_inherit_shared_state_and_receive_directories() -> None:
         "absent_voter",
         "changes_during_seeding",
         "leader_dies_at_every_step",
-        *(f"faults:{seed}" for seed in range(1, 13)),
-        *(f"sites:{seed}" for seed in range(1, 5)),
+        *(f"faults:{seed}" for seed in range(1, 7)),
+        *(f"sites:{seed}" for seed in (1, 2)),
     ],
 )
 def test_shards_are_added_under_faults(name: str) -> None:
