@@ -51,7 +51,7 @@ async def grow(cluster: Cluster, count: int) -> None:
 
 
 def directory_in(shard: int, count: int) -> str:
-    return "/" + name_in(shard, count, b"top").decode()
+    return "/" + name_in(shard, count, b"top%d" % count).decode()
 
 
 def shard_states(scene: Scene) -> list[Any]:
@@ -175,7 +175,8 @@ async def leader_dies_at_every_step(scene: Scene) -> None:
             await cluster.wait_healthy(60)
             await trio.sleep(1.0)  # the new map reaches the leader of shard 0
             await scene.write(f"{directory_in(count - 1, count)}/file")
-    assert all(read.totals(state).inodes for state in shard_states(scene))
+    inodes = [read.totals(state).inodes for state in shard_states(scene)]
+    assert all(inodes), inodes
 
 
 async def absent_voter(scene: Scene) -> None:
