@@ -62,7 +62,8 @@ class Site:
                 require=lambda: SimpleNamespace(level=4),
             ),
             shards=self, all_shards=None, vault=None, connect=None,
-            data=(None, None, self.ready), worker=SimpleNamespace(last_error=""), invite=None,
+            data=SimpleNamespace(uploader=None, ready=self.ready),
+            worker=SimpleNamespace(last_error=""), invite=None,
             site_state=SimpleNamespace(observed=Observed(), replication=lambda: self),
             capacity=lambda: None,
         )  # type: ignore[arg-type]  # fmt: skip
