@@ -175,7 +175,7 @@ class TlsConnection:
     async def send(self, parts: list[bytes | bytearray | memoryview]) -> None:
         """Send all the given bytes. Raises Unavailable if the peer is gone."""
         write = self._sock.write
-        # OpenSSL sends each record by itself, which would cost a packet and a wakeup of the peer.
+        # OpenSSL sends each record separately, which would cost a packet and a wakeup of the peer.
         corked = sum(map(len, parts)) > 2 * RECORD_BYTES
         try:
             if corked:
