@@ -51,7 +51,7 @@ async def grow(cluster: Cluster, count: int) -> None:
 
 
 def directory_in(shard: int, count: int) -> str:
-    return "/" + name_in(shard, count, b"top").decode()
+    return "/" + name_in(shard, count, b"top%d" % count).decode()
 
 
 def shard_states(scene: Scene) -> list[Any]:
@@ -88,7 +88,9 @@ async def inheritance(scene: Scene) -> None:
 
     async def work(files: Any) -> None:
         await files.setxattr(tree, spreading.SPREAD_XATTR, b"1")
+        assert not await files.client.router.has_shard(2, files.client.deadline())
         await grow(scene.cluster, 3)
+        assert await files.client.router.has_shard(2, files.client.deadline())
         await trio.sleep(1.0)
         added = [p for p, shard in (await make_all(files, "/limited", "d", 12)).items() if shard]
         for path in added[:2]:
@@ -173,7 +175,8 @@ async def leader_dies_at_every_step(scene: Scene) -> None:
             await cluster.wait_healthy(60)
             await trio.sleep(1.0)  # the new map reaches the leader of shard 0
             await scene.write(f"{directory_in(count - 1, count)}/file")
-    assert all(read.totals(state).inodes for state in shard_states(scene))
+    inodes = [read.totals(state).inodes for state in shard_states(scene)]
+    assert all(inodes), inodes
 
 
 async def absent_voter(scene: Scene) -> None:
@@ -335,6 +338,12 @@ class GrowingSites(SitesRun):
         await super()._wait_for_initial_sync(cluster)
         self._paths: list[str] = []
         await self._grow()
+
+    async def _planned_failovers(self, failing: trio.Nursery) -> None:
+        if self.report.seed % 2:
+            await super()._planned_failovers(failing)
+        else:  # even seeds always diverge
+            await self._forced_failover(failing)
 
     async def _forced_failover(self, failing: trio.Nursery) -> None:
         self._diverging = True
