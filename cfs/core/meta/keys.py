@@ -41,6 +41,7 @@
     V                               the staged records are partly applied
     A                               the addition of shards; see `seeding`
     L                               a backup is being restored; see `loading`
+    G                               checkpoint of the staged records; see `mirror`
     P                               the current replication pass; see `mirror`
 
 The bucket has five bytes because file offsets reach 2^63. A name's hash is the first 58 bits of
@@ -79,6 +80,7 @@ STATE = b"m"
 STAGED = b"S"
 FOLLOWS = b"F"
 SHOWING = b"V"
+CHECKPOINT = b"G"
 PASS = b"P"
 LOADING = b"L"
 GROWTH = b"A"
