@@ -56,14 +56,6 @@ class NodeSection:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NetworkSection:
-    """`[network]`: configuration of the connections to other members of the cluster."""
-
-    transport: str = "tcp"
-    """`tcp`, or `rdma` to use [RDMA](rdma.md) wherever the other end can."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class StorageSection:
     """`[storage]`: configuration of a storage node's disks and their scrubbing."""
 
@@ -143,7 +135,6 @@ class Configuration:
     """The complete contents of `cfs.toml`."""
 
     node: NodeSection = field(default_factory=NodeSection)
-    network: NetworkSection = field(default_factory=NetworkSection)
     storage: StorageSection = field(default_factory=StorageSection)
     meta: MetaSection = field(default_factory=MetaSection)
     client: ClientSection = field(default_factory=ClientSection)
@@ -331,7 +322,6 @@ _RANGES: dict[str, tuple[float, float]] = {
 """The allowed range of numeric configuration settings; unlisted ones must not be negative."""
 _CHOICES = {
     "node.role": tuple(role.value for role in Role),
-    "network.transport": ("tcp", "rdma"),
     "client.binding": ("kernel", "pyfuse3"),
     "log.level": ("debug", "info", "warning", "warn", "error", "critical", "fatal", "notset"),
 }

@@ -99,8 +99,7 @@ def _health(facts: Facts) -> Verdict:
     status = facts.status
     if status.health != "ok":
         return Verdict(Result.FAIL, f"health is {status.health}", "\n".join(status.problems))
-    count = sum(not node.parent for node in status.map.nodes)
-    return Verdict(Result.PASS, f"health is ok, with {count} nodes")
+    return Verdict(Result.PASS, f"health is ok, with {len(status.nodes)} nodes")
 
 
 def _quorum(facts: Facts) -> Verdict:
@@ -149,8 +148,7 @@ def _domains(facts: Facts) -> Verdict:
 
 
 def _clocks(facts: Facts) -> Verdict:
-    processes = {node.node_id for node in facts.status.map.nodes if node.parent}
-    nodes = [node for node in facts.status.nodes if node.node_id not in processes]
+    nodes = facts.status.nodes
     if wrong := skew.skews(nodes):
         return Verdict(Result.FAIL, "the clocks of the nodes differ", "\n".join(wrong))
     silent = [

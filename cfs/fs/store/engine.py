@@ -29,7 +29,6 @@ from collections.abc import Sequence
 
 import lmdb
 
-from cfs.core.api.moving import Encoding
 from cfs.core.errors import CfsError, Corrupt, NoSpace, NotFound, Unavailable
 from cfs.core.levels import Newer
 from cfs.core.segment.record import ALIGNMENT, HEADER_BYTES_MAX, Record, Tombstone, blocks_match
@@ -269,12 +268,6 @@ class Disk:
             else:
                 self.warnings.pop("index", None)
 
-    def classify(self, encoding: Encoding, limit: int) -> None:
-        """Extend the list of fragments to re-encode, unless a checkpoint has to come first."""
-        with self._write_lock:
-            if self.usable and not self.checkpoint_due:
-                self._index.classify(encoding, limit)
-
     def note_loss(self) -> None:
         """Durably record that this node lost fragments, so that the cluster rebuilds them.
 
@@ -334,7 +327,8 @@ class Disk:
         if swapped and locations:
             append_late_tombstones(self._log, swapped, self._clock.time_ns())
         for delete in deletes:
-            self._index.forget_all(delete.segments)
+            for segment in delete.segments:
+                self._index.forget(segment)
         punch_dead(self._log, self._index, PUNCHES_MAX)
 
     def _superseded(

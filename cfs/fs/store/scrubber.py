@@ -209,7 +209,8 @@ class Scrubber:
 
     def _forget(self, _context: Context, request: scrub.ForgetEntries, _payload: Any) -> Empty:
         for committer in self._committers():
-            committer.disk.index.forget_all(request.segments)
+            for segment in request.segments:
+                committer.disk.index.forget(segment)
         return Empty()
 
     # --- the pass

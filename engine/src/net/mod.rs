@@ -2,6 +2,5 @@
 #![forbid(unsafe_code)]
 
 pub mod protocol;
-mod smc;
 pub mod stream;
 pub mod trust;

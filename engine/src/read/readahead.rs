@@ -70,7 +70,7 @@ pub struct Slot {
 }
 
 impl Slot {
-    fn is_fetching(&self) -> bool {
+    pub fn is_fetching(&self) -> bool {
         matches!(*self.state.lock(), State::Fetching)
     }
 

@@ -39,7 +39,8 @@ const allowed = (view) => may(view.role ?? "viewer");
 
 async function signIn(secret) {
   try {
-    session.set(await post("/session", {}, secret));
+    const reply = await post("/session", {}, secret);
+    session.set({ ...reply, fromLink: reply.secret !== secret });
     [cluster, refusal] = [{}, ""];
     navigate();
     await loadStatus();
@@ -52,7 +53,7 @@ async function signIn(secret) {
 
 async function signOut() {
   // A token that was typed in may also be in use elsewhere, so it stays valid.
-  const revoked = session.current.from_link && post("/session/revoke");
+  const revoked = session.current.fromLink && post("/session/revoke");
   forgetSession("");
   try {
     await revoked;

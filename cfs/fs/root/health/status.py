@@ -39,8 +39,6 @@ from cfs.net.tasks import open_tasks
 TOTALS_AGE_S = 1.0
 SPACE_AGE_S = 0.1
 """How long the free space is cached, so that its cost does not grow with the number of clients."""
-SPACE_AGE_PER_NODE_S = 0.002
-"""The same for each node of a large cluster, where computing it takes longer."""
 CALL_TIMEOUT_S = 1.5
 CONCURRENT_CALLS = 16
 GatewayStates = tuple[tuple[GatewayStatus, ...], tuple[AddressStatus, ...]]
@@ -162,12 +160,12 @@ class StatusBuilder:
         )
 
     def cached_space(self) -> root.FreeSpace | None:
-        """Return the cluster's free space if it was computed recently."""
+        """Return the cluster's free space if it was computed within `SPACE_AGE_S`."""
         if self._space is None:
             return None
         computed_at, space = self._space
         age_s = trio.current_time() - computed_at
-        if age_s >= max(SPACE_AGE_S, SPACE_AGE_PER_NODE_S * len(self._view.map.nodes)):
+        if age_s >= SPACE_AGE_S:
             return None
         return msgspec.structs.replace(space, age_ms=space.age_ms + round(1000 * age_s))
 

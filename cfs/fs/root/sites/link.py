@@ -11,8 +11,8 @@ import trio
 from cfs.core.api.cluster import ClusterMap
 from cfs.core.kv import Reader
 from cfs.fs.client.files import Files
-from cfs.fs.data import segment_reader
 from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.segments import relocator
 
 
 class Incoming(Protocol):
@@ -52,7 +52,7 @@ class Link(Protocol):
         ...
 
     @property
-    def fragments(self) -> segment_reader.Reader:
+    def fragments(self) -> relocator.Reader:
         """The reader of the other site's segments."""
         ...
 
@@ -64,11 +64,10 @@ class Link(Protocol):
         """Return a read-only client of the other site, which lives as long as the nursery."""
         ...
 
-    async def export(self, group: int, mark: int, since: int, after: bytes = b"") -> Incoming:
+    async def export(self, group: int, mark: int, since: int) -> Incoming:
         """Start streaming a Raft group's metadata changes between two recovery points.
 
-        The stream has the records at `mark` that have changed since `since`, and all those beyond
-        the key `after`, if it is given.
+        The stream has the records at `mark` that have changed since `since`.
 
         Raises NotFound if the mark has been discarded.
         """

@@ -16,7 +16,6 @@ from cfs.fs.root.keys.vault import Vault
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.segments.rewriter import DataPath
 from cfs.fs.root.segments.sweep import Shards
-from cfs.fs.root.shard_growth import ShardGrowth
 from cfs.fs.root.sites.conflicts import Client, Conflicts
 from cfs.fs.root.sites.controls import Controls
 from cfs.fs.root.sites.failback import Failback
@@ -38,7 +37,7 @@ class SiteReplication:
     def __init__(
         self, *, replica: RootReplica, shards: Shards, all_shards: AllShards,
         snapshots: Snapshots, vault: Vault, data: DataPath, links: Links, worker: Worker,
-        client: Client, capacity: Callable[[], int | None], growth: ShardGrowth,
+        client: Client, capacity: Callable[[], int | None],
         jobs: Jobs, resolve: Callable[[str], Awaitable[int]], observed: Observed,
     ) -> None:  # fmt: skip
         self.admin: AdminCommands
@@ -66,11 +65,10 @@ class SiteReplication:
             replica=replica, shards=all_shards, snapshots=snapshots, observed=observed,
             announce=announce,
         )  # fmt: skip
-        growth.locks.insert(0, lambda: site_state.role_lock)
         self.follower = Follower(
             replica=replica, shards=shards, all_shards=all_shards, vault=vault, connect=connect,
             data=data, worker=worker, invite=invite, site_state=site_state, capacity=capacity,
-            raise_level=lambda: administer(UpgradeFinish()), match_shards=growth.match,
+            raise_level=lambda: administer(UpgradeFinish()),
         )  # fmt: skip
         controls = Controls(
             replica=replica, follower=self.follower, announce=announce,
@@ -78,7 +76,7 @@ class SiteReplication:
         )  # fmt: skip
         self.source = Source(
             replica=replica, shards=all_shards, snapshots=snapshots, enrol=enrol,
-            can_call=links.known, connect=connect, site_state=site_state, add_shards=growth.start,
+            can_call=links.known, connect=connect, site_state=site_state,
         )  # fmt: skip
         conflicts = Conflicts(replica=replica, resolve=resolve, client=client)
         settings = Settings(replica=replica, vault=vault)
