@@ -20,6 +20,7 @@ from dataclasses import dataclass
 import trio
 
 from cfs.core.api.meta import Attr
+from cfs.core.meta.entries import DOTS
 from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.fs.gateway.fuse.kernel.entries import THREADS, Name
 
@@ -27,7 +28,6 @@ WAIT_S = 0.5
 """How long one LOOKUP waits for the kernel to forget a moved directory."""
 WAITS_MAX = 4
 """The number of LOOKUPs that wait: a call and its retry may each revalidate, then look up."""
-_DOTS = (b".", b"..")
 
 
 @dataclass(slots=True)
@@ -51,7 +51,7 @@ class Aliases:
 
     def given(self, attr: Attr, parent: int, name: bytes) -> None:
         """Record a directory entry that is returned to the kernel."""
-        if stat.S_ISDIR(attr.mode) and attr.ino < SNAPSHOT_BIT and name not in _DOTS:
+        if stat.S_ISDIR(attr.mode) and attr.ino < SNAPSHOT_BIT and name not in DOTS:
             self._place(attr.ino, (parent, name))
 
     def renamed(self, old: Name, new: Name, *, exchange: bool = False) -> None:
@@ -71,7 +71,7 @@ class Aliases:
     def has_moved(self, ino: int, parent: int, name: bytes) -> bool:
         """Return whether the kernel may cache this inode as a directory under another parent."""
         known = self._names.get(ino)
-        if known is None or name in _DOTS:
+        if known is None or name in DOTS:
             return False
         return known[0] != parent or ino in self._evictions
 

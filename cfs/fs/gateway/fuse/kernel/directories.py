@@ -250,9 +250,7 @@ class Directories(Handlers):
                 return
             entry = NO_ENTRY
             if self._may_instantiate(attr, parent, name):
-                self.inodes.looked_up(ino)
-                self.inodes.reported(attr)
-                self.aliases.given(attr, parent, name)
+                self.replies.record_entry(attr, parent, name)
                 name_s = self.entries.grant_timeout(parent, name, left_s, raced=None)
                 entry = message.entry(attr, name_s, self.attr_s(ino))
             page.add(ino, listed.cookie, listed.kind, name, entry)

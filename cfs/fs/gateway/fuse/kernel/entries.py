@@ -136,17 +136,18 @@ class Entries:
         races = [self._raced.get(parent, {}).get(name, (0.0, pid)) for parent, name in names]
         await trio.sleep_until(max(at + RACE_S if by != pid else 0.0 for at, by in races))
         self._refused.update(dict.fromkeys(names, trio.current_time() + REFUSED_S))
-        self._refused_last[pid] = frozenset(names), trio.current_time() + ENTRY_S
+        self._expect_retry(pid, names, ENTRY_S)
         while len(self._refused) > REFUSED_MAX:
             del self._refused[next(iter(self._refused))]
-        while len(self._refused_last) > REFUSED_MAX:
-            del self._refused_last[next(iter(self._refused_last))]
         raise FsError(errno.ESTALE)
 
     def retry_spent(self, pid: int) -> None:
-        """Record that the kernel itself may cause a thread's one retry after ESTALE."""
-        self._refused_last[pid] = frozenset(), trio.current_time() + RETRY_S
-        if len(self._refused_last) > REFUSED_MAX:
+        """Avoid ESTALE for a thread's next change, because it may have used its only retry."""
+        self._expect_retry(pid, (), RETRY_S)
+
+    def _expect_retry(self, pid: int, names: Collection[Name], within_s: float) -> None:
+        self._refused_last[pid] = frozenset(names), trio.current_time() + within_s
+        while len(self._refused_last) > REFUSED_MAX:
             del self._refused_last[next(iter(self._refused_last))]
 
     @property

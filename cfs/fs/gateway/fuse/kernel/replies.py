@@ -90,10 +90,14 @@ class Replies:
         """
         ino = attr.ino
         raced = thread if thread is not None and self.inodes.is_cached(ino) else None
-        self.inodes.looked_up(ino)
+        self.record_entry(attr, parent, name)
+        return message.entry(attr, self.entry_s(parent, name, ino, raced=raced), self.attr_s(ino))
+
+    def record_entry(self, attr: Attr, parent: int, name: bytes) -> None:
+        """Record that a reply passes a directory entry and its inode to the kernel."""
+        self.inodes.looked_up(attr.ino)
         self.inodes.reported(attr)
         self.aliases.given(attr, parent, name)
-        return message.entry(attr, self.entry_s(parent, name, ino, raced=raced), self.attr_s(ino))
 
     def sized_reply(self, attr: Attr, reply: Callable[[], bytes]) -> HandlerResult:
         """Delay a FUSE reply with a file size until the kernel drops its stale end-of-file page.
