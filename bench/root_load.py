@@ -63,7 +63,9 @@ def main():
     parser.add_argument("--nodes", type=int, default=300, help="storage nodes, at least 7")
     parser.add_argument("--clients", type=int, default=1000)
     parser.add_argument("--segments", type=int, default=60_000, help="segments to rebuild")
-    parser.add_argument("--node-rate", type=int, default=50, help="node_rate in MiB/s")
+    parser.add_argument(
+        "--node-rate", type=int, help="node_rate in MiB/s, instead of the default rates"
+    )
     parser.add_argument("--slowdown", type=float, default=1, help="slow all timers, on a busy host")
     options = parser.parse_args()
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -229,8 +231,9 @@ class Driver:
         gc.freeze()
 
     async def measure(self):
-        await self.admin("set", name="repair_rate", value=0)
-        await self.admin("set", name="node_rate", value=self.options.node_rate << 20)
+        if self.options.node_rate is not None:
+            await self.admin("set", name="repair_rate", value=0)
+            await self.admin("set", name="node_rate", value=self.options.node_rate << 20)
         self.nodes[VICTIM].scope.cancel()
         await self.until(lambda m: m.node(VICTIM).state == NodeState.DOWN)
         await trio.sleep(1)

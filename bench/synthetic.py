@@ -51,6 +51,10 @@ class Stores:
                 for index, member in enumerate(placement[group]):
                     self.nodes[member].fragments.add((segment, index))
 
+    def regroup(self, count):
+        """Follow a split of the placement groups."""
+        self.group_of = {segment: placement_group_of(segment, count) for segment in self.group_of}
+
     def missing(self, placement):
         """Count the fragments that are not on the node to which the placement assigns them."""
         return sum(

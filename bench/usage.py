@@ -18,3 +18,12 @@ def memory_mb(pid, field="RssAnon"):
         if line.startswith(f"{field}:"):
             return int(line.split()[1]) * 1024 / 1e6
     return 0.0
+
+
+def written_bytes(pid):
+    """Return the bytes that a process has passed to write calls.
+
+    The kernel's `write_bytes` would count a whole folio of the page cache for each dirty block.
+    """
+    fields = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+    return int(fields["wchar"])

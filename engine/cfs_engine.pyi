@@ -15,7 +15,9 @@ FRAGMENTS_ALPN: bytes
 class Trust:
     """A process's identity and the serial numbers of revoked certificates. Raises ValueError."""
 
-    def __new__(cls, identity: _Identity, revoked: Sequence[int]) -> Trust: ...
+    def __new__(
+        cls, identity: _Identity, revoked: Sequence[int], *, rdma: bool = False
+    ) -> Trust: ...
     def replace(self, identity: _Identity, revoked: Sequence[int]) -> None:
         """Apply new values, to open connections from their next request on."""
 
@@ -162,7 +164,7 @@ class BurstOutcome:
     durable: list[_Run]
     """The data of each record that became durable, in order."""
     pending: _Run | None
-    """Data that was written afterwards."""
+    """Data that was written afterwards; without a durable record, it includes `Grant.dirty`."""
     in_doubt: bool
     """Whether `pending` was sent as a record, which may or may not be durable."""
     unanswered: bytes
@@ -173,6 +175,12 @@ class BurstOutcome:
     writes_s: list[float]
     fsyncs_s: list[float]
     written_bytes: int
+
+def encrypted_bytes() -> int:
+    """Return the bytes of plaintext that `VolumeKey.encrypt` has processed in this process."""
+
+def set_failpoint(name: str, armed: bool) -> bool:
+    """For tests: make the next `fetch` or `serve` panic. Returns whether it was still armed."""
 
 def serve_burst(
     device: int,

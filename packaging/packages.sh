@@ -18,6 +18,7 @@ case "${1:-}" in dist | guests | test) packages="$packages git openssl patchelf"
 samba="samba samba-vfs-modules libnss-wrapper smbclient"
 [ "${1:-}" = test ] && packages="$packages $samba libnfs13 libnfs-utils"
 [ "${1:-}" = guests ] && packages="$packages $samba samba-testsuite user-mode-linux kmod rpcbind nfs-common cifs-utils nfs-ganesha nfs-ganesha-vfs acl rsync sqlite3"
+[ "${1:-}" = guests ] && packages="$packages qemu-system-x86 busybox-static xz-utils"
 case "${1:-}" in deploy | guests) packages="$packages ansible-core dpkg-dev openssh-client openssl" ;; esac
 as_root=""
 [ "$(id -u)" -eq 0 ] || as_root=sudo

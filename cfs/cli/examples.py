@@ -165,10 +165,18 @@ cfs admin node set b-disk --domain zone1/rack2/b --dry-run
 cfs admin profile set 4+2
 # Print the profile as DATA+PARITY
 cfs admin profile show
+# Show the size and the leader of each metadata shard
+cfs admin shards list
+# Grow to 16 metadata shards
+cfs admin shards set 16
 # Show how much data would move
 cfs admin rebalance --dry-run
 # Rebalance in the background, at up to 100 MiB/s
 cfs admin rebalance --max-rate 100M --detach
+# See whether a split is due
+cfs admin groups show
+# Prepare for 200 storage nodes
+cfs admin groups set 4096
 # Restore the newest backup
 cfs admin restore /mnt/elsewhere/cfs --dir /var/lib/cfs/meta --master-key /media/usb/master.key
 # Verify and repair the entire cluster
@@ -185,6 +193,8 @@ cfs admin set grace_s 1h
 cfs admin settings
 # Watch the load until Ctrl-C
 cfs admin top --watch
+# Check that the cluster really uses RDMA
+cfs admin links
 # Raise the feature level after upgrading every machine
 cfs admin upgrade finish
 # Roll back the upgrade that is in progress
@@ -263,6 +273,8 @@ cfs node remove b-disk
 cfs node set b-disk --domain zone1/rack2/b --dry-run
 # Assign a node twice the default share of data
 cfs node set b-disk --weight 2
+# Spread the shards of a metadata node over four cores
+cfs node processes b 4
 # Show how much data each node stores
 cfs node usage
 # Join as a server and start its services; paste the token when prompted
@@ -361,6 +373,8 @@ cfs s3 key remove CWX4ZK2QFN7LRJ3T5UYA
 cfs gateway list
 # Stop reporting a gateway whose machine is gone
 cfs gateway forget gateway2
+# Issue gateways' HTTPS certificates only for one domain and one network
+cfs gateway domains s3.example.com 192.0.2.0/24
 # Add a floating address for NFS and SMB clients
 cfs gateway address add 192.0.2.10
 # Show which gateway serves each address

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,14 +15,13 @@ from cfs.core.api import backup as api
 from cfs.fs.backup.connection import cluster_of
 from cfs.fs.bucket.port import Account, parse_url
 from cfs.fs.node.configuration import ConfigurationError
-from cfs.fs.node.process import Process, configuration_of
+from cfs.fs.node.process import configuration_of
 from cfs.fs.readiness.drill import open_admin
 from cfs.fs.repository.directory import LocalObjects
 from cfs.fs.repository.manifest import Keyring, derive_key
 from cfs.fs.repository.store import Objects, Store
 from cfs.fs.root.jobs.pace import Pace
 from cfs.fs.root.keys.master import fingerprint
-from cfs.net.tasks import open_tasks
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +67,8 @@ def open_repository(
     if not place.startswith("s3://"):
         if endpoint or region or credentials or ca:
             raise ConfigurationError(f"{place} is a directory: omit the --s3 options")
-        return Repository(api.Target(location), LocalObjects(Path(location)), None)
+        # As it was typed, because resolving the path would hide whose links it leads through.
+        return Repository(api.Target(location), LocalObjects(Path(place), location), None)
     from cfs.fs.bucket.client import S3Bucket  # noqa: PLC0415 - 5 MB that few commands need
 
     section = configuration_of(directory).s3 if directory else None
@@ -79,15 +79,6 @@ def open_repository(
     )  # fmt: skip
     report_proxy(bucket)
     return Repository(api.Target(location, account.endpoint.rstrip("/")), bucket, account)
-
-
-@asynccontextmanager
-async def connected(directory: Path) -> AsyncIterator[Process]:
-    """Connect as an administrator for long work, following changes of the cluster map."""
-    async with open_admin(directory) as process, open_tasks() as tasks:
-        await tasks.start(process.view.run)
-        yield process
-        tasks.cancel_scope.cancel()
 
 
 class Keys:

@@ -7,7 +7,7 @@ import errno
 import json
 import os
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -54,9 +54,19 @@ class Entry:
 
 def all_entries(root: Path) -> list[Entry]:
     """Return all trash entries, oldest first. Raises Refused."""
+    return oldest_first(scan(root))
+
+
+def oldest_first(entries: Iterable[Entry]) -> list[Entry]:
+    """Sort trash entries by their deletion time."""
+    return sorted(entries, key=lambda entry: entry.removed_ns)
+
+
+def scan(root: Path) -> Iterator[Entry]:
+    """Yield all trash entries, shard by shard. Raises Refused."""
     trash_path = root / TRASH
     try:
-        entries = list(_read_entries(trash_path))
+        yield from _read_entries(trash_path)
     except PermissionError as error:
         raise Refused("only root may read the trash; use sudo") from error
     except FileNotFoundError as error:
@@ -66,8 +76,7 @@ def all_entries(root: Path) -> list[Entry]:
     except OSError as error:
         if error.errno != errno.ENODATA:
             raise
-        entries = list(_read_entries_singly(trash_path))
-    return sorted(entries, key=lambda entry: entry.removed_ns)
+        yield from _read_entries_singly(trash_path)
 
 
 def removed_in(root: Path, directory: int) -> list[Entry]:
@@ -79,6 +88,24 @@ def purge(entries: Sequence[Entry]) -> None:
     """Delete trash entries permanently."""
     for start in range(0, len(entries), PURGE_BATCH):
         _purge(entries[start : start + PURGE_BATCH])
+
+
+def purge_while_reading(entries: Iterable[Entry]) -> int:
+    """Delete trash entries permanently as a search yields them, and return their number.
+
+    Directories go last, because the paths of the other entries depend on them.
+    """
+    files: list[Entry] = []
+    directories: list[Entry] = []
+    count = 0
+    for entry in entries:
+        count += 1
+        (directories if entry.is_directory else files).append(entry)
+        if len(files) == PURGE_BATCH:
+            purge(files)
+            files.clear()
+    purge(files + oldest_first(directories))
+    return count
 
 
 def _purge(entries: Sequence[Entry]) -> None:

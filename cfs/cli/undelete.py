@@ -23,7 +23,8 @@ from cfs.cli.calls import stored_path
 from cfs.cli.mount_control import MountControl
 from cfs.cli.mounted import MountedPath
 from cfs.cli.recreated import admits_more, copy_attributes, create_directory, open_directory
-from cfs.cli.trash_entries import Entry, all_entries, purge, removed_in
+from cfs.cli.trash_entries import Entry, all_entries, oldest_first, purge, removed_in
+from cfs.cli.trash_search import Search
 from cfs.core.api.annex import TRASHED_PREFIX
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.gateway.fuse.orders import ControlRequest
@@ -62,25 +63,48 @@ def undelete_at(place: MountedPath) -> Outcome:
 
     Raises NotFound, Refused.
     """
-    entries = _single_file(place) or all_entries(place.root)
-    return _Undelete(place, entries).run()
+    search = Search.open(place)
+    if search is not None and (entries := _related(search)) is not None:
+        return _Undelete(place, entries, search).run()
+    single = _single_file(place) if search is None else []
+    return _Undelete(place, single or all_entries(place.root)).run()
+
+
+def _related(search: Search) -> list[Entry] | None:
+    """Return the entries that restoring a path involves; None if a full scan is cheaper."""
+    deleted = {entry.ino for entry in search.ancestors}
+    if single := _newest_if_file([e for e in search.versions if e.parent not in deleted]):
+        return single
+    below = search.below()
+    if below is None:
+        return None
+    entries = [*search.ancestors, *search.versions, *below]
+    linked = {entry.file for entry in entries} - {entry.ino for entry in entries}
+    return oldest_first([*entries, *filter(None, map(search.entry_of, linked))])
 
 
 def _single_file(place: MountedPath) -> list[Entry]:
-    """Return one deleted file's trash entry without a full scan, if its directory still exists."""
+    """Return one deleted file's trash entry without the index, if its directory still exists."""
     try:
         entries = removed_in(place.root, place.path.parent.stat().st_ino)
     except OSError:
         return []
-    same = [entry for entry in entries if entry.path == place.inside]
-    last = max(same, key=lambda entry: entry.removed_ns, default=None)
+    return _newest_if_file([entry for entry in entries if entry.path == place.inside])
+
+
+def _newest_if_file(versions: list[Entry]) -> list[Entry]:
+    last = max(versions, key=lambda entry: entry.removed_ns, default=None)
     return [] if last is None or last.is_directory or last.is_note else [last]
 
 
 class _Undelete:
     """The state of one undelete operation."""
 
-    def __init__(self, place: MountedPath, entries: list[Entry]) -> None:
+    def __init__(
+        self, place: MountedPath, entries: list[Entry], search: Search | None = None
+    ) -> None:
+        """`search` finds the rest of the trash, if `entries` are only those related to the path."""
+        self._search = search
         self._root = place.root
         self._entries = entries
         self._by_ino = {entry.ino: entry for entry in entries}
@@ -309,10 +333,20 @@ class _Undelete:
         spent = {entry.ino for entry in self._to_purge}
         purged: list[Entry] = []
         for entry in sorted(self._entries, key=lambda entry: -entry.path.count("/")):
-            if entry.ino in self._done and not needed[entry.ino]:
-                needed[entry.parent] -= 1
-                purged += [entry] * (entry.ino in spent)
+            if entry.ino not in self._done or needed[entry.ino]:
+                continue
+            if entry.ino in spent:
+                if self._is_needed_elsewhere(entry):
+                    continue
+                purged.append(entry)
+            needed[entry.parent] -= 1
         purge(purged)
+
+    def _is_needed_elsewhere(self, entry: Entry) -> bool:
+        """Return whether an entry that this undelete has not read depends on the given one."""
+        if self._search is None or entry.is_note:
+            return False
+        return any(other.ino not in self._by_ino for other in self._search.dependents(entry))
 
 
 def _names(path: str) -> _Names:

@@ -19,6 +19,8 @@ rpc           the RPC server, and the names that roles import
 pool          connections by node id, opened on demand with back-off
 leaders       routes calls to the leader of a Raft group
 tls           the mutual TLS 1.3 transport
+smc           sockets that use RDMA where both ends can
+smc_diag      which of those sockets really use RDMA
 memory        an in-memory transport for tests
 certificates  the cluster CA and its certificates
 clocks        formats times and clock skew for messages
@@ -32,5 +34,6 @@ interfaces    moves IP addresses between machines
 histogram     latency histograms
 log           a logger that does not import structlog
 usage         recent request statistics by method, client, user and directory
+pages         large buffers in huge pages
 system        the real clock, entropy source and thread pool
 """

@@ -133,8 +133,8 @@ class Accounts:
         if account.connections >= BOUNDS.connections:
             raise Unavailable(
                 (
-                    f"{role} {name} has {account.connections} connections to this node: "
-                    "stop some of its processes"
+                    f"{role} {name} has {account.connections} connections to this node, the "
+                    "limit for one member: stop some of its processes"
                 ),
                 reason="crowded",
             )

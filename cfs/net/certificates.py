@@ -33,6 +33,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from cfs.core.errors import Malformed, Refused
 
 LEAF_VALID_S = 30 * 86_400
+WEB_VALID_S = 2 * 86_400
+"""The lifetime of a gateway's HTTPS certificate: short, since S3 clients check no revocations."""
 AUTHORITY_VALID_S = 10 * 365 * 86_400
 SKEW_S = 86_400
 """How far a certificate's start date is backdated.
@@ -178,7 +180,9 @@ class Authority:
         uri = member_uri(self.cluster_id, role, name)
         return self._sign(request, _uri(uri), usages, now_s, valid_s)
 
-    def issue_web(self, request: bytes, *, names: Sequence[str], now_s: int) -> bytes:
+    def issue_web(
+        self, request: bytes, *, names: Sequence[str], now_s: int, valid_s: int = LEAF_VALID_S
+    ) -> bytes:
         """Issue an HTTPS certificate (PEM) for host names or IP addresses from a request (DER).
 
         The certificate has no URI, so it does not grant cluster membership. Raises Malformed like
@@ -191,7 +195,7 @@ class Authority:
         except ValueError as error:
             raise Malformed(f"{', '.join(names)}: invalid names for HTTPS: {error}") from None
         usages = [ExtendedKeyUsageOID.SERVER_AUTH]
-        return self._sign(request, alternatives, usages, now_s, LEAF_VALID_S)
+        return self._sign(request, alternatives, usages, now_s, valid_s)
 
     def _sign(
         self, request: bytes, names: x509.SubjectAlternativeName,

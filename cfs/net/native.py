@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from cfs_engine import VolumeKey
 
 SWITCH = "CFS_ENGINE"
-INTERFACE = 1
+INTERFACE = 2
 """The version of the engine's interface. Raise it here and in `lib.rs` when that changes."""
 
 
@@ -40,6 +40,15 @@ def volume_key(key: bytes) -> VolumeKey | None:
     import cfs_engine  # noqa: PLC0415
 
     return cfs_engine.VolumeKey(key)
+
+
+def encrypted_bytes() -> int:
+    """Return the bytes of plaintext that the engine has encrypted in this process."""
+    if not available():
+        return 0
+    import cfs_engine  # noqa: PLC0415
+
+    return cfs_engine.encrypted_bytes()
 
 
 @functools.cache

@@ -427,11 +427,13 @@ class Peer:
                 raise Refused(self.denied, reason="role")
             if self._service.refused(self.serial):
                 raise Refused(f"certificate {self.serial:x} is revoked", reason="revoked")
-        elif self._greeted:
-            if kind == _HELLO:
-                raise Malformed("a second hello", reason="hello")
-        elif kind not in (_HELLO, _ERROR) or header.message_bytes > HELLO_BYTES_MAX:
-            raise Malformed("the first frame is not a hello", reason="hello")
+        elif not self._greeted:
+            if kind not in (_HELLO, _ERROR) or _is_large(header):
+                raise Malformed("the first frame is not a hello", reason="hello")
+        elif kind == _HELLO:
+            raise Malformed("a second hello", reason="hello")
+        elif kind not in (_REPLY, _ERROR) and _is_large(header):
+            raise Malformed(f"a {Kind(kind).name} frame is too large", reason="oversized")
 
     def _note_epoch(self, epoch: int) -> None:
         if epoch > self._service.epoch():
@@ -486,3 +488,7 @@ def _read_error(message: Received) -> CfsError:
 
 def _reject_undecodable(text: str) -> NoReturn:
     raise Malformed(text, reason="undecodable")
+
+
+def _is_large(header: Header) -> bool:
+    return header.message_bytes + header.payload_bytes > HELLO_BYTES_MAX

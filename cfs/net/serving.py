@@ -16,7 +16,7 @@ import trio
 
 from cfs.core.errors import CfsError, DeadlineExceeded, Malformed, Unavailable
 from cfs.core.formats import UNREADABLE
-from cfs.net.accounts import LIST_MAX, RATES, Account, check_lists
+from cfs.net.accounts import BOUNDS, LIST_MAX, RATES, Account, check_lists
 from cfs.net.counters import Counters
 from cfs.net.frame import Header, Kind, Received, encode
 from cfs.net.handlers import DECODE_REQUEST, Context, Served, Service
@@ -113,8 +113,9 @@ class Serving:
             self._counters.add("request_crowded")
             if inspect.iscoroutine(answer):
                 answer.close()
+            limit = f"the limit is {BOUNDS.requests}, or {BOUNDS.waiting_bytes >> 20} MiB"
             self._reply_error(
-                request_id, Unavailable("this member has too many requests in flight")
+                request_id, Unavailable(f"this member has too many requests in flight: {limit}")
             )
             return
         self._tasks += 1

@@ -12,6 +12,7 @@ garbage collector runs.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager
 from typing import TypeVar
@@ -44,6 +45,25 @@ async def run_all(
     if failures:
         del failures[1:]
         raise failures.pop()
+
+
+async def run_until_error(
+    function: Callable[[_Item], Awaitable[object]], items: Iterable[_Item], *, at_once: int
+) -> None:
+    """Call a function on every item, `at_once` at a time.
+
+    After a CfsError no more calls start, and it is raised once the running ones have ended.
+    """
+    queue = deque(items)
+
+    async def work(_number: int) -> None:
+        try:
+            while queue:
+                await function(queue.popleft())
+        finally:
+            queue.clear()
+
+    await run_all(work, range(min(at_once, len(queue))))
 
 
 def try_start(

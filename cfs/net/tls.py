@@ -35,6 +35,7 @@ from typing import cast
 import trio
 
 from cfs.core.errors import CfsError, Refused, Unavailable
+from cfs.net import smc
 from cfs.net.certificates import Subject, is_signed_by, subject_of
 from cfs.net.clocks import format_time
 from cfs.net.counters import Counters
@@ -122,6 +123,10 @@ class TlsConnection:
         self._turns = 0
         self._drained = True
 
+    def remote_address(self) -> tuple[str, int]:
+        """Return the peer's IP address and port. Raises OSError if the connection has ended."""
+        return cast("tuple[str, int]", self._sock.getpeername()[:2])
+
     def served(self) -> trio.CancelScope:
         """Return a cancel scope that expires with the peer's certificate.
 
@@ -170,7 +175,11 @@ class TlsConnection:
     async def send(self, parts: list[bytes | bytearray | memoryview]) -> None:
         """Send all the given bytes. Raises Unavailable if the peer is gone."""
         write = self._sock.write
+        # OpenSSL sends each record separately, which would cost a packet and a wakeup of the peer.
+        corked = sum(map(len, parts)) > 2 * RECORD_BYTES
         try:
+            if corked:
+                self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
             for part in parts:
                 view = memoryview(part)
                 sent, total = 0, len(view)
@@ -182,6 +191,8 @@ class TlsConnection:
                     else:
                         if sent < total:
                             await trio.lowlevel.checkpoint()
+            if corked:
+                self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 0)
         except (OSError, ValueError, trio.ClosedResourceError) as error:
             raise self._failure(error) from None
 
@@ -224,7 +235,7 @@ class TlsConnection:
         if not self._closed:
             self._closed = True
             trio.lowlevel.notify_closing(self._sock)
-            self._sock.close()
+            smc.close(self._sock)
 
     def _failure(self, error: Exception) -> CfsError:
         if isinstance(error, ssl.SSLError) and "ALERT" in (error.reason or ""):
@@ -325,6 +336,8 @@ class TlsTransport:
     ) -> None:
         self.counters = counters or Counters()
         self.clock = clock or SystemClock()
+        self.rdma = False
+        """Whether new connections and listeners offer RDMA; see `cfs.net.smc`."""
         self.protocols: dict[bytes, Adopt] = {}
         """Servers that share the listener's port and perform their own handshakes, by ALPN name."""
         self.on_reload: list[Callable[[], None]] = []
@@ -358,10 +371,22 @@ class TlsTransport:
         for callback in self.on_reload:
             callback()
 
+    def peer_names(self) -> dict[tuple[str, int], str]:
+        """Return the peer's name on each open connection, by its IP address and port."""
+        names = {}
+        for connection in self._open:
+            with contextlib.suppress(OSError):
+                names[connection.remote_address()] = connection.peer_name
+        return names
+
+    @property
+    def _protocol(self) -> int:
+        return smc.IPPROTO_SMC if self.rdma else 0
+
     async def connect(self, host: str, port: int) -> TlsConnection:
         """Open a mutually authenticated TLS connection. Raises Unavailable or Refused."""
         try:
-            sock = await _reach(await _resolve(host, port))
+            sock = await _reach(await _resolve(host, port), self._protocol)
         except OSError as error:
             reason = errno.errorcode.get(error.errno or 0) or error.strerror or error
             raise Unavailable(f"{host}:{port}: {reason}") from None
@@ -376,7 +401,7 @@ class TlsTransport:
         """Bind a TLS listener to an address. Raises Unavailable if the port is in use."""
         try:
             family, address = (await _resolve(host, port))[0]
-            sock = socket.socket(family, socket.SOCK_STREAM)
+            sock = socket.socket(family, socket.SOCK_STREAM, self._protocol)
         except OSError as error:
             raise Unavailable(f"cannot listen on {host}:{port}: {error.strerror}") from None
         try:
@@ -402,18 +427,18 @@ class TlsTransport:
             await handshake(wrapped)
             return await self._admitted(wrapped, server=server)
         except ssl.SSLCertVerificationError as error:
-            secured.close()
+            smc.close(secured)
             raise Refused(f"the peer's certificate: {error.verify_message}") from None
         except ssl.SSLError as error:
-            secured.close()
+            smc.close(secured)
             if "ALERT" in (error.reason or ""):
                 raise Refused(f"the peer refused us: {error.reason}", reason="alert") from None
             raise Unavailable(f"the TLS handshake failed: {error.reason or error}") from None
         except OSError as error:
-            secured.close()
+            smc.close(secured)
             raise Unavailable(f"the TLS handshake failed: {error.strerror or error}") from None
         except BaseException:
-            secured.close()
+            smc.close(secured)
             raise
 
     async def _admitted(self, sock: ssl.SSLSocket, *, server: bool) -> TlsConnection:
@@ -520,7 +545,7 @@ async def _resolve(host: str, port: int) -> list[_Address]:
     return [(family, cast("tuple[str, int]", address)) for family, *_, address in resolved]
 
 
-async def _reach(addresses: list[_Address]) -> socket.socket:
+async def _reach(addresses: list[_Address], protocol: int = 0) -> socket.socket:
     """Connect to the address that answers first. Raises OSError: why the first one failed.
 
     Each next one is tried when the one before has failed, or not answered for `ATTEMPT_DELAY_S`.
@@ -530,7 +555,7 @@ async def _reach(addresses: list[_Address]) -> socket.socket:
 
     async def attempt(address: _Address, failed: trio.Event) -> None:
         try:
-            reached.append(await _connected(*address))
+            reached.append(await _connected(*address, protocol))
         except OSError as error:
             failures.append(error)
             failed.set()
@@ -552,9 +577,9 @@ async def _reach(addresses: list[_Address]) -> socket.socket:
             late.close()
 
 
-async def _connected(family: int, address: tuple[str, int]) -> socket.socket:
+async def _connected(family: int, address: tuple[str, int], protocol: int) -> socket.socket:
     """Return a connected non-blocking socket. Raises OSError."""
-    sock = socket.socket(family, socket.SOCK_STREAM)
+    sock = socket.socket(family, socket.SOCK_STREAM, protocol)
     try:
         sock.setblocking(False)
         code = sock.connect_ex(address)
@@ -563,10 +588,14 @@ async def _connected(family: int, address: tuple[str, int]) -> socket.socket:
             with trio.move_on_after(REACH_LIMIT_S):
                 await trio.lowlevel.wait_writable(sock)
                 code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+            if code == errno.ETIMEDOUT and smc.is_negotiating(sock):
+                with trio.move_on_after(HANDSHAKE_LIMIT_S):
+                    await trio.lowlevel.wait_writable(sock)
+                    code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
     except BaseException:
-        sock.close()
+        smc.close(sock)
         raise
     if code:
-        sock.close()
+        smc.close(sock)
         raise OSError(code, os.strerror(code))
     return sock

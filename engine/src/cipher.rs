@@ -4,6 +4,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use fastcdc::v2020::{FastCDC, Normalization};
 use pyo3::buffer::PyBuffer;
@@ -20,6 +21,13 @@ const CHUNK_BYTES_NOMINAL: u32 = 128 << 10;
 
 /// Less data than this is processed faster than the GIL can be released and taken again.
 const DETACH_BYTES_MIN: usize = 32 << 10;
+
+static ENCRYPTED_BYTES: AtomicU64 = AtomicU64::new(0);
+
+#[pyfunction]
+pub fn encrypted_bytes() -> u64 {
+    ENCRYPTED_BYTES.load(Relaxed)
+}
 
 /// One version of the volume key.
 #[pyclass(frozen, module = "cfs_engine")]
@@ -63,6 +71,7 @@ impl VolumeKey {
             blob
         };
         let blobs: Vec<_> = compute(py, size, || chunks.iter().map(encrypt).collect())?;
+        ENCRYPTED_BYTES.fetch_add(size as u64, Relaxed);
         Ok(blobs.into_iter().map(|blob| PyBytes::new(py, &blob)).collect())
     }
 

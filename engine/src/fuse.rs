@@ -5,15 +5,12 @@
 //! the leader, reads the device. The first request that the leader cannot serve goes to Python
 //! together with the turn.
 //!
-//! The leader serves a small read itself, and appoints a successor only if another request arrives
-//! meanwhile. A single reader is thus served without waking any other thread. The price is that a
-//! node which stalls in the middle of such a reply delays all requests until the fetch times out.
+//! The leader serves a small read itself, and leaves the turn on `Standby` while it fetches.
 #![forbid(unsafe_code)]
 
 use std::fs::File;
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::ops::Range;
-use std::os::fd::BorrowedFd;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
@@ -26,10 +23,10 @@ use crate::events::{Events, Signal};
 use crate::net::stream::poll;
 use crate::pool::contain;
 use crate::read::extent::Extent;
-use crate::read::fetch::BeforeWait;
 use crate::read::readahead::WINDOW_BYTES_MAX;
 use crate::read::tables::Table;
 use crate::read::{Reader, Slice};
+use crate::standby::Standby;
 
 const READ: u32 = 15;
 /// `fuse_in_header` and `fuse_read_in`, or the equally long `fuse_write_in`.
@@ -43,8 +40,6 @@ const EXTENTS_MAX: usize = 512;
 const IN_FLIGHT_MAX: usize = 256;
 /// The leader returns an unused turn after this time.
 const TURN_TIMEOUT: Duration = Duration::from_secs(1);
-/// The leader appoints a successor when a storage node takes longer than this.
-const LEADER_WAIT: Duration = Duration::from_millis(20);
 /// This many native reads cost about as much as one in Python, for which prefetching is tuned.
 const SAMPLE_INTERVAL: usize = 16;
 const SAMPLES_MAX: usize = 1024;
@@ -117,14 +112,14 @@ enum Outcome {
 impl Job {
     fn start(self) {
         let reader = self.device.reader.clone();
-        let _ = reader.pool.run(move || self.run(&mut |_| {}));
+        let _ = reader.pool.run(move || self.run(|| {}));
     }
 
-    fn run(mut self, before_wait: BeforeWait<'_>) {
-        self.outcome = contain(|| self.serve(before_wait)).unwrap_or(Outcome::Failed);
+    fn run(mut self, before_reply: impl FnOnce()) {
+        self.outcome = contain(|| self.serve(before_reply)).unwrap_or(Outcome::Failed);
     }
 
-    fn serve(&self, before_wait: BeforeWait<'_>) -> io::Result<Outcome> {
+    fn serve(&self, before_reply: impl FnOnce()) -> io::Result<Outcome> {
         let Self { device, request, table, .. } = self;
         if let Some(blocks) = self.ahead.clone().filter(|blocks| !blocks.is_empty()) {
             let soon = blocks.end + WINDOW_BYTES_MAX;
@@ -134,7 +129,8 @@ impl Job {
             device.reader.read_ahead(table, blocks);
         }
         let sequential = self.ahead.is_some();
-        let slices = device.reader.read(&self.extents, &request.range, sequential, before_wait)?;
+        let slices = device.reader.read(&self.extents, &request.range, sequential)?;
+        before_reply();
         if table.while_valid(|| device.reply(request, &slices)).transpose()?.is_none() {
             return Ok(Outcome::Withdrawn);
         }
@@ -177,19 +173,22 @@ impl Turn {
 
     fn lead(self) {
         let device = self.0.clone();
-        let mut turn = Some(self);
-        while turn.is_some() {
+        let Device { standby, reader, .. } = &*device;
+        let mut next = Some(self);
+        while let Some(turn) = next.take() {
             let Some(job) = device.next_job() else { return };
-            if job.request.size() > SMALL_BYTES || !device.reader.pool.has_capacity() {
+            if job.request.size() > SMALL_BYTES || !reader.pool.has_capacity() {
                 job.start();
+                next = Some(turn);
                 continue;
             }
-            job.run(&mut |socket| {
-                let must_resign = |_: &mut _| !socket.is_some_and(|s| device.is_quiet_until(s));
-                if let Some(turn) = turn.take_if(must_resign) {
-                    turn.appoint_leader();
-                }
-            });
+            if !standby.leave(turn) {
+                let device = device.clone();
+                let _ = reader.pool.run_first(move || _ = device.standby.follow().map(Self::lead));
+            }
+            // A lone reader's next request follows the reply at once, and must wake no follower.
+            job.run(|| next = if device.in_flight() == 1 { standby.take() } else { None });
+            next = next.or_else(|| standby.take()).or_else(|| standby.follow());
         }
     }
 }
@@ -204,6 +203,7 @@ impl Drop for Turn {
 pub struct Device {
     pub events: Events<Event>,
     file: File,
+    standby: Standby<Turn>,
     reader: Arc<Reader>,
     latency_bounds_s: Vec<f64>,
     inbox: Mutex<Vec<u8>>,
@@ -218,6 +218,7 @@ impl Device {
     pub fn new(file: File, reader: Arc<Reader>, latency_bounds_s: Vec<f64>) -> io::Result<Self> {
         Ok(Self {
             events: Events::new()?,
+            standby: Standby::new(file.try_clone()?.into())?,
             file,
             reader,
             latency_bounds_s,
@@ -294,15 +295,6 @@ impl Device {
             }
         }
         None
-    }
-
-    /// Wait for a socket, and return whether it became readable before any request arrived.
-    fn is_quiet_until(&self, socket: BorrowedFd<'_>) -> bool {
-        let mut ready =
-            [PollFd::new(&socket, PollFlags::IN), PollFd::new(&self.file, PollFlags::IN)];
-        poll(&mut ready, LEADER_WAIT).is_ok()
-            && !ready[0].revents().is_empty()
-            && ready[1].revents().is_empty()
     }
 
     fn reply(&self, request: &ReadRequest, slices: &[Slice]) -> io::Result<()> {

@@ -8,6 +8,7 @@ mod buffer;
 mod chunk;
 mod cipher;
 mod events;
+mod failpoint;
 mod fuse;
 #[cfg(test)]
 mod fuzz;
@@ -18,17 +19,19 @@ mod pool;
 mod python;
 mod read;
 mod serve;
+mod standby;
 
 use pyo3::prelude::*;
 
 /// Must equal `cfs.net.native.INTERFACE`.
-const INTERFACE: u32 = 1;
+const INTERFACE: u32 = 2;
 
 #[pymodule]
 fn cfs_engine(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("VERSION", env!("CARGO_PKG_VERSION"))?;
     module.add("INTERFACE", INTERFACE)?;
     module.add_class::<cipher::VolumeKey>()?;
+    module.add_function(wrap_pyfunction!(cipher::encrypted_bytes, module)?)?;
     python::register(module)?;
     Ok(())
 }

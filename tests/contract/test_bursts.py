@@ -130,6 +130,20 @@ def test_synchronous_appends_ignore_the_offset_and_need_no_fsync():
     assert burst.replies == [written(2), written(1)]
 
 
+def test_the_first_record_begins_with_the_dirty_data():
+    burst = Burst([FSYNC, write(0, b"c"), FSYNC], dirty=(5, b"ab", 77))
+    first, second = burst.outcome.durable
+    assert (first, second["data"]) == ({"offset": 5, "data": b"ab", "time_ns": 77}, b"c")
+    assert [record.commit for record in burst.records[1]] == [commit_of(first), commit_of(second)]
+    assert burst.replies == [SYNCED, written(1), SYNCED]
+
+
+def test_a_panic_returns_the_request_and_the_data():
+    burst = Burst([write(0, b"a"), FSYNC], timeout_s=-1)  # not a valid Duration
+    assert (burst.replies, burst.outcome.error) == ([written(1)], "the engine panicked")
+    assert (burst.outcome.unanswered, burst.outcome.pending["data"]) == (FSYNC, b"a")
+
+
 def refuse():
     raise Unavailable("behind")
 

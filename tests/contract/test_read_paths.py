@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import random
+import select
 import socket
 import ssl
 import struct
@@ -348,6 +349,22 @@ def test_a_change_of_trust_ends_open_connections(run, change):
     run(test)
 
 
+@pytest.mark.acceptance
+def test_a_remembered_certificate_still_expires(run):
+    async def test(storage):
+        lifetime_s = storage.identity("client", "c").subject.not_after_s - int(time.time())
+        client = storage.identity("client", "c", age_s=lifetime_s - 8)
+        async with storage.connected(client) as get:
+            assert len(await get()) == 101
+            while await get():  # noqa: ASYNC110
+                await trio.sleep(0.2)
+        assert time.time() >= client.subject.not_after_s
+        async with storage.connected(client) as get:
+            assert await get() == b""
+
+    run(test)
+
+
 def test_the_client_refuses_a_revoked_or_different_node(run):
     async def test(storage):
         node, parts = storage.members[0], [(storage.extents[0], 0, 10)]
@@ -442,5 +459,77 @@ def test_the_turn_ends_at_the_first_other_request(run):
             assert await returned(device) == [write]
             assert len(await kernel.recv(100)) == 26
             assert not kernel.is_readable()
+
+    run(test)
+
+
+def test_a_request_does_not_wait_for_a_stalled_read(run):
+    async def test(storage):
+        with lent(storage, storage.extents) as (_, device, kernel):
+            write = fuse_read(0, 3, opcode=16) + b"new"
+            for request in (fuse_read(0, 10), write):
+                await kernel.send(request)
+            device.take_turn()
+            # Blocking this thread stalls the nodes. The read comes back when it times out.
+            while not (requests := device.events().requests):
+                assert select.select([device], [], [], TIMEOUT_S)[0]
+            return requests[0] == write
+
+    async def repeat(storage):
+        while not await test(storage):  # noqa: ASYNC110 - the machine itself may stall
+            await trio.sleep(1)
+
+    run(repeat)
+
+
+# --- panics
+
+
+@contextlib.contextmanager
+def panicking(failpoint):
+    cfs_engine.set_failpoint(failpoint, armed=True)
+    try:
+        yield
+    finally:
+        missed = cfs_engine.set_failpoint(failpoint, armed=False)
+    assert not missed
+
+
+def test_python_repeats_a_fetch_that_panicked(run):
+    async def test(storage):
+        fetcher = storage.fetcher("engine")
+        with panicking("fetch"):
+            assert await fetcher.read(storage.extents, 0, 10) == DATA[:10]
+        fetcher.native.collect()
+        assert (fetcher.native.failures, fetcher.native.fetched_bytes) == (1, 0)
+        while not fetcher.native.fetched_bytes:
+            assert await fetcher.read(storage.extents, 0, 10) == DATA[:10]
+            fetcher.native.collect()
+
+    run(test)
+
+
+def test_a_panic_returns_one_fuse_request_and_the_next_is_answered(run):
+    async def test(storage):
+        with lent(storage, [Extent(offset=0, length=len(DATA))]) as (_, device, kernel):
+            with panicking("fetch"):
+                for _ in range(2):
+                    await kernel.send(fuse_read(0, 10))
+                device.take_turn()
+                assert await returned(device) == [fuse_read(0, 10)]
+            assert await kernel.recv(100) == struct.pack("=IiQ", 26, 0, 2) + bytes(10)
+
+    run(test)
+
+
+def test_a_panic_in_the_server_closes_one_connection(run):
+    async def test(storage):
+        client = storage.identity("client", "c")
+        async with storage.connected(client) as get:
+            assert len(await get()) == 101
+            async with storage.connected(client) as other:
+                with panicking("serve"):
+                    assert await other() == b""
+            assert len(await get()) == 101
 
     run(test)

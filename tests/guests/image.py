@@ -13,6 +13,7 @@ import os
 import platform
 import shutil
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
 
 from tests.system.cluster import RELEASE_MOUNTS
@@ -27,29 +28,34 @@ def base_image(extra_packages: tuple[str, ...] = ()) -> Path:
     """Return the root directory of the image, building it if needed. Callers must not change it."""
     release = platform.freedesktop_os_release()["VERSION_CODENAME"]
     packages = ",".join(sorted({*PACKAGES, *extra_packages}))
+    name = f"{release}-{hashlib.sha256(packages.encode()).hexdigest()[:12]}"
+    return cached(name, lambda directory: _build(directory, release, packages))
+
+
+def cached(name: str, build: Callable[[Path], None]) -> Path:
+    """Return a directory of the cache, which `build` creates if it is missing."""
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "cfs", "guests")
     cache.mkdir(mode=0o700, parents=True, exist_ok=True)
-    image = cache / f"{release}-{hashlib.sha256(packages.encode()).hexdigest()[:12]}"
+    complete, partial = cache / name, cache / f"{name}.partial"
     with (cache / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not image.exists():
-            _build(image, release, packages)
-    return image
+        if not complete.exists():
+            if partial.exists():
+                shutil.rmtree(partial)
+            build(partial)
+            partial.rename(complete)
+    return complete
 
 
 def _build(image: Path, release: str, packages: str) -> None:
-    partial = image.with_suffix(".partial")
-    if partial.exists():
-        shutil.rmtree(partial)
     # The private mount namespace takes the build's /proc and /dev with it, however the build ends.
     command = [
         "unshare", "--mount", "sh", "-c", f'{RELEASE_MOUNTS}; exec "$@"', "sh",
         "mmdebstrap", "--quiet", "--mode=root", "--variant=apt",
         f"--include={packages}", '--aptopt=Acquire::Check-Valid-Until "false"',
-        release, partial, *_sources(release),
+        release, image, *_sources(release),
     ]  # fmt: skip
     subprocess.run(command, stdin=subprocess.DEVNULL, check=True, timeout=BUILD_S)
-    partial.rename(image)
 
 
 def _sources(release: str) -> list[str]:

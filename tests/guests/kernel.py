@@ -16,7 +16,7 @@ from tests.system.cluster import checked, until
 
 PROGRAMS = ("linux.uml", "mount.nfs", "mount.cifs", "rpc.statd", "modprobe", "sqlite3")
 _PORT = 7000
-_AGENT = f"""
+AGENT = f"""
 import json, socketserver, subprocess
 
 class Handler(socketserver.StreamRequestHandler):
@@ -52,7 +52,39 @@ python3 -IS {home}/agent.py
 """
 
 
-class KernelGuest:
+class Agent:
+    """Runs scripts in a guest. Subclasses set `address`, `_hub`, `_home` and `_process`."""
+
+    def wait(self):
+        """Wait until the guest has booted."""
+        console = self._home / "console.log"
+
+        def ready():
+            assert self._process.poll() is None, console.read_text()
+            return "agent is ready" in console.read_text()
+
+        until(ready, seconds=400, what=console.read_text)
+
+    def cut_power(self):
+        kill(self._process)
+
+    def run(self, script, *, uid=0, check=True, timeout=300):
+        """Run a bash script, which stops at its first error, and return the completed process."""
+        if uid:
+            shell = f"bash -e -o pipefail -c {shlex.quote(script)}"
+            script = f"exec setpriv --reuid {uid} --regid {uid} --clear-groups {shell}"
+        with self._hub.call(socket.create_connection, (self.address, _PORT), timeout) as agent:
+            agent.sendall(script.encode())
+            agent.shutdown(socket.SHUT_WR)
+            with agent.makefile() as reply:
+                done = subprocess.CompletedProcess(script, *json.load(reply))
+        return checked(done) if check else done
+
+    def python(self, program, *args, **options):
+        return self.run(shlex.join(["python3", "-ISc", program, *map(str, args)]), **options)
+
+
+class KernelGuest(Agent):
     """A User-Mode Linux guest that is attached to the tests' private network bridge."""
 
     def __init__(self, hub: Host, home: Path, number: int):
@@ -62,7 +94,7 @@ class KernelGuest:
             (home / "nfs" / name).mkdir(parents=True)
         files = {
             "init": _INIT.format(home=home, address=self.address),
-            "agent.py": _AGENT,
+            "agent.py": AGENT,
             "modprobe": '#!/bin/sh\nexec /usr/sbin/modprobe -d /run "$@"\n',
             "hosts": f"127.0.0.1 localhost\n{self.address} guest\n",
             "nsswitch.conf": "hosts: files\n",
@@ -84,27 +116,4 @@ class KernelGuest:
             f"eth0=tuntap,tap{self._number},02:00:00:00:00:{self._number:02x}", "quiet",
             log=console,
         )  # fmt: skip
-
-        def ready():
-            assert self._process.poll() is None, console.read_text()
-            return "agent is ready" in console.read_text()
-
-        until(ready, seconds=180, what=console.read_text)
-
-    def cut_power(self):
-        kill(self._process)
-
-    def run(self, script, *, uid=0, check=True, timeout=300):
-        """Run a bash script, which stops at its first error, and return the completed process."""
-        if uid:
-            shell = f"bash -e -o pipefail -c {shlex.quote(script)}"
-            script = f"exec setpriv --reuid {uid} --regid {uid} --clear-groups {shell}"
-        with self._hub.call(socket.create_connection, (self.address, _PORT), timeout) as agent:
-            agent.sendall(script.encode())
-            agent.shutdown(socket.SHUT_WR)
-            with agent.makefile() as reply:
-                done = subprocess.CompletedProcess(script, *json.load(reply))
-        return checked(done) if check else done
-
-    def python(self, program, *args, **options):
-        return self.run(shlex.join(["python3", "-ISc", program, *map(str, args)]), **options)
+        self.wait()

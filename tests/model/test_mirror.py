@@ -9,8 +9,8 @@ from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.errors import Refused
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import keys, mirror, pages
-from cfs.core.meta.commands import Lead, Show, Stage, Unstage
-from cfs.core.meta.records import since_of
+from cfs.core.meta.commands import Lead, Show, Stage, SwapCheckpoint, Unstage
+from cfs.core.meta.records import CHECKPOINT, Checkpoint, since_of
 from tests.model.shard_world import World
 from tests.model.test_history import SnapshotModel, _small_steps  # noqa: F401 - a fixture
 
@@ -117,3 +117,18 @@ def test_file_contents_survive_a_failover(seed: int) -> None:
                "copy": 3, "punch": 2, "link": 1, "snapshot": 2, "drop": 1,
                "relocate": 2}  # fmt: skip
     ReplicatedModel(seed, dirs=2).run_both(100, weights)
+
+
+@pytest.mark.parametrize("end", [Show(), Unstage(), Stage(records=(), reset=True), Lead()])
+def test_a_checkpoint_ends_with_the_staged_records(end) -> None:
+    world = World()
+    value = CHECKPOINT.encode(Checkpoint((1, 2, 3), 4, b"i", (b"e",)), 0)
+    assert value == bytes.fromhex("0100000000 94 93010203 04 c40169 91c40165")
+    world.one(0, SwapCheckpoint(number=7, value=value))
+    world.one(0, Stage(records=((keys.inode(77), b"staged"),), number=7))
+    assert world.one(0, SwapCheckpoint(number=8)).after == value
+    with pytest.raises(Refused):
+        world.one(0, SwapCheckpoint(number=7, value=b"late"))
+    assert world.kvs[0].get(b"G") == value
+    world.one(0, end)
+    assert not world.one(0, SwapCheckpoint(number=9)).after

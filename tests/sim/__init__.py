@@ -30,6 +30,7 @@ stored        checks that every referenced segment has all its fragments
 space         checks that unused space is reclaimed
 run           one run of one seed
 sites         a run with two replicating sites
+site_restarts such a run in which whole sites restart
 journals      scripted scenarios for fsync journals
 everyday      a fault-free run that detects buffers in reference cycles
 command       the command line and its process pool

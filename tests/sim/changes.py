@@ -128,7 +128,8 @@ class Changes:
     async def _storage_out(self, rng: random.Random, length: float) -> None:
         """Lose a storage node permanently, replace it if necessary, and remove it."""
         del length
-        stores = [m for m in self.cluster.storages() if self.damaged in (None, m.name)]
+        # A machine that has never run is still being admitted.
+        stores = [m for m in self.cluster.storages() if m.lives and self.damaged in (None, m.name)]
         if not stores or self.counts["disks lost"]:
             return
         machine = rng.choice(stores)

@@ -344,6 +344,26 @@ async def a_burst_that_ends_in_doubt_is_committed(scene: Scene) -> None:
     assert await scene.read() == expected
 
 
+async def a_burst_that_sends_nothing_leaves_the_data_dirty(scene: Scene) -> None:
+    pending = {"offset": len(CONTENTS), "data": b"dirty", "time_ns": 1}
+    outcome = mock.Mock(durable=[], pending=pending, in_doubt=False, error=None)
+
+    async def then(files: Any, fh: int) -> None:
+        file, bursts = files.handle(fh).file, files.bursts(mock.MagicMock())
+        bursts._links = dict.fromkeys(file.journal.quorum)
+        await files.write(fh, len(CONTENTS), b"dirty")
+        with mock.patch("cfs_engine.serve_burst", return_value=outcome) as engine:
+            assert bursts.serve(-1, fh, b"") is outcome
+        assert engine.call_args.args[2].dirty[:2] == (len(CONTENTS), b"dirty")
+        assert (file.dirty.size, file.flushing.end) == (5, len(CONTENTS))
+        await files.fsync(fh)
+        scene.writer.kill()
+
+    await scene.raise_level()
+    await scene.write(then)
+    assert await scene.read() == CONTENTS + b"dirty"
+
+
 SCENARIOS = (
     below_its_level_every_fsync_commits,
     session_expiry_replays_and_drops_records,
@@ -352,6 +372,7 @@ SCENARIOS = (
     a_replica_that_lost_its_records_does_not_count,
     voters_change,
     a_burst_that_ends_in_doubt_is_committed,
+    a_burst_that_sends_nothing_leaves_the_data_dirty,
     a_backup_begins,
     a_recovery_point_is_marked,
     the_encryption_key_is_retired,

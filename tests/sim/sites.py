@@ -156,7 +156,8 @@ class Writer:
             if self.shares:
                 await self._share(files, len(self.done))
                 self.shared = len(self.done)
-            await trio.sleep(0.4 * self._run.rng.random())
+            pause_s = 0.4 if len(self.done) < self._run.brisk_files else 4.0
+            await trio.sleep(pause_s * self._run.rng.random())
 
     async def _step(self, files: Any, number: int) -> None:
         source, target = (
@@ -203,6 +204,13 @@ class SitesRun:
     For its phases, see `tests.sim.run.Run`.
     """
 
+    brisk_files = 50
+    """Writers slow down after this many files.
+
+    Faults can delay a failover by minutes, and every file costs CPU time again in each later check
+    and in the failback.
+    """
+
     def __init__(self, options: Options, clock: Any, report: Report, trace: Trace) -> None:
         self.seed = seed = f"{options.seed}/sites"
         self.report, self.clock, self.trace = report, clock, trace
@@ -225,6 +233,7 @@ class SitesRun:
         self.network = network
         SimLinks.sites = self.sites
         set_in_all_versions("cfs.fs.node.meta_node", SiteLinks=SimLinks)
+        set_in_all_versions("cfs.fs.meta.shard.reaper", RESCAN_S=5.0)  # `_end` waits for two scans
         self._check_recovery_points()
         self.over = False
         self.writers = [Writer(self, A, n) for n in range(WRITERS)]

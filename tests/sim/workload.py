@@ -21,8 +21,8 @@ import trio
 
 from cfs.core.errors import CfsError, FsError, Unavailable
 from cfs.core.ids import shard_of
+from cfs.core.meta.spreading import SPREAD_XATTR
 from cfs.fs.client.files import Files
-from cfs.fs.client.leases.local_changes import SPREAD_XATTR
 from cfs.fs.meta.transactions.plan import home_of_directory
 from tests.sim.explanations import Explanations
 from tests.sim.history import History, Op

@@ -6,6 +6,7 @@ import pytest
 
 from cfs.fs.gateway.fuse.attachment import detach, device_of
 from cfs.fs.gateway.smb.configuration import runtime_directory
+from cfs.fs.gateway.smb.links import MOUNT
 from tests.system.cluster import run
 
 USERS = {"ann": 4001, "bob": 4002}
@@ -22,8 +23,8 @@ def needs(*programs):
 def remove_runtime(directory):
     """Remove the dead mount and the files that a killed gateway leaves in /run."""
     runtime = runtime_directory(directory)
-    if device_of(str(runtime / "mount")):
-        detach(str(runtime / "mount"), lazily=True)
+    if device_of(str(runtime / MOUNT)):
+        detach(str(runtime / MOUNT), lazily=True)
     shutil.rmtree(runtime, ignore_errors=True)
 
 

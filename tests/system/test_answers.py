@@ -44,6 +44,8 @@ trash list MOUNT
 explain MOUNT/tree/large
 admin findings --all --files
 admin profile show
+admin groups show
+admin shards list
 admin rebalance
 admin rebalance --dry-run
 admin node set storage1 --weight 2 --dry-run
@@ -54,6 +56,7 @@ s3 bucket set answers --public
 admin job attach 1
 admin events
 admin top
+admin links
 admin settings
 admin upgrade status
 admin set uneven_share 0.1
@@ -87,6 +90,7 @@ admin jobs --all
 admin upgrade finish
 
 admin token create answers --role viewer
+admin groups set 1024
 backup create BESIDE/files
 nfs export add MOUNT/tree --to 192.0.2.0/24
 smb share add answers MOUNT/tree
@@ -102,6 +106,7 @@ smb share list
 smb user list
 gateway address list
 gateway list
+gateway domains s3.example.com
 s3 defaults
 
 backup prune BESIDE/files --keep daily=7
@@ -139,8 +144,10 @@ ELSEWHERE = {
 }  # fmt: skip
 """The `cfs` commands whose JSON output is checked in other test modules."""
 UNRECORDED = {
+    "cfs admin shards set",
     "cfs admin audit", "cfs admin node out", "cfs admin token revoke", "cfs admin upgrade abort",
     "cfs admin upgrade start", "cfs backup schedule", "cfs console", "cfs gateway forget",
+    "cfs node processes",
     "cfs key replace-master", "cfs node out", "cfs site pause", "cfs site resume",
     "cfs site throttle", "cfs smb user add", "cfs smb user remove",
 }  # fmt: skip

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from cfs.cli.commands.up import free_port
+from cfs.cli.console.local_tokens import LocalTokens
 from cfs.fs.node import processes
 from tests.system.cluster import FULL, cfs, cfs_json, run, until
 from tests.system.conftest import running
@@ -118,6 +119,8 @@ def test_a_viewer_sees_no_file_names_or_secrets(cluster, api):
         return [j for j in api.get("/jobs")["jobs"] if (j["id"], j["state"]) == (job, "done")]
 
     until(finished, seconds=90, what="the restore")
+    assert finished()[0]["started_by"] == "script (api)"
+    as_role(api, "operator").post("/jobs/control", id=job, action="cancel", expect=403)
     assert PRIVATE in admin(cluster, "admin", "jobs", "--all")
     viewer = as_role(api, "viewer")
     seen = json.dumps([viewer.get(f"/{path}") for path in LEAST_ROLE["viewer"]["GET"].split()])
@@ -138,7 +141,20 @@ def test_tokens_expire_are_revoked_and_links_work_once(cluster, api):
     assert session.get("/session")["name"] == "ann"
     stored = admin(cluster, "admin", "token", "list") + admin(cluster, "admin", "audit")
     stored += (cluster.state / "meta1/log/node.log").read_text()
-    assert [c.token for c in (api, revoked, link, session) if c.token in stored] == []
+    unwrap = LocalTokens.load(cluster.state / "admin/console").unwrap
+    assert [c.token for c in (api, revoked, link, session) if unwrap(c.token) in stored] == []
+
+
+def test_a_browsers_tokens_are_useless_once_a_loopback_console_stops(cluster, api):
+    link = sign_in_link(cluster, "ann", "viewer")["link"].partition("#token=")[2]
+    session = api.post("/session")
+    assert not session["from_link"]
+    assert Api(api.url, session["secret"]).get("/session")["name"] == "script"
+    admin(cluster, "console", "--stop")
+    api.url = sign_in_link(cluster, "ann", "viewer")["url"]
+    for secret in (link, session["secret"]):
+        assert "restarted" in Api(api.url, secret).post("/session", expect=401)["error"]
+    assert api.get("/session")["name"] == "script"
 
 
 def test_other_hosts_origins_and_files_are_refused(api):

@@ -25,9 +25,9 @@ DATA = random.Random(1).randbytes(12 << 20)
 NATIVE_BYTES = "cfs_client_engine_fetched_bytes_total"
 
 
-def metric(cluster, name):
+def metric(cluster, name, instance="client"):
     targets = json.loads((cluster.state / TARGETS).read_text())
-    [address] = [t["targets"][0] for t in targets if t["labels"]["instance"] == "client"]
+    [address] = [t["targets"][0] for t in targets if t["labels"]["instance"] == instance]
 
     def scrape():
         with contextlib.suppress(OSError):  # after a remount the new daemon is about to listen

@@ -1,17 +1,15 @@
-"""Native streams and small fsyncs on a real cluster, with recalls and killed processes.
-
-Bursts need replicas that answer within milliseconds, so these tests are not part of `make test`.
-"""
+"""Native streams and small fsyncs on a real cluster, with recalls and killed processes."""
 
 import contextlib
 import os
 import random
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.system.cluster import cfs, until
+from tests.system.cluster import run, until
 from tests.system.test_native_reads import metric
 from tests.unit.chunks import mixed
 
@@ -21,6 +19,26 @@ GROUPS = 16
 OPTIONS = ("--newest-level", "--metrics", "--shards", 1)
 FSYNCS = "cfs_client_engine_fsyncs_total"
 RECORD = 1000
+PATIENT_BURSTS = """
+import functools, sys
+if "mount" in sys.orig_argv:
+    from cfs.fs.client import bursts
+    bursts.Grant = functools.partial(bursts.Grant, duration_s=0.1, idle_s=0.02, timeout_s=0.5)
+    bursts.SINGLE_S, bursts.PAUSE_S_MAX = 1.0, 0.05
+"""
+
+
+def remount(mount, **environment):
+    """Remount from a new process, since the fork server behind `cfs` has a fixed environment."""
+    run(sys.executable, "-m", "cfs.cli.main", "remount", mount, env=os.environ | environment)
+
+
+def remount_patiently(cluster):
+    """Raise the time limits in the mount daemon, which rightly stops bursts on a busy machine."""
+    directory = cluster.state.parent / "site"
+    directory.mkdir(exist_ok=True)
+    (directory / "sitecustomize.py").write_text(PATIENT_BURSTS)
+    remount(cluster.mount, PYTHONPATH=str(directory))
 
 
 def record(number):
@@ -79,11 +97,9 @@ class Log:
 
 @pytest.fixture(scope="module")
 def python_mount(cluster):
-    mount = cluster.mount.parent / "python"
-    with contextlib.ExitStack() as stack:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("CFS_ENGINE", "off")
-            stack.enter_context(cluster.mounted(mount))
+    remount_patiently(cluster)
+    with cluster.mounted(cluster.mount.parent / "python") as mount:
+        remount(mount, CFS_ENGINE="off")
         yield mount
 
 
@@ -105,15 +121,37 @@ def test_recalls_and_a_remount_interrupt_bursts(cluster, python_mount, flags):
         for _ in range(2):
             log.verify(python_mount)
             log.wait_for_bursts()
-        cfs("remount", cluster.mount)
+        remount_patiently(cluster)
         log.wait_for_bursts()
     log.writer.result()
     log.verify(python_mount)
     assert log.path.stat().st_size == log.count * RECORD
 
 
-def test_acknowledged_records_survive_the_leader_and_then_the_mount(cluster, python_mount):
-    log = Log(cluster, "killed", os.O_APPEND | os.O_SYNC)
+def test_a_page_that_several_descriptors_rewrite_keeps_every_record(cluster, python_mount):
+    """The pattern of PostgreSQL's log, in which each burst has a single record."""
+    path, expected = cluster.mount / "wal", bytearray()
+    path.touch()
+    wanted = metric(cluster, FSYNCS) + 20
+    with path.open("r+b") as one, path.open("r+b") as other:
+
+        def commit():
+            for file in (one, other) * 10:
+                page = len(expected) // 8192 * 8192
+                expected.extend(record(len(expected)))
+                os.pwrite(file.fileno(), expected[page:], page)
+                os.fdatasync(file)
+            return metric(cluster, FSYNCS) >= wanted
+
+        until(commit, seconds=120, what="no bursts")
+        assert (python_mount / "wal").read_bytes() == expected
+
+
+@pytest.mark.parametrize("flags", [0, os.O_APPEND | os.O_SYNC])
+def test_acknowledged_records_survive_the_leader_and_then_the_mount(cluster, python_mount, flags):
+    cluster.up(*OPTIONS)  # restarts what the previous case killed
+    remount_patiently(cluster)
+    log = Log(cluster, f"killed{flags}", flags)
     with log.running():
         cluster.kill(shard_leader(cluster))
         log.wait_for_bursts()

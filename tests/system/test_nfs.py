@@ -20,7 +20,7 @@ from pathlib import Path
 
 import pytest
 
-from cfs.fs.meta.transactions.coordinator import SPREAD_XATTR
+from cfs.core.meta.spreading import SPREAD_XATTR
 from tests.guests.gateways import CFS, SERVICE, Rig
 from tests.guests.network import SUBNET
 from tests.system import nfs_wire as rpc

@@ -123,8 +123,6 @@ def test_thirty_nodes_lose_one_and_recover_under_load(cluster):
         "--meta", 1, "--storage", 30, "--profile", "2+1", "--groups", 128, "--shards", 1,
         "--newest-level",
     )  # fmt: skip
-    admin(cluster, "set", "node_rate", "20M")
-    admin(cluster, "set", "repair_rate", "none")
     tree = write_tree(cluster.mount, seed=4, small=40, medium=40, large_bytes=200 << 20)
     run("sync", "-f", cluster.mount)
     load = Load(cluster.mount / "load", seed=5)
@@ -139,6 +137,7 @@ def test_thirty_nodes_lose_one_and_recover_under_load(cluster):
         what=lambda: jobs(cluster),
     )
     assert repair["done"] > 0
+    assert repair["rate"] > 400 << 20, "the default rate grows with the cluster"
     assert (repair["findings"], group_count(cluster, lost)) == (0, 0)
     admin(cluster, "node", "remove", lost)
     load.end()

@@ -11,6 +11,7 @@ import socket
 import ssl
 import subprocess
 import sys
+import time
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -329,6 +330,32 @@ def test_https_with_the_cluster_certificate(cluster, s3, key, tmp_path):
             with socket.create_connection(("127.0.0.1", urlsplit(address).port)) as plain:
                 context.wrap_socket(plain, server_hostname=name).close()
     assert (cluster.mount / "secure/a").read_bytes() == b"a"
+
+
+def test_gateways_get_brief_audited_certificates_for_allowed_names_only(cluster):
+    admin = ("--dir", cluster.state / "admin")
+    context = ssl.create_default_context(cadata=cfs("s3", "ca", *admin).stdout)
+    cfs("gateway", "domains", "allowed.example", *admin)
+    try:
+        with (
+            serving(cluster, "--https", "--domain", "allowed.example") as (_, address),
+            socket.create_connection(("127.0.0.1", urlsplit(address).port)) as plain,
+            context.wrap_socket(plain, server_hostname="a.allowed.example") as secure,
+        ):
+            expires = ssl.cert_time_to_seconds(secure.getpeercert()["notAfter"])
+        refused = cfs(
+            "serve", "gateway", "--dir", cluster.state / "gateway", "--https", "--domain",
+            "console.example", "--s3", f"127.0.0.1:{free_port()}", check=False,
+        )  # fmt: skip
+    finally:
+        cfs("gateway", "domains", "--any", *admin)
+    assert expires <= time.time() + 2 * 86_400
+    assert "no HTTPS certificate for console.example" in refused.stderr
+    assert "Traceback" not in refused.stderr
+    until(
+        lambda: "console.example" in cfs("admin", "audit", "--json", *admin).stdout,
+        seconds=60, what="the audit entry",
+    )  # fmt: skip
 
 
 def test_a_locked_object_outlasts_mounts_and_snapshot_restores(cluster, s3) -> None:

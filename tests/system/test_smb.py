@@ -12,6 +12,7 @@ import sys
 import pytest
 
 from cfs.fs.gateway.smb.configuration import runtime_directory
+from cfs.fs.gateway.smb.links import CLIMB_MAX, MOUNT
 from cfs.fs.node import processes
 from tests.system.cluster import cfs, run, until
 from tests.system.conftest import running
@@ -126,6 +127,23 @@ def test_links_do_not_lead_out_of_a_share(office):
         (SHARE, f"/{DIRECTORY}"),
         ("cfs", "/"),
     ]
+
+
+def test_links_work_within_a_share_and_never_reach_the_gateways_disk(office, tmp_path):
+    (office.top / "linked").mkdir()
+    (office.top / "target").write_text("through a link")
+    (office.top / "linked/up").symlink_to("../target")
+    (office.top / "linked/absolute").symlink_to(tmp_path)
+    assert "through a link" in office.client("get linked/up -")
+    assert " up " in office.client("ls linked/*")
+    mount = office.runtime / MOUNT
+    (office.cluster.mount / "highest").symlink_to("../" * CLIMB_MAX)
+    assert [entry.name for entry in (mount / "highest").iterdir()] == ["_"]
+    for number, target in enumerate((tmp_path, "../" * (CLIMB_MAX + 1), "highest/..")):
+        (office.cluster.mount / f"out{number}").symlink_to(target)
+        for resolve in (os.stat, os.readlink):  # by the kernel, and by realpath(3)
+            with pytest.raises(PermissionError):
+                resolve(mount / f"out{number}")
 
 
 def test_removing_a_user_ends_only_that_users_sessions(office):

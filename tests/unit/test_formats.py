@@ -69,6 +69,7 @@ LITERAL = re.compile(
 )
 """Matches a version constant that a module defines as a literal."""
 ELSEWHERE = {
+    "cfs.fs.meta.state.tracker": "test_recovery_point",
     "cfs.fs.repository.manifest": "test_repository",
     "cfs.fs.gateway.fuse.kernel.handover": "test_relay",
     "cfs.fs.root.reports.stored": "test_reports",

@@ -17,6 +17,7 @@ events            admin events
 explain           explain
 jobs              admin jobs, admin job; following a job's progress
 key               key split, combine, rotate, replace-master
+links             admin links
 lost              node lost, tokens
 mount             mount
 mount_helper      mount-helper

@@ -17,8 +17,11 @@ from cfs.cli.commands import (
     events,
     index,
     jobs,
+    links,
+    placement_groups,
     restore,
     scrub,
+    shards,
     top,
     upgrade,
     webhook,
@@ -58,6 +61,7 @@ app.command("audit")(audit)
 app.add_typer(token_app, name="token")
 app.command("events")(events.events)
 app.command("top")(top.top)
+app.command("links")(links.links)
 app.add_typer(index.app)
 app.add_typer(cost.app)
 app.add_typer(webhook.app, name="webhook")
@@ -66,6 +70,8 @@ app.command("restore")(restore.restore)
 app.command("preflight")(preflight)
 app.add_typer(drill_app, name="drill")
 app.add_typer(admin_node.aliases, name="node")
+app.add_typer(placement_groups.app, name="groups")
+app.add_typer(shards.app, name="shards")
 app.add_typer(upgrade.app, name="upgrade")
 profile_app = typer.Typer(help="Show or change the erasure coding profile.", no_args_is_help=True)
 app.add_typer(profile_app, name="profile")
@@ -104,15 +110,15 @@ def settings(
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Show the cluster settings that `cfs admin set` can change."""
-    values = call_admin(directory, admin.SettingsGet()).settings
-    typer.echo(json.dumps(values, indent=2) if as_json else _settings_text(values))
+    reply = call_admin(directory, admin.SettingsGet())
+    typer.echo(json.dumps(reply.settings, indent=2) if as_json else _settings_text(reply))
 
 
 @app.command("set")
 def set_setting(
     name: Annotated[str, typer.Argument(help="A setting listed by `cfs admin settings`.")],
     value: Annotated[
-        str, typer.Argument(help="A number, or a value such as 50M, 10m, 80% or none.")
+        str, typer.Argument(help="A number, or a value such as 50M, 10m, 80%, none or auto.")
     ],
     directory: Directory = ADMIN,
     as_json: Json = False,  # noqa: FBT002
@@ -121,9 +127,12 @@ def set_setting(
     current = call_admin(directory, admin.SettingsGet()).settings
     if name not in current:
         raise ConfigurationError(f"there is no setting '{name}'{nearest(name, current)}")
-    number = _parse_setting(name, value)
-    values = call_admin(directory, admin.SettingSet(name=name, value=number)).settings
-    report("set", _settings_text(values), as_json=as_json, name=name, value=values[name])
+    if value == "auto":
+        reply = call_admin(directory, admin.SettingAuto(name=name))
+    else:
+        number = _parse_setting(name, value)
+        reply = call_admin(directory, admin.SettingSet(name=name, value=number))
+    report("set", _settings_text(reply), as_json=as_json, name=name, value=reply.settings[name])
 
 
 @profile_app.command("show")
@@ -167,14 +176,18 @@ def _parse_setting(name: str, value: str) -> float:
         raise ConfigurationError(f"'{value}' is not a number; use 0 or more") from None
     if not math.isfinite(number) or number < 0:
         raise ConfigurationError(f"{name} cannot be {value}; use 0 or more")
+    if name == "groups_per_node" and not number.is_integer():
+        raise ConfigurationError(f"{name} cannot be {value}; use a whole number")
     return number
 
 
-def _settings_text(values: dict[str, int | float]) -> str:
+def _settings_text(reply: admin.Settings) -> str:
     lines = []
-    for name, value in values.items():
+    for name, value in reply.settings.items():
         shown = f"{size(int(value))}/s" if name.endswith("_rate") and value else f"{value:g}"
         lines.append(f"{name:16} {shown:>12}   {_MEANING.get(name, '')}")
+        if name in reply.scaled:
+            lines[-1] += f", for each node; {size(reply.scaled[name])}/s in all (auto)"
     return "\n".join(lines)
 
 
@@ -191,7 +204,8 @@ def _attach_to_existing(
     if rate:
         limit = parse_rate(rate)
     else:
-        limit = int(call_admin(directory, admin.SettingsGet()).settings["move_rate"])
+        reply = call_admin(directory, admin.SettingsGet())
+        limit = reply.scaled.get("move_rate", int(reply.settings["move_rate"]))
     ensure_running(directory, job, limit)
     if not as_json:
         typer.echo(f"job {job.id} is already running, started by {job.started_by}")
@@ -209,6 +223,7 @@ _MEANING = {
     "warn_share": "storage disk usage that raises a warning",
     "critical_share": "storage disk usage that raises a critical alert",
     "uneven_share": "deviation from a node's fair share that triggers a rebalance; 0 disables it",
+    "groups_per_node": "placement groups per storage node below which they split; 0 disables it",
     "quiet_rate": "rate limit of automatic rebalancing and compaction",
     "site_period_s": "seconds between recovery points fetched by the secondary site",
     "audit_days": "days that entries stay in the audit log",

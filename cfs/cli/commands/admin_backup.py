@@ -93,6 +93,7 @@ async def _run(directory: Path, objects: Objects, rate: int, as_json: bool) -> d
     async with open_tasks() as tasks:
         await tasks.start(process.pool.run)
         await process.view.refresh()
+        await tasks.start(process.view.run)  # shards may move meanwhile
         if isinstance(objects, Directory):
             await require_external(process, Path(objects.location))
         before = await trio.to_thread.run_sync(objects.names, "manifests")

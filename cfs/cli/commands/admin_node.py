@@ -1,4 +1,4 @@
-"""`cfs node add`, `drain`, `out`, `remove`, `set` and `usage`: nodes and their data."""
+"""`cfs node add`, `drain`, `out`, `remove`, `set`, `processes` and `usage`."""
 
 from __future__ import annotations
 
@@ -175,6 +175,29 @@ def set_node(
         )
     else:
         typer.echo(f"{name} is updated")
+
+
+@app.command()
+def processes(
+    name: Name,
+    count: Annotated[int, typer.Argument(help="Number of processes, initially 1.")],
+    directory: Directory = ADMIN,
+    first_port: Annotated[
+        int | None,
+        typer.Option(help="Lowest port for new processes. Default: the node's port plus 1."),
+    ] = None,
+    as_json: Json = False,  # noqa: FBT002
+) -> None:
+    """Set how many processes, and so cores, a metadata node uses.
+
+    The node starts or stops them, and its shards move between them online. Each has its own port,
+    which all nodes and clients must be able to reach. Needs feature level 4.
+    """
+    request = admin.NodeProcesses(node=name, count=count, first_port=first_port)
+    addresses = call_admin(directory, request).processes
+    lines = [one_line(f"{process} at {address}") for process, address in addresses.items()]
+    message = "\n".join([*lines, "shards move in the background; see cfs status"])
+    report("set", message, as_json=as_json, name=name, processes=addresses)
 
 
 @app.command("usage")

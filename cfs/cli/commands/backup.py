@@ -26,7 +26,7 @@ from cfs.cli.mounted import path_inside
 from cfs.cli.output.backups import describe, print_table
 from cfs.cli.output.report import Events, Json, report
 from cfs.cli.output.screen import one_line
-from cfs.cli.repository import Keys, Repository, connected, location_of, open_repository
+from cfs.cli.repository import Keys, Repository, location_of, open_repository
 from cfs.cli.saved_key import read_saved_key
 from cfs.core.api import admin
 from cfs.core.api.annex import ANNEX
@@ -36,6 +36,7 @@ from cfs.fs.backup.connection import cluster_of
 from cfs.fs.backup.writer import require_external
 from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.quantity import parse_duration, parse_rate
+from cfs.fs.readiness.drill import open_admin
 from cfs.fs.repository import manifest, retention
 from cfs.fs.repository.contents import Contents, Restored
 from cfs.fs.repository.prune import Pruned
@@ -97,7 +98,7 @@ def create(
     repository = open_repository(dest, directory, endpoint, region, credentials, ca)
 
     async def run() -> list[manifest.Header]:
-        async with connected(directory) as process:
+        async with open_admin(directory) as process:
             cluster = cluster_of(process)
             if repository.account is None:
                 await require_external(process, Path(repository.objects.location))
@@ -398,7 +399,7 @@ async def _restore(directory: Path, contents: Contents, paths: tuple[str, str] |
     if paths is None:
         from cfs.fs.backup.whole_restore import WholeRestore  # noqa: PLC0415
 
-        async with connected(directory) as process:
+        async with open_admin(directory) as process:
             return await WholeRestore(process, contents).run()
     from cfs.fs.backup.path_restore import restore_path  # noqa: PLC0415
 
@@ -406,7 +407,7 @@ async def _restore(directory: Path, contents: Contents, paths: tuple[str, str] |
 
 
 async def _claim(directory: Path, repository: Repository) -> None:
-    async with connected(directory) as process:
+    async with open_admin(directory) as process:
         cluster_id = cluster_of(process).map().cluster_id
         if repository.account is None:
             await require_external(process, Path(repository.objects.location))

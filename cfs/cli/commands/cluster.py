@@ -56,12 +56,10 @@ def init(
     profile: Annotated[str, typer.Option(help="Erasure coding profile: DATA+PARITY.")] = "2+1",
     shards: Annotated[
         int,
-        typer.Option(
-            help="Number of metadata shards (permanent). 1 keeps inode numbers below 2^32."
-        ),
+        typer.Option(help="Number of metadata shards at first. 1 keeps inode numbers below 2^32."),
     ] = SHARD_COUNT,
     groups: Annotated[
-        int, typer.Option(help="Number of placement groups (permanent).")
+        int, typer.Option(help="Initial number of placement groups.")
     ] = PLACEMENT_COUNT,
     log_file: Annotated[str, typer.Option(help="Log file. Default: standard error.")] = "",
     follow: Annotated[

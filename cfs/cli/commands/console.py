@@ -11,6 +11,7 @@ import typer
 from cfs.cli.calls import actor, call_admin
 from cfs.cli.commands.api_token import RoleName, Valid, parse_role
 from cfs.cli.console import launcher
+from cfs.cli.console.local_tokens import LocalTokens
 from cfs.cli.location import ADMIN, Administrator
 from cfs.cli.output.report import Json, report
 from cfs.core.api import admin
@@ -57,8 +58,8 @@ def console(
         valid_s=parse_duration(valid), link=True,
     )  # fmt: skip
     new = call_admin(directory, request)
-    url = url.rstrip("/") or launcher.ensure_running(directory)
-    link = f"{url}/#token={new.secret}"
+    url, tokens = (url.rstrip("/"), LocalTokens()) if url else launcher.ensure_running(directory)
+    link = f"{url}/#token={tokens.wrap(new.secret)}"
     message = f"open this link within 10 minutes to sign in as {request.name} ({role}):\n{link}"
     report("created", message, as_json=as_json, url=url, link=link, token_id=new.token.token_id)
     if browser and not webbrowser.open(link):

@@ -86,7 +86,7 @@ def leader(
     """
     output = _Output("leader", as_json, _limits(rto=max_rto))
     cluster = status.fetch(directory)
-    nodes = [member for member in cluster.map.nodes if member.node_id == cluster.leader]
+    nodes = [member for member in cluster.map.nodes if member.main_id == cluster.leader]
     _crash(directory, nodes, outage, output, yes=yes)
 
 

@@ -16,6 +16,7 @@ from cfs.cli.output.report import Json, report
 from cfs.cli.output.screen import one_line
 from cfs.core.api import admin
 from cfs.core.api.gateways import ServiceReport
+from cfs.fs.node.quantity import ConfigurationError
 
 app = typer.Typer(help="List gateways, and manage their service addresses.", no_args_is_help=True)
 address_app = typer.Typer(
@@ -66,6 +67,31 @@ def forget(
     """
     call_admin(directory, admin.GatewayForget(name=name))
     report("forgotten", f"gateway {one_line(name)} is no longer listed", as_json=as_json, name=name)
+
+
+@app.command()
+def domains(
+    allowed: Annotated[
+        list[str] | None,
+        typer.Argument(help="Domains, addresses and networks, which replace the current ones."),
+    ] = None,
+    unlimited: Annotated[bool, typer.Option("--any", help="Remove the limit.")] = False,  # noqa: FBT002
+    directory: Administrator = ADMIN,
+    as_json: Json = False,  # noqa: FBT002
+) -> None:
+    """Show or limit the names for which gateways get HTTPS certificates.
+
+    A domain includes its subdomains, and localhost is always allowed. The limit applies to
+    `cfs serve gateway --https` at this site, from a gateway's next start or within 12 hours.
+    """
+    if allowed and unlimited:
+        raise ConfigurationError("--any removes the limit; omit it, or the domains")
+    if allowed or unlimited:
+        reply = call_admin(directory, admin.GatewayDomainsSet(domains=tuple(allowed or ())))
+    else:
+        reply = call_admin(directory, admin.GatewayDomainsGet())
+    message = f"gateways get HTTPS certificates for {', '.join(reply.domains) or 'any name'}"
+    typer.echo(json.dumps(admin.plain(reply)) if as_json else message)
 
 
 @address_app.command()

@@ -39,8 +39,8 @@ _MEMBERS = "check 'cfs node list' for unknown members, and revoke them"
 _S3 = "replace the S3 keys that it had access to"
 _SMB = "if you use SMB, change all passwords, because it had their hashes: cfs smb user add"
 _HTTPS = (
-    "its HTTPS certificates stay valid: if browsers or S3 clients trust the cluster's CA, run "
-    "cfs cluster rotate-ca and replace the CA there"
+    "its HTTPS certificates stay valid until they expire: if browsers or S3 clients trust the "
+    "cluster's CA, run cfs cluster rotate-ca and replace the CA there"
 )
 _TIER = "if you use a tier, replace its access key with cfs tier set, and revoke the old one"
 _EXTERNAL = "replace the webhook URL and the credentials of scheduled backups, if you use them"

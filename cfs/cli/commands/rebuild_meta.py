@@ -22,6 +22,7 @@ from cfs.core.api.cluster import Role
 from cfs.core.api.root import Status
 from cfs.core.errors import Refused
 from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.membership.process_directory import ProcessDirectory
 from cfs.fs.meta.log.log_owner import NOTE_NAME
 from cfs.fs.node import processes
 
@@ -51,26 +52,39 @@ def _rebuild(directory: Path, *, discard: bool, as_json: bool) -> None:
     member = home.membership()
     if member.role != Role.META:
         raise Refused(f"{directory} is a {member.role} node; specify a metadata node with --dir")
-    pid = processes.running(directory)
-    if pid is not None:
-        raise Refused(f"{member.name} is running (process {pid}): stop it first")
-    terms = terms_after_elections(directory, member.node_id)
+    processes.require_stopped(directory, member.name)
+    terms = {home: terms_after_elections(directory, member.node_id)}
+    cluster_map = fetch(directory).map
+    for node in cluster_map.nodes:
+        if node.parent == member.node_id:
+            process = ProcessDirectory(directory, node.node_id)
+            processes.require_stopped(process.path, node.name)
+            terms[process] = terms_after_elections(directory, node.node_id)
+            process.create(cluster_map)
+    for emptied, its_terms in terms.items():
+        _empty(emptied, its_terms, discard=discard)
+    count = sum(map(len, terms.values()))
+    old = " and ".join(f"{emptied.path}/*.damaged" for emptied in terms)
+    kept = "" if discard else f"; the old files are in {old}, delete them later"
+    report(
+        "emptied",
+        f"{member.name} will start empty and rebuild {count} replicas{kept}\n"
+        f"next: cfs serve meta --dir {directory}",
+        as_json=as_json, name=member.name, replicas=count,
+    )  # fmt: skip
+
+
+def _empty(home: NodeDirectory, terms: dict[int, int], *, discard: bool) -> None:
+    """Mark the replicas of one process for a rebuild, and move its log and state aside."""
     home.write_rebuilding(terms, begins_empty=True)
-    (directory / NOTE_NAME).unlink(missing_ok=True)  # identifies the discarded log
+    (home.path / NOTE_NAME).unlink(missing_ok=True)  # identifies the discarded log
     for part in _PARTS:
-        path, damaged = directory / part, directory / f"{part}.damaged"
+        path, damaged = home.path / part, home.path / f"{part}.damaged"
         shutil.rmtree(damaged, ignore_errors=True)
         if path.exists():
             path.rename(damaged)
         if discard:
             shutil.rmtree(damaged, ignore_errors=True)
-    kept = "" if discard else f"; the old files are in {directory}/*.damaged, delete them later"
-    report(
-        "emptied",
-        f"{member.name} will start empty and rebuild {len(terms)} replicas{kept}\n"
-        f"next: cfs serve meta --dir {directory}",
-        as_json=as_json, name=member.name, replicas=len(terms),
-    )  # fmt: skip
 
 
 def terms_after_elections(directory: Path, node_id: int) -> dict[int, int]:

@@ -20,13 +20,10 @@ from cfs.fs.backup.format import (
     read_manifest,
     root_state,
 )
-from cfs.fs.backup.quorum import make_sole_voter, require_all_groups
+from cfs.fs.backup.newer_map import adopt_map
+from cfs.fs.backup.quorum import open_survivor, require_all_groups
 from cfs.fs.backup.restore import require_empty, restore_node
-from cfs.fs.disk.real import RealDirectory
-from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.membership.directory import NodeDirectory
-from cfs.fs.meta.log.wal import Wal
-from cfs.fs.meta.state.state import State
 from cfs.fs.node import processes
 from cfs.net.wrapping import MASTER_KEY_BYTES
 
@@ -40,6 +37,13 @@ def restore(
     ] = None,
     name: Annotated[str, typer.Option("--backup", help="Backup name. Default: the newest.")] = "",
     node: Annotated[str, typer.Option(help="Metadata node to replace. Default: the first.")] = "",
+    map_from: Annotated[
+        Path | None,
+        typer.Option(
+            help="A directory with a storage node's 'map' file. Needed if data has moved between "
+            "nodes since the backup."
+        ),
+    ] = None,
     log_file: Annotated[str, typer.Option(help="Log file. Default: standard error.")] = "",
     endpoint: Endpoint = "",
     region: Region = "",
@@ -62,6 +66,11 @@ def restore(
         raise NotFound(f"the master key is not in {source}: specify it with --master-key FILE")
     if len(master) != MASTER_KEY_BYTES:
         raise Refused(f"{key} is not a master key; combine shares first with 'cfs key combine'")
+    if map_from is not None:
+        newer = NodeDirectory(map_from).load_map() if map_from.is_dir() else None
+        if newer is None:
+            raise NotFound(f"{map_from}/map does not exist: copy it from a storage node")
+        adopt_map(state, newer, int(time.time() * 1000))
     total = sum(group["records"] for group in manifest["groups"].values())
     replaced = restore_node(
         directory, objects, manifest, state, master, node=node, log_file=log_file,
@@ -113,32 +122,27 @@ def _recover(directory: Path, *, confirmed: bool, as_json: bool) -> None:
     member = home.membership()
     if processes.running(directory) is not None:
         raise Refused(f"{member.name} is running: stop it first")
-    log = Wal(RealDirectory(directory / "wal"))
-    store = LmdbStore(directory / "state")
-    try:
-        state = State(store)
+    with open_survivor(home) as survivor:
+        replicas = survivor.replicas
         if not as_json:
-            typer.echo(f"{member.name} has {len(log.replayed)} groups:")
-        for number, replayed in sorted(log.replayed.items()):
+            typer.echo(f"{member.name} has {len(replicas)} groups:")
+        for number, replayed in sorted(replicas.items()):
             last = replayed.entries[-1].index if replayed.entries else replayed.snapshot.index
             term = replayed.state.term
             message = f"  group {number}: up to entry {last} of term {term}"
             report("found", message, as_json=as_json, group=number, last=last, term=term)
-        if log.replayed and (cluster_map := home.load_map()) is not None:
-            require_all_groups(member.name, log.replayed, cluster_map.shard_count)
+        if replicas and (cluster_map := home.load_map()) is not None:
+            require_all_groups(member.name, replicas, cluster_map.shard_count)
         if not confirmed:
             raise Refused(
                 "nothing was changed. Changes acknowledged after these entries will be "
                 "lost; run again with --accept-loss if the other nodes are permanently "
                 "gone"
             )
-        make_sole_voter(log, store, state, member.node_id)
-    finally:
-        log.close()
-        store.close()
+        survivor.make_sole_voter()
     report(
         "recovered",
         f"{member.name} is the only voter of its groups\nnext: cfs serve meta --dir {directory}; "
         "the lost nodes are removed and revoked, so join new ones; then run cfs admin fsck",
-        as_json=as_json, name=member.name, groups=len(log.replayed),
+        as_json=as_json, name=member.name, groups=len(replicas),
     )  # fmt: skip

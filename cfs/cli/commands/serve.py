@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import importlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from ipaddress import ip_network
@@ -20,8 +20,10 @@ from cfs.core.api.cluster import Role
 from cfs.core.errors import Malformed, Refused
 from cfs.fs.disk.advice import one_line
 from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.membership.process_directory import ProcessDirectory
 from cfs.fs.node import processes
 from cfs.fs.node.cache_settings import CacheSettings
+from cfs.fs.node.capabilities import drop_network_capabilities
 from cfs.fs.node.crash import allow_crash
 from cfs.fs.node.malloc import METADATA
 from cfs.fs.node.process import run_until_signal
@@ -29,6 +31,7 @@ from cfs.fs.node.quantity import ConfigurationError, parse_address, parse_host
 
 if TYPE_CHECKING:
     from cfs.fs.gateway.https import FileCertificate
+    from cfs.fs.node.configuration import Configuration
     from cfs.fs.node.gateway_node import Builder
     from cfs.fs.node.meta_node import MetaNode
     from cfs.fs.node.storage_node import StorageNode
@@ -39,14 +42,41 @@ Directory = Annotated[Path, typer.Option("--dir", help="The node's directory.")]
 
 
 @app.command()
-def meta(directory: Directory, metrics: Metrics = "") -> None:
+def meta(
+    directory: Directory,
+    metrics: Metrics = "",
+    shard_process: Annotated[  # noqa: FBT002
+        bool, typer.Option("--shard-process", hidden=True, help="Run as a child of the node.")
+    ] = False,
+) -> None:
     """Run a metadata node."""
+    if shard_process:
+        _shard_process(directory, send_metrics=bool(metrics))
+        return
     _require(directory, "meta")
     kind: type[MetaNode] = importlib.import_module("cfs.fs.node.meta_node").MetaNode
+    _run_meta(directory, partial(kind, directory), metrics=metrics)
+
+
+def _shard_process(directory: Path, *, send_metrics: bool) -> None:
+    if not directory.name.isdecimal():
+        raise Refused(f"{directory} is not a shard process's directory; use cfs node processes")
+    home = ProcessDirectory(directory.parent.parent, int(directory.name))
+    module = importlib.import_module("cfs.fs.node.shard_process")
+    ports = module.ShardPorts(home)
+    module.exit_with_main_process()
+    build = partial(module.ShardProcess, home.main.path, ports, send_metrics=send_metrics)
+    _run_meta(directory, build, configuration=ports.configuration)
+
+
+def _run_meta(
+    directory: Path, build: Callable[[], MetaNode], *, metrics: str = "",
+    configuration: Configuration | None = None,
+) -> None:  # fmt: skip
     served: list[MetaNode] = []
 
     async def run(nursery: trio.Nursery) -> None:
-        node = kind(directory)
+        node = build()
         node.process.metrics = metrics or node.process.metrics
         allow_crash(node.process, nursery)
         served.append(node)
@@ -54,10 +84,13 @@ def meta(directory: Directory, metrics: Metrics = "") -> None:
 
     async def hand_over() -> None:
         for node in served:
-            await node.root_server.hand_over()
+            await node.hand_over()
 
     with _without_traceback(directory):
-        run_until_signal(directory, run, name="meta", before_stop=hand_over, memory=METADATA)
+        run_until_signal(
+            directory, run, name="meta", before_stop=hand_over, memory=METADATA,
+            configuration=configuration,
+        )  # fmt: skip
 
 
 @app.command()
@@ -131,6 +164,8 @@ def gateway(
     The gateway serves the same files as a mount. Grant access with `cfs s3 key create`,
     `cfs nfs export add`, or `cfs smb share add` and `cfs smb user add`.
     """
+    if not (nfs or smb):  # S3 has no service addresses
+        drop_network_capabilities()
     builders: list[Builder] = []
     if s3:
         builders.append(_s3(s3, certificate, key, domain, trusted_proxy, https=https))

@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import stat
 import time
-from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated
@@ -24,7 +23,8 @@ from cfs.cli.mounted import default_mount, locate
 from cfs.cli.output.report import Json, report
 from cfs.cli.output.screen import Console, one_line
 from cfs.cli.output.totals import size
-from cfs.cli.trash_entries import Entry, all_entries, purge
+from cfs.cli.trash_entries import oldest_first, purge_while_reading
+from cfs.cli.trash_search import entries_below
 from cfs.cli.undelete import undelete_at
 from cfs.core.api.admin import TrashKeep
 from cfs.core.errors import Refused
@@ -45,7 +45,7 @@ def list_trash(
     _cluster: ImpliedByPath = None,
 ) -> None:
     """List the deleted files below a directory, oldest first."""
-    entries = list(_below(directory or default_mount()))
+    entries = oldest_first(entries_below(locate(directory or default_mount())))
     if as_json:
         plain = [
             {"path": e.path, "removed_ns": e.removed_ns, "mode": e.mode, "size": e.size}
@@ -80,16 +80,10 @@ def empty(
 ) -> None:
     """Permanently purge the deleted files below a directory."""
     horizon_ns = time.time_ns() - parse_duration(older) * 10**9
-    old = [entry for entry in _below(directory) if entry.removed_ns <= horizon_ns]
-    purge(old)
-    inside = locate(directory).inside
-    report(
-        "emptied",
-        f"purged {len(old)} from the trash",
-        as_json=as_json,
-        path=inside,
-        entries=len(old),
-    )
+    place = locate(directory)
+    count = purge_while_reading(e for e in entries_below(place) if e.removed_ns <= horizon_ns)
+    message = f"purged {count} from the trash"
+    report("emptied", message, as_json=as_json, path=place.inside, entries=count)
 
 
 @app.command()
@@ -143,11 +137,3 @@ def undelete(
         failed, reason = next(iter(failures.items()))
         more = f" (and {len(failures) - 1} more)" if len(failures) > 1 else ""
         raise Refused(f"{failed}{more} was not restored: {reason}")
-
-
-def _below(directory: Path) -> Iterator[Entry]:
-    place = locate(directory)
-    prefix = place.inside.rstrip("/") + "/"
-    for entry in all_entries(place.root):
-        if entry.path.startswith(prefix):
-            yield entry

@@ -98,10 +98,10 @@ def up(
         typer.Option(help="Erasure coding profile. Default: 2+1, or 4+2 from six storage nodes."),
     ] = "",
     shards: Annotated[
-        int | None, typer.Option(help=f"Metadata shards (permanent). Default: {SHARD_COUNT}.")
+        int | None, typer.Option(help=f"Metadata shards at first. Default: {SHARD_COUNT}.")
     ] = None,
     groups: Annotated[
-        int | None, typer.Option(help=f"Placement groups (permanent). Default: {PLACEMENT_COUNT}.")
+        int | None, typer.Option(help=f"Initial placement groups. Default: {PLACEMENT_COUNT}.")
     ] = None,
     name: Annotated[str, typer.Option(help="Name of the cluster.")] = "local",
     follow: Annotated[
@@ -198,7 +198,7 @@ def _gateway(state: Path, protocols: list[str], addresses: Addresses | NoMetrics
 def _console(state: Path) -> str:
     """Start the web console and return its URL. The cluster also works without it."""
     try:
-        return launcher.ensure_running(state / "admin")
+        return launcher.ensure_running(state / "admin")[0]
     except (OSError, processes.ProcessError) as error:
         typer.echo(f"! the web console did not start ({error}); run cfs console later", err=True)
         return ""
@@ -244,14 +244,16 @@ def unapplied_options(
             f"{cluster_map.profile.data}+{cluster_map.profile.parity}; change it with "
             f"'cfs admin profile set {profile.data}+{profile.parity}'"
         )
-    for requested, actual, noun in (
-        (shards, cluster_map.shard_count, "shards"),
-        (groups, len(cluster_map.placement), "placement groups"),
-    ):
-        if requested not in (None, actual):
-            warnings.append(
-                f"the cluster keeps its {actual} {noun}: the number is fixed at creation"
-            )
+    if shards not in (None, cluster_map.shard_count):
+        warnings.append(
+            f"the cluster keeps its {cluster_map.shard_count} shards; add more with "
+            "'cfs admin shards set'"
+        )
+    if groups not in (None, len(cluster_map.placement)):
+        warnings.append(
+            f"the cluster keeps its {len(cluster_map.placement)} placement groups; split them "
+            "with 'cfs admin groups set'"
+        )
     return warnings
 
 

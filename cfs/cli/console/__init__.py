@@ -7,6 +7,7 @@ launcher     starts, finds and stops the server of an administrator's directory
 standby      holds the port of a server that nobody has used yet
 server       assembles the process
 handler      checks, authorises and dispatches HTTP requests
+local_tokens ends a browser's tokens when a console on loopback stops
 routing      the declaration of a route, and the context of a call
 api/         the routes
 openapi      generates the OpenAPI description from the routes

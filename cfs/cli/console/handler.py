@@ -22,6 +22,7 @@ import msgspec
 from cfs.cli.console import openapi
 from cfs.cli.console.api import access, data, files, health, operations
 from cfs.cli.console.cluster import QUICK_S, Cluster
+from cfs.cli.console.local_tokens import LocalTokens
 from cfs.cli.console.routing import Call, Explanation, Failure, Route
 from cfs.core.api import admin, audit
 from cfs.core.errors import CfsError, DeadlineExceeded, Malformed, NotFound, Refused, Retryable
@@ -61,7 +62,8 @@ _HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([\w.-]+?)\.?)(?::\d+)?")
 class Handler:
     """Answers requests that are addressed to one of `names`, or to an IP address."""
 
-    def __init__(self, cluster: Cluster, names: Iterable[str]) -> None:
+    def __init__(self, cluster: Cluster, names: Iterable[str], tokens: LocalTokens) -> None:
+        self._tokens = tokens
         self._cluster = cluster
         self._names = {name.lower() for name in names}
         self._public = {
@@ -111,6 +113,8 @@ class Handler:
             if options.explain:
                 return _json(200, Explanation(command=route.command(arguments)))
             reply = await route.run(call, arguments)
+        if isinstance(reply, access.Session):
+            reply = msgspec.structs.replace(reply, secret=self._tokens.wrap(reply.secret))
         if isinstance(reply, str):
             return _response(200, "text/csv", reply.encode(), {"content-disposition": "attachment"})
         return _json(200, reply)
@@ -119,6 +123,7 @@ class Handler:
         scheme, _, secret = request.headers.get("authorization", "").partition(" ")
         if scheme.lower() != "bearer" or not secret:
             raise BadRequest(401, "a token is needed: send the header Authorization: Bearer TOKEN")
+        secret = self._tokens.unwrap(secret)
         via = "console" if request.headers.get("sec-fetch-site") == "same-origin" else "api"
 
         def actor(user: str) -> audit.Actor:

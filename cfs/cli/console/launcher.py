@@ -1,7 +1,8 @@
 """Starts, finds and stops the console of an administrator's directory.
 
 ADMIN/console/run.pid      the process
-ADMIN/console/url          its address
+ADMIN/console/url          its address, once it listens
+ADMIN/console/key          see `local_tokens`
 ADMIN/console/console.log  its log, if it was started from here; crashes go to output.log
 """
 
@@ -13,8 +14,11 @@ import os
 import socket
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
+from cfs.cli.console.local_tokens import LocalTokens
+from cfs.fs.disk.whole import write_whole
 from cfs.fs.gateway import supervisor
 from cfs.fs.node import processes
 
@@ -24,20 +28,33 @@ URL_FILE = "url"
 STOP_S = 15.0
 
 
-def ensure_running(directory: Path) -> str:
-    """Return the console's URL, after starting one on loopback if none is running.
+def ensure_running(directory: Path) -> tuple[str, LocalTokens]:
+    """Return the console's URL and key, after starting one on loopback if none is running.
 
     The socket is bound here and inherited, so the URL works at once and cannot clash with another.
     """
     run = run_directory(directory)
-    lock = os.open(run, os.O_RDONLY)
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    with _locked(run):
         if processes.running(run) is None:
             _start(directory.absolute(), run.absolute())
-        return (run / URL_FILE).read_text()
-    finally:
-        os.close(lock)
+        try:
+            return (run / URL_FILE).read_text(), LocalTokens.load(run)
+        except FileNotFoundError:
+            raise processes.ProcessError(
+                "the console is not listening yet; try again, or run cfs console --stop first"
+            ) from None
+
+
+def claim(run: Path) -> None:
+    """Become the directory's console, which has no URL until `publish`. Raises ProcessError."""
+    with _locked(run):
+        processes.claim(run)
+        (run / URL_FILE).unlink(missing_ok=True)
+
+
+def publish(run: Path, url: str) -> None:
+    """Record the console's URL. Bind it first, or links could lead to another program."""
+    write_whole(run / URL_FILE, url.encode(), mode=0o600)
 
 
 def stop(directory: Path) -> bool:
@@ -52,9 +69,11 @@ def run_directory(directory: Path) -> Path:
 
 
 def _start(directory: Path, run: Path) -> None:
-    with _listen(run) as listener:
+    LocalTokens.create(run)
+    # A new port, because a program on the previous one may have left a script in the browser.
+    with socket.create_server((HOST, 0)) as listener:
         descriptor = str(listener.fileno())
-        (run / URL_FILE).write_text(f"http://{HOST}:{listener.getsockname()[1]}")
+        publish(run, f"http://{HOST}:{listener.getsockname()[1]}")
         standby = [sys.executable, "-I", "-S", str(Path(__file__).with_name("standby.py"))]
         serve = [sys.executable, "-P", "-m", "cfs.cli.main", "serve", "console"]
         serve += ["--dir", str(directory), "--socket", descriptor]
@@ -71,8 +90,11 @@ def _start(directory: Path, run: Path) -> None:
         raise
 
 
-def _listen(run: Path) -> socket.socket:
-    """Listen on the previous port if it is free, so that open pages reconnect, else on any."""
-    with contextlib.suppress(OSError, ValueError, OverflowError):
-        return socket.create_server((HOST, int((run / URL_FILE).read_text().rpartition(":")[2])))
-    return socket.create_server((HOST, 0))
+@contextlib.contextmanager
+def _locked(run: Path) -> Iterator[None]:
+    lock = os.open(run, os.O_RDONLY)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(lock)

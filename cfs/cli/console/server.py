@@ -14,6 +14,7 @@ import trio
 from cfs.cli.console import launcher
 from cfs.cli.console.cluster import Cluster
 from cfs.cli.console.handler import Handler, refuse
+from cfs.cli.console.local_tokens import LocalTokens
 from cfs.core.api.root import MakeWebCertificate, WebCertificate
 from cfs.core.errors import Unavailable
 from cfs.fs.gateway import supervisor
@@ -44,7 +45,7 @@ class Endpoint:
 async def serve(directory: Path, endpoint: Endpoint, nursery: trio.Nursery) -> None:
     """Start the console's tasks in `nursery`. Raises ProcessError."""
     run = launcher.run_directory(directory)
-    processes.claim(run)
+    (launcher.claim if endpoint.descriptor is None else processes.claim)(run)
     cluster = Cluster(directory)
     host, port, listener = endpoint.host, endpoint.port, None
     if endpoint.descriptor is not None:
@@ -58,7 +59,10 @@ async def serve(directory: Path, endpoint: Endpoint, nursery: trio.Nursery) -> N
     names, tls = [*endpoint.domains, host or socket.gethostname(), "localhost"], endpoint.tls
     scheme = "http" if tls is None and _is_loopback(host) else "https"
     url = f"{scheme}://{f'[{names[0]}]' if ':' in names[0] else names[0]}:{port}"
-    (run / launcher.URL_FILE).write_text(url)
+    if listener is None:  # with a domain, a proxy may spread a session over several consoles
+        tokens = LocalTokens.create(run, enabled=scheme == "http" and not endpoint.domains)
+    else:
+        tokens = LocalTokens.load(run)
     await cluster.start(nursery)
     if not _is_loopback(host):
         from cfs.fs.node.gateway_node import names_of  # noqa: PLC0415 - slow import
@@ -66,8 +70,8 @@ async def serve(directory: Path, endpoint: Endpoint, nursery: trio.Nursery) -> N
         names = [name for name in await names_of(host, endpoint.domains) if "*" not in name]
         tls = tls or await _cluster_certificate(cluster, names, nursery)
     service = Service(
-        Handler(cluster, names).answer, name="console", refuse=refuse, tls=tls, log_level="debug",
-        connections_max=CONNECTIONS_MAX,
+        Handler(cluster, names, tokens).answer, name="console", refuse=refuse, tls=tls,
+        log_level="debug", connections_max=CONNECTIONS_MAX,
     )  # fmt: skip
     if listener is not None:
         await nursery.start(service.serve, [listener])
@@ -77,6 +81,7 @@ async def serve(directory: Path, endpoint: Endpoint, nursery: trio.Nursery) -> N
         except Unavailable as error:
             message = f"{error}; 'ss -ltnp' shows which process uses the port"
             raise processes.ProcessError(message) from None
+        launcher.publish(run, url)
     LOG.info("console_serving", url=url)
     supervisor.notify_ready()
 

@@ -6,6 +6,7 @@ meter       progress of work that a command does locally
 watching    the --watch loop
 overview    the layout of the cluster status
 data_paths  which processes use the native engine
+transports  how many connections use RDMA
 placement   rebalance plans and failure domains
 backups     backup listings and destinations
 totals      cluster-wide sums and human-readable sizes

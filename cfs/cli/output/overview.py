@@ -19,7 +19,7 @@ from rich.console import ConsoleOptions, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from cfs.cli.output import data_paths, gateways, tier
+from cfs.cli.output import data_paths, gateways, tier, transports
 from cfs.cli.output.screen import Console, one_line, styled
 from cfs.cli.output.totals import size, totals, with_domains
 from cfs.core import levels
@@ -83,6 +83,7 @@ class Overview:
             f"indexes {size(bytes_['store_indexes'])}"
         )
         yield from map(Text, data_paths.lines(status))
+        yield from map(Text, transports.lines(status))
         if status.tier is not None:
             yield Text(tier.summary(status.tier))
         yield from (Text(gateways.summary(status, gateway)) for gateway in status.gateways)

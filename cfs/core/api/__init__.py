@@ -7,6 +7,7 @@
     access_times  atime updates (client -> shard leader)
     audit         entries of the audit log (any node or administrator -> root leader)
     annex         hidden subdirectories for gateway state
+    links         the transport of each connection (administrator -> any node)
     backup        full backups and restores
     protection    file attributes (chattr), retention and legal hold
     journal       records of small fsyncs (client -> shard replicas)
@@ -16,6 +17,7 @@
     admin         administrative commands and their replies (administrator -> root leader)
     rollout       canary upgrades (upgrade agent -> root leader)
     snapshots     listing and taking snapshots (root leader -> shard leader)
+    sorted_names  listing a large directory in key order (S3 gateway -> shard leader)
     trash         listing and purging the trash (client -> shard leader)
     s3            access keys and buckets (gateway -> root leader)
     trees         cloning and restoring directory trees (client -> root leader)
@@ -27,6 +29,7 @@
     insight       diagnostics: lease holders, request statistics, state export
     drills        crashing a node on purpose (administrator -> node)
     scrub         scrub requests and findings
+    repack        re-encoding and compaction (root leader -> storage node)
     moving        moving fragments between storage nodes
     site          replication and failover between sites (root leader -> root leader)
     methods       the method table: number, types, allowed callers, idempotence

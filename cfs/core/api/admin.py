@@ -279,6 +279,22 @@ class GatewayAddressRemove(Request[Done], frozen=True, kw_only=True):
     address: str
 
 
+class GatewayDomains(msgspec.Struct, frozen=True, kw_only=True):
+    """The domains and networks for which gateways get HTTPS certificates; none means any."""
+
+    domains: tuple[str, ...]
+
+
+class GatewayDomainsGet(Request[GatewayDomains], frozen=True, kw_only=True):
+    """Get the domains and networks for which gateways get HTTPS certificates."""
+
+
+class GatewayDomainsSet(Request[GatewayDomains], frozen=True, kw_only=True):
+    """Replace the domains and networks for which gateways get HTTPS certificates."""
+
+    domains: tuple[str, ...]
+
+
 class GatewayForget(Request[Done], frozen=True, kw_only=True):
     """Stop reporting a gateway that is down. Raises NotFound, Refused."""
 
@@ -363,6 +379,20 @@ class DrainUndo(Request[NodeName], frozen=True, kw_only=True):
     node: int | str
 
 
+class ProcessAddresses(msgspec.Struct, frozen=True, kw_only=True):
+    """The address of each process of a metadata node, by name, without the surplus ones."""
+
+    processes: dict[str, str]
+
+
+class NodeProcesses(Request[ProcessAddresses], frozen=True, kw_only=True):
+    """Set the number of processes of a metadata node. Raises NotFound, Refused."""
+
+    node: int | str
+    count: int
+    first_port: int | None = None
+
+
 class NodeOut(Request[NodeName], frozen=True, kw_only=True):
     """End the grace period of a node that is down, so that its data is rebuilt now.
 
@@ -428,6 +458,30 @@ class RebalancePlan(Request[Plan], frozen=True, kw_only=True):
     weight: float | None = None
 
 
+class PlacementGroups(msgspec.Struct, frozen=True, kw_only=True):
+    """The number of placement groups, and the state of automatic splitting."""
+
+    groups: int
+    limit: int
+    storage_nodes: int
+    """The nodes that should hold data: not those that are joining, draining or out."""
+    groups_per_node: int
+    target: int
+    """The number after the automatic split that is due; otherwise equal to `groups`."""
+    blocked_by: str
+    """The reason why that split must wait, or empty."""
+
+
+class GroupsGet(Request[PlacementGroups], frozen=True, kw_only=True):
+    """Return the number of placement groups."""
+
+
+class GroupsSet(Request[PlacementGroups], frozen=True, kw_only=True):
+    """Split the placement groups. Raises Refused for an invalid count, or while data is moving."""
+
+    count: int
+
+
 # --- profile and settings
 
 
@@ -455,10 +509,18 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """All settings that the cluster leader knows, by name."""
 
     settings: dict[str, int | float]
+    scaled: dict[str, int] = {}
+    """The limit for the whole cluster of each default rate that has grown with its size."""
 
 
 class SettingsGet(Request[Settings], frozen=True, kw_only=True):
     """Return the cluster settings."""
+
+
+class SettingAuto(Request[Settings], frozen=True, kw_only=True):
+    """Restore the default of a rate, which grows with the cluster. Raises NotFound, Refused."""
+
+    name: str
 
 
 class SettingSet(Request[Settings], frozen=True, kw_only=True):
@@ -640,6 +702,34 @@ class JobControl(Request[JobReply], frozen=True, kw_only=True):
     """The action to take on the background job: `pause`, `resume`, `cancel` or `rate`."""
     rate: int | None = None
     """The new limit for the `rate` action, in bytes per second; 0 means unlimited."""
+
+
+# --- shards
+
+
+class ShardRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A metadata shard; `inodes` is None and `leader` is empty if it does not respond."""
+
+    shard: int
+    inodes: int | None
+    leader: str
+    replicas: tuple[str, ...]
+
+
+class ShardRows(msgspec.Struct, frozen=True, kw_only=True):
+    """The metadata shards, in order."""
+
+    shards: tuple[ShardRow, ...]
+
+
+class ShardList(Request[ShardRows], frozen=True, kw_only=True):
+    """List the metadata shards."""
+
+
+class ShardCountSet(Request[JobId], frozen=True, kw_only=True):
+    """Start the job that raises the number of metadata shards. Raises Refused."""
+
+    count: int
 
 
 # --- quotas
@@ -1557,19 +1647,27 @@ COMMANDS: tuple[Command, ...] = (
     _row("nfs_export_list", NfsExportList, NfsExports),
     _row("gateway_address_add", GatewayAddressAdd, Done),
     _row("gateway_address_remove", GatewayAddressRemove, Done),
+    _row("gateway_domains_get", GatewayDomainsGet, GatewayDomains),
+    _row("gateway_domains_set", GatewayDomainsSet, GatewayDomains),
     _row("gateway_forget", GatewayForget, Done),
     _row("node_list", NodeList, Nodes),
     _row("node_state", NodeSetState, NodeStateReply),
     _row("node_set", NodeSet, NodeId),
     _row("drain_check", DrainCheck, Done),
     _row("drain_undo", DrainUndo, NodeName),
+    _row("node_processes", NodeProcesses, ProcessAddresses),
     _row("node_out", NodeOut, NodeName),
     _row("node_remove", NodeRemove, NodeName),
     _row("rebalance_plan", RebalancePlan, Plan),
+    _row("groups_get", GroupsGet, PlacementGroups),
+    _row("groups_set", GroupsSet, PlacementGroups),
+    _row("shard_list", ShardList, ShardRows),
+    _row("shard_count_set", ShardCountSet, JobId),
     _row("profile_get", ProfileGet, CurrentProfile),
     _row("profile_set", ProfileSet, CurrentProfile),
     _row("settings", SettingsGet, Settings),
     _row("set", SettingSet, Settings),
+    _row("set_auto", SettingAuto, Settings),
     _row("certificate_list", CertificateList, Certificates),
     _row("revoke", Revoke, Revoked),
     _row("readmit", Readmit, Readmitted),

@@ -110,6 +110,8 @@ class BackupPoint(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     snapshot: str
     taken_ms: int
     settings: Settings
+    shard_count: int = 0
+    """The number of shards, which the caller's cluster map may not show yet."""
 
 
 class Completed(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -7,8 +7,11 @@ epoch.
 from __future__ import annotations
 
 import enum
+from typing import Annotated
 
 import msgspec
+
+from cfs.core.levels import META_PROCESSES, Since
 
 
 class NodeState(enum.StrEnum):
@@ -49,7 +52,7 @@ class Profile(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Node(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A metadata or storage node."""
+    """A metadata or storage node, or a shard process of a metadata node."""
 
     node_id: int
     name: str
@@ -63,6 +66,27 @@ class Node(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The node's relative capacity, which weights its share of data placement."""
     serial: int = 0
     """The serial number of the node's current certificate."""
+    parent: Annotated[int, Since(META_PROCESSES)] = 0
+    """For a shard process, the metadata node that runs it; otherwise 0."""
+
+    @property
+    def is_meta_node(self) -> bool:
+        """Whether this is a metadata node itself, and not one of its shard processes."""
+        return self.role == Role.META and not self.parent
+
+    @property
+    def main_id(self) -> int:
+        """The id of the node's main process, with which all its processes fail."""
+        return self.parent or self.node_id
+
+    @property
+    def member_name(self) -> str:
+        """The name in the certificate, which the processes of a node share."""
+        return self.name.rpartition("/")[0] if self.parent else self.name
+
+    def process_name(self, number: int) -> str:
+        """Return the name of one of this node's shard processes, which are numbered from 2."""
+        return f"{self.name}/{number}"
 
 
 class ShardPlacement(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -122,6 +146,10 @@ class ClusterMap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The cluster's feature level; see `cfs.core.levels`."""
     follows: str = ""
     """The name of the primary site if this site is read-only, otherwise empty."""
+
+    def is_pending(self, group: int) -> bool:
+        """Return whether a Raft group belongs to a shard that is still being added."""
+        return group > self.shard_count
 
     def node(self, node_id: int) -> Node | None:
         """Find a node in the cluster map by its id."""

@@ -372,6 +372,8 @@ class MutateReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """
     full: bool = False
     """Whether the shard's disks are full, so the client must refuse changes needing space."""
+    loaded: bool = False
+    """Whether the shard spreads new directories automatically; see `cfs.core.meta.spreading`."""
 
 
 # --- reads -------------------------------------------------------------------------------------

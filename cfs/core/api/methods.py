@@ -24,9 +24,11 @@ from cfs.core.api import (
     insight,
     journal,
     layout,
+    links,
     meta,
     moving,
     quota,
+    repack,
     reports,
     rollout,
     root,
@@ -34,6 +36,7 @@ from cfs.core.api import (
     site,
     smb,
     snapshots,
+    sorted_names,
     store,
     tier,
     trash,
@@ -93,6 +96,13 @@ class RaftMessages(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     See `fs.meta.log.disk_space`.
     """
+
+
+class DiscardReplica(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Delete a replica that its Raft group had removed as of a cluster map epoch."""
+
+    group: int
+    epoch: int
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -198,6 +208,7 @@ METHODS: tuple[Method, ...] = (
         frozenset({Role.GATEWAY, _ADMIN}),
         idempotent=True,
     ),
+    _row(195, "raft.discard", DiscardReplica, _E, _metas, idempotent=True),
     _row(15, "root.master", root.MasterKeys, root.MasterKeys, _metas, idempotent=True),
     # metadata
     _row(20, "meta.mutate", meta.Mutate, meta.MutateReply, _readers_and_metas, idempotent=True),
@@ -259,6 +270,15 @@ METHODS: tuple[Method, ...] = (
     _row(169, "meta.names", snapshots.FindNames, snapshots.FoundNames, _READERS, idempotent=True),
     _row(53, "meta.trash", trash.ListTrash, trash.ListTrashReply, _READERS, idempotent=True),
     _row(54, "meta.purge", trash.PurgeTrash, _E, _USERS, idempotent=True),
+    _row(131, "meta.find_trash", trash.FindTrash, trash.FindTrashReply, _READERS, idempotent=True),
+    _row(
+        132,
+        "meta.sorted_names",
+        sorted_names.SortedNames,
+        sorted_names.SortedNamesReply,
+        _READERS,
+        idempotent=True,
+    ),
     _row(
         55,
         "meta.limits",
@@ -301,6 +321,7 @@ METHODS: tuple[Method, ...] = (
     _row(76, "store.fetch", moving.FetchFragments, moving.FetchReply, _metas, idempotent=True),
     _row(77, "store.seal", moving.FenceAt, _E, _metas, idempotent=True),
     _row(78, "store.drop", moving.DropFragments, moving.DropReply, _metas, idempotent=True),
+    _row(176, "store.repack", repack.Repack, repack.Repacked, _metas, idempotent=True),
     _row(
         79, "node.usage", insight.GetUsage, insight.UsageReply, _metas | {_ADMIN}, idempotent=True
     ),
@@ -353,6 +374,7 @@ METHODS: tuple[Method, ...] = (
         )
     ),
     # between sites
+    _row(137, "node.links", links.GetLinks, links.Links, frozenset({_ADMIN}), idempotent=True),
     _row(90, "site.moment", site.CreateRecoveryPoint, site.RecoveryPoint, _SITE, idempotent=True),
     _row(91, "site.state", site.GetSite, site.Site, _SITE, idempotent=True),
     _row(92, "site.yield", site.Demote, site.RecoveryPoint, _SITE, idempotent=True),

@@ -12,7 +12,7 @@ import msgspec
 from cfs.core.api.cluster import Profile
 
 
-class Held(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class Held(msgspec.Struct, frozen=True, array_like=True, kw_only=True, gc=False):
     """A fragment that a node holds."""
 
     segment: bytes
@@ -74,7 +74,7 @@ class ListHeldReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     after_index: int = 0
 
 
-class Fetch(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class Fetch(msgspec.Struct, frozen=True, array_like=True, kw_only=True, gc=False):
     """A fragment to fetch, with the known locations of its segment's fragments."""
 
     segment: bytes
@@ -99,7 +99,7 @@ class FetchFragments(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     fragments: tuple[Fetch, ...]
 
 
-class Fetched(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class Fetched(msgspec.Struct, frozen=True, array_like=True, kw_only=True, gc=False):
     """The outcome for one fragment: the digest read back from disk, or an error."""
 
     digest: bytes = b""

@@ -159,6 +159,8 @@ class WebCertificate(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     """An HTTPS server certificate in PEM format."""
 
     certificate: bytes
+    omitted: tuple[str, ...] = ()
+    """The requested names that the caller may not have."""
 
 
 class GroupLoad(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -171,6 +173,8 @@ class GroupLoad(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     applied: int
     committed: int
     last: int
+    voters: tuple[int, ...] = ()
+    """The committed voters; only a leader reports them, and not while they change."""
 
 
 class RequestTotals(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -215,6 +219,8 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     native_clients: tuple[str, ...] = ()
     python_clients: tuple[str, ...] = ()
     """Samples of this metadata node's mounts and gateways, with and without the engine."""
+    connections: dict[str, int] | None = None
+    """Incoming connections by transport, if the node offers RDMA; empty if they are unknown."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

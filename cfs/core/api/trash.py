@@ -1,10 +1,14 @@
-"""Messages that list and purge a metadata shard's trash."""
+"""Messages that list, search and purge a metadata shard's trash."""
 
 from __future__ import annotations
+
+from typing import Annotated
 
 import msgspec
 
 from cfs.core.api.attr import Attr
+
+_Unsigned = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class ListTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -35,6 +39,28 @@ class ListTrashReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
 
     entries: tuple[TrashEntry, ...]
     end: bool
+
+
+class FindTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Find the trash entry of `ino`, or else those of `owner` (`cfs.core.meta.trash_index`)."""
+
+    shard: int
+    ino: _Unsigned = 0
+    owner: _Unsigned = 0
+    name_hash: _Unsigned | None = None
+    after: tuple[_Unsigned, _Unsigned] = (0, 0)
+    """The name hash and inode of the last entry of the previous page."""
+    limit: int = 256
+
+
+class FindTrashReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """A page of trash entries, which may lack some unless `indexed` is set."""
+
+    entries: tuple[TrashEntry, ...]
+    end: bool
+    indexed: bool
+    total: int
+    """The number of entries in the shard's trash."""
 
 
 class PurgeTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -30,6 +30,8 @@ class CloneTree(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     caller: Caller | None
     rate: int | None = None
     """The rate limit in bytes of metadata per second; None selects the default."""
+    started_by: str = ""
+    """The user of the admin API who asked; accepted only with an administrator's certificate."""
 
 
 class GetJob(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -142,7 +142,7 @@ class _Coder:
         fragments: list[Bytes] = [view[i * size : (i + 1) * size] for i in range(whole)]
         places = [(segment, i * size) for i in range(whole)]
         if whole < self.data:
-            rest = segment[whole * size :].ljust((self.data - whole) * size, b"\0")
+            rest = b"".join((view[whole * size :], bytes(self.data * size - len(segment))))
             fragments += [rest[i : i + size] for i in range(0, len(rest), size)]
             places += [(rest, i) for i in range(0, len(rest), size)]
         if self.direct is not None:

@@ -21,6 +21,8 @@ estimates          quota estimates for each operation type
 totals             quota usage queries and recounts
 snapshot_commands  the snapshot and trash commands
 trash              retention of deleted inodes
+trash_index        trash entries by former directory and name
+link_notes         trash records for removed hard links
 versions           old record versions kept for snapshots
 history            a read-only view of a snapshot
 sessions           exactly-once operations and their stored replies
@@ -28,6 +30,8 @@ namespace          create, unlink, rmdir, link, unnamed files
 renaming           rename within the shard
 annexes            hidden subdirectories for gateway state
 entries            directory entry storage
+name_index         the entries of a large directory in the order of S3 keys
+index_commands     the commands that build the name and trash indexes
 links              link and entry counts
 access             permission checks
 protection         immutable, append-only and locked inodes
@@ -52,6 +56,9 @@ steps              transaction steps: check, hold, apply, release
 intents            stored transaction state
 mirror             a shard at a secondary site
 mirror_commands    the site replication commands
+seeding            initialises a shard that is added to a running cluster
+seed_commands      the commands for that
+spreading          rules for placing new directories in other shards
 loading            restores the records of a full backup
 snapshot_records   reads a local snapshot, or its differences from another
 changed_inodes     finds what has changed since a snapshot

@@ -109,6 +109,20 @@ def is_deleted(kv: Reader, segment: bytes) -> bool:
     return below is not None and below[1] >= sequence
 
 
+def add_deleted_range(draft: Draft, session: int, first: int, last: int) -> None:
+    """Record a range of segments as deleted, merging it with the ranges that it touches."""
+    below = _range_at_or_below(draft, session, first)
+    if below is not None and below[1] + 1 >= first:
+        first = below[0]
+    end = keys.deleted(session, min(last + 1, (1 << 64) - 1)) + b"\0"
+    for key, value in list(draft.scan(keys.deleted(session, first), end)):
+        last = max(last, DELETED.decode(value).last)
+        draft.delete(key)
+        draft.state.deleted -= 1
+    draft.put(keys.deleted(session, first), DELETED.encode(Deleted(last), draft.state.epoch))
+    draft.state.deleted += 1
+
+
 def _add_deleted(draft: Draft, segment: bytes) -> None:
     session = session_of_segment(SegmentId(segment))
     sequence = sequence_of_segment(SegmentId(segment))

@@ -31,16 +31,22 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     DropSnapshot       Done            delete a snapshot, or prevent its creation
     SetTrash           Done            set the trash retention time
     EmptyTrash         Emptied         turn inodes in the trash into orphans
+    IndexTrash         Done            add a batch of entries to the trash index
+    IndexNames         Done            add a batch of entries to a directory's name index
     SetCaps            Capped          set the shard's shares of quotas
     MarkTree           Marked          assign a page of a directory to a quota tree
     Recount            Reclaimed       fsck: recount quota usage
     Accessed           Done            update access times
     Stage              Done            store records from the primary, not yet visible
     Show               Shown           make a batch of staged records visible
+    SwapCheckpoint     Scanned         read or store the progress of staging
     Unstage            Shown           discard a batch of staged records
     Follow             Done            make the shard a read-only secondary
     Lead               Done            make the shard writable
     Evict              Scanned         release data that the primary has deleted
+    SetShardCount      Done            record that shards are being added
+    AddDeleted         Done            copy ranges of deleted segments into a new shard
+    Seed               Done            give a new shard the state that all shards share
     BeginLoad          Done            make an empty shard read-only for a restore
     LoadRecords        Done            add records from a backup
     EndLoad            Done            make a restored shard writable
@@ -66,6 +72,8 @@ from cfs.core.api.meta import ClientOp as ClientOp
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import Malformed
 from cfs.core.formats import UNREADABLE, Format
+from cfs.core.meta.index_commands import IndexNames as IndexNames
+from cfs.core.meta.index_commands import IndexTrash as IndexTrash
 from cfs.core.meta.mirror_commands import BeginLoad as BeginLoad
 from cfs.core.meta.mirror_commands import EndLoad as EndLoad
 from cfs.core.meta.mirror_commands import Evict as Evict
@@ -73,10 +81,14 @@ from cfs.core.meta.mirror_commands import Follow as Follow
 from cfs.core.meta.mirror_commands import Lead as Lead
 from cfs.core.meta.mirror_commands import Show as Show
 from cfs.core.meta.mirror_commands import Stage as Stage
+from cfs.core.meta.mirror_commands import SwapCheckpoint as SwapCheckpoint
 from cfs.core.meta.mirror_commands import Unstage as Unstage
 from cfs.core.meta.quota_commands import MarkTree as MarkTree
 from cfs.core.meta.quota_commands import Recount as Recount
 from cfs.core.meta.quota_commands import SetCaps as SetCaps
+from cfs.core.meta.seed_commands import AddDeleted as AddDeleted
+from cfs.core.meta.seed_commands import Seed as Seed
+from cfs.core.meta.seed_commands import SetShardCount as SetShardCount
 from cfs.core.meta.snapshot_commands import DropLocalSnapshot as DropLocalSnapshot
 from cfs.core.meta.snapshot_commands import DropSnapshot as DropSnapshot
 from cfs.core.meta.snapshot_commands import EmptyTrash as EmptyTrash
@@ -456,6 +468,8 @@ Command: TypeAlias = (
     | DropSnapshot
     | SetTrash
     | EmptyTrash
+    | IndexTrash
+    | IndexNames
     | SetCaps
     | MarkTree
     | Recount
@@ -463,10 +477,14 @@ Command: TypeAlias = (
     | Stage
     | Show
     | Unstage
+    | SwapCheckpoint
     | Evict
     | TakeLocalSnapshot
     | DropLocalSnapshot
     | PurgeRetired
+    | SetShardCount
+    | AddDeleted
+    | Seed
     | BeginLoad
     | LoadRecords
     | EndLoad

@@ -6,16 +6,21 @@ named here may turn out unchanged, one not named here is not changed.
 
 from __future__ import annotations
 
+import stat
 from collections.abc import Iterable
 
 import msgspec
 
-from cfs.core.ids import Ino, shard_of
+from cfs.core.api.meta import Rename
+from cfs.core.ids import ROOT_INO, Ino, shard_of
 from cfs.core.kv import Reader
-from cfs.core.meta import entries
+from cfs.core.meta import entries, keys
 from cfs.core.meta.commands import Adjust, Attach, ClientOp, Detach, Empty, Step
 from cfs.core.meta.operations import OPERATIONS
-from cfs.core.meta.records import Slot
+from cfs.core.meta.records import INODE, Slot
+from cfs.core.meta.renaming import EXCHANGE
+
+_DEPTH_MAX = 4096
 
 
 class Touched(msgspec.Struct, frozen=True, array_like=True):
@@ -46,6 +51,15 @@ def touched(kv: Reader, op: ClientOp) -> Touched:
     return Touched(here, tuple(dict.fromkeys(names)), frozenset(shard_of(Ino(i)) for i in inos))
 
 
+def has_remote_ancestors(kv: Reader, op: Rename) -> bool:
+    """Return whether a rename within one shard needs other shards to rule out a cycle."""
+    if op.parent == op.new_parent:
+        return False
+    return _leaves_shard(kv, op.parent, op.name, op.new_parent) or (
+        op.flags == EXCHANGE and _leaves_shard(kv, op.new_parent, op.new_name, op.parent)
+    )
+
+
 def inos_of(steps: Iterable[Step]) -> tuple[int, ...]:
     """List the inodes whose attributes or entries one metadata shard's transaction steps change."""
     inos: dict[int, None] = {}
@@ -60,6 +74,22 @@ def inos_of(steps: Iterable[Step]) -> tuple[int, ...]:
 def names_of(steps: Iterable[Step]) -> tuple[tuple[int, bytes], ...]:
     """List the directory entries that one metadata shard's transaction steps change."""
     return tuple((s.parent, s.name) for s in steps if isinstance(s, (Attach, Detach)))
+
+
+def _leaves_shard(kv: Reader, parent: int, name: bytes, new_parent: int) -> bool:
+    """Predict whether the walk of `renaming._check_ancestry` reaches another shard."""
+    moved, ino = _find(kv, parent, name), new_parent
+    if moved is None or moved.kind != stat.S_IFDIR:
+        return False
+    for _ in range(_DEPTH_MAX):
+        if ino in {ROOT_INO, parent, moved.ino}:
+            break
+        if shard_of(Ino(ino)) != shard_of(Ino(parent)):
+            return True
+        value = kv.get(keys.inode(ino))
+        if value is None or not (ino := INODE.decode(value).parent):
+            break
+    return False
 
 
 def _find(kv: Reader, parent: int, name: bytes) -> Slot | None:

@@ -12,7 +12,7 @@ import errno
 
 from cfs.core.errors import FsError
 from cfs.core.kv import Reader
-from cfs.core.meta import keys
+from cfs.core.meta import keys, name_index
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.records import ENTRIES, Entries, Slot
 
@@ -77,6 +77,7 @@ def set_entry(draft: Draft, parent: int, name: bytes, ino: int, kind: int) -> No
     others.append(Slot(number, name, ino, kind))
     if len(others) > 1:
         others.sort(key=_number)
+    name_index.update(draft, parent, slots, tuple(others))
     draft.put(key, ENTRIES.encode(Entries(tuple(others)), draft.state.epoch))
 
 
@@ -85,7 +86,9 @@ def remove_entry(draft: Draft, parent: int, name: bytes) -> None:
     key = keys.entries(parent, keys.name_hash(name))
     value = draft.get(key)
     assert value is not None
-    others = tuple(s for s in ENTRIES.decode(value).slots if s.name != name)
+    slots = ENTRIES.decode(value).slots
+    others = tuple(s for s in slots if s.name != name)
+    name_index.update(draft, parent, slots, others)
     if others:
         draft.put(key, ENTRIES.encode(Entries(others), draft.state.epoch))
     else:

@@ -2,6 +2,7 @@
 
     i ino8                          inode
     d parent8 hash8                 directory entries whose names share hash58
+    E parent8 ...                   a large directory's entries by name; see `name_index`
     e ino8 offset8                  page of extents that starts at this file offset
     b ino8 inline8                  encrypted inline chunk
     n inline8 ino8                  mark of an inline chunk; `inline` is the stamp of its commit
@@ -29,6 +30,7 @@
     h key until4, H until4 key      saved version of a record; see `versions`
     N inline8 ino8                  how many tiles of kept pages refer to an inline chunk
     y stamp8 ino8                   trash entries, oldest first; see `trash`
+    Y owner8 hash8 ino8             the same, by former directory and name; see `trash_index`
     q kind1 id8                     usage of a tree, user or group; see `quota`
     g epoch4                        deleted snapshot whose versions are still to be trimmed
     v key until4, j until4 key      saved version for local snapshots; see `local_snapshots`
@@ -37,7 +39,9 @@
     S key                           staged record from the primary site; see `mirror`
     F                               the shard is a secondary
     V                               the staged records are partly applied
+    A                               the addition of shards; see `seeding`
     L                               a backup is being restored; see `loading`
+    G                               checkpoint of the staged records; see `mirror`
     P                               the current replication pass; see `mirror`
 
 The bucket has five bytes because file offsets reach 2^63. A name's hash is the first 58 bits of
@@ -76,10 +80,13 @@ STATE = b"m"
 STAGED = b"S"
 FOLLOWS = b"F"
 SHOWING = b"V"
+CHECKPOINT = b"G"
 PASS = b"P"
 LOADING = b"L"
+GROWTH = b"A"
 RENAME_LOCK = b"lR"
 LOCAL_SNAPSHOTS = b"M"
+TRASH_INDEX = b"Y"
 KEPT_PAGES = (b"he", b"ve")
 """Key prefixes of the extent map pages that only snapshots use: replicated, then site-local."""
 
@@ -122,6 +129,11 @@ def entries(parent: int, hash58: int) -> bytes:
 def entries_range(parent: int, hash58: int = 0) -> tuple[bytes, bytes]:
     """Return the database key range of a directory's entries, starting at a given name hash."""
     return entries(parent, hash58), b"d" + u64(parent) + b"\xff"
+
+
+def name_index(parent: int) -> bytes:
+    """Key of the state of a directory's name index, and prefix of its records."""
+    return b"E" + parent.to_bytes(8, "big")
 
 
 def cookie(hash58: int, slot: int) -> int:
@@ -297,6 +309,11 @@ def page_position(key: bytes) -> tuple[int, int]:
 def trashed(stamp: int, ino: int) -> bytes:
     """Return the database key of a trash entry, ordered by deletion time."""
     return b"y" + stamp.to_bytes(8, "big") + ino.to_bytes(8, "big")
+
+
+def trash_index(owner: int, hash58: int, ino: int) -> bytes:
+    """Key of a trash entry in the index by former directory and name."""
+    return TRASH_INDEX + u64(owner) + u64(hash58) + u64(ino)
 
 
 def usage(kind: int, number: int) -> bytes:

@@ -13,7 +13,7 @@ from cfs.core.api.backup import LoadRecords
 from cfs.core.api.meta import ExtentKind
 from cfs.core.errors import Corrupt, Malformed, Refused
 from cfs.core.ids import ROOT_INO, Ino, serial_of
-from cfs.core.meta import collection, keys, mirror
+from cfs.core.meta import collection, keys, mirror, name_index
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.mirror_commands import BeginLoad, EndLoad, Follow, Lead
 from cfs.core.meta.records import ENTRIES, HEAD_BYTES, INODE, PAGE, PRESENT, XATTR, Inode, Present
@@ -37,6 +37,7 @@ def begin(draft: Draft, _command: BeginLoad) -> Done:
             )
         if state.inodes > (root is not None) or state.trims:
             raise Refused("deleted files are still being removed: try again", wait=True)
+        name_index.drop(draft, ROOT_INO)  # loaded entries bypass it
         draft.put(keys.LOADING, PRESENT.encode(Present(draft.now), 0))
     return mirror.follow(draft, Follow())
 

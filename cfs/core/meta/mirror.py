@@ -21,12 +21,12 @@ from cfs.core.errors import Refused
 from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import collection, keys, local_snapshots
 from cfs.core.meta.draft import Draft
-from cfs.core.meta.mirror_commands import Evict, Follow, Lead, Show, Stage, Unstage
+from cfs.core.meta.mirror_commands import Evict, Follow, Lead, Show, Stage, SwapCheckpoint, Unstage
 from cfs.core.meta.records import INODE, PAGE, PRESENT, STATE, Present, since_of
 from cfs.core.meta.results import Done, Scanned, Shown
 from cfs.core.meta.versions import EPOCH_MAX
 
-SHARED = frozenset(b"idebnxouhHNygqm")
+SHARED = frozenset(b"idEebnxouhHNyYgqm")
 """The record kinds that are replicated between sites; see `keys`."""
 SERIAL_LEAP = 1 << 24
 """How many inode numbers a site failover skips, since the old primary may have used them."""
@@ -96,6 +96,7 @@ def stage(draft: Draft, command: Stage) -> Done:
 def show(draft: Draft, command: Show) -> Shown:
     """Make the next batch of pending updates from the primary site visible (`Show`)."""
     _check_pass(draft, command.number)
+    draft.kv.delete(keys.CHECKPOINT)
     kv, count = draft.kv, max(1, command.count)
     cursor = kv.get(keys.SHOWING) or b"\0"
     if kv.get(keys.STAGED) is not None:
@@ -115,11 +116,21 @@ def show(draft: Draft, command: Show) -> Shown:
 def unstage(draft: Draft, command: Unstage) -> Shown:
     """Discard the next batch of pending updates from the primary site (`Unstage`)."""
     _check_pass(draft, command.number)
+    draft.kv.delete(keys.CHECKPOINT)
     staged = draft.kv.scan(keys.STAGED, prefix_end(keys.STAGED))
     batch = [key for key, _ in itertools.islice(staged, max(1, command.count))]
     for key in batch:
         draft.kv.delete(key)
     return Shown(left=bool(batch))
+
+
+def swap_checkpoint(draft: Draft, command: SwapCheckpoint) -> Scanned:
+    """Read, and optionally replace, the progress of staging (`SwapCheckpoint`)."""
+    _check_pass(draft, command.number)
+    previous = draft.kv.get(keys.CHECKPOINT) or b""
+    if command.value:
+        draft.kv.put(keys.CHECKPOINT, command.value)
+    return Scanned(changed=0, after=previous)
 
 
 def evict(draft: Draft, command: Evict) -> Scanned:
@@ -172,6 +183,7 @@ def _check_pass(draft: Draft, number: int) -> None:
 
 
 def _discard_staged(draft: Draft) -> None:
+    draft.kv.delete(keys.CHECKPOINT)
     for key, _ in list(draft.kv.scan(keys.STAGED, prefix_end(keys.STAGED))):
         draft.kv.delete(key)
 

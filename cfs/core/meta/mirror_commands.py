@@ -13,7 +13,7 @@ from typing import ClassVar
 import msgspec
 
 from cfs.core.api.backup import BACKUP_LEVEL
-from cfs.core.levels import SITE_CONTROLS
+from cfs.core.levels import SITE_CONTROLS, SITE_RESUME
 
 STEP_RECORDS = 2000
 
@@ -54,6 +54,18 @@ class Unstage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="u
 
     count: int = STEP_RECORDS
     number: int = 0
+
+
+class SwapCheckpoint(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="checkpoint"):
+    """Return the encoded `Checkpoint` of the staged records as a cursor, and store a new one.
+
+    An empty `value` only reads. Showing or discarding the staged records deletes the checkpoint.
+    """
+
+    LEVEL: ClassVar[int] = SITE_RESUME
+
+    number: int
+    value: bytes = b""
 
 
 class Evict(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="evict"):

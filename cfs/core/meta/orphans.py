@@ -7,11 +7,12 @@ shrinks from its end, so at every step what is left is a well-formed file.
 from __future__ import annotations
 
 import errno
+import stat
 
 from msgspec.structs import replace
 
 from cfs.core.errors import FsError
-from cfs.core.meta import file_locks, keys, leases, locks, pages, trimming
+from cfs.core.meta import file_locks, keys, leases, locks, name_index, pages, trimming
 from cfs.core.meta.commands import Reclaim
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.links import BARE
@@ -49,6 +50,8 @@ def reclaim(draft: Draft, command: Reclaim) -> Reclaimed:
         draft.delete(key)
     if inode.doomed:
         trimming.forget(draft, ino)
+    if stat.S_ISDIR(inode.mode):
+        name_index.drop(draft, ino)
     file_locks.drop_inode(draft, ino)
     draft.drop_inode(ino)
     draft.delete(keys.orphan(ino))

@@ -16,7 +16,7 @@ from cfs.core.errors import Malformed
 from cfs.core.formats import UNREADABLE
 from cfs.core.ids import SEGMENT_ID_BYTES
 from cfs.core.kv import Reader, prefix_end
-from cfs.core.meta import check, keys, live, read, reencryption, totals
+from cfs.core.meta import check, keys, live, read, reencryption, seeding, totals
 from cfs.core.meta.records import ENTRIES
 
 SEGMENTS_MAX = 4096
@@ -141,7 +141,7 @@ Query = (
     Candidates | Unreferred | Referred | Referrers | Name | Names
     | check.EntryPage | check.InodePage | check.EntriesOf
     | totals.UsageOf | totals.UsagePage | totals.CountPage
-    | live.Live | reencryption.OldKeyQuery
+    | live.Live | reencryption.OldKeyQuery | seeding.GetTemplate
 )  # fmt: skip
 _QUERY: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Query)
 _SEGMENTS = msgspec.msgpack.Decoder(Segments)
@@ -298,6 +298,7 @@ _HANDLERS: dict[type, Callable[[Reader, Any], Any]] = {
     Referred: lambda kv, request: References(_referred(kv, request)),
     Referrers: lambda kv, request: Inos(_referrers(kv, request)),
     Name: _name,
+    seeding.GetTemplate: seeding.template,
     Names: _names,
     check.EntryPage: check.entry_rows,
     check.InodePage: check.inode_rows,

@@ -220,6 +220,19 @@ class Ranges(msgspec.Struct, frozen=True, array_like=True):
     """See `Lock.boot`."""
 
 
+class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
+    """How much of the primary site's metadata a shard has staged (level 4)."""
+
+    base: tuple[int, int, int]
+    """The site's term, its visible recovery point, and its next garbage collection round."""
+    mark: int
+    """The staged records are those of this recovery point, or newer."""
+    after: bytes
+    """The last key of an unfinished full copy; empty if the shard is complete."""
+    lacking: tuple[bytes, ...]
+    """The keys of the pages that were skipped because the primary had deleted their data."""
+
+
 class Present(msgspec.Struct, frozen=True, array_like=True):
     """The placeholder value of a metadata record that matters only by its key's existence.
 
@@ -293,11 +306,33 @@ class LocalSnapshots(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     """The highest number of any site-local (unreplicated) snapshot ever taken or deleted."""
 
 
+class Growth(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """A shard's record of the addition of shards; see `seeding`."""
+
+    LEVEL: ClassVar[int] = levels.SHARD_GROWTH
+
+    shard_count: int = 0
+    seed: int = 0
+    """The number of the last `Seed` command that was applied."""
+
+
 class Trashed(msgspec.Struct, frozen=True, array_like=True):
     """The last name and parent directory of an inode in the trash."""
 
     parent: int
     name: bytes
+
+
+class IndexState(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The build progress of the trash index, or of a directory's name index."""
+
+    LEVEL: ClassVar[int] = levels.SHARD_INDEXES
+
+    complete: bool = False
+    after: bytes = b""
+    """The key of the last record that an incomplete build has indexed."""
+    quoted: bool = False
+    """Whether a name index orders its names as percent-encoded S3 keys."""
 
 
 class Usage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -424,6 +459,7 @@ XATTR = Codec(Xattr)
 SESSION = Codec(Session)
 HOLDER = Codec(Holder)
 RANGES = Codec(Ranges)
+CHECKPOINT = Codec(Checkpoint)
 PRESENT = Codec(Present)
 LOCK = Codec(Lock)
 PINS = Codec(Pins)
@@ -431,6 +467,9 @@ CONDEMNATION = Codec(Condemnation)
 DELETED = Codec(Deleted)
 TRIM = Codec(Trim)
 LOCAL_SNAPSHOTS = Codec(LocalSnapshots)
+GROWTH = Codec(Growth)
 TRASHED = Codec(Trashed)
+INDEX_STATE = Codec(IndexState)
+SLOT = Codec(Slot)
 USAGE = Codec(Usage)
 STATE = Codec(State)

@@ -7,4 +7,5 @@ capacity   free space for new data, from the nodes' heartbeats
 planner    assigns storage nodes to placement groups, in fragment order
 repair     finds missing and misplaced fragments
 replicas   assigns metadata nodes and preferred leaders to Raft groups
+processes  distributes a metadata node's replicas and leaders over its processes
 """

@@ -15,6 +15,7 @@ hash of node and group.
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -29,6 +30,8 @@ Changes = dict[int, tuple[int, ...]]
 Moves = list[tuple[int, int, int]]
 """Planned moves as `(placement group, old node, new node)`."""
 
+_CANDIDATES_MAX = 16
+"""The groups compared for one move. Comparing all would take quadratic time on a full node."""
 _MIX = 0x9E3779B97F4A7C15
 _MASK = (1 << 64) - 1
 
@@ -265,15 +268,18 @@ def _move_surplus(state: _State, bound: int, moved: Collection[int] = ()) -> Mov
     Groups that have `moved` already are skipped.
     """
     usable = set(state.usable)
-    groups_of: dict[int, list[int]] = {node: [] for node in state.usable}
+    held: dict[int, list[tuple[int, int]]] = {node: [] for node in state.usable}
     for group, members in enumerate(state.lists):
         if group not in moved and usable.issuperset(members):
             for node in members:
-                groups_of[node].append(group)
+                held[node].append((_hash(node, group, 3), group))
+    # Each node offers its groups in another order, so that the parts of a split group diverge.
+    groups_of = {node: {group: None for _, group in sorted(rows)} for node, rows in held.items()}
+    successors = {node: usable - {node} for node in usable}
     moves: Moves = []
     for start in sorted(state.usable, key=lambda n: (state.quota[n] - state.load[n], n)):
         while state.load[start] > state.quota[start]:
-            path = _path_to_deficit(state, groups_of, start)
+            path = _path_to_deficit(state, groups_of, successors, start)
             if len(moves) + len(path) > bound or not path:
                 break
             touched: set[int] = set()
@@ -282,18 +288,22 @@ def _move_surplus(state: _State, bound: int, moved: Collection[int] = ()) -> Mov
                     break  # one change per group; a later round finds the shorter remainder
                 touched.add(group)
                 for member in state.lists[group]:
-                    groups_of[member].remove(group)
+                    del groups_of[member][group]
                 state.replace(group, node, successor)
                 moves.append((group, node, successor))
     return moves
 
 
 def _path_to_deficit(
-    state: _State, groups_of: Mapping[int, list[int]], start: int
+    state: _State,
+    groups_of: Mapping[int, Collection[int]],
+    successors: Mapping[int, set[int]],
+    start: int,
 ) -> list[tuple[int, int, int]]:
     """Find the shortest chain of placement moves from node `start` to an underloaded node.
 
-    The last move comes first.
+    The last move comes first. A node that fits in none of another's groups is removed from that
+    node's `successors`, because `groups_of` only shrinks during a round.
 
     Shortest: so every exchange leaves those before it in the chain possible, in the same list too.
     """
@@ -301,11 +311,13 @@ def _path_to_deficit(
     queue = deque([start])
     while queue:
         node = queue.popleft()
-        nexts = [n for n in state.usable if n not in previous]
+        nexts = [n for n in successors[node] if n not in previous]
         nexts.sort(key=lambda n: (state.load[n] - state.quota[n], n))
         for successor in nexts:
-            fitting = [g for g in groups_of[node] if state.fits(successor, g, node)]
+            candidates = (g for g in groups_of[node] if state.fits(successor, g, node))
+            fitting = list(itertools.islice(candidates, _CANDIDATES_MAX))
             if not fitting:
+                successors[node].remove(successor)
                 continue
             previous[successor] = (node, min(fitting, key=lambda g: _hash(successor, g, 2)))
             if state.load[successor] < state.quota[successor]:

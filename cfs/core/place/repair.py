@@ -19,7 +19,7 @@ from cfs.core.api.moving import Fetch, Held
 Holders = Mapping[int, Held]
 
 
-class Copies(msgspec.Struct, kw_only=True):
+class Copies(msgspec.Struct, kw_only=True, gc=False):
     """The stored fragments of one segment, as `(node, fragment)` in listing order."""
 
     held: list[tuple[int, Held]]

@@ -39,7 +39,7 @@ class EntryKind(enum.IntEnum):
     Its data byte is the Raft group's new feature level.
     """
     MARK = 4
-    """A log entry that marks a site replication recovery point, whose number is its data.
+    """A log entry that marks a site replication recovery point; its data begins with the number.
 
     See `fs.meta.state.tracker`.
     """

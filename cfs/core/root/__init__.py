@@ -6,8 +6,12 @@ notes              commands that record findings and events
 commands           all commands and their encoding
 machine            the deterministic state machine
 nodes              nodes, placement, settings and session ids
+rates              default rate limits, which grow with the cluster
+shards             the addition of metadata shards
+processes          the number of processes of a metadata node
 rounds             garbage collection rounds
 moves              replacement of placement group members
+splits             splitting of placement groups
 jobs               background job records
 events             the cluster's event log
 audit              the audit log

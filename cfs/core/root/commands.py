@@ -7,24 +7,30 @@ tagged msgpack array.
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
+# ruff: noqa: PLC0414 - these names are re-exported
+from typing import Annotated, Any, ClassVar
 
 import msgspec
 
-# ruff: noqa: PLC0414 - these names are re-exported
 from cfs.core.api.cluster import Node, Profile, ShardPlacement
 from cfs.core.errors import CfsError, Malformed
 from cfs.core.formats import UNREADABLE, Format
+from cfs.core.levels import Since
 from cfs.core.root.audit import Audit as Audit
 from cfs.core.root.command import Command
 from cfs.core.root.notes import CloseFindings as CloseFindings
 from cfs.core.root.notes import NoteEvent as NoteEvent
 from cfs.core.root.notes import NoteFindings as NoteFindings
+
+# ruff: noqa: PLC0414 - these names are re-exported
+from cfs.core.root.processes import SetProcesses as SetProcesses
 from cfs.core.root.quotas import ForgetQuota as ForgetQuota
 from cfs.core.root.quotas import PutQuota as PutQuota
 from cfs.core.root.quotas import RaiseTerm as RaiseTerm
 from cfs.core.root.records import CertificateRecord
 from cfs.core.root.replication import SetReplication as SetReplication
+from cfs.core.root.shards import ActivateShards as ActivateShards
+from cfs.core.root.shards import AddShards as AddShards
 from cfs.core.root.sites import Mirror as Mirror
 from cfs.core.root.sites import SetSite as SetSite
 from cfs.core.root.snapshot_commands import BeginLocalSnapshot as BeginLocalSnapshot
@@ -219,6 +225,8 @@ class Set(Command, frozen=True, kw_only=True, tag="set"):
     name: str
     value: float
     now_ms: int = 0
+    automatic: Annotated[bool, Since(4)] = False
+    """Restore the default of a rate, which grows with the cluster, instead of using `value`."""
 
 
 class Replacement(msgspec.Struct, frozen=True, array_like=True):
@@ -277,6 +285,15 @@ class EndMoves(Command, frozen=True, kw_only=True, tag="end"):
 
     groups: tuple[int, ...]
     unproven: tuple[int, ...] = ()
+
+
+class SplitGroups(Command, frozen=True, kw_only=True, tag="split"):
+    """Raise the number of placement groups to a multiple of it; return how many were added."""
+
+    LEVEL: ClassVar[int] = 4
+
+    count: int
+    now_ms: int = 0
 
 
 class IssueSessions(Command, frozen=True, kw_only=True, tag="sessions"):
@@ -373,6 +390,7 @@ class StartJob(Command, frozen=True, kw_only=True, tag="job"):
     unit: str
     started_by: str
     now_ms: int
+    node_rate: Annotated[int, Since(4)] = 0
 
 
 class ReportJob(Command, frozen=True, kw_only=True, tag="report"):
@@ -400,6 +418,7 @@ class ControlJob(Command, frozen=True, kw_only=True, tag="control"):
     now_ms: int
     state: str = ""
     rate: int | None = None
+    node_rate: Annotated[int, Since(4)] = 0
 
 
 class SetLevel(Command, frozen=True, kw_only=True, tag="level"):
@@ -420,10 +439,10 @@ AnyCommand = (
     | RetireVolumeKeys | RotateAuthority | OpenRound | AdvanceRound | RoundDeleted | CloseRound
     | StartJob | ReportJob | ControlJob | NoteFindings | CloseFindings | NoteEvent | Audit
     | SetDisks | Tidied | Whole | RemoveNode | SetProfile | Set | BeginMoves | SwitchMoves
-    | CutLists | TurnMoves | EndMoves
+    | CutLists | TurnMoves | EndMoves | SplitGroups | SetProcesses
     | BeginSnapshot | SettleSnapshot | DeleteSnapshot | ForgetSnapshot | SetSchedule
     | KeepTrash | PutQuota | ForgetQuota | RaiseTerm | SetLevel
-    | SetSite | Mirror
+    | SetSite | Mirror | AddShards | ActivateShards
     | BeginLocalSnapshot | SetLocalSchedule | SetReplication
 )  # fmt: skip
 

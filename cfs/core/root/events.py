@@ -167,16 +167,23 @@ _DESCRIBERS: dict[type, Callable[[Reader, Any, int], list[tuple[str, str]]]] = {
     commands.SetNode: lambda kv, c, _: [
         ("config", f"{_node(kv, c.node_id)}: address, domain or weight changed")
     ],
+    commands.SetProcesses: lambda kv, c, _: [
+        ("config", f"{_node(kv, c.node_id)}: number of processes set to {c.count}")
+    ],
     commands.PlaceGroups: lambda _kv, c, _: [
         ("config", f"replicas of {len(c.groups)} Raft groups are placed anew")
     ],
     commands.Place: lambda _kv, c, _: [
         ("config", f"{len(c.lists)} placement groups are placed anew")
     ],
+    commands.SplitGroups: lambda _kv, c, added: (
+        [("config", f"{c.count - added} placement groups split into {c.count}")] if added else []
+    ),
     commands.RemoveNode: lambda _kv, c, _: [("node", f"node {c.node_id}{_REMOVED}")],
     commands.SetProfile: lambda _kv, c, _: [
         ("config", f"the erasure profile is {c.profile.data}+{c.profile.parity} from now on")
     ],
+    commands.ActivateShards: lambda _kv, c, _: [("config", f"the cluster has {c.count} shards")],
     commands.Set: lambda _kv, c, _: [("config", f"{c.name} set to {c.value:g}")],
     commands.StartJob: lambda _kv, c, value: [
         ("job", f"job {value} ({c.kind}) started by {c.started_by}")

@@ -74,7 +74,7 @@ def start(kv: Writer, command: commands.StartJob) -> int:
     active = [j for j in jobs if not is_over(j)]
     refuse_duplicate(jobs, command.key)
     if len(active) >= ACTIVE_MAX:
-        raise Refused(f"{len(active)} jobs are unfinished: cancel some first")
+        raise Refused(f"{len(active)} jobs are unfinished, which is the limit: cancel some first")
     finished = [j for j in jobs if is_over(j)]
     for old in finished[: max(0, len(finished) + 1 - OVER_KEPT)]:
         kv.delete(long_key(records.JOB_PREFIX, old.number))
@@ -93,6 +93,7 @@ def start(kv: Writer, command: commands.StartJob) -> int:
             started_ms=command.now_ms,
             updated_ms=command.now_ms,
             rate=command.rate,
+            node_rate=command.node_rate,
             unit=command.unit,
         ),
     )
@@ -142,12 +143,13 @@ def control(kv: Writer, command: commands.ControlJob) -> int:
             raise Refused(f"job {record.number} is {record.state}: it cannot be {state} any more")
     if command.rate is not None and (command.rate < 0 or is_over(record)):
         raise Refused(f"job {record.number} is {record.state}: its rate cannot be {command.rate}")
-    rate = record.rate if command.rate is None else command.rate
+    if command.rate is not None:
+        record = msgspec.structs.replace(record, rate=command.rate, node_rate=command.node_rate)
     error_text = "" if state == JobState.RUNNING else record.last_error
     _put(
         kv,
         msgspec.structs.replace(
-            record, state=state, rate=rate, updated_ms=command.now_ms, last_error=error_text
+            record, state=state, updated_ms=command.now_ms, last_error=error_text
         ),
     )
     return record.number

@@ -30,12 +30,15 @@ from cfs.core.root import (
     jobs,
     moves,
     nodes,
+    processes,
     quotas,
     records,
     replication,
     rounds,
+    shards,
     sites,
     snapshots,
+    splits,
 )
 from cfs.core.root.commands import Result
 from cfs.core.root.records import (
@@ -188,7 +191,7 @@ def _rotate_authority(kv: Writer, command: commands.RotateAuthority) -> int:
         node = record.node
         certificate = get(kv, CertificateRecord, long_key(records.CERTIFICATE_PREFIX, node.serial))
         renewed = certificate is not None and certificate.authority == cluster.authority
-        if node.state != NodeState.OUT and not renewed:
+        if node.state != NodeState.OUT and not renewed and not node.parent:
             raise Refused(
                 f"node {node.name} has not renewed its certificate since the last CA "
                 "change: start it and wait, or set it out"
@@ -363,6 +366,7 @@ _APPLY: dict[type, Any] = {
     commands.RevokeCertificates: _revoke,
     commands.SetStates: nodes.set_states,
     commands.SetNode: nodes.set_node,
+    commands.SetProcesses: processes.set_processes,
     commands.Place: nodes.place,
     commands.PlaceGroups: nodes.place_groups,
     commands.SetDisks: nodes.set_disks,
@@ -376,6 +380,7 @@ _APPLY: dict[type, Any] = {
     commands.CutLists: moves.cut,
     commands.TurnMoves: moves.turn,
     commands.EndMoves: moves.end,
+    commands.SplitGroups: splits.split,
     commands.IssueSessions: nodes.issue_sessions,
     commands.PutSecret: _put_secret_command,
     commands.AddVolumeKey: _add_volume_key,
@@ -404,6 +409,8 @@ _APPLY: dict[type, Any] = {
     commands.PutQuota: quotas.put,
     commands.ForgetQuota: quotas.forget,
     commands.RaiseTerm: quotas.raise_term,
+    commands.AddShards: shards.add,
+    commands.ActivateShards: shards.activate,
     commands.SetLevel: _set_level,
     commands.SetSite: sites.set_site,
     commands.Mirror: sites.mirror,

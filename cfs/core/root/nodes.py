@@ -13,6 +13,7 @@ import msgspec
 from cfs.core.api.cluster import Node, NodeState, Role, ShardPlacement
 from cfs.core.errors import Malformed, NotFound, Refused, Retryable
 from cfs.core.kv import Reader, Writer
+from cfs.core.levels import LARGE_CLUSTERS
 from cfs.core.root import commands, records
 from cfs.core.root.records import (
     ClusterRecord,
@@ -29,6 +30,8 @@ from cfs.core.root.records import (
 _OFFLINE = (NodeState.DOWN, NodeState.OUT)
 PROFILE_DATA_MAX = 16
 PROFILE_PARITY_MAX = 4
+SCALING_RATES = ("repair_rate", "move_rate", "quiet_rate")
+"""The settings whose defaults grow with the cluster; see `cfs.core.root.rates`."""
 _SETTINGS = {
     "grace_s": (1.0, 30 * 86_400.0),
     "share_max": (0.0, 1.0),
@@ -38,6 +41,7 @@ _SETTINGS = {
     "warn_share": (0.0, 1.0),
     "critical_share": (0.0, 1.0),
     "uneven_share": (0.0, 1.0),
+    "groups_per_node": (0.0, 200.0),
     "quiet_rate": (0.0, float(1 << 40)),
     "site_period_s": (1.0, 86_400.0),
     "audit_days": (1.0, 36_500.0),
@@ -84,6 +88,9 @@ def set_node(kv: Writer, command: commands.SetNode) -> int:
     node = msgspec.structs.replace(record.node, **fields)
     if node != record.node:
         records.put_node(kv, msgspec.structs.replace(record, node=node))
+        for process in _shard_processes(kv, node):
+            moved = msgspec.structs.replace(process.node, host=node.host, domain=node.domain)
+            records.put_node(kv, msgspec.structs.replace(process, node=moved))
         records.bump(kv, placed=True)
     return command.node_id
 
@@ -197,7 +204,7 @@ def tidied(kv: Writer, command: commands.Tidied) -> int:
 
 
 def remove_node(kv: Writer, command: commands.RemoveNode) -> int:
-    """Remove a node and revoke its certificates."""
+    """Remove a node with its shard processes, and revoke its certificates."""
     node = _node(kv, command.node_id).node
     if node.state == NodeState.IN:
         raise Refused(f"{node.name} is in service: drain it first (cfs admin node drain)")
@@ -209,9 +216,11 @@ def remove_node(kv: Writer, command: commands.RemoveNode) -> int:
     if held:
         raise Refused(f"{node.name} is still a member of {held} placement groups: drain it first")
     groups = records.get_all(kv, ShardPlacement, records.GROUP_PREFIX)
-    if any(node.node_id in g.voters + g.learners for g in groups):
+    removed = [node.node_id, *(process.node.node_id for process in _shard_processes(kv, node))]
+    if any(member in removed for g in groups for member in g.voters + g.learners):
         raise Refused(f"{node.name} still holds metadata: drain it first")
-    kv.delete(number_key(records.NODE_PREFIX, node.node_id))
+    for node_id in removed:
+        kv.delete(number_key(records.NODE_PREFIX, node_id))
     for certificate in records.get_all(kv, records.CertificateRecord, records.CERTIFICATE_PREFIX):
         if certificate.node_id == node.node_id:
             records.put_certificate(kv, msgspec.structs.replace(certificate, revoked=True))
@@ -223,7 +232,10 @@ def set_profile(kv: Writer, command: commands.SetProfile) -> int:
     """Change the erasure profile for new writes."""
     profile = command.profile
     if not (1 <= profile.data <= PROFILE_DATA_MAX and 1 <= profile.parity <= PROFILE_PARITY_MAX):
-        raise Malformed(f"{profile.data}+{profile.parity} is not a usable erasure profile")
+        raise Malformed(
+            f"{profile.data}+{profile.parity} is not a usable erasure profile: use 1 to "
+            f"{PROFILE_DATA_MAX} data and 1 to {PROFILE_PARITY_MAX} parity fragments"
+        )
     cluster = get(kv, ClusterRecord, records.CLUSTER_KEY)
     assert cluster is not None
     nodes = [r.node for r in records.get_all(kv, NodeRecord, records.NODE_PREFIX)]
@@ -272,11 +284,18 @@ def set_setting(kv: Writer, command: commands.Set) -> int:
     settings = read_settings(kv)
     if command.name not in _SETTINGS:
         raise NotFound(f"there is no setting {command.name!r}; choose from {', '.join(_SETTINGS)}")
+    if command.automatic and command.name not in SCALING_RATES:
+        raise Refused(f"{command.name} cannot be auto; only {', '.join(SCALING_RATES)} can")
     low, high = _SETTINGS[command.name]
     if not low <= command.value <= high:
         raise Refused(f"{command.name} must be between {low:g} and {high:g}")
     value = type(getattr(settings, command.name))(command.value)
-    changed = msgspec.structs.replace(settings, **{command.name: value})
+    fixed = tuple(name for name in settings.fixed_rates if name != command.name)
+    if command.automatic:
+        value = getattr(SettingsRecord(), command.name)
+    elif command.name in SCALING_RATES and records.get_counters(kv).level >= LARGE_CLUSTERS:
+        fixed += (command.name,)
+    changed = msgspec.structs.replace(settings, fixed_rates=fixed, **{command.name: value})
     kv.put(records.SETTINGS_KEY, records.encode(changed))
     return 0
 
@@ -291,6 +310,11 @@ def _node(kv: Reader, node_id: int) -> NodeRecord:
     if record is None:
         raise NotFound(f"there is no node {node_id}")
     return record
+
+
+def _shard_processes(kv: Reader, node: Node) -> list[NodeRecord]:
+    stored = records.get_all(kv, NodeRecord, records.NODE_PREFIX)
+    return [record for record in stored if record.node.parent == node.node_id]
 
 
 def _parties(move: MoveRecord) -> tuple[int, int]:

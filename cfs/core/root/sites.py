@@ -85,7 +85,10 @@ class SiteRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     It is a lower bound on the time of that recovery point.
     """
     arrived_ms: int = 0
-    """The local time at which this site finished applying its replication recovery point."""
+    """The local time at which this site finished applying its replication recovery point.
+
+    A secondary at which it is 0 fetches all records.
+    """
     common: int = 0
     """After a forced failover, the snapshot that preserves the last state both sites shared.
 
@@ -158,6 +161,16 @@ def set_site(kv: Writer, command: SetSite) -> int:
     if follows(kv) != was:
         records.bump(kv)
     return command.record.term
+
+
+def require_full_copy(kv: Writer) -> None:
+    """Make a secondary whose metadata was restored fetch all records in its next pass.
+
+    Its shards may be older than the recovery point that its root group names.
+    """
+    site = read_site(kv)
+    if site is not None and site.role == SiteRole.FOLLOWS:
+        kv.put(SITE_KEY, records.encode(msgspec.structs.replace(site, arrived_ms=0)))
 
 
 def shared(kv: Reader) -> tuple[tuple[bytes, bytes], ...]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import shutil
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
@@ -27,6 +27,7 @@ from cfs.core.raft.message import Config, HardState, SnapshotMeta
 from cfs.core.root import records
 from cfs.core.root.map import read_map
 from cfs.core.root.records import CertificateRecord, NodeRecord
+from cfs.core.root.sites import require_full_copy
 from cfs.fs.backup.format import (
     DIGEST_MASK,
     Records,
@@ -84,7 +85,7 @@ def restore_node(
     """
     replaced = _node_to_replace(state, node)
     identity = _issue_identity(state, master, replaced)
-    rewrite_root(state, replaced, identity)
+    rewrite_root(state, replaced, identity, {})
     mark_restored(state, Vault(master, SystemEntropy()), int(time.time() * 1000))
     config = Config(voters=(replaced.node_id,))
     store = LmdbStore(directory / "state")
@@ -120,8 +121,13 @@ def restore_node(
     return replaced
 
 
-def rewrite_root(state: MemoryStore, replaced: Node, identity: Identity | None) -> None:
-    """Rewrite the cluster state to have a single metadata node, and advance its id counters."""
+def rewrite_root(
+    state: MemoryStore, replaced: Node, identity: Identity | None, moved: Mapping[int, Node]
+) -> None:
+    """Rewrite the cluster state to have a single metadata node, and advance its id counters.
+
+    `moved` has the shard process of each Raft group that is not in the node's main process.
+    """
     subject = None if identity is None else identity.subject
     for record in records.get_all(state, NodeRecord, records.NODE_PREFIX):
         node = record.node
@@ -139,7 +145,11 @@ def rewrite_root(state: MemoryStore, replaced: Node, identity: Identity | None) 
             revoked = msgspec.structs.replace(certificate, revoked=True)
             records.put_certificate(state, revoked)
     for group in records.get_all(state, ShardPlacement, records.GROUP_PREFIX):
-        records.put_group(state, ShardPlacement(group=group.group, voters=(replaced.node_id,)))
+        holder = moved.get(group.group, replaced)
+        records.put_group(state, ShardPlacement(group=group.group, voters=(holder.node_id,)))
+    for process in moved.values():
+        serving = msgspec.structs.replace(process, state=NodeState.IN)
+        records.put_node(state, NodeRecord(node=serving, resting=NodeState.IN))
     cluster = records.get(state, records.ClusterRecord, records.CLUSTER_KEY)
     assert cluster is not None
     if subject is not None:
@@ -165,6 +175,7 @@ def rewrite_root(state: MemoryStore, replaced: Node, identity: Identity | None) 
             next_job=counters.next_job + ID_SKIP,
         ),
     )
+    require_full_copy(state)
     relinker.begin(state, int(time.time() * 1000))
 
 
@@ -176,7 +187,7 @@ def _counted(pages: Iterator[Records], progress: Progress, label: str) -> Iterat
 
 def _node_to_replace(state: MemoryStore, name: str) -> Node:
     nodes = [r.node for r in records.get_all(state, NodeRecord, records.NODE_PREFIX)]
-    metas = [n for n in nodes if n.role == Role.META and (n.name == name if name else True)]
+    metas = [n for n in nodes if n.is_meta_node and (n.name == name if name else True)]
     if not metas:
         raise NotFound(f"the backup has no metadata node {name}")
     return metas[0]

@@ -89,7 +89,7 @@ class WholeRestore:
         if cluster_map.shard_count < header.shards or cluster_map.site != header.site:
             raise Refused(
                 f"{self._name} has {header.shards} shards, and this cluster has "
-                f"{cluster_map.shard_count}: create one with --shards {header.shards} or more"
+                f"{cluster_map.shard_count}: run cfs admin shards set {header.shards} first"
             )
         await self._contents.inodes([ROOT_INO])  # fail before changing the cluster
         request = api.BeginRestore(backup=self._name, volume_keys=body.volume_keys)

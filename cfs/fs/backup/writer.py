@@ -17,6 +17,7 @@ import os
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any, TypeVar
@@ -38,6 +39,7 @@ from cfs.core.errors import (
 )
 from cfs.core.ids import ROOT_GROUP, Ino, group_of, shard_of
 from cfs.core.kv import MemoryStore
+from cfs.core.root.records import CLUSTER_KEY, ClusterRecord, decode
 from cfs.fs.backup.format import (
     DIGEST_MASK,
     Records,
@@ -79,13 +81,23 @@ class Backup:
         self._pace = pace
         self._writing = trio.CapacityLimiter(CONCURRENT_WRITES)
         self._new = self._new_bytes = self._pieces = self._records = 0
+        self._shard_count = 0
+        """The number of shards according to the exported root group."""
         self._later: set[int] = set()
         """The Raft groups backed up later than the others because their export had to restart."""
 
     async def make(self) -> dict[str, Any]:
         """Write the backup and return its statistics. Raises Corrupt on a digest mismatch."""
-        cluster_map = self._process.view.map
-        numbers = [*range(1, cluster_map.shard_count + 1), 0]  # root last: its counters only rise
+        with suppress(Unavailable):  # the export waits for leaders
+            await self._process.view.refresh()
+        groups = await self._all_groups(self._process.view.map.shard_count)
+        while len(groups) <= self._shard_count:  # shards were added before the root was exported
+            self._pieces = self._records = 0
+            groups = await self._all_groups(self._shard_count)
+        return await self._write_manifest(groups)
+
+    async def _all_groups(self, shard_count: int) -> dict[str, Any]:
+        numbers = [*range(1, shard_count + 1), 0]  # root last: its counters only rise
         streams = {n: await _open_stream(self._process, n) for n in numbers}
         groups: dict[str, Any] = {}
         async with open_tasks() as tasks:
@@ -96,12 +108,16 @@ class Backup:
                 groups[str(number)] = await self._group(number, streams)
                 del streams[number]
             tasks.cancel_scope.cancel()
+        return groups
+
+    async def _write_manifest(self, groups: dict[str, Any]) -> dict[str, Any]:
+        cluster_map = self._process.view.map
         name = time.strftime("%Y%m%dT%H%M%S", time.gmtime()) + f"-{time.time_ns() % 10**6:06d}"
         manifest = {
             "version": max(group["level"] for group in groups.values()),
             "cluster": cluster_map.name,
             "cluster_id": cluster_map.cluster_id.hex(),
-            "shards": cluster_map.shard_count,
+            "shards": len(groups) - 1,
             "made_ms": time.time_ns() // 1_000_000,
             "groups": groups,
         }
@@ -143,6 +159,8 @@ class Backup:
                 await self._pace.spend(len(piece))
                 before = count
                 for key, value in records_of(piece):
+                    if group == ROOT_GROUP and key == CLUSTER_KEY:
+                        self._shard_count = decode(ClusterRecord, value).shard_count
                     pending.append((key, value))
                     size += len(key) + len(value) + 8
                     total += record_hash(key, value)

@@ -6,6 +6,7 @@ directories     directory listings
 listing         the entry type that `readdir` returns
 attributes      setattr, extended attributes and statfs
 description     attributes of many files at once, for S3 object listings
+sorted_names    a large directory in the order of S3 keys
 contents        opening, writing, syncing and closing files
 reader          reading files, and readahead
 loans           lends the extents of open files to the native engine
@@ -18,7 +19,6 @@ snapshot_view   reads and caches snapshot metadata
 changed_directories  finds where a tree differs from a snapshot
 numbers         the encoding of inode numbers in snapshots
 trash           the trash as a directory
-link_notes      trash records for removed hard links
 annexes         gateway state that is hidden from other clients
 trees           starts and controls cluster jobs on whole trees
 tree_copy       clones or restores a tree by reference

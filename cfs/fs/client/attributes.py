@@ -25,7 +25,7 @@ from cfs.core.meta.xattrs import check_space
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.space import Totals
 from cfs.fs.client.client import Client
-from cfs.fs.client.inodes.inode import UNREAD_NS, XATTR_CACHED_MAX
+from cfs.fs.client.inodes.inode import UNREAD_NS
 from cfs.fs.client.inodes.xattr_names import acl_xattr, stored_acl, visible_xattrs
 from cfs.fs.client.locking import Locking
 from cfs.fs.client.names import Names
@@ -265,26 +265,7 @@ class Attributes:
         names = await self._xattr_names(ino)
         if name not in names:
             raise FsError(errno.ENODATA)
-        client = self.client
-        inode = client.inodes.get(ino)
-        if inode is not None and client.cache.leased(inode) and name in inode.xattrs:
-            return inode.xattrs[name]
-        shard = client.inodes[ino].shard
-        with client.fences.request() as token:
-            request = meta.GetXattr(shard=shard, session=client.session.id, ino=ino, name=name)
-            reply: meta.XattrReply = await client.session.read(
-                shard, "meta.getxattr", request, deadline=client.deadline()
-            )
-            inode = client.inodes.get(ino)
-            keep = inode is not None and client.cache.leased(inode)
-            if (
-                inode
-                and keep
-                and len(reply.value) <= XATTR_CACHED_MAX
-                and client.fences.passes(token, ino)
-            ):
-                inode.xattrs[name] = reply.value
-        return reply.value
+        return await self.client.xattr_names.value(ino, name, self.client.deadline())
 
     def try_getxattr(self, ino: int, name: bytes, *, caller: Caller | None = None) -> bytes | None:
         """Return an extended attribute if that needs no waiting.

@@ -1,6 +1,6 @@
 """Lets the native engine serve a burst of small writes and fsyncs of one file.
 
-Python opens the journal and finds a quorum with its first records. It then grants the engine the
+Python opens the journal and finds a quorum with its first record. It then grants the engine the
 journal's remaining space, having made the checks of `write` and `fsync` for all of it. The engine
 acknowledges an fsync only if the same replicas give the same acknowledgements again, so the rule in
 `journal.majority` holds for its records too.
@@ -43,8 +43,8 @@ IDLE_S = 0.001
 """How long a burst waits for the next request."""
 TIMEOUT_S = 0.020
 """How long a burst waits for the replicas. After that, Python commits the data."""
-RECORDS_MIN = 2
-"""A journal needs this many records before a burst, and a burst this many to be worthwhile."""
+SINGLE_S = 0.003
+"""A burst of a single record is worthwhile if it stops the event loop for at most this long."""
 PAUSE_S_MIN, PAUSE_S_MAX = 0.005, 10.0
 """The pause after a burst that was not worthwhile, which doubles until one is."""
 LINK_IDLE_S = 2.0
@@ -65,6 +65,8 @@ class Grant(msgspec.Struct, frozen=True, kw_only=True):
     synced: bool
     """Whether each write must be durable before it is acknowledged."""
     size: int
+    dirty: tuple[int, bytes, int] | None = None
+    """The offset, data and time of the earlier writes with which the first record begins."""
     records_max: int
     bytes_max: int
     """The limit on the bytes written, and on the growth of the file."""
@@ -92,12 +94,15 @@ class Bursts:
         self._used: set[int] = set()
         self._pause_s = PAUSE_S_MIN
         self._resume_at = -math.inf
+        self._synced_ino = 0
 
     def is_due(self, file: File) -> bool:
-        """Return whether a file is synced often enough to try a burst."""
+        """Note a sync, and return whether to try a burst. Files that take turns get none."""
+        previous, self._synced_ino = self._synced_ino, file.ino
         return (
-            file.journal is not None
-            and RECORDS_MIN <= file.journal.durable_count <= RECORDS_MAX - RECORDS_MIN
+            previous == file.ino
+            and file.journal is not None
+            and 0 < file.journal.durable_count < RECORDS_MAX
             and trio.current_time() >= self._resume_at
         )
 
@@ -105,8 +110,8 @@ class Bursts:
         """Start no burst for this long."""
         self._resume_at = max(self._resume_at, trio.current_time() + seconds)
 
-    def serve(self, device: int, fh: int, write: bytes) -> cfs_engine.BurstOutcome | None:
-        """Serve a FUSE WRITE and the requests that follow it; return None to decline.
+    def serve(self, device: int, fh: int, first: bytes) -> cfs_engine.BurstOutcome | None:
+        """Serve a FUSE FSYNC or WRITE and the requests that follow it; return None to decline.
 
         The caller must be the only reader of `device`, and must serve the `unanswered` request.
         """
@@ -120,17 +125,17 @@ class Bursts:
         key = self._cipher().native[grant.key_version]
         quorum = [(self._links[n], msgspec.msgpack.encode(a)) for n, a in journal.quorum.items()]
         try:
-            outcome = cfs_engine.serve_burst(device, write, grant, key, quorum)
+            outcome = cfs_engine.serve_burst(device, first, grant, key, quorum)
         except OSError as error:
             self._fail(str(error))
             return None
         self._apply(handle.file, journal, outcome)
         if outcome.error is not None:
             self._fail(outcome.error)
-        elif len(outcome.durable) < RECORDS_MIN:
-            self._pause()
-        else:
+        elif len(outcome.durable) > 1 or (outcome.durable and _seconds(outcome) <= SINGLE_S):
             self._pause_s = PAUSE_S_MIN
+        else:
+            self._pause()
         return outcome
 
     def _permits(self, handle: Handle, journal: Journal) -> bool:
@@ -139,6 +144,9 @@ class Bursts:
         return (
             self._client.router.level() >= levels.JOURNAL_LINKS
             and handle.writes
+            and file.dirty.gapless
+            and file.dirty.size <= journal.bytes_left
+            and file.mtime_ns == file.written_ns
             and handle.errors_seen == file.error_count
             and file.protection is None
             and file.inode.pending is None
@@ -159,8 +167,9 @@ class Bursts:
             appends=bool(handle.flags & os.O_APPEND),
             synced=bool(handle.flags & SYNCED),
             size=file.size,
+            dirty=next(((at, bytes(run), file.mtime_ns) for at, run in file.dirty.joined()), None),
             records_max=RECORDS_MAX - journal.durable_count,
-            bytes_max=journal.bytes_left,
+            bytes_max=journal.bytes_left - file.dirty.size,
             record_bytes_max=client.limits.inline_awaited,
             now_ns=client.clock.time_ns(),
             lease_until_s=now_s + client.session.trust_left_s(file.inode.shard),
@@ -172,7 +181,8 @@ class Bursts:
         for run in outcome.durable:
             client.writeback.wrote(file, file.write(run["offset"], run["data"], run["time_ns"]))
             journal.count_durable(len(run["data"]))
-        client.buffer.add(file.flush_more())
+        if outcome.durable:  # the first record covers the data that was dirty before
+            client.buffer.add(file.flush_more())
         client.writeback.native_records += len(outcome.durable)
         if rest := outcome.pending:
             client.writeback.wrote(file, file.write(rest["offset"], rest["data"], rest["time_ns"]))
@@ -222,8 +232,12 @@ class Bursts:
         node = cluster.node(node_id)
         if node is None:
             raise ConnectionError(f"node {node_id} has left the cluster")
-        uri = member_uri(cluster.cluster_id, node.role, node.name)
+        uri = member_uri(cluster.cluster_id, node.role, node.member_name)
         greeting = msgspec.msgpack.encode(hello.ours(level=cluster.level))
         return await trio.to_thread.run_sync(
             cfs_engine.JournalLink, self._trust, node.host, node.port, uri, greeting
         )
+
+
+def _seconds(outcome: cfs_engine.BurstOutcome) -> float:
+    return sum(outcome.writes_s) + sum(outcome.fsyncs_s)

@@ -42,7 +42,8 @@ async def changed_directories(
         raise Refused("the shards cannot compare these snapshots")
     search, shards = _Search(client, *epochs), range(client.router.shards())
     await run_all(search.list_changes, shards, at_once=SHARDS_AT_ONCE)
-    await search.search_nearby()
+    for limit in (NEARBY_ENTRIES, SEARCHED_ENTRIES):  # parallel writers interleave directories
+        await search.search_nearby(limit)
     await run_all(search.search_shard, shards, at_once=SHARDS_AT_ONCE)
     return await search.with_ancestors(view.live_ino(top) if top >= SNAPSHOT_BIT else top, caller)
 
@@ -72,11 +73,11 @@ class _Search:
                 return
         raise Refused("too much has changed")
 
-    async def search_nearby(self) -> None:
+    async def search_nearby(self, limit: int) -> None:
         misses = 0
         for ino in sorted(self._wanted, reverse=True):
             if ino in self._wanted and misses < NEARBY_MISSES_MAX:
-                await self._search(shard_of(Ino(ino)), keys.entries(ino, 0), NEARBY_ENTRIES)
+                await self._search(shard_of(Ino(ino)), keys.entries(ino, 0), limit)
                 misses += ino in self._wanted
 
     async def search_shard(self, shard: int) -> None:

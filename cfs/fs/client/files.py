@@ -5,7 +5,7 @@ Each operation is declared and documented here, and forwards to the component th
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from typing import Any
 
 import trio
@@ -136,6 +136,10 @@ class Files:
     def name_snapshots(self, naming: Naming) -> None:
         """Show the snapshots in `.snapshots` under other names than their own."""
         self._snapshots.snapshot_view.naming = naming
+
+    def restrict_links(self, check: Callable[[bytes], None]) -> None:
+        """Let `check` refuse to read a symbolic link, by raising FsError for its target."""
+        self._names.check_target = check
 
     async def on_recall(self, context: Any, request: meta.Recall, payload: Any) -> meta.Empty:
         """Handle a lease recall; register this for `client.recall` with the connection pool."""

@@ -27,9 +27,8 @@ from cfs.core.api.meta import Attr, Caller, Lease
 from cfs.core.api.protection import PROTECTION_LEVEL
 from cfs.core.errors import CfsError, FsError
 from cfs.core.ids import Ino, shard_of
-from cfs.core.meta import access
+from cfs.core.meta import access, link_notes
 from cfs.core.meta.entries import DOTS, NAME_BYTES_MAX, RESERVED, SNAPSHOTS
-from cfs.fs.client import link_notes
 from cfs.fs.client.annexes import Annexes
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.client import Client
@@ -56,6 +55,7 @@ class Names:
 
     def __init__(self, client: Client, snapshots: Snapshots, annexes: Annexes) -> None:
         self.client = client
+        self.check_target: Callable[[bytes], None] = lambda _target: None
         self.annexes = annexes
         self._snapshots = snapshots
         self.keeps_versions = False
@@ -400,6 +400,7 @@ class Names:
     def _target(self, ino: int, attr: Attr) -> bytes:
         if not stat.S_ISLNK(attr.mode):
             raise FsError(errno.EINVAL)
+        self.check_target(attr.target)
         self.touch(ino)
         return attr.target
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
+from contextlib import suppress
 
 from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError
@@ -78,7 +79,7 @@ class Paths:
             except FsError as error:
                 if error.errno != errno.ENOENT:
                     raise
-                attr = await self._names.mkdir(attr.ino, name, mode)
+                attr = await self._make_or_find(attr.ino, name, mode)
         return attr
 
     async def list_directory(self, path: str | bytes) -> list[Listed]:
@@ -111,6 +112,16 @@ class Paths:
                 raise FsError(errno.ENOTDIR)
             parent = attr.ino
         return parent, names[-1]
+
+    async def _make_or_find(self, parent: int, name: bytes, mode: int) -> Attr:
+        """Create a directory, or return the entry that a concurrent caller has just created."""
+        try:
+            return await self._names.mkdir(parent, name, mode)
+        except FsError as error:
+            if error.errno == errno.EEXIST:
+                with suppress(FsError):  # a dangling symbolic link
+                    return await self._step(parent, name, follow=True, links=0)
+            raise
 
     async def _step(self, parent: int, name: bytes, *, follow: bool, links: int) -> Attr:
         attr = await (

@@ -14,6 +14,8 @@ from __future__ import annotations
 import sys
 from dataclasses import dataclass
 
+from cfs.net import pages
+
 SLAB_BYTES = 8 << 20
 ZERO_COPY_BYTES_MIN = 64 << 10
 """Writes below this size are copied: that is cheap, and they must not pin whole buffers."""
@@ -47,7 +49,7 @@ class ReceiveBuffer:
         assert request_bytes <= SLAB_BYTES
         self._request_bytes = request_bytes
         self._slabs_max = max(1, bytes_max // SLAB_BYTES)
-        self._slabs = [bytearray(SLAB_BYTES)]
+        self._slabs = [pages.allocate(SLAB_BYTES)]
         self._idle_count = self._count(0)
         self._at = 0
         self._slab = memoryview(self._slabs[0])
@@ -85,7 +87,7 @@ class ReceiveBuffer:
                 return memoryview(self._slabs[index])
         if len(self._slabs) >= self._slabs_max:
             return None
-        self._slabs.append(bytearray(SLAB_BYTES))
+        self._slabs.append(pages.allocate(SLAB_BYTES))
         return memoryview(self._slabs[-1])
 
     def _count(self, index: int) -> int:

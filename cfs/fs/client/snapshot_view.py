@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import errno
 import stat
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -66,8 +67,8 @@ class SnapshotView:
         self._deadline = deadline
         self._site = router.site
         self._epochs: dict[int, int] = {}
-        self._attrs: dict[int, Attr] = {}
-        self._names: dict[tuple[int, bytes], int] = {}
+        self._attrs: OrderedDict[int, Attr] = OrderedDict()
+        self._names: OrderedDict[tuple[int, bytes], int] = OrderedDict()
         self._inside: dict[tuple[int, int], bool] = {}
 
     # --- snapshots
@@ -280,11 +281,11 @@ class SnapshotView:
             attr, ino=number, parent=snapshot_ino(slot, attr.parent) if attr.parent else 0
         )
         if len(self._attrs) >= ATTRS_MAX:
-            self._attrs.pop(next(iter(self._attrs)))
+            self._attrs.popitem(last=False)
         self._attrs[number] = mapped
         return mapped
 
     def _cache_name(self, parent: int, name: bytes, number: int) -> None:
         if len(self._names) >= NAMES_MAX:
-            self._names.pop(next(iter(self._names)))
+            self._names.popitem(last=False)
         self._names[parent, name] = number

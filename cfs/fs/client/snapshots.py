@@ -16,10 +16,10 @@ from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
-from cfs.core.meta import access
+from cfs.core.meta import access, link_notes
 from cfs.core.meta import acl as lists
 from cfs.core.meta.entries import SNAPSHOTS
-from cfs.fs.client import link_notes, trash
+from cfs.fs.client import trash
 from cfs.fs.client.client import Client
 from cfs.fs.client.inodes.xattr_names import acl_xattr
 from cfs.fs.client.listing import Listed

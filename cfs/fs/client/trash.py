@@ -18,6 +18,13 @@ The directory's extended attributes describe entries in JSON and accept commands
 
 The first position is `0.0.0`; appending `.PARENT` selects only entries removed from that directory.
 Memory use is independent of the size of the trash, except for the table of removed directories.
+
+These need the trash index of every shard, and give ENODATA without it. They omit `directory`.
+
+    user.cfs.index                  the numbers of `entries` and `shards`
+    user.cfs.inode.INO              the entry of an inode, or null
+    user.cfs.children.POSITION      a page of the entries of an owner (`cfs.core.meta.trash_index`);
+                                    the first position is `0.0.0.OWNER` or `0.0.0.OWNER.NAME_HASH`
 """
 
 from __future__ import annotations
@@ -33,12 +40,20 @@ from typing import Any
 
 import trio
 
+from cfs.core import levels
 from cfs.core.api.meta import Attr
-from cfs.core.api.trash import ListTrash, ListTrashReply, PurgeTrash, TrashEntry
+from cfs.core.api.trash import (
+    FindTrash,
+    FindTrashReply,
+    ListTrash,
+    ListTrashReply,
+    PurgeTrash,
+    TrashEntry,
+)
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO, Ino, ShardId, group_of, shard_of
+from cfs.core.meta import keys, link_notes
 from cfs.core.meta.quota import is_top
-from cfs.fs.client import link_notes
 from cfs.fs.client.listing import Listed
 from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.fs.client.shards.router import Router
@@ -57,6 +72,8 @@ PAGES_PER_CALL = 16
 """Maximum batches of trash entries scanned per call, to bound a selective query's duration."""
 REPLY_BYTES_MAX = 60_000
 """Maximum size of one JSON batch of trash entries; an extended attribute holds 65,536 bytes."""
+ENTRY_BYTES = 200
+"""The typical size of an entry in JSON, used to fetch no more than a reply can hold."""
 SMALL_BYTES = 128
 """The buffer size that programs such as Python try first in getxattr(2).
 
@@ -65,6 +82,9 @@ They immediately retry for a larger value, so such a value is cached for that re
 REPLY_CACHE_S = 1.0
 INFO = b"user.cfs.entry."
 ENTRIES = b"user.cfs.entries."
+INDEX = b"user.cfs.index"
+INODE = b"user.cfs.inode."
+CHILDREN = b"user.cfs.children."
 PURGE = b"user.cfs.purge"
 NOTE = b"user.cfs.note"
 NAME_BYTES = 240
@@ -168,11 +188,20 @@ class Trash:
         if attribute.startswith(INFO):
             record = await self.find(attribute.removeprefix(INFO))
             return json.dumps(await self._describe(record)).encode()
-        if not attribute.startswith(ENTRIES):
+        if attribute == INDEX:
+            shards = range(self._router.shards())
+            totals = [(await self._search(FindTrash(shard=shard))).total for shard in shards]
+            return json.dumps({"entries": sum(totals), "shards": len(totals)}).encode()
+        if attribute.startswith(INODE):
+            return json.dumps(await self._entry_of(attribute.removeprefix(INODE))).encode()
+        if not attribute.startswith((ENTRIES, CHILDREN)):
             raise FsError(errno.ENODATA)
         (last, value, until), self._last_xattr = self._last_xattr, (b"", b"", 0.0)
         if last != attribute or trio.current_time() > until:
-            value = await self._page(attribute.removeprefix(ENTRIES))
+            if attribute.startswith(ENTRIES):
+                value = await self._page(attribute.removeprefix(ENTRIES))
+            else:
+                value = await self._children(attribute.removeprefix(CHILDREN))
             if len(value) > SMALL_BYTES:
                 self._last_xattr = attribute, value, trio.current_time() + REPLY_CACHE_S
         return value
@@ -215,7 +244,8 @@ class Trash:
         for _ in range(PAGES_PER_CALL):
             if shard >= self._router.shards() or bytes_left <= 0:
                 break
-            reply = await self._fetch(shard, stamp, ino, PAGE)
+            limit = PAGE if parent else min(PAGE, bytes_left // ENTRY_BYTES + 1)
+            reply = await self._fetch(shard, stamp, ino, limit)
             for record in reply.entries:
                 if not parent or _former(record).parent == parent[0]:
                     description = await self._describe(record) | {
@@ -233,7 +263,48 @@ class Trash:
         next_position = "" if finished else ".".join(map(str, (shard, stamp, ino, *parent)))
         return json.dumps({"entries": entries, "next": next_position}).encode()
 
+    async def _children(self, position: bytes) -> bytes:
+        """Return as many entries of one owner from `position` on as fit into one JSON reply."""
+        fields = _numbers(position.split(b"."))
+        if fields is None or len(fields) not in {4, 5}:
+            raise FsError(errno.ENODATA)
+        shard, last_hash, last_ino, owner, *wanted = fields
+        after = last_hash, last_ino
+        entries: list[dict[str, Any]] = []
+        bytes_left = REPLY_BYTES_MAX
+        while shard < self._router.shards() and bytes_left > 0:
+            request = FindTrash(
+                shard=shard, owner=owner, name_hash=wanted[0] if wanted else None, after=after,
+                limit=bytes_left // ENTRY_BYTES + 1,
+            )  # fmt: skip
+            reply = await self._search(request)
+            for record in reply.entries:
+                description = await self._fields(record) | {"entry": os.fsdecode(_name(record))}
+                bytes_left -= len(json.dumps(description)) + 2
+                if bytes_left <= 0:
+                    break
+                entries.append(description)
+                after = keys.name_hash(_former(record).name), record.attr.ino
+            else:
+                if reply.end:
+                    shard, after = shard + 1, (0, 0)
+        finished = shard >= self._router.shards()
+        next_position = "" if finished else ".".join(map(str, (shard, *after, owner, *wanted)))
+        return json.dumps({"entries": entries, "next": next_position}).encode()
+
+    async def _entry_of(self, number: bytes) -> dict[str, Any] | None:
+        inos = _numbers([number])
+        if inos is None or (shard := shard_of(Ino(inos[0]))) >= self._router.shards():
+            raise FsError(errno.ENODATA)
+        for record in (await self._search(FindTrash(shard=shard, ino=inos[0]))).entries:
+            return await self._fields(record) | {"entry": os.fsdecode(_name(record))}
+        return None
+
     async def _describe(self, record: TrashEntry) -> dict[str, Any]:
+        fields = await self._fields(record)
+        return fields | {"directory": os.fsdecode(await self._directory_path(fields["parent"]))}
+
+    async def _fields(self, record: TrashEntry) -> dict[str, Any]:
         attr, former = await self.entry_attr(record), _former(record)
         return {
             "removed_ns": former.removed_ns or record.stamp,
@@ -244,7 +315,6 @@ class Trash:
             "quota": is_top(attr, attr.ino),
             "parent": former.parent,
             "name": os.fsdecode(former.name),
-            "directory": os.fsdecode(await self._directory_path(former.parent)),
         }
 
     # --- paths
@@ -295,7 +365,7 @@ class Trash:
             ancestors.append(above)
             above = attr.parent
         if len(self._paths) > PATHS_MAX:
-            self._paths = {above: self._paths[above]}
+            self._paths = {int(ROOT_INO): b"/", above: self._paths[above]}
         for wanted in reversed(ancestors):
             path = self._paths[above].rstrip(b"/") + b"/"
             async for listed in self._subdirectories(above):
@@ -306,6 +376,18 @@ class Trash:
         return self._paths[ino]
 
     # --- requests
+
+    async def _search(self, request: FindTrash) -> FindTrashReply:
+        """Query a shard's trash index. Raises ENODATA if the shard has entries outside it."""
+        if self._router.level() < levels.SHARD_INDEXES:
+            raise FsError(errno.ENODATA)
+        await self._wait_for_removals(self._deadline())
+        reply: FindTrashReply = await self._router.call(
+            group_of(ShardId(request.shard)), "meta.find_trash", request, deadline=self._deadline()
+        )
+        if reply.total and not reply.indexed:
+            raise FsError(errno.ENODATA)
+        return reply
 
     async def _fetch(self, shard: int, stamp: int, ino: int, limit: int) -> ListTrashReply:
         await self._wait_for_removals(self._deadline())

@@ -13,6 +13,8 @@
     cache_directory  its files, space accounting and eviction
     native_reader    fetches and decrypts healthy chunks on the native engine's threads
     fragments        reads byte ranges of segments, healthy or degraded
+    segment_reader   reads the tables and encrypted chunks of segments
+    repacker         copies chunks into a new segment, on a storage node
     nodes            tracks which storage nodes are usable
     fragment_client  typed RPC calls to storage nodes
     waits            measures how long operations have waited for storage nodes

@@ -122,6 +122,8 @@ class Flow:
         self._error: CfsError | None = None
         self._fast = fast
         self._framed = framed
+        self._gathered = _Batch([], 0)
+        self._cipher: ChunkCipher
         self._nursery: trio.Nursery
 
     async def write(
@@ -131,6 +133,7 @@ class Flow:
 
         The chunks are appended to `cuts` in order. Raises NoSpace.
         """
+        self._cipher = cipher
         try:
             async with open_tasks() as self._nursery:
                 while pieces := await source.take():
@@ -139,10 +142,14 @@ class Flow:
                     new, left = await self._offload(held, _chunk_and_hash, cipher, pieces)
                     source.put_back(left)
                     cuts.extend(new)
-                    batch = _Batch(self._unseen(new), held)
-                    self._preparing.append(batch)
-                    self._nursery.start_soon(self._encrypt, cipher, batch)
-                    while len(self._preparing) >= _PREPARING_MAX:
+                    self._gathered.cuts += self._unseen(new)
+                    self._gathered.held += held
+                    # A stream has a short piece between two buffers, not worth a dedupe query.
+                    if self._gathered.held >= self._engine.limits.batch_bytes // 2:
+                        self._prepare()
+                    while self._preparing and (
+                        self._preparing[0].ready.is_set() or len(self._preparing) >= _PREPARING_MAX
+                    ):
                         await self._pack_oldest()
                 await self._drain()
         finally:
@@ -221,6 +228,13 @@ class Flow:
             return function(*args)
         return await self._engine.threads.run(function, *args)
 
+    def _prepare(self) -> None:
+        """Start deduplicating and encrypting the gathered chunks."""
+        if self._gathered.held:
+            self._preparing.append(self._gathered)
+            self._nursery.start_soon(self._encrypt, self._cipher, self._gathered)
+            self._gathered = _Batch([], 0)
+
     async def _encrypt(self, cipher: ChunkCipher, batch: _Batch) -> None:
         hits = await self._engine.dedupe.find([c.chunk_id for c in batch.cuts], self._avoid)
         missing = []
@@ -240,6 +254,7 @@ class Flow:
         batch.ready.set()
 
     async def _drain(self) -> None:
+        self._prepare()
         while self._preparing:
             await self._pack_oldest()
         await self._dispatch()

@@ -58,7 +58,9 @@ _OFFLOAD_BYTES = 256 << 10
 
 
 @dataclass(frozen=True, slots=True)
-class _Plan:
+class Plan:
+    """The id, encoding and nodes of a new data segment."""
+
     segment: SegmentId
     profile: Profile
     nodes: tuple[int, ...]
@@ -68,7 +70,7 @@ class _Plan:
 
 
 @dataclass(frozen=True, slots=True)
-class _Encoded:
+class Encoded:
     """A data segment encoded into fragments with one erasure-coding profile."""
 
     length: int
@@ -122,10 +124,10 @@ class Sender:
         blob_bytes = sum(len(chunk.blob) for chunk in chunks)
         length = container.built_length(len(chunks), blob_bytes)
         raw = sum(chunk.raw for chunk in chunks)
-        encodings: dict[Profile, _Encoded] = {}
+        encodings: dict[Profile, Encoded] = {}
         delay_s = _RETRY_S_MIN
         while True:
-            plan = self._plan(length)
+            plan = self.plan(length)
             if plan is None:
                 if delay_s == _RETRY_S_MAX:
                     self._log_waiting()
@@ -136,32 +138,18 @@ class Sender:
             encoded = encodings.get(plan.profile)
             if encoded is None:
                 if length <= _OFFLOAD_BYTES:
-                    encoded = _encode(chunks, plan.profile)
+                    encoded = encode(chunks, plan.profile)
                 else:
-                    encoded = await self._threads.run(_encode, chunks, plan.profile)
+                    encoded = await self._threads.run(encode, chunks, plan.profile)
                 encodings[plan.profile] = encoded
             if await self._store(plan, encoded, raw, blob_bytes, repair=repair):
                 break
         self.counters.segments += 1
         self.counters.sealed_bytes += blob_bytes
         self.counters.replicated += plan.profile.data == 1
-        return [
-            ChunkRef(
-                chunk_id=row.chunk_id,
-                segment=plan.segment,
-                data=plan.profile.data,
-                parity=plan.profile.parity,
-                segment_length=length,
-                at=row.at,
-                stored=row.stored,
-                raw=row.raw,
-                key_version=row.key_version,
-                frames=frame_index(chunk.blob),
-            )
-            for chunk, row in zip(chunks, encoded.rows, strict=True)
-        ]
+        return refs_of(plan.segment, plan.profile, chunks, encoded)
 
-    def _plan(self, segment_length: int) -> _Plan | None:
+    def plan(self, segment_length: int) -> Plan | None:
         """Choose the id and storage nodes of a new data segment; None if the write must wait.
 
         Raises NoSpace.
@@ -181,14 +169,14 @@ class Sender:
             )
         return None
 
-    def _find(self, segment_length: int, is_usable: Callable[[int], bool]) -> _Plan | None:
+    def _find(self, segment_length: int, is_usable: Callable[[int], bool]) -> Plan | None:
         """Choose a data segment id whose placement group has enough usable nodes."""
         nodes = self._nodes
         profile = nodes.map.profile
         copies = profile.parity + 1
         coded = profile.data > 1 and segment_length > REPLICATE_BYTES_MAX
         session = SessionId(self._session())
-        fallback: tuple[int, _Plan] | None = None
+        fallback: tuple[int, Plan] | None = None
         sequence = self._sequence
         for trial in range(max(TRIALS, 4 * len(nodes.map.placement))):
             if trial >= TRIALS and fallback is not None:
@@ -199,9 +187,9 @@ class Sender:
             usable = tuple(node for node in members[: profile.total] if is_usable(node))
             if coded and len(usable) == profile.total:
                 self._sequence = sequence
-                return _Plan(segment, profile, usable, nodes.map.epoch)
+                return Plan(segment, profile, usable, nodes.map.epoch)
             if fallback is None and len(usable) >= copies:
-                plan = _Plan(segment, Profile(1, profile.parity), usable[:copies], nodes.map.epoch)
+                plan = Plan(segment, Profile(1, profile.parity), usable[:copies], nodes.map.epoch)
                 fallback = (sequence, plan)
                 if not coded:
                     break
@@ -211,7 +199,7 @@ class Sender:
         return chosen
 
     async def _store(
-        self, plan: _Plan, encoded: _Encoded, raw: int, sealed: int, *, repair: bool
+        self, plan: Plan, encoded: Encoded, raw: int, sealed: int, *, repair: bool
     ) -> bool:
         """Write all fragments; on failure, mark the failed nodes and return False."""
         fragments = encoded.fragments
@@ -284,6 +272,28 @@ class Sender:
             pass
 
 
-def _encode(chunks: Sequence[EncryptedChunk], profile: Profile) -> _Encoded:
+def encode(chunks: Sequence[EncryptedChunk], profile: Profile) -> Encoded:
+    """Build a data segment and split it into fragments."""
     segment, rows = container.build(chunks)
-    return _Encoded(len(segment), rows, erasure.encode(segment, profile))
+    return Encoded(len(segment), rows, erasure.encode(segment, profile))
+
+
+def refs_of(
+    segment: bytes, profile: Profile, chunks: Sequence[EncryptedChunk], encoded: Encoded
+) -> list[ChunkRef]:
+    """Return the locations of the chunks in an encoded segment, in order."""
+    return [
+        ChunkRef(
+            chunk_id=row.chunk_id,
+            segment=segment,
+            data=profile.data,
+            parity=profile.parity,
+            segment_length=encoded.length,
+            at=row.at,
+            stored=row.stored,
+            raw=row.raw,
+            key_version=row.key_version,
+            frames=frame_index(chunk.blob),
+        )
+        for chunk, row in zip(chunks, encoded.rows, strict=True)
+    ]

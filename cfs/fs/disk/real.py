@@ -20,6 +20,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from cfs.core.errors import Refused
+from cfs.net import pages
 
 IOV_MAX = 1024
 """Buffers Linux takes in one writev (limits.h, UIO_MAXIOV)."""
@@ -285,7 +286,7 @@ def _write_direct(
     try:
         stage = _stages.pop()
     except IndexError:
-        stage = memoryview(mmap.mmap(-1, _STAGE_BYTES))
+        stage = memoryview(pages.allocate(_STAGE_BYTES))
     try:
         for length in _copy_into(stage, parts):
             if os.pwrite(direct, stage[:length], offset) < length:

@@ -14,15 +14,15 @@ import trio
 
 from cfs.core.api.root import MakeWebCertificate, WebCertificate
 from cfs.core.errors import Malformed
-from cfs.net.certificates import make_request, new_key
+from cfs.net.certificates import WEB_VALID_S, make_request, new_key
 from cfs.net.identity import load_certificate
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
 
 _LOG = structlog.get_logger()
 
-RENEW_S = 10 * 86_400
-"""Renewal interval: a third of a certificate's lifetime, leaving time for outages."""
+RENEW_S = WEB_VALID_S // 4
+"""Renewal interval: a quarter of the shortest lifetime, leaving time for outages."""
 POLL_S = 60.0
 """Interval for checking whether the CA has changed, and for retrying a failed renewal."""
 
@@ -83,6 +83,8 @@ class ClusterCertificate:
     ) -> None:
         """Prepare to request HTTPS certificates; `authority` identifies the current CA."""
         self._names = tuple(dict.fromkeys(names))
+        self.omitted: tuple[str, ...] = ()
+        """The names that the CA left out of the current certificate."""
         self._issue = issue
         self._authority = authority
         self._clock = clock
@@ -119,3 +121,8 @@ class ClusterCertificate:
         load_certificate(context, key + issued.certificate)
         self._context, self._issuer = context, authority
         self._renew_at_s = self._now_s() + RENEW_S
+        self.omitted = issued.omitted
+        if issued.omitted:
+            _LOG.warning(
+                "https_names_omitted", names=issued.omitted, advice="see cfs gateway domains"
+            )

@@ -11,6 +11,7 @@ results   the pages of large query results, on disk
 In the child processes:
 
 worker    the main loop and its resource limits
+sandbox   confines the process with Landlock and seccomp
 database  opens DuckDB with limits, and checksums Parquet files
 writer    turns records into Parquet files
 schema    the tables that SQL sees

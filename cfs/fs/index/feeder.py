@@ -57,6 +57,11 @@ class Feeder:
         self._cursors = [_Cursor(_first_request(shard)) for shard in range(shard_count)]
         self._dirty = False
 
+    def extend(self, shard_count: int) -> None:
+        """Include shards that were added to the cluster in the next update."""
+        added = range(len(self._cursors), shard_count)
+        self._cursors += [_Cursor(_first_request(shard)) for shard in added]
+
     async def update(self) -> None:
         """Catch up with every shard and publish a new manifest.
 

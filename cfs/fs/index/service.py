@@ -184,6 +184,7 @@ class Index:
         await trio.to_thread.run_sync(results.expire, self._directory)
         await self._reports.stop_if_idle()
         await self._sql.stop_if_idle()
+        feeder.extend(self._shard_count())
         await feeder.update()
 
     async def _fetch_page(self, request: GetChanges) -> Changes:

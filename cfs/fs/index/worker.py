@@ -21,7 +21,7 @@ import duckdb
 import msgspec
 
 from cfs.core.errors import CfsError, Refused
-from cfs.fs.index import database, queries, tasks
+from cfs.fs.index import database, queries, sandbox, tasks
 from cfs.fs.index.writer import Writer
 
 NICENESS = 5
@@ -33,12 +33,15 @@ ERROR_LENGTH_MAX = 2000
 def main(directory: str, name: str) -> None:
     """Serve tasks until the parent is gone."""
     _limit_resources()
-    threading.Thread(target=_exit_with_parent, daemon=True).start()
     os.chdir(directory)  # DuckDB would expand glob characters in an absolute path
     spill = f"spill-{name}"
     shutil.rmtree(spill, ignore_errors=True)  # left by a killed predecessor
     replies = os.fdopen(os.dup(1), "wb")
     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # SQL can make DuckDB print
+    duckdb.default_connection().close()  # its threads would stay outside the sandbox
+    for mechanism in sandbox.confine(Path.cwd()):
+        sys.stderr.write(f"the index runs without {mechanism}, which this system does not offer\n")
+    threading.Thread(target=_exit_with_parent, daemon=True).start()
     writer, requests = Writer(spill), sys.stdin.buffer
     while length := int.from_bytes(requests.read(tasks.LENGTH_BYTES), "big"):
         task = msgspec.msgpack.decode(requests.read(length), type=tasks.Task)

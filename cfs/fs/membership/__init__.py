@@ -1,6 +1,7 @@
 """Cluster membership of a process: its identity, cluster map and calls to the cluster leader.
 
 directory         the identity and state that a node keeps on disk
+process_directory the directory of a metadata node's shard process
 view              the newest cluster map that this process has seen
 map_delta         differences between versions of the cluster map
 leader            calls to the current root leader

@@ -13,7 +13,6 @@ from typing import Any
 import trio
 
 from cfs.core.api import root
-from cfs.core.api.cluster import Role
 from cfs.core.errors import (
     CfsError,
     DeadlineExceeded,
@@ -104,7 +103,7 @@ class _Search:
         if needless(reply):
             return None
         if reply.map is not None:
-            metas = [n for n in reply.map.nodes if n.role == Role.META]
+            metas = [n for n in reply.map.nodes if n.is_meta_node]
             self._addresses = {n.node_id: (n.host, n.port) for n in metas}
             self.candidates += [a for a in self._addresses.values() if a not in self.candidates]
         return self._addresses.get(reply.root_leader or 0, address)

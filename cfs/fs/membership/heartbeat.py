@@ -72,6 +72,7 @@ class HeartbeatSender:
         older_mounts: Callable[[], Sequence[str]] = tuple,
         requests: Callable[[], dict[str, RequestTotals]] = dict,
         peers: Callable[[], Iterable[Peer]] = tuple,
+        connections: Callable[[], dict[str, int] | None] = lambda: None,
     ) -> None:
         self._node_id = node_id
         self._view = view
@@ -91,6 +92,7 @@ class HeartbeatSender:
         self._older_mounts = older_mounts
         self._requests = requests
         self._peers = peers
+        self._connections = connections
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Send heartbeats periodically. A failed heartbeat is dropped, never queued.
@@ -185,6 +187,7 @@ class HeartbeatSender:
             native=native.available(),
             native_clients=_client_names(peer for peer in self._peers() if peer.native),
             python_clients=_client_names(peer for peer in self._peers() if not peer.native),
+            connections=self._connections(),
         )
 
 
@@ -206,6 +209,7 @@ def load_of(number: int, group: Any) -> GroupLoad:
 
     A voter that may have lost its log tail has the role `doubtful`.
     """
+    settled = group.role == "leader" and group.machine.config_settled
     return GroupLoad(
         group=number,
         role="doubtful" if group.doubtful and group.role in _VOTING else group.role,
@@ -214,6 +218,7 @@ def load_of(number: int, group: Any) -> GroupLoad:
         applied=group.applied,
         committed=group.commit,
         last=group.last_index,
+        voters=group.config.voters if settled else (),
     )
 
 

@@ -109,7 +109,7 @@ class MemberTransport(TlsTransport):
             )
             return valid and not older
 
-        addresses = tuple((n.host, n.port) for n in cluster_map.nodes if n.role == Role.META)
+        addresses = tuple((n.host, n.port) for n in cluster_map.nodes if n.is_meta_node)
         try:
             result = await self._request_renewal(self.identity, addresses, timeout_s, needless)
         except Refused as error:

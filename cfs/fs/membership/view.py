@@ -14,7 +14,7 @@ from collections.abc import Callable
 import trio
 
 from cfs.core.api import root
-from cfs.core.api.cluster import ClusterMap, Node, Role
+from cfs.core.api.cluster import ClusterMap, Node
 from cfs.core.errors import CfsError, DeadlineExceeded, Unavailable
 from cfs.fs.membership import reach
 from cfs.fs.membership.map_delta import apply_delta
@@ -89,7 +89,7 @@ class ClusterView:
     def name_of(self, node_id: int) -> str | None:
         """Return the name that a node's certificate must contain."""
         node = self._nodes.get(node_id)
-        return None if node is None else node.name
+        return None if node is None else node.member_name
 
     def refused(self, serial: int) -> bool:
         """Return whether a certificate is revoked."""
@@ -104,7 +104,7 @@ class ClusterView:
         """Return the ids of the metadata nodes, with the root Raft group's voters first."""
         voters = [g.voters for g in self._map.groups if g.group == 0]
         first = list(voters[0]) if voters else []
-        rest = [n.node_id for n in self._map.nodes if n.role == Role.META]
+        rest = [n.node_id for n in self._map.nodes if n.is_meta_node]
         return first + [n for n in rest if n not in first]
 
     def watch(self, callback: Callable[[ClusterMap], None]) -> None:

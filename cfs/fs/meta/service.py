@@ -29,7 +29,8 @@ from cfs.core.api.methods import Internal, InternalReply
 from cfs.core.api.quota import GetLimits
 from cfs.core.api.reports import GetChanges
 from cfs.core.api.snapshots import FindNames, GetChanged, RunStage, Stage
-from cfs.core.api.trash import ListTrash, PurgeTrash
+from cfs.core.api.sorted_names import SortedNames
+from cfs.core.api.trash import FindTrash, ListTrash, PurgeTrash
 from cfs.core.errors import FsError, Malformed, Retryable, Unavailable
 from cfs.core.ids import ROOT_GROUP, GroupId, Ino, ShardId, group_of, shard_of, shard_of_group
 from cfs.core.kv import Reader
@@ -45,6 +46,7 @@ from cfs.fs.meta.shard.leader import Belongs, MustWaitError, ShardLeader, not_le
 from cfs.fs.meta.shard.mutation import Mutations
 from cfs.fs.meta.shard.readers import check_reader, check_secondary
 from cfs.fs.meta.shard.reaper import reap
+from cfs.fs.meta.shard.sorted_names import NameIndexes
 from cfs.fs.meta.transactions import participant
 from cfs.fs.meta.transactions.coordinator import Transactions
 from cfs.fs.meta.transactions.leaders import CALL_S
@@ -91,6 +93,7 @@ class MetaService:
         self._clock = clock
         self._trash_clock = trash_clock or clock
         self._is_full = is_full
+        self._name_indexes = NameIndexes(is_full)
         self._admit = admit
         self._mutations = Mutations(self.transactions, is_full)
         self._shard_count = shard_count
@@ -132,6 +135,8 @@ class MetaService:
             "meta.records": self._records,
             "meta.load": self._load,
             "meta.trash": self._trash,
+            "meta.find_trash": self._find_trash,
+            "meta.sorted_names": self._sorted_names,
             "meta.purge": self._purge,
             "meta.receipt": self._receipt,
             "meta.limits": self._limits,
@@ -195,6 +200,8 @@ class MetaService:
         with scope:
             try:
                 if leader.group.state.get(keys.STATE) is None:
+                    if leader.shard >= self._shard_count():  # it is being added
+                        await leader.group.log_config()
                     await leader.propose(commands.InitShard(root=leader.shard == ROOT_SHARD))
                 await leader.run(*self._workers)
             except Retryable as error:
@@ -246,6 +253,12 @@ class MetaService:
             )
         session = _session(leader, request.session, context)
         return leader.serve_read(functools.partial(_readdir_now, leader, session, request))
+
+    def _sorted_names(self, context: Context, request: SortedNames, _payload: Any) -> Any:
+        leader = self.shard_leader(request.shard)
+        _session(leader, request.session, context)
+        writes = context.peer.role not in (Role.READER, Role.SITE)
+        return self._name_indexes.page(leader, request, may_build=writes)
 
     def _layout(self, context: Context, request: meta.Layout, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
@@ -337,9 +350,11 @@ class MetaService:
         return self.shard_leader(ROOT_SHARD).deadlock_detector.report(request)
 
     async def _watch_locks(self, leader: ShardLeader) -> None:
-        while self._shard_count() > 1:
-            await trio.sleep(lock_graph.PERIOD_S)
-            await lock_graph.report_waits(leader.shard, leader.locks, self.transactions.leaders)
+        async def step() -> None:
+            if self._shard_count() > 1:
+                await lock_graph.report_waits(leader.shard, leader.locks, self.transactions.leaders)
+
+        await run_periodically(step, lock_graph.PERIOD_S, wait_first=True)
 
     async def _session(
         self, context: Context, request: meta.OpenSession, _payload: Any
@@ -397,6 +412,9 @@ class MetaService:
     def _trash(self, _context: Context, request: ListTrash, _payload: Any) -> Any:
         return trash.page(self.shard_leader(request.shard), request)
 
+    def _find_trash(self, _context: Context, request: FindTrash, _payload: Any) -> Any:
+        return trash.find(self.shard_leader(request.shard), request)
+
     async def _purge(self, _context: Context, request: PurgeTrash, _payload: Any) -> meta.Empty:
         leader = self.shard_leader(request.shard)
         if mirror.is_secondary(leader.group.state):
@@ -411,7 +429,7 @@ class MetaService:
         )
 
     async def _empty_trash(self, leader: ShardLeader) -> None:
-        await trash.expire(leader, self._trash_clock)
+        await trash.maintain(leader, self._trash_clock, lambda: self._is_full(leader.group))
 
     async def _sync_level(self, leader: ShardLeader) -> None:
         """Keep a metadata shard at the cluster's feature level."""

@@ -13,6 +13,7 @@ from cfs.fs.gateway.s3.metering import Meter as S3Meter
 from cfs.fs.metrics import table
 from cfs.fs.metrics.page import Page
 from cfs.fs.metrics.process import STARTING
+from cfs.net.native import encrypted_bytes
 
 SILENT_S = 5.0
 """How long metadata requests may stall before a client reports itself unhealthy.
@@ -32,6 +33,7 @@ def client(page: Page, files: Files, others: Sequence[Files] = ()) -> None:
     """Add the combined metrics of a process's clients to the page."""
     everyone = files, *others
     page.put(table.SILENT, max(max(_metadata_wait_s(f), _storage_wait_s(f)) for f in everyone))
+    page.put(table.ENGINE_ENCRYPTED, encrypted_bytes())
     counts = [_counts(one) for one in everyone]
     for metric in counts[0]:
         page.put(metric, sum(count[metric] for count in counts))

@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import accumulate
 
+import msgspec
+
 from cfs.fs.metrics.table import TABLE, Metric, Type
 from cfs.net.histogram import BOUNDS_S, Histogram
 
@@ -27,6 +29,7 @@ class Page:
 
     def __init__(self) -> None:
         self._samples: dict[str, dict[tuple[str, ...], float | Histogram]] = {}
+        self._included: dict[str, list[str]] = {}
 
     def put(self, metric: Metric, value: float | Histogram, *labels: str) -> None:
         """Add a metric sample, with the label values in the order that the metric declares."""
@@ -40,19 +43,33 @@ class Page:
         """Return the samples in the Prometheus text format, in the order of the metric table."""
         lines: list[str] = []
         for metric in TABLE:
-            samples = self._samples.get(metric.name)
+            samples = self._lines(metric, {}) + self._included.get(metric.name, [])
             if not samples:
                 continue
             meaning = metric.meaning.replace("\\", r"\\")
             lines += [f"# HELP {metric.name} {meaning}", f"# TYPE {metric.name} {metric.type}"]
-            for labels, value in samples.items():
-                pairs = _pairs(metric.labels, labels)
-                if isinstance(value, Histogram):
-                    lines += _histogram(metric.name, pairs, value)
-                else:
-                    lines.append(f"{metric.name}{{{pairs}}} {value}" if pairs
-                                 else f"{metric.name} {value}")  # fmt: skip
+            lines += samples
         return "\n".join(lines) + "\n"
+
+    def export(self, **labels: str) -> bytes:
+        """Encode the samples, with further labels, for the page of another process."""
+        return msgspec.msgpack.encode({m.name: self._lines(m, labels) for m in TABLE})
+
+    def include(self, exported: bytes) -> None:
+        """Add the samples that another process has exported."""
+        for name, lines in msgspec.msgpack.decode(exported, type=dict[str, list[str]]).items():
+            self._included.setdefault(name, []).extend(lines)
+
+    def _lines(self, metric: Metric, extra: dict[str, str]) -> list[str]:
+        lines: list[str] = []
+        for labels, value in self._samples.get(metric.name, {}).items():
+            pairs = _pairs((*metric.labels, *extra), (*labels, *extra.values()))
+            if isinstance(value, Histogram):
+                lines += _histogram(metric.name, pairs, value)
+            else:
+                lines.append(f"{metric.name}{{{pairs}}} {value}" if pairs
+                             else f"{metric.name} {value}")  # fmt: skip
+        return lines
 
 
 def _pairs(names: Sequence[str], values: Sequence[str]) -> str:

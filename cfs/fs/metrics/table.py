@@ -273,6 +273,11 @@ ENGINE_FETCHED = Metric(
     exported_by=ExportedBy.CLIENT,
     meaning="the part of the fetched bytes that the native engine read",
 )  # fmt: skip
+ENGINE_ENCRYPTED = Metric(
+    name="cfs_client_engine_encrypted_bytes_total", type=COUNTER, unit="bytes",
+    exported_by=ExportedBy.CLIENT,
+    meaning="written data that the native engine compressed and encrypted",
+)  # fmt: skip
 ENGINE_FAILURES = Metric(
     name="cfs_client_engine_failures_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
     meaning="fetches that failed in the native engine and were left to Python",

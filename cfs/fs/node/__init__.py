@@ -4,10 +4,13 @@ Assembly
     ports          the interface to the real or simulated machine
     process        the parts common to all processes
     meta_node      a metadata node
+    shard_process  a further process of a metadata node
     storage_node   a storage node
     client_node    a client, and `open_files` for Python programs
     gateway_node   a gateway process, and its S3 service
     nfs_service    the NFS service of a gateway
+    links          the RDMA setting, and the transport that each connection uses
+    capabilities   drops the capabilities that a gateway does not need
     site_link      the connection to the peer site
     cache_settings the directory and size of a client's disk cache
     volume_keys    fetches a client's encryption keys
@@ -29,6 +32,7 @@ Configuration
 
 Process control
     processes      pid files; starting and stopping processes
+    shard_supervisor  runs the shard processes of a metadata node
     crash          freezes and restarts a node for a drill
     daemons        finds the daemons of a mount point
     stopping       delays a node's shutdown until local mounts have flushed

@@ -18,6 +18,7 @@ from cfs.core.api.methods import BY_NAME
 from cfs.core.errors import CfsError, NotLeader
 from cfs.core.ids import ROOT_GROUP
 from cfs.fs.membership.audit import AuditReporter
+from cfs.net.certificates import WEB_NAMES_MAX
 from cfs.net.rpc import Context, Handler, Peer
 
 _Select = Callable[[Any], dict[str, Any] | None]
@@ -29,6 +30,7 @@ _SELECTED: dict[str, tuple[str, _Select]] = {
         "admin_recover",
         lambda r: {"name": r.administrator} if r.administrator else None,
     ),
+    "root.web": ("https_certificate", lambda r: {"names": r.names[:WEB_NAMES_MAX]}),
     "root.take": (
         "tree_copy",
         lambda r: None if r.caller else {"path": r.path, "restore": r.restore, "remove": r.remove},

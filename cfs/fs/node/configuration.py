@@ -56,6 +56,14 @@ class NodeSection:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class NetworkSection:
+    """`[network]`: configuration of the connections to other members of the cluster."""
+
+    transport: str = "tcp"
+    """`tcp`, or `rdma` to use [RDMA](rdma.md) wherever the other end can."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class StorageSection:
     """`[storage]`: configuration of a storage node's disks and their scrubbing."""
 
@@ -135,6 +143,7 @@ class Configuration:
     """The complete contents of `cfs.toml`."""
 
     node: NodeSection = field(default_factory=NodeSection)
+    network: NetworkSection = field(default_factory=NetworkSection)
     storage: StorageSection = field(default_factory=StorageSection)
     meta: MetaSection = field(default_factory=MetaSection)
     client: ClientSection = field(default_factory=ClientSection)
@@ -322,6 +331,7 @@ _RANGES: dict[str, tuple[float, float]] = {
 """The allowed range of numeric configuration settings; unlisted ones must not be negative."""
 _CHOICES = {
     "node.role": tuple(role.value for role in Role),
+    "network.transport": ("tcp", "rdma"),
     "client.binding": ("kernel", "pyfuse3"),
     "log.level": ("debug", "info", "warning", "warn", "error", "critical", "fatal", "notset"),
 }

@@ -174,6 +174,11 @@ async def _cluster_certificate(
         process.clock,
     )  # fmt: skip
     await nursery.start(certificate.run)
+    if refused := [domain for domain in endpoint.domains if domain in certificate.omitted]:
+        raise Refused(
+            f"the cluster issues no HTTPS certificate for {', '.join(refused)}; allow it with "
+            "cfs gateway domains, or use --certificate"
+        )
     return certificate.context
 
 

@@ -46,11 +46,13 @@ from cfs.fs.node.audited_methods import report_denial, with_audit
 from cfs.fs.node.client_node import connect
 from cfs.fs.node.ports import Ports, SystemPorts
 from cfs.fs.node.process import Process
+from cfs.fs.node.shard_supervisor import ShardSupervisor
 from cfs.fs.node.site_link import SiteLinks
 from cfs.fs.node.version import VERSION
 from cfs.fs.node.volume_keys import VolumeKeys
 from cfs.fs.root import bootstrap
 from cfs.fs.root.health.skew import MedianCappedClock
+from cfs.fs.root.segments.dispatcher import Dispatcher
 from cfs.fs.root.segments.rewriter import DataPath
 from cfs.fs.root.server import RootServer
 from cfs.fs.root.upgrade import MOUNTS_MAX
@@ -86,6 +88,7 @@ class MetaNode:
         )
         if begins_empty:
             process.home.write_rebuilding({})
+        self._shard_processes = ShardSupervisor(process)
         self.exporter = Exporter(self.host)
         self.examiner = Examiner(self.host, process.home)
         self._session = 0
@@ -154,6 +157,7 @@ class MetaNode:
             ),
             uploader=uploader,
             ready=self._ensure_session,
+            dispatcher=Dispatcher(calls=self.process.pool, uploader=uploader),
         )
 
     def _open(self, directory: Path, *, rebuilt: bool) -> None:
@@ -222,6 +226,7 @@ class MetaNode:
             counters=self.counters,
             memory=process.ports.memory_bytes,
             requests=process.usage.totals,
+            connections=process.connections,
             older_mounts=lambda: _older_mounts(server.peers),
             peers=lambda: server.peers,
         )
@@ -234,19 +239,31 @@ class MetaNode:
         await nursery.start(self.service.run)
         await nursery.start(self.root_server.run)
         await nursery.start(self._heartbeat.run)
-        if isinstance(process.ports, SystemPorts):
-            nursery.start_soon(self.root_server.reports.run)
         if process.metrics:
             nursery.start_soon(self._cluster.run)
         nursery.start_soon(reporter.run)
-        nursery.start_soon(process.renew)
+        self._start_node_services(nursery)
         nursery.start_soon(self.exporter.run)
         nursery.start_soon(self.journals.run, self.leaders)
         _LOG.info("node_serving", role="meta", host=process.member.host, port=server.port)
         supervisor.notify_ready()
         await server.run()
 
+    async def hand_over(self) -> None:
+        """Transfer the leaderships of all processes of this node before a planned stop."""
+        self._shard_processes.stop()
+        await self.root_server.hand_over()
+
+    def _start_node_services(self, nursery: trio.Nursery) -> None:
+        """Start the services that only the main process of a node runs."""
+        nursery.start_soon(self.process.renew)
+        if isinstance(self.process.ports, SystemPorts):
+            nursery.start_soon(self.root_server.reports.run)
+            nursery.start_soon(self._shard_processes.run)
+
     def _show(self, page: Page) -> None:
+        for exported in self._shard_processes.metrics():
+            page.include(exported)
         heartbeat = self._heartbeat.last
         if heartbeat is not None:
             writes, packed = self.host.writer.writes, self.packer.packed_chunks

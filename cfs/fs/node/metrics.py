@@ -59,6 +59,10 @@ class MonitoringHandler:
 
     def page(self) -> str:
         """Return the text of `/metrics`."""
+        return self.collect().text()
+
+    def collect(self) -> Page:
+        """Return the current samples of this process."""
         process, page = self._process, Page()
         common.resources(
             page,
@@ -69,7 +73,7 @@ class MonitoringHandler:
         )
         common.network(page, process.counters.snapshot(), process.usage)
         self._show(page)
-        return page.text()
+        return page
 
     def health(self) -> Response:
         """Return the response to `/health`."""

@@ -22,6 +22,7 @@ from cfs.fs.meta.log.log_owner import STATE_NAME, require_own_state
 from cfs.fs.node.address import NodeTransport
 from cfs.fs.node.buckets import SystemBuckets
 from cfs.fs.node.configuration import FILE_NAME, Configuration, load
+from cfs.fs.node.links import uses_rdma
 from cfs.fs.store.layout import DiskHandle, DiskPath, path_of
 from cfs.net.counters import Counters
 from cfs.net.identity import Identity
@@ -103,7 +104,9 @@ class SystemPorts:
 
     def network(self, counters: Counters) -> Network:
         """Return a transport that authenticates with this node's identity."""
-        return NodeTransport(self.home, counters, clock=self.clock, threads=self.threads)
+        transport = NodeTransport(self.home, counters, clock=self.clock, threads=self.threads)
+        transport.rdma = uses_rdma(self.configuration, self.directory)
+        return transport
 
     def log_directory(self) -> Directory:
         """Lock and return the directory of the metadata node's write-ahead log."""

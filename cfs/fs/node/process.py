@@ -25,6 +25,7 @@ from cfs.fs.membership.renewal import Renewal
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.node import processes, self_test
 from cfs.fs.node.configuration import FILE_NAME, Configuration, load
+from cfs.fs.node.links import LinkReporter
 from cfs.fs.node.malloc import DATA, Memory, keep_freed, trim_periodically
 from cfs.fs.node.ports import Ports, SystemPorts
 from cfs.fs.node.stopping import wait_for_mounts
@@ -70,6 +71,7 @@ class Process:
         self.usage = Usage()
         self.extra_handlers: dict[str, Handler] = {}
         """RPC handlers that `listen` serves besides those of the role."""
+        self._links: LinkReporter | None = None
         self.metrics = self.configuration.metrics.listen
         """The listen address for `/metrics` and `/health`; empty disables them."""
         self.started_ms = self.clock.time_ns() // 1_000_000
@@ -103,7 +105,8 @@ class Process:
             return None
         import cfs_engine  # noqa: PLC0415 - optional
 
-        trust = cfs_engine.Trust(transport.identity, self.view.map.revoked)
+        options = {"rdma": True} if transport.rdma else {}  # earlier builds lack this argument
+        trust = cfs_engine.Trust(transport.identity, self.view.map.revoked, **options)
 
         def update(*_: object) -> None:
             trust.replace(transport.identity, self.view.map.revoked)
@@ -119,6 +122,9 @@ class Process:
         except Unavailable as error:
             message = f"{error}; 'ss -ltnp' shows which process uses the port"
             raise processes.ProcessError(message) from None
+        if isinstance(self.transport, TlsTransport) and self.transport.rdma:
+            self._links = LinkReporter(listener.port, self.transport.peer_names)
+            self.extra_handlers["node.links"] = self._links.handle
         server = Server(
             listener=listener,
             handlers=self.usage.wrap(handlers) | self.extra_handlers,
@@ -131,6 +137,10 @@ class Process:
         )
         self.view.watch(lambda _map: server.close_refused())
         return server
+
+    def connections(self) -> dict[str, int] | None:
+        """Count the incoming connections by transport; None unless this node offers RDMA."""
+        return None if self._links is None else self._links.totals()
 
     async def observe(
         self, nursery: trio.Nursery, show: Callable[[Page], None], health_error: Callable[[], str],
@@ -194,6 +204,7 @@ def run_until_signal(
     claim: bool = True,
     before_stop: Callable[[], Awaitable[None]] | None = None,
     memory: Memory = DATA,
+    configuration: Configuration | None = None,
 ) -> None:
     """Lock the node directory, set up logging and run `main` until SIGTERM or SIGINT.
 
@@ -205,7 +216,7 @@ def run_until_signal(
     """
     from cfs.fs.node import logs  # noqa: PLC0415 - short commands do not need it
 
-    configuration = configuration_of(directory)
+    configuration = configuration or configuration_of(directory)
     logs.configure(configuration.log, directory)
     _test_libraries(name)
     if claim:

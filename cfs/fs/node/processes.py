@@ -17,7 +17,7 @@ import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from cfs.core.errors import CfsError
+from cfs.core.errors import CfsError, Refused
 from cfs.fs.gateway import supervisor
 
 PID_FILE = "run.pid"
@@ -68,6 +68,12 @@ def running(directory: Path) -> int | None:
     except (OSError, ValueError, IndexError):
         return _by_command_line(directory)  # the disk failed, or the pid file is truncated
     return pid if start_time(pid) == started else None
+
+
+def require_stopped(directory: Path, name: str) -> None:
+    """Raise Refused if the process of a node directory is running."""
+    if (pid := running(directory)) is not None:
+        raise Refused(f"{name} is running (process {pid}): stop it first")
 
 
 def _by_command_line(directory: Path) -> int | None:

@@ -249,9 +249,9 @@ class SiteLink:
         """Create a client that reads the peer site's file system."""
         return await connect(self._process, nursery, self._clients.append, beside=True)
 
-    async def export(self, group: int, mark: int, since: int) -> Incoming:
+    async def export(self, group: int, mark: int, since: int, after: bytes = b"") -> Incoming:
         """Start fetching a Raft group's metadata from the peer site, as of a recovery point."""
-        request = ExportState(group=group, mark=mark, since=since)
+        request = ExportState(group=group, mark=mark, since=since, after=after)
         node, reply = await self._process.leader.begin(
             group, "site.export", request, timeout_s=BEGIN_S, attempt_s=PIECE_S
         )

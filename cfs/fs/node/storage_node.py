@@ -7,6 +7,10 @@ from pathlib import Path
 import structlog
 import trio
 
+from cfs.core import levels
+from cfs.core.api.moving import Encoding
+from cfs.fs.data.repacker import Repacker
+from cfs.fs.data.sender import REPLICATE_BYTES_MAX
 from cfs.fs.gateway import supervisor
 from cfs.fs.membership.heartbeat import HeartbeatSender
 from cfs.fs.metrics import nodes
@@ -14,6 +18,7 @@ from cfs.fs.metrics.page import Page
 from cfs.fs.node.ports import Ports
 from cfs.fs.node.process import Process
 from cfs.fs.node.version import VERSION
+from cfs.fs.store.encodings import track_encoding
 from cfs.fs.store.fragment_server import FragmentServer
 from cfs.fs.store.ledger import FILE_NAME, Ledger
 from cfs.fs.store.peers import Peers
@@ -102,18 +107,24 @@ class StorageNode:
             counters=process.counters.snapshot,
             memory=process.ports.memory_bytes,
             requests=process.usage.totals,
+            connections=process.connections,
         )
 
     async def run(self, nursery: trio.Nursery) -> None:
         """Run the storage node until cancelled."""
         process = self.process
         await process.observe(nursery, self._show, lambda: nodes.health_error(self._heartbeat))
+        repacker = Repacker(
+            calls=process.pool, cluster_map=lambda: process.view.map, refresh=process.view.refresh,
+            threads=process.threads,
+        )  # fmt: skip
         server = await process.listen(
             {
                 **self.service.handlers,
                 **self.scrubber.handlers,
                 **self.transfers.handlers,
                 **self.tier.handlers,
+                **repacker.handlers,
             }
         )
         await nursery.start(process.pool.run)
@@ -122,11 +133,18 @@ class StorageNode:
         await nursery.start(self._heartbeat.run)
         nursery.start_soon(process.renew)
         nursery.start_soon(self.scrubber.run)
+        nursery.start_soon(track_encoding, self.service.committers, self._encoding, process.threads)
         if self.fragment_server is not None:
             nursery.start_soon(self.fragment_server.run)
         _LOG.info("node_serving", role="storage", host=process.member.host, port=server.port)
         supervisor.notify_ready()
         await server.run()
+
+    def _encoding(self) -> Encoding | None:
+        cluster_map = self.process.view.map
+        if cluster_map.level < levels.LARGE_CLUSTERS:
+            return None
+        return Encoding(profile=cluster_map.profile, replicated_bytes_max=REPLICATE_BYTES_MAX)
 
     def _tier_service(self, peers: Peers) -> TierService:
         process = self.process

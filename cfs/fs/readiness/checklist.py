@@ -99,7 +99,8 @@ def _health(facts: Facts) -> Verdict:
     status = facts.status
     if status.health != "ok":
         return Verdict(Result.FAIL, f"health is {status.health}", "\n".join(status.problems))
-    return Verdict(Result.PASS, f"health is ok, with {len(status.nodes)} nodes")
+    count = sum(not node.parent for node in status.map.nodes)
+    return Verdict(Result.PASS, f"health is ok, with {count} nodes")
 
 
 def _quorum(facts: Facts) -> Verdict:
@@ -148,7 +149,8 @@ def _domains(facts: Facts) -> Verdict:
 
 
 def _clocks(facts: Facts) -> Verdict:
-    nodes = facts.status.nodes
+    processes = {node.node_id for node in facts.status.map.nodes if node.parent}
+    nodes = [node for node in facts.status.nodes if node.node_id not in processes]
     if wrong := skew.skews(nodes):
         return Verdict(Result.FAIL, "the clocks of the nodes differ", "\n".join(wrong))
     silent = [

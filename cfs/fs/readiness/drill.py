@@ -46,6 +46,7 @@ async def open_admin(directory: Path) -> AsyncIterator[Process]:
     async with open_tasks() as tasks:
         await tasks.start(process.pool.run)
         await process.view.refresh()
+        await tasks.start(process.view.run)  # shards may move meanwhile
         yield process
         await process.view.settle()
         tasks.cancel_scope.cancel()

@@ -56,7 +56,7 @@ def select_nodes(status: Status, target: str) -> list[Node]:
     nodes = [node for node in status.map.nodes if node.state != NodeState.OUT]
     target = target or next((node.domain for node in nodes if node.role == Role.STORAGE), "")
     inside = [node for node in nodes if (node.domain + SEPARATOR).startswith(target + SEPARATOR)]
-    selected = inside or [node for node in nodes if node.name == target]
+    selected = inside or [node for node in nodes if target in (node.name, node.member_name)]
     if not selected:
         raise NotFound(f"there is no node or failure domain '{target}'; see cfs node list")
     return selected

@@ -3,7 +3,8 @@
 All folders are created with the repository, so a write to a directory that is no longer mounted
 fails. Only the folders restrict access: the files are encrypted, and those that root adds must stay
 readable for the user that runs scheduled backups. Since that user could redirect root, symbolic
-links in place of folders or files are refused.
+links in place of folders or files are refused, and so are other users' links in the repository's
+own path.
 """
 
 from __future__ import annotations
@@ -22,14 +23,15 @@ from cfs.fs.repository.store import BACKUPS, OWNER, PACKS, PROGRESS, TREES
 
 OBJECT_BYTES_MAX = 1 << 28
 """The most bytes read from one file, far more than a backup writes."""
+LINKS_MAX = 40
 
 
 class LocalObjects:
     """Implements `store.Objects` with one file per object."""
 
-    def __init__(self, path: Path) -> None:
-        self.location = str(path)
-        self._path = path
+    def __init__(self, path: Path, location: str = "") -> None:
+        self.location = location or str(path)
+        self._path = path.absolute()
 
     def put(self, name: str, data: bytes) -> None:
         """Write a file atomically and durably."""
@@ -96,10 +98,8 @@ class LocalObjects:
     def _create_folders(self) -> None:
         """Create the missing folders; a copy of a repository may lack the empty ones."""
         fanned = [f"{folder}/{byte:02x}" for folder in (TREES, PACKS) for byte in range(256)]
-        with _translating(self._path):
-            if not self._path.is_dir():
-                self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
-                sync_directory(self._path.parent)
+        with _translating(self._path), ExitStack() as stack:
+            _open_directory(self._path, stack, create=True)
             names = (BACKUPS, PROGRESS, TREES, PACKS, *fanned)
             missing = [name for name in names if not (self._path / name).is_dir()]
             for name in missing:
@@ -124,12 +124,40 @@ class LocalObjects:
         *folders, last = name.split("/")
         flags = os.O_PATH | os.O_DIRECTORY
         with _translating(self._path / name), ExitStack() as stack:
-            descriptor = os.open(self._path, flags)
-            stack.callback(os.close, descriptor)
+            descriptor = _open_directory(self._path, stack)
             for folder in folders:
                 descriptor = os.open(folder, flags | os.O_NOFOLLOW, dir_fd=descriptor)
                 stack.callback(os.close, descriptor)
             yield Path(f"/proc/self/fd/{descriptor}/{last}")
+
+
+def _open_directory(path: Path, stack: ExitStack, *, create: bool = False) -> int:
+    """Open a path name by name, following only the symbolic links of root and of this user."""
+    names, parent, links = list(reversed(path.absolute().parts)), None, 0
+    while names:
+        name = names.pop()
+        if create and not os.access(name, os.F_OK, dir_fd=parent, follow_symlinks=False):
+            with suppress(FileExistsError):
+                os.mkdir(name, 0o777 if names else 0o700, dir_fd=parent)
+            sync_directory(Path(f"/proc/self/fd/{parent}"))
+        try:  # only O_DIRECTORY triggers an automount
+            descriptor = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_DIRECTORY, dir_fd=parent)
+        except NotADirectoryError:
+            descriptor = os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent)
+        stack.callback(os.close, descriptor)
+        status = os.fstat(descriptor)
+        if not stat.S_ISLNK(status.st_mode):
+            parent = descriptor
+            continue
+        links += 1
+        if status.st_uid not in {0, os.geteuid()} or links > LINKS_MAX:
+            raise Refused(
+                f"{path} leads through the symbolic link {name}, which belongs to another user or "
+                "forms a loop; name the directory itself"
+            )
+        names += reversed(Path(os.readlink("", dir_fd=descriptor)).parts)
+    assert parent is not None
+    return parent
 
 
 @contextmanager

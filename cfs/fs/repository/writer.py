@@ -175,8 +175,8 @@ class Writer:
         cluster_map = self._cluster.map()
         header = Header(
             number=number, cluster=cluster_map.name, cluster_id=cluster_map.cluster_id.hex(),
-            site=cluster_map.site, shards=cluster_map.shard_count, level=cluster_map.level,
-            taken_ms=point.taken_ms, full_ms=point.taken_ms,
+            site=cluster_map.site, shards=point.shard_count or cluster_map.shard_count,
+            level=cluster_map.level, taken_ms=point.taken_ms, full_ms=point.taken_ms,
         )  # fmt: skip
         body = Body(
             root=b"", volume_keys={}, settings=point.settings, snapshot=point.snapshot,

@@ -11,6 +11,7 @@ members     reconciles this node's Raft groups with the cluster map
 upgrade     raises the cluster's feature level
 snapshots   takes, schedules and deletes snapshots
 quotas      divides quota limits among shards and monitors soft limits
+shard_growth adds metadata shards
 all_shards  calls all shards concurrently
 paths       converts between paths and inode numbers
 workers     the reported status of a background worker

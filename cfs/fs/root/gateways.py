@@ -30,6 +30,7 @@ from cfs.core.formats import Format
 from cfs.core.kv import Reader
 from cfs.core.root import commands
 from cfs.fs.root.commands.admin import Table
+from cfs.fs.root.keys import web_names
 from cfs.fs.root.keys.vault import Vault
 from cfs.fs.root.replica import RootReplica
 from cfs.net.handlers import Context, Handler
@@ -37,6 +38,7 @@ from cfs.net.handlers import Context, Handler
 SECRET = "gateways"  # noqa: S105 - a name
 ADDRESSES_MAX = 64
 GATEWAYS_MAX = 256
+DOMAINS_MAX = 256
 _FORMAT = Format(
     "the list of gateways and service addresses", "service addresses are not served",
     levels=(GATEWAYS_LEVEL,),
@@ -48,6 +50,8 @@ class Registry(msgspec.Struct, frozen=True, array_like=True):
 
     addresses: tuple[str, ...] = ()
     names: tuple[str, ...] = ()
+    domains: tuple[str, ...] = ()
+    """The limit on the names in gateways' HTTPS certificates; see `web_names`."""
 
 
 class Gateways:
@@ -62,6 +66,8 @@ class Gateways:
         self.table: Table = {
             admin.GatewayAddressAdd: self._add_address,
             admin.GatewayAddressRemove: self._remove_address,
+            admin.GatewayDomainsGet: self._get_domains,
+            admin.GatewayDomainsSet: self._set_domains,
             admin.GatewayForget: self._forget,
         }
 
@@ -110,6 +116,21 @@ class Gateways:
             raise NotFound(f"{address} is not a service address; see 'cfs gateway address list'")
         await self._change(lambda r: replace(r, addresses=_without(r.addresses, address)))
         return admin.Done()
+
+    async def _get_domains(
+        self, _request: admin.GatewayDomainsGet, _by: str
+    ) -> admin.GatewayDomains:
+        return admin.GatewayDomains(domains=self._registry().domains)
+
+    async def _set_domains(
+        self, request: admin.GatewayDomainsSet, _by: str
+    ) -> admin.GatewayDomains:
+        levels.require(GATEWAYS_LEVEL, self._replica.require().level, "cfs gateway domains")
+        domains = tuple(sorted(set(map(web_names.canonical, request.domains))))
+        if len(domains) > DOMAINS_MAX:
+            raise Refused(f"the limit is {DOMAINS_MAX} domains and networks; name wider ones")
+        await self._change(lambda r: replace(r, domains=domains))
+        return admin.GatewayDomains(domains=domains)
 
     async def _forget(self, request: admin.GatewayForget, _by: str) -> admin.Done:
         name = request.name

@@ -4,16 +4,20 @@ If the map assigns this node a group that it lacks, the node creates a passive r
 for the group's leader to contact it. A group that this node leads changes one step at a time:
 
 1. New members become learners.
-2. Learners that have caught up become voters.
+2. Learners that have caught up become voters. One that shares a machine with a voter replaces it in
+   the same step, because the group would not survive the loss of a machine with two of four votes.
 3. Once all wanted voters vote, the others leave. A leaving leader first transfers leadership.
 4. Leadership moves to the preferred voter, if that voter is up and has caught up. Nodes that
    are being upgraded give up their leaderships and receive none.
 
+The voters of a shard that is being added create its group with themselves as the membership.
 A node is removed from a group's membership before its replica is deleted.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from types import MappingProxyType
 from typing import Any
 
 import msgspec
@@ -21,6 +25,8 @@ import structlog
 import trio
 
 from cfs.core.api.cluster import NodeState, ShardPlacement
+from cfs.core.api.meta import Empty
+from cfs.core.api.methods import DiscardReplica
 from cfs.core.errors import CfsError, NoSpace
 from cfs.core.raft.message import Config
 from cfs.fs.membership.view import ClusterView
@@ -55,12 +61,14 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
 def next_step(
     *, me: int, config: Config, wanted: ShardPlacement, caught_up: frozenset[int],
     up: frozenset[int], avoid: frozenset[int] = frozenset(),
+    parents: Mapping[int, int] = MappingProxyType({}),
 ) -> Step | None:  # fmt: skip
     """Return the next membership change or leadership transfer for a Raft group led here.
 
     Returns None if there is nothing to do now.
 
-    `caught_up` holds the members whose logs are nearly current. Leadership transfers come last.
+    `caught_up` holds the members whose logs are nearly current, and `parents` the node of each
+    shard process. Leadership transfers come last.
     """
     if config.outgoing:
         return None
@@ -71,7 +79,11 @@ def next_step(
         return Step(voters=voters, learners=learners + absent + extra_learners)
     ready = tuple(n for n in learners if n in wanted.voters and n in caught_up)
     if ready:
-        return Step(voters=voters + ready, learners=tuple(n for n in learners if n not in ready))
+        machines = {parents.get(n, n) for n in ready}
+        staying = tuple(v for v in voters if parents.get(v, v) not in machines) or voters
+        if me in voters and me not in staying:
+            return next((Step(transfer=v) for v in staying if v in caught_up & up), None)
+        return Step(voters=staying + ready, learners=tuple(n for n in learners if n not in ready))
     if not set(wanted.voters) <= set(voters):
         return None  # no voter leaves until every new one has caught up
     if set(voters) != set(wanted.voters) or set(learners) != set(wanted.learners):
@@ -95,6 +107,8 @@ class Members:
         self._handed_over_at = -HANDOVER_PAUSE_S
         self._refused_at: dict[int, float] = {}
         self._busy: set[int] = set()
+        self._obsolete: dict[int, int] = {}
+        """The groups that have removed this node unnoticed, with the epoch of that finding."""
         self._leaving = False
         self._disk_full = False
 
@@ -127,6 +141,12 @@ class Members:
                 if successors:
                     nursery.start_soon(self._apply_step, number, Step(transfer=min(successors)))
 
+    def on_discard(self, _context: object, request: DiscardReplica, _payload: object) -> Empty:
+        """Mark a replica for deletion, because the root leader knows that it has been removed."""
+        if request.group in self._host.groups:
+            self._obsolete[request.group] = request.epoch
+        return Empty()
+
     def _up(self) -> frozenset[int]:
         return frozenset(
             n.node_id
@@ -141,8 +161,9 @@ class Members:
             if mine and wanted.group not in self._host.groups:
                 if self._host.disk_space.full_reason:
                     return
+                founders = wanted.voters if self._view.map.is_pending(wanted.group) else ()
                 try:
-                    self._host.create(wanted.group, ())
+                    self._host.create(wanted.group, founders)
                 except NoSpace as error:  # retried in the next pass
                     if not self._disk_full:
                         _LOG.warning("disk_full", group=wanted.group, error=str(error))
@@ -168,7 +189,8 @@ class Members:
             # A passive replica that no leader has found yet has an empty membership: it stays.
             # So does one whose membership is not committed: it may be needed after all.
             left = members and self._me not in members and group.machine.config_settled
-            if number not in wanted and left:
+            obsolete = self._obsolete.pop(number, None) == self._view.epoch
+            if number not in wanted and (left or obsolete):
                 await self._host.remove(number)
                 _LOG.info("replica_removed", group=number)
 
@@ -178,6 +200,7 @@ class Members:
         up = self._up()
         if self._leaving:
             return due
+        parents = {n.node_id: n.parent for n in self._view.map.nodes if n.parent}
         for wanted in self._view.map.groups:
             group: Group | None = self._host.groups.get(wanted.group)
             if group is None or not group.is_leader or not group.ready:
@@ -191,7 +214,7 @@ class Members:
             full = self._host.disk_space.full_peers.intersection(wanted.voters[:1])
             step = next_step(
                 me=self._me, config=group.config, wanted=wanted, caught_up=caught_up, up=up - full,
-                avoid=self._view.avoid_leaders,
+                avoid=self._view.avoid_leaders, parents=parents,
             )  # fmt: skip
             if step is None:
                 continue

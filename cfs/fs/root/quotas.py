@@ -66,6 +66,10 @@ class Quotas:
         self._sharing = trio.Lock()
         self._enforced: dict[Domain, tuple[int, int]] = {}
 
+    def excluded(self) -> trio.Lock:
+        """Return the lock under which shares are moved between shards."""
+        return self._sharing
+
     # --- records
 
     async def put(self, record: QuotaRecord, **changes: Any) -> QuotaRecord:
@@ -236,8 +240,8 @@ class Quotas:
             assert result.rows[0].domain == domain
             rows[shard] = result.rows[0]
 
-        await self._for_all_shards(call_shard)
-        return [rows[shard] for shard in range(self._count)]
+        await run_all(call_shard, range(len(caps)), at_once=SHARDS_AT_ONCE)
+        return [rows[shard] for shard in range(len(caps))]
 
     async def _raise_term(self, error: Refused, term: int) -> None:
         """Raise the fencing token of quota commands above any that shards restored from a backup.
@@ -256,7 +260,7 @@ class Quotas:
             answers[shard] = await self.query(shard, query, kind)
 
         await self._for_all_shards(call_shard)
-        return [answers[shard] for shard in range(self._count)]
+        return [answers[shard] for shard in sorted(answers)]
 
     async def query(self, shard: int, query: queries.Query, kind: type[Any]) -> Any:
         """Run a read-only query on a metadata shard and decode the reply."""

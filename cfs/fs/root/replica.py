@@ -175,6 +175,7 @@ class RootReplica:
             await trio.sleep(POLL_S / 2)
         group = self.group
         assert group is not None
+        self.sync()  # jobs need the same placement groups in the map as in the state
         return group.term
 
     async def until_lost(self, term: int, then: Callable[[], None]) -> None:

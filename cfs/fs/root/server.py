@@ -39,6 +39,7 @@ from cfs.fs.root.commands.nfs import NfsCommands
 from cfs.fs.root.commands.nodes import NodeCommands
 from cfs.fs.root.commands.quotas import QuotaCommands
 from cfs.fs.root.commands.s3 import S3Commands
+from cfs.fs.root.commands.shards import ShardCommands
 from cfs.fs.root.commands.smb import SmbCommands
 from cfs.fs.root.commands.snapshots import SnapshotCommands
 from cfs.fs.root.commands.usage import ClusterUsage
@@ -60,8 +61,10 @@ from cfs.fs.root.placement.fragments import Fragments
 from cfs.fs.root.placement.mover import Mover
 from cfs.fs.root.placement.placer import Placer
 from cfs.fs.root.placement.plans import Plans
+from cfs.fs.root.placement.processes import ProcessPlacer
 from cfs.fs.root.placement.redundancy import Redundancy
 from cfs.fs.root.placement.shortener import Shortener
+from cfs.fs.root.placement.splitter import Splitter
 from cfs.fs.root.placement.throttle import Throttle
 from cfs.fs.root.ports import Host
 from cfs.fs.root.quotas import Quotas
@@ -79,6 +82,7 @@ from cfs.fs.root.segments.rewriter import DataPath, Rewriter
 from cfs.fs.root.segments.survey import SegmentUsage, Survey
 from cfs.fs.root.segments.sweep import Sweep
 from cfs.fs.root.service import Number, RootService, plain_session_number
+from cfs.fs.root.shard_growth import ShardGrowth
 from cfs.fs.root.sites.link import Links
 from cfs.fs.root.sites.replication import SiteReplication
 from cfs.fs.root.snapshots import Snapshots
@@ -142,9 +146,7 @@ class RootServer:
         self.vault = Vault(home.master_key(), entropy)
         sweep_of_shards = Sweep(view=view, shards=shards, calls=calls)
         self.collector = self._collector(view, calls, shards, sweep_of_shards)
-        self.jobs = Jobs(
-            node=name, replica=self.replica, clock=clock, busy=self.detector.clients_queue
-        )
+        self.jobs = self._build_jobs(name, clock)
         """The runner of background jobs (`cfs.fs.root.jobs.jobs`); register job kinds first."""
         insight = self._build_checks(view, calls, shards, clock, scrub_days)
         fragments = self._build_fragments(view, calls, sweep_of_shards)
@@ -165,6 +167,7 @@ class RootServer:
         self._gateways = Gateways(self.replica, self.vault)
         self.status = self._status(node_id, view, shards, outgrown)
         self.reports = self._build_reports(name, home, shards)
+        self._build_shard_growth(view, shards, quotas)
         self._replication = self._build_replication(links, shards, all_shards, data)
         self._build_upgrades()
         self._leadership = RootLeadership(
@@ -175,14 +178,19 @@ class RootServer:
             upgrade=self._upgrade, replication=self._replication, directory=home, threads=threads,
             scheduler=scheduler, worker=self.workers["nodes"], backups=self._backup_scheduler,
         )  # fmt: skip
-        self._members = Members(node_id=node_id, host=host, view=view,
-                                worker=self.workers["members"])  # fmt: skip
+        self._members = self._build_members(node_id, host, view, calls)
         self._master = self._build_master_key(home, node_id, calls, entropy, threads)
         if data is not None:
             self._register_reencryptor(shards, data, threads)
         self._build_tiering(view, calls, shards, entropy)
         self.admin = self._admin(clock, entropy, redundancy, plans, insight)
         self.handlers = self._all_handlers(self._build_service(home, view, clock, number))
+
+    def _build_jobs(self, name: str, clock: WallClock) -> Jobs:
+        return Jobs(
+            node=name, replica=self.replica, clock=clock, busy=self.detector.clients_queue,
+            busy_at=self.detector.clients_queue_at,
+        )  # fmt: skip
 
     def _build_service(
         self, home: NodeDirectory, view: ClusterView, clock: WallClock, number: Number
@@ -201,6 +209,7 @@ class RootServer:
             **self._gateways.handlers,
             **self._rollouts.handlers,
             **self._master.handlers,
+            "raft.discard": self._members.on_discard,
             **self._backups.handlers,
             **self.tiering.handlers,
             **self._smb.handlers,
@@ -208,6 +217,11 @@ class RootServer:
             **(self._trees.handlers if self._trees is not None else {}),
             **(self._replication.handlers if self._replication is not None else {}),
         }
+
+    def _build_members(self, node_id: int, host: Host, view: ClusterView, calls: Calls) -> Members:
+        placer = ProcessPlacer(self.replica, view, self.detector, calls)
+        self._leadership.other_workers.append(placer.run)
+        return Members(node_id=node_id, host=host, view=view, worker=self.workers["members"])
 
     def _build_master_key(
         self, home: NodeDirectory, node_id: int, calls: Calls, entropy: Entropy, threads: Threads
@@ -218,6 +232,14 @@ class RootServer:
         )  # fmt: skip
         self.jobs.register(master.kind)
         return master
+
+    def _build_shard_growth(self, view: ClusterView, shards: Shards, quotas: Quotas) -> None:
+        self._growth: ShardGrowth = ShardGrowth(replica=self.replica, shards=shards, jobs=self.jobs)
+        self._growth.locks += self._restores.excluded, self.snapshots.excluded, quotas.excluded
+        self.jobs.register(self._growth.kind)
+        self._shard_commands = ShardCommands(
+            replica=self.replica, view=view, shards=shards, jobs=self.jobs, nodes=self.status.nodes
+        )
 
     def _build_snapshots(self, shards: AllShards) -> Snapshots:
         return Snapshots(replica=self.replica, shards=shards, worker=self.workers["snapshots"])
@@ -254,7 +276,7 @@ class RootServer:
             replica=self.replica, shards=shards, all_shards=all_shards, snapshots=self.snapshots,
             vault=self.vault, data=data, links=links, worker=self.workers["site"],
             client=self._trees.client, capacity=self._capacity, jobs=self.jobs,
-            resolve=self._paths.resolve, observed=self.status.observed,
+            resolve=self._paths.resolve, observed=self.status.observed, growth=self._growth,
         )  # fmt: skip
 
     def _capacity(self) -> int | None:
@@ -344,6 +366,8 @@ class RootServer:
     ) -> AdminCommands:
         self._audit: AuditLog = AuditLog(self.replica)
         self._smb = SmbCommands(self.replica, self.vault)
+        splitter = Splitter(self.replica, self.jobs)
+        self._leadership.other_workers.append(splitter.run)
         admin = AdminCommands(
             replica=self.replica,
             vault=self.vault,
@@ -356,6 +380,8 @@ class RootServer:
                 **JobCommands(self.jobs).table,
                 **NodeCommands(self.replica, redundancy, plans, self.jobs).table,
                 **insight.table,
+                **splitter.table,
+                **self._shard_commands.table,
                 **self.reports.table,
                 **self.tiering.table,
                 **self._smb.table,
@@ -421,6 +447,8 @@ class RootServer:
     def _register_rewriter(
         self, mover: Mover, fragments: Fragments, shards: Shards, data: DataPath
     ) -> None:
+        if data.dispatcher is not None:
+            data.dispatcher.throttle = fragments.throttle.receive
         rewriter = Rewriter(
             replica=self.replica, mover=mover, fragments=fragments, shards=shards, data=data,
             free=self.collector.free,
@@ -455,7 +483,7 @@ class RootServer:
 
     def _collection_suspended(self) -> bool:
         arriving = self._replication is not None and self._replication.arriving
-        return arriving or relinker.in_progress(self.jobs.active)
+        return arriving or self._growth.busy or relinker.in_progress(self.jobs.active)
 
     def _compactor(
         self, shards: Shards, data: DataPath | None, sweep_of_shards: Sweep
@@ -471,6 +499,7 @@ class RootServer:
             free=self.collector.free,
             worker=self.workers["compactor"],
             busy=self.detector.clients_queue,
+            busy_at=self.detector.clients_queue_at,
             nearly_full=self._nearly_full,
             held=lambda: self._collection_suspended() or bool(self.jobs.active("reencode")),
         )
@@ -501,12 +530,16 @@ class RootServer:
     ) -> None:
         replica, vault = self.replica, self.vault
         catalog = self.backup_catalog = BackupCatalog(replica, vault)
-        restores = Restores(
+        self._restores: Restores = Restores(
             replica=replica, vault=vault, catalog=catalog, limits=quotas, jobs=self.jobs,
             shards=AllShards(shards, lambda: view.map.shard_count),
         )  # fmt: skip
         self._backups: BackupService = BackupService(
-            replica=replica, vault=vault, catalog=catalog, worker=self.snapshots, restores=restores
+            replica=replica,
+            vault=vault,
+            catalog=catalog,
+            worker=self.snapshots,
+            restores=self._restores,
         )
         self._backup_scheduler: BackupScheduler = BackupScheduler(
             replica=replica, catalog=catalog, service=self._backups, jobs=self.jobs, shards=shards,

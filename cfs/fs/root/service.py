@@ -13,6 +13,7 @@ import hashlib
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
+import msgspec
 import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
@@ -20,8 +21,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cfs.core.api import admin as api
 from cfs.core.api import meta, root, scrub
 from cfs.core.api.cluster import Role
+from cfs.core.api.gateways import GATEWAYS_LEVEL
 from cfs.core.api.snapshots import GetSnapshots, GetSnapshotsReply
-from cfs.core.errors import NotFound, Refused, Unavailable
+from cfs.core.errors import Malformed, NotFound, Refused, Unavailable
 from cfs.core.place import domains
 from cfs.core.root import commands, records, snapshots
 from cfs.core.root.machine import check_token
@@ -32,13 +34,14 @@ from cfs.fs.root.commands.admin import AdminCommands
 from cfs.fs.root.commands.nfs import read_exports
 from cfs.fs.root.commands.s3 import read_access
 from cfs.fs.root.commands.smb import read_table
+from cfs.fs.root.gateways import read_registry
 from cfs.fs.root.health import skew
 from cfs.fs.root.health.detector import Detector
 from cfs.fs.root.health.status import StatusBuilder
-from cfs.fs.root.keys import admission
+from cfs.fs.root.keys import admission, web_names
 from cfs.fs.root.keys.vault import Vault
 from cfs.fs.root.replica import RootReplica
-from cfs.net.certificates import LEAF_VALID_S, Subject, subject_of
+from cfs.net.certificates import LEAF_VALID_S, WEB_NAMES_MAX, WEB_VALID_S, Subject, subject_of
 from cfs.net.clocks import format_time
 from cfs.net.ports import WallClock
 from cfs.net.rpc import Context, Handler
@@ -211,6 +214,7 @@ class RootService:
         if again:
             admission.check_again(state, command.role, command.name)
             return await self._replica.propose(command)
+        admission.check_node_limit(state, command.role)
         superseded = admission.claim_name(state, command.role, command.name, command.now_ms)
         node_id = await self._replica.propose(command)
         if superseded:
@@ -256,12 +260,21 @@ class RootService:
         return self._enrolled(certificate, node_id, {}, version)
 
     async def _web(
-        self, _context: Context, request: root.MakeWebCertificate, _payload: Any
+        self, context: Context, request: root.MakeWebCertificate, _payload: Any
     ) -> root.WebCertificate:
-        authority = self._vault.authority(await self._replica.read())
-        now_s = self._now_ms() // 1000
-        certificate = authority.issue_web(request.csr, names=request.names, now_s=now_s)
-        return root.WebCertificate(certificate=certificate)
+        state = await self._replica.read()
+        names, valid_s = request.names, LEAF_VALID_S
+        if len(names) > WEB_NAMES_MAX:
+            raise Malformed(f"an HTTPS certificate needs 1 to {WEB_NAMES_MAX} names")
+        # Below this level, a gateway may run a release that renews only every ten days.
+        if context.peer.role == Role.GATEWAY and self._replica.require().level >= GATEWAYS_LEVEL:
+            domains, valid_s = read_registry(self._vault, state).domains, WEB_VALID_S
+            names = tuple(name for name in names if web_names.is_allowed(name, domains))
+        certificate = self._vault.authority(state).issue_web(
+            request.csr, names=names, now_s=self._now_ms() // 1000, valid_s=valid_s
+        )
+        omitted = tuple(name for name in request.names if name not in names)
+        return root.WebCertificate(certificate=certificate, omitted=omitted)
 
     async def _issue_interim(self, peer: Any, csr: bytes, now_ms: int) -> root.EnrolReply:
         """Issue a short-lived certificate with which a peer can connect to renew its own.
@@ -322,11 +335,13 @@ class RootService:
     ) -> root.HeartbeatReply:
         self._replica.require()
         node = self._view.node(request.node_id)
-        if node is None or (node.name, node.role) != (context.peer.name, context.peer.role):
+        if node is None or (node.member_name, node.role) != (context.peer.name, context.peer.role):
             raise Refused(f"{context.peer.role} {context.peer.name} is not node {request.node_id}")
         now = trio.current_time()
+        if node.parent:  # a node's clock counts once for the median
+            request = msgspec.structs.replace(request, now_ms=0)
         self._detector.beat(now, request)
-        ahead_ms = self._median_clock.ahead_ms(self._detector.beats, now, request.node_id)
+        ahead_ms = self._median_clock.ahead_ms(self._detector.beats, now, node.main_id)
         return root.HeartbeatReply(
             epoch=self._view.epoch, ahead_ms=ahead_ms, avoid_leaders=self._avoid_leaders()
         )

@@ -20,6 +20,7 @@
     reclaim    frees the space of deleted fragments
     recovery   replays the logs into the index after a crash, or rebuilds the index
     index      fragment locations and dedupe entries, in LMDB
+    encodings  lists the fragments that need re-encoding
     entry      the index entry of a fragment
     scan       reads a log record by record, skipping damage and holes
     volume     the append-only log files

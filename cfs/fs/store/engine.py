@@ -29,6 +29,7 @@ from collections.abc import Sequence
 
 import lmdb
 
+from cfs.core.api.moving import Encoding
 from cfs.core.errors import CfsError, Corrupt, NoSpace, NotFound, Unavailable
 from cfs.core.levels import Newer
 from cfs.core.segment.record import ALIGNMENT, HEADER_BYTES_MAX, Record, Tombstone, blocks_match
@@ -268,6 +269,12 @@ class Disk:
             else:
                 self.warnings.pop("index", None)
 
+    def classify(self, encoding: Encoding, limit: int) -> None:
+        """Extend the list of fragments to re-encode, unless a checkpoint has to come first."""
+        with self._write_lock:
+            if self.usable and not self.checkpoint_due:
+                self._index.classify(encoding, limit)
+
     def note_loss(self) -> None:
         """Durably record that this node lost fragments, so that the cluster rebuilds them.
 
@@ -327,8 +334,7 @@ class Disk:
         if swapped and locations:
             append_late_tombstones(self._log, swapped, self._clock.time_ns())
         for delete in deletes:
-            for segment in delete.segments:
-                self._index.forget(segment)
+            self._index.forget_all(delete.segments)
         punch_dead(self._log, self._index, PUNCHES_MAX)
 
     def _superseded(

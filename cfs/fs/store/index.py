@@ -8,6 +8,9 @@ Owns the keys of one `cfs.core.kv.Store`. Numbers big endian:
     P volume(4) offset(8)        length(4): a dead record whose blocks are not known to be free
     V volume(4)                  use of a volume: fragments(4) stored(8) raw(8) sealed(8)
     H segment(16)                wall clock(8), s, of a client's last read; only with a tier
+    O segment(16) index(2)       empty: a fragment with another encoding than `M encoding` (level 4)
+    M encoding                   data(2) parity(2) longest replicated segment(4); while `O` is being
+                                 built, followed by the `F` key at which that continues
     M tiered                     stubs(8), and for those of fragment 0: segments(8) bytes(8)
     M position                   volume(4) offset(8): the index holds every record before it
     M corrupt, M lost            counters(8)
@@ -35,12 +38,16 @@ from __future__ import annotations
 
 import struct
 import threading
-from collections.abc import Iterable, Iterator
+from bisect import bisect_right
+from collections.abc import Collection, Iterable, Iterator
+from itertools import islice
 
 import lmdb
 import msgspec
 from sortedcontainers import SortedDict
 
+from cfs.core.api.cluster import Profile
+from cfs.core.api.moving import Encoding
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import Corrupt, Unavailable
 from cfs.core.formats import Format
@@ -62,6 +69,7 @@ _u16, _u32, _u64 = (struct.Struct(form) for form in (">H", ">I", ">Q"))
 _POSITION, _CORRUPT, _SCRUB = b"Mposition", b"Mcorrupt", b"Mscrub"
 _LOST, _LOST_MS, _FORMAT_KEY = b"Mlost", b"Mlostms", b"Mformat"
 _TIERED, _tiered = b"Mtiered", struct.Struct(">QQQ")
+_ENCODING, _encoding = b"Mencoding", struct.Struct(">HHI")
 _VERSION, _STUB_VERSION = 1, 2
 _encode_ref = packer(ChunkRef)
 _decode_ref = msgspec.msgpack.Decoder(ChunkRef).decode
@@ -86,6 +94,12 @@ class FragmentIndex:
         self.stubs, self.tiered_segments, self.tiered_bytes = _tiered.unpack(
             self._get(_TIERED) or bytes(_tiered.size)
         )
+        self._tracked: tuple[Encoding, bytes] | None = None
+        """The encoding that the `O` keys refer to, and the key from which they are outdated."""
+        if stored := self._get(_ENCODING):
+            data, parity, longest = _encoding.unpack_from(stored)
+            encoding = Encoding(profile=Profile(data, parity), replicated_bytes_max=longest)
+            self._tracked = encoding, stored[_encoding.size :]
         position = self._get(_POSITION)
         self.position: tuple[int, int] | None = _location.unpack(position) if position else None
         self.corrupt_reads = self._number(_CORRUPT)
@@ -127,6 +141,10 @@ class FragmentIndex:
         for key, value in self._scan(start, b"G"):
             yield key[1:17], _u16.unpack_from(key, 17)[0], _decode(value)
 
+    def holding(self, segments: Collection[bytes]) -> list[bytes]:
+        """Return those of the segments that may have a fragment on this disk."""
+        return self._present(b"F", segments)
+
     def insert(self, segment: bytes, index: int, entry: Entry) -> None:
         """Index a fragment, marking any earlier record of it on this disk as dead."""
         self.remove(segment, index, keep=(entry.volume, entry.offset))
@@ -134,6 +152,8 @@ class FragmentIndex:
         with self._lock:
             self._pending[b"F" + segment + _u16.pack(index)] = value
             self._count(index, entry, 1)
+            if self._tracked and _differs(entry, self._tracked[0]):
+                self._pending[b"O" + segment + _u16.pack(index)] = b""
 
     def remove(
         self, segment: bytes, index: int, *, keep: tuple[int, int] | None = None
@@ -151,6 +171,8 @@ class FragmentIndex:
             if was_read:
                 self._pending[b"H" + segment] = None
             self._count(index, entry, -1)
+            if self._tracked and (self._tracked[1] or _differs(entry, self._tracked[0])):
+                self._pending[b"O" + segment + _u16.pack(index)] = None
         if keep != (entry.volume, entry.offset):
             self.add_dead(entry.volume, entry.offset, entry.span)
         return entry
@@ -214,6 +236,37 @@ class FragmentIndex:
         with self._lock:
             self._pending[_SCRUB] = progress
 
+    # --- fragments to re-encode ----------------------------------------------------------------
+
+    def tracks(self, encoding: Encoding) -> bool:
+        """Return whether `misencoded` yields every fragment that lacks this encoding."""
+        return self._tracked == (encoding, b"")
+
+    def misencoded(self, segment: bytes, index: int) -> Iterator[tuple[bytes, int, Entry]]:
+        """Yield the fragments that lack the tracked encoding, with a cursor as for `after`."""
+        start = b"O" + segment + _u16.pack(index) + b"\0" if segment else b"O"
+        for key, _ in self._scan(start, b"P"):
+            if (value := self._get(b"F" + key[1:])) is not None:
+                yield key[1:17], _u16.unpack_from(key, 17)[0], _decode(value)
+
+    def classify(self, encoding: Encoding, limit: int) -> None:
+        """Compare the next fragments with an encoding; repeat until the index `tracks` it."""
+        if self.tracks(encoding):
+            return
+        start = self._tracked[1] if self._tracked and self._tracked[0] == encoding else b"F"
+        page = list(islice(self._scan(start, b"G"), limit + 1))
+        changes: dict[bytes, bytes | None] = {}
+        for key, value in page[:limit]:
+            mark = b"" if _differs(_decode(value), encoding) else None
+            if self._get(b"O" + key[1:]) != mark:
+                changes[b"O" + key[1:]] = mark
+        resume = page[limit][0] if len(page) > limit else b""
+        profile, longest = encoding.profile, encoding.replicated_bytes_max
+        changes[_ENCODING] = _encoding.pack(profile.data, profile.parity, longest) + resume
+        with self._lock:
+            self._pending.update(changes)
+            self._tracked = encoding, resume
+
     # --- dedupe --------------------------------------------------------------------------------
 
     def find(self, chunk_id: bytes) -> ChunkRef | None:
@@ -244,6 +297,11 @@ class FragmentIndex:
             if ref and ref.segment == segment:
                 rows[-1][1].append(ref)
         return rows
+
+    def forget_all(self, segments: Collection[bytes]) -> None:
+        """Remove the dedupe entries that point to any of the segments."""
+        for segment in self._present(b"R", segments):
+            self.forget(segment)
 
     def forget(self, segment: bytes) -> None:
         """Remove the dedupe entries that point to a data segment."""
@@ -336,6 +394,30 @@ class FragmentIndex:
                 yield next_key, changed
             next_key = next(keys, None)
 
+    def _present(self, prefix: bytes, segments: Collection[bytes]) -> list[bytes]:
+        """Return the segments that have a key under a prefix, and perhaps some that just had one.
+
+        Every disk is told of every deleted segment. Each lookup skips to the next segment that this
+        disk knows, so a run of ids, as a large file has, costs only the disk's share of it.
+        """
+        if not segments:
+            return []
+        names = sorted(segments)
+        start, end = prefix + names[0], prefix_end(prefix + names[-1])
+        with self._lock:
+            levels = (self._pending, self._frozen)
+            found = {key[1:17] for level in levels for key in level.irange(start, end)}
+        at = 0
+        try:
+            while at < len(names) and (
+                row := next(self._store.scan(prefix + names[at], end), None)
+            ):
+                found.add(row[0][1:17])
+                at = bisect_right(names, row[0][1:17], at + 1)
+        except (Corrupt, lmdb.Error) as error:
+            raise self._damage(error) from error
+        return [name for name in names if name in found]
+
     def _damage(self, error: Exception) -> IndexDamaged:
         self.damaged = True
         return IndexDamaged(f"the fragment index is damaged ({error}) and is being rebuilt")
@@ -361,6 +443,10 @@ class FragmentIndex:
 
 
 _USE_FIELDS = ("fragments", "stored", "raw", "sealed")
+
+
+def _differs(entry: Entry, encoding: Encoding) -> bool:
+    return not encoding.matches(entry.data, entry.parity, entry.segment_length)
 
 
 def _encode(entry: Entry) -> bytes:

@@ -67,7 +67,7 @@ def tombstones_for(index: FragmentIndex, deletes: Iterable[Delete]) -> list[Tomb
     """Return one tombstone for each stored fragment that the deletes cover."""
     entries: dict[tuple[bytes, int], Entry | None] = {}
     for delete in deletes:
-        for segment in delete.segments:
+        for segment in index.holding(delete.segments):
             entries.update({(segment, i): entry for i, entry in index.of_segment(segment)})
         for segment, number in delete.fragments:
             entries[segment, number] = index.get(segment, number)

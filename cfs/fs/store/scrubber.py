@@ -209,8 +209,7 @@ class Scrubber:
 
     def _forget(self, _context: Context, request: scrub.ForgetEntries, _payload: Any) -> Empty:
         for committer in self._committers():
-            for segment in request.segments:
-                committer.disk.index.forget(segment)
+            committer.disk.index.forget_all(request.segments)
         return Empty()
 
     # --- the pass

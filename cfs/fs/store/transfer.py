@@ -13,7 +13,7 @@ checksums differ from those that another node read back from its disk.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Protocol
 
@@ -333,9 +333,9 @@ def page_of(disk: Disk, request: ListHeld, limit: int) -> tuple[list[Held], _Key
     groups = frozenset(request.groups)
     rows: list[Held] = []
     sound, omit = disk.usable, request.omit
-    entries: Iterator[tuple[bytes, int, Entry]] = disk.index.after(
-        request.after, request.after_index
-    )
+    tracked = omit is not None and disk.index.tracks(omit)
+    scan = disk.index.misencoded if tracked else disk.index.after
+    entries = scan(request.after, request.after_index)
     for scanned, (segment, index, entry) in enumerate(entries, start=1):
         omitted = omit is not None and omit.matches(entry.data, entry.parity, entry.segment_length)
         if not omitted and placement_group_of(SegmentId(segment), request.group_count) in groups:

@@ -36,6 +36,8 @@ class StreamBody:
         self._left = head.length
         self._chunked = head.chunked
         self._first = True
+        self._error: BadRequest | None = None
+        """The framing error after which the start of the next request is unknown."""
         self._stream = stream
         self._buffered = buffered
 
@@ -101,8 +103,14 @@ class StreamBody:
         if self.done:
             return 0
         await self._begin()
+        if self._error is not None:
+            raise self._error
         if not self._left:
-            await self._next_chunk()
+            try:
+                await self._next_chunk()
+            except (BadRequest, Gone) as error:
+                self._error = _to_bad_request(error) if isinstance(error, Gone) else error
+                raise
             if not self._left:
                 return 0
         count = min(self._left, len(buffer))
@@ -141,9 +149,9 @@ class StreamBody:
         self._left = int(size_line[1], 16)
         if self._left:
             return
-        self._chunked = False
         for _ in range(TRAILERS_MAX):
             if await self._line() == b"\r\n":
+                self._chunked = False
                 return
         raise BadRequest(400, f"the body has more than {TRAILERS_MAX} trailer lines")
 

@@ -51,8 +51,11 @@ class Dispatcher:
         self._running: dict[bytes, trio.Event] = {}
         self._replies: OrderedDict[bytes, tuple[float, Reply]] = OrderedDict()
 
-    async def answer(self, call: Call) -> Reply:
-        """Return the reply to a call. Raises Unanswered."""
+    async def answer(self, call: Call, *, cache: bool = True) -> Reply:
+        """Return the reply to a call. Raises Unanswered.
+
+        Pass `cache=False` for a host without access, whose calls must not evict cached replies.
+        """
         program = self._programs.get(call.program)
         if program is None:
             return (reply_header(call.xid, Accepted.PROG_UNAVAIL),)
@@ -64,7 +67,8 @@ class Dispatcher:
         procedure = program[call.version].get(call.procedure)
         if procedure is None or not (procedure.udp or call.origin.tcp):
             return (reply_header(call.xid, Accepted.PROC_UNAVAIL),)
-        return await (self._execute_once if procedure.cached else _execute)(procedure, call)
+        execute = self._execute_once if procedure.cached and cache else _execute
+        return await execute(procedure, call)
 
     async def _execute_once(self, procedure: Procedure, call: Call) -> Reply:
         # An unprivileged user on the client's machine must not receive or preempt its replies.

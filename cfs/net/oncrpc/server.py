@@ -32,6 +32,8 @@ CALLS_MAX = 512
 """The limit on concurrent RPC calls over TCP; each may hold a message of the maximum size."""
 CLIENT_CALLS_MAX = 128
 CONNECTION_CALLS_MAX = 32
+STRANGER_CALLS_MAX = 32
+"""The separate limit on calls from addresses without access, which may never read their replies."""
 DATAGRAM_CALLS_MAX = 256
 DATAGRAM_BYTES_MAX = 8192
 IDLE_S = 360.0
@@ -80,6 +82,7 @@ class Server:
         self._running: dict[trio.CancelScope, Origin] = {}
         self._abandoned: set[str] = set()
         self._calls = trio.Semaphore(CALLS_MAX)
+        self._stranger_calls = trio.Semaphore(STRANGER_CALLS_MAX)
         self._client_calls: dict[str, trio.Semaphore] = {}
         self._datagram_calls = 0
 
@@ -139,7 +142,8 @@ class Server:
         with trio.CancelScope() as scope, suppress(Unanswered):
             self._running[scope] = call.origin
             try:
-                return await self._dispatcher.answer(call)
+                known = self._is_known(call.origin.address)
+                return await self._dispatcher.answer(call, cache=known)
             finally:
                 del self._running[scope]
         return None
@@ -178,7 +182,8 @@ class Server:
                 while not scope.cancel_called:
                     scope.deadline = trio.current_time() + idle_s
                     call = decode_call(await connection.stream.receive(), connection.origin)
-                    slots = await _acquire(connection.calls, of_client, self._calls)
+                    of_all = self._calls if self._is_known(address) else self._stranger_calls
+                    slots = await _acquire(connection.calls, of_client, of_all)
                     self._nursery.start_soon(self._reply, connection, call, slots)
                     del call  # an idle connection must not retain a large message
         except XdrError as error:

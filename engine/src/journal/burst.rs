@@ -9,6 +9,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::time::{Duration, Instant};
 
 use pyo3::prelude::{FromPyObject, IntoPyObject, pyclass};
+use pyo3::pybacked::PyBackedBytes;
 use rustix::event::{PollFd, PollFlags};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -31,6 +32,7 @@ pub struct Grant {
     appends: bool,
     synced: bool,
     size: u64,
+    dirty: Option<(u64, PyBackedBytes, u64)>,
     records_max: usize,
     bytes_max: usize,
     record_bytes_max: usize,
@@ -86,7 +88,12 @@ pub fn run<'a>(
     quorum: Quorum<'a>,
     first: &[u8],
 ) -> Outcome {
-    let (began, outcome) = (Instant::now(), Outcome::default());
+    let pending = grant.dirty.as_ref().map(|&(offset, ref data, time_ns)| Run {
+        offset,
+        data: data.to_vec(),
+        time_ns,
+    });
+    let (began, outcome) = (Instant::now(), Outcome { pending, ..Outcome::default() });
     let mut burst = Burst { device, grant, keys, quorum, began, size: grant.size, outcome };
     let mut unanswered = first.to_vec();
     let result = contain(|| {

@@ -2,5 +2,6 @@
 #![forbid(unsafe_code)]
 
 pub mod protocol;
+mod smc;
 pub mod stream;
 pub mod trust;

@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::Errno;
 use rustls::{ClientConnection, Connection, ServerConnection};
-use webpki::KeyUsage;
 
-use super::trust::{Policy, Trust, refused};
+use super::smc;
+use super::trust::{Policy, Side, Trust, refused};
 
 /// rustls reads 4 KiB at a time, which would cost a system call each.
 const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
@@ -35,6 +35,8 @@ pub struct Stream {
     trust: Arc<Trust>,
     verified: Option<(Arc<Policy>, Instant)>,
     peer: String,
+    /// Nothing was received since the last `send`, so a read would most likely find no data.
+    awaits_peer: bool,
 }
 
 impl Stream {
@@ -45,7 +47,7 @@ impl Stream {
         alpn: Option<&[u8]>,
         deadline: Instant,
     ) -> io::Result<Self> {
-        let socket = dial(endpoint, deadline)?;
+        let socket = dial(endpoint, trust.rdma, deadline)?;
         let mut config = trust.policy().client.clone();
         config.alpn_protocols.extend(alpn.map(<[u8]>::to_vec));
         let tls = ClientConnection::new(Arc::new(config), socket.peer_addr()?.ip().into());
@@ -87,13 +89,12 @@ impl Stream {
         if self.verified.as_ref().is_some_and(current) {
             return Ok(());
         }
-        let usage = match self.tls {
-            Connection::Client(_) => KeyUsage::server_auth(),
-            Connection::Server(_) => KeyUsage::client_auth(),
+        let side = match self.tls {
+            Connection::Client(_) => Side::Server,
+            Connection::Server(_) => Side::Client,
         };
         let certificate = self.tls.peer_certificates().and_then(<[_]>::first);
-        self.peer =
-            policy.verifier.member(certificate.ok_or_else(|| refused("missing"))?, usage)?;
+        self.peer = policy.verifier.member(certificate.ok_or_else(|| refused("missing"))?, side)?;
         self.verified = Some((policy, Instant::now()));
         Ok(())
     }
@@ -105,6 +106,7 @@ impl Stream {
         if accepted != parts.iter().map(|part| part.len()).sum::<usize>() {
             return Err(ErrorKind::WriteZero.into());
         }
+        self.awaits_peer = true;
         self.flush(deadline)
     }
 
@@ -131,8 +133,14 @@ impl Stream {
         socket.set_nonblocking(true)?;
         tls.set_buffer_limit(None); // `send` flushes before it returns
         let socket = BufReader::with_capacity(RECEIVE_BUFFER_BYTES, socket);
-        let mut stream =
-            Self { socket, tls, trust: trust.clone(), verified: None, peer: String::new() };
+        let mut stream = Self {
+            socket,
+            tls,
+            trust: trust.clone(),
+            verified: None,
+            peer: String::new(),
+            awaits_peer: false,
+        };
         stream.flush(deadline)?;
         while stream.tls.is_handshaking() {
             stream.pull(deadline)?;
@@ -153,6 +161,10 @@ impl Stream {
 
     /// Decrypt more of the input, or wait until there is some.
     fn pull(&mut self, deadline: Instant) -> io::Result<()> {
+        if std::mem::take(&mut self.awaits_peer) && self.socket.buffer().is_empty() {
+            let timeout = deadline.saturating_duration_since(Instant::now());
+            poll(&mut [PollFd::new(self, PollFlags::IN)], timeout)?;
+        }
         match self.tls.read_tls(&mut self.socket) {
             Ok(0) => Err(ErrorKind::UnexpectedEof.into()),
             Ok(_) => self.tls.process_new_packets().map(drop).map_err(io::Error::other),
@@ -188,10 +200,11 @@ fn time_left(deadline: Instant) -> io::Result<Duration> {
 }
 
 /// Try a host's addresses in order, leaving half of the time for those that follow.
-fn dial(endpoint: &Endpoint, deadline: Instant) -> io::Result<TcpStream> {
+fn dial(endpoint: &Endpoint, rdma: bool, deadline: Instant) -> io::Result<TcpStream> {
+    let connect = if rdma { smc::connect } else { TcpStream::connect_timeout };
     let mut failure = ErrorKind::AddrNotAvailable.into();
     for address in resolve(endpoint, deadline)? {
-        match TcpStream::connect_timeout(&address, time_left(deadline)? / 2) {
+        match connect(&address, time_left(deadline)? / 2) {
             Ok(socket) => return Ok(socket),
             Err(error) => failure = error,
         }

@@ -4,36 +4,50 @@
 //! than those of `cfs.net.tls`: there is no grace period and no tolerance for wrong clocks, since
 //! a refused peer can still use RPC.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::io;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::version::TLS13;
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme};
+use rustls::{
+    ClientConfig, DigitallySignedStruct, DistinguishedName, RootCertStore, ServerConfig,
+    SignatureScheme,
+};
 use webpki::{EndEntityCert, KeyUsage};
 
+/// How far ahead a certificate that stays in use is verified, in seconds.
+const AHEAD_S: u64 = 600;
+/// Remembered certificates, of under 1 KiB each.
+const ACCEPTED_MAX: usize = 4096;
+
 /// The current policy, shared by all connections of a process.
-pub struct Trust(RwLock<Arc<Policy>>);
+pub struct Trust {
+    policy: RwLock<Arc<Policy>>,
+    /// Whether outgoing connections offer RDMA.
+    pub(super) rdma: bool,
+}
 
 impl Trust {
-    pub fn new(policy: Policy) -> Self {
-        Self(RwLock::new(Arc::new(policy)))
+    pub fn new(policy: Policy, rdma: bool) -> Self {
+        Self { policy: RwLock::new(Arc::new(policy)), rdma }
     }
 
     /// Apply a policy to new connections, and to open ones before their next request.
     pub fn replace(&self, policy: Policy) {
-        *self.0.write() = Arc::new(policy);
+        *self.policy.write() = Arc::new(policy);
     }
 
     pub fn policy(&self) -> Arc<Policy> {
-        self.0.read().clone()
+        self.policy.read().clone()
     }
 }
 
@@ -57,11 +71,11 @@ impl Policy {
         for authority in CertificateDer::pem_slice_iter(ca_bundle) {
             roots.add(authority?)?;
         }
-        let roots = Arc::new(roots);
         #[allow(deprecated, reason = "ring lacks post-quantum key exchange, as does OpenSSL 3.0")]
         let provider: Arc<CryptoProvider> = Arc::new(ring::default_provider());
         let algorithms = provider.signature_verification_algorithms;
-        let verifier = Arc::new(Verifier { roots: roots.clone(), revoked, algorithms });
+        let verifier =
+            Arc::new(Verifier { roots, revoked, algorithms, accepted: Mutex::default() });
 
         let mut client = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&TLS13])?
@@ -70,30 +84,64 @@ impl Policy {
             .with_client_auth_cert(chain.clone(), key.clone_key())?;
         client.resumption = Resumption::disabled();
 
-        let callers = WebPkiClientVerifier::builder_with_provider(roots, provider.clone());
         let mut server = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])?
-            .with_client_cert_verifier(callers.build()?)
+            .with_client_cert_verifier(verifier.clone())
             .with_single_cert(chain, key)?;
         server.send_tls13_tickets = 0;
         Ok(Self { client, server, verifier })
     }
 }
 
+/// The side of a connection that presents a certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Side {
+    Client,
+    Server,
+}
+
+/// A certificate's member URI, and the Unix times at which it is known to be valid.
+type Accepted = (String, RangeInclusive<u64>);
+
 #[derive(Debug)]
 pub(super) struct Verifier {
-    roots: Arc<RootCertStore>,
+    roots: RootCertStore,
     revoked: HashSet<u64>,
     algorithms: WebPkiSupportedAlgorithms,
+    /// The CA's P-384 signature takes a millisecond to verify. A new policy starts empty.
+    accepted: Mutex<HashMap<(Vec<u8>, Side), Accepted>>,
 }
 
 impl Verifier {
     /// Check a certificate's issuer, dates, usage and serial number; return its member URI.
-    pub(super) fn member(&self, der: &CertificateDer<'_>, usage: KeyUsage) -> io::Result<String> {
+    pub(super) fn member(&self, der: &CertificateDer<'_>, side: Side) -> io::Result<String> {
+        let (key, now) = ((der.to_vec(), side), UnixTime::now().as_secs());
+        let known = self.accepted.lock().get(&key).cloned();
+        let until = |end| self.verify(der, side, end).map(|uri| (uri, now..=end));
+        let (uri, valid) = match known {
+            Some((uri, valid)) if valid.contains(&now) => return Ok(uri),
+            // A certificate that is valid at two times is valid between them.
+            Some((_, valid)) if *valid.end() < now => until(now + AHEAD_S).or_else(|_| until(now)),
+            _ => until(now),
+        }?;
+        let mut accepted = self.accepted.lock();
+        if accepted.len() >= ACCEPTED_MAX {
+            accepted.clear();
+        }
+        accepted.insert(key, (uri.clone(), valid));
+        Ok(uri)
+    }
+
+    fn verify(&self, der: &CertificateDer<'_>, side: Side, time_s: u64) -> io::Result<String> {
+        let time = UnixTime::since_unix_epoch(Duration::from_secs(time_s));
+        let usage = match side {
+            Side::Client => KeyUsage::client_auth(),
+            Side::Server => KeyUsage::server_auth(),
+        };
         let certificate = EndEntityCert::try_from(der).map_err(refused)?;
         let (algorithms, roots) = (self.algorithms.all, &self.roots.roots);
         certificate
-            .verify_for_usage(algorithms, roots, &[], UnixTime::now(), usage, None, None)
+            .verify_for_usage(algorithms, roots, &[], time, usage, None, None)
             .map_err(refused)?;
         let serial = certificate.serial().iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
         if self.revoked.contains(&serial) {
@@ -120,8 +168,47 @@ impl ServerCertVerifier for Verifier {
         _now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         // `Stream::connect` compares the URI before it sends any data.
-        self.member(certificate, KeyUsage::server_auth())
+        self.member(certificate, Side::Server)
             .map(|_| ServerCertVerified::assertion())
+            .map_err(|error| rustls::Error::General(error.to_string()))
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _message: &[u8],
+        _certificate: &CertificateDer<'_>,
+        _signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(rustls::PeerIncompatible::Tls12NotOffered.into())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+impl ClientCertVerifier for Verifier {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[] // a member has only one certificate to choose from
+    }
+
+    fn verify_client_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        _intermediates: &[CertificateDer<'_>],
+        _now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        self.member(certificate, Side::Client)
+            .map(|_| ClientCertVerified::assertion())
             .map_err(|error| rustls::Error::General(error.to_string()))
     }
 

@@ -15,6 +15,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 
+use crate::failpoint;
 use crate::latency::Served;
 use crate::net::protocol::ALPN;
 use crate::net::trust::{self, Policy};
@@ -24,9 +25,19 @@ pub fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<Trust>()?;
     module.add_class::<journal::JournalLink>()?;
     module.add_function(wrap_pyfunction!(journal::serve_burst, module)?)?;
+    module.add_function(wrap_pyfunction!(set_failpoint, module)?)?;
     module.add_class::<reader::Reader>()?;
     module.add_class::<reader::Device>()?;
     module.add_class::<server::Server>()
+}
+
+#[pyfunction]
+fn set_failpoint(name: &str, armed: bool) -> PyResult<bool> {
+    match name {
+        "fetch" => Ok(failpoint::FETCH.set(armed)),
+        "serve" => Ok(failpoint::SERVE.set(armed)),
+        _ => Err(PyValueError::new_err(format!("{name} is not a failpoint"))),
+    }
 }
 
 /// Key, certificate and CA bundle, as in `cfs.net.identity.Identity`.
@@ -38,8 +49,9 @@ pub struct Trust(pub Arc<trust::Trust>);
 #[pymethods]
 impl Trust {
     #[new]
-    fn new(identity: Identity, revoked: Vec<u64>) -> PyResult<Self> {
-        Ok(Self(Arc::new(trust::Trust::new(policy(&identity, revoked)?))))
+    #[pyo3(signature = (identity, revoked, *, rdma = false))]
+    fn new(identity: Identity, revoked: Vec<u64>, rdma: bool) -> PyResult<Self> {
+        Ok(Self(Arc::new(trust::Trust::new(policy(&identity, revoked)?, rdma))))
     }
 
     fn replace(&self, identity: Identity, revoked: Vec<u64>) -> PyResult<()> {

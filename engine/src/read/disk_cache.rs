@@ -63,7 +63,7 @@ impl DiskCache {
     ) -> Option<T> {
         let mut has_hole = false;
         let result = self.unless_hung(|| self.read_file(segment, range)).and_then(|mut data| {
-            has_hole = data.chunks_exact(8).any(|word| word == [0; 8]);
+            has_hole = data.chunks_exact(8).fold(false, |found, word| found | (word == [0; 8]));
             match verify(&mut data) {
                 Err(error) if error.kind() != ErrorKind::InvalidData => {
                     Err(ErrorKind::NotFound.into()) // a missing key is no fault of the disk

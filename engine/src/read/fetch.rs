@@ -5,7 +5,6 @@
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
-use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -15,6 +14,7 @@ use super::disk_cache::{DiskCache, Fill};
 use super::extent::{Chunk, Segment};
 use super::nodes::{Node, Nodes};
 use crate::chunk::Keys;
+use crate::failpoint;
 use crate::net::protocol::{ABSENT, ANY, FOUND, LENGTH_MAX, Request, SegmentId};
 use crate::net::stream::Stream;
 
@@ -29,9 +29,6 @@ const PARTS_MAX: usize = 1024;
 /// How long Python reads a segment that was absent or damaged.
 const RETRY_SEGMENT: Duration = Duration::from_secs(10);
 const FAILED_SEGMENTS_MAX: usize = 4096;
-
-/// Called before a thread blocks, with the socket that it waits for if there is just one.
-pub type BeforeWait<'a> = &'a mut dyn FnMut(Option<BorrowedFd<'_>>);
 
 /// A range of a chunk's plaintext.
 pub struct Part {
@@ -71,16 +68,12 @@ impl Fetcher {
     }
 
     /// Return the verified plaintext of each part, and the segment ranges that nodes supplied.
-    pub fn fetch(
-        &self,
-        parts: &[Part],
-        before_wait: BeforeWait<'_>,
-    ) -> io::Result<(Vec<Vec<u8>>, Vec<Span>)> {
+    pub fn fetch(&self, parts: &[Part]) -> io::Result<(Vec<Vec<u8>>, Vec<Span>)> {
+        failpoint::FETCH.pass();
         let disk = self.disk.get();
         let mut plains = vec![Vec::new(); parts.len()];
         let mut spans = spans_of(parts)?;
-        if let Some(disk) = disk.filter(|_| !spans.is_empty()) {
-            before_wait(None);
+        if let Some(disk) = disk {
             spans.retain(|span| {
                 let decode = |stored: &mut [u8]| self.decode(span, parts, stored);
                 let Some(mut decoded) = disk.read(&span.segment.id, &span.range, decode) else {
@@ -91,7 +84,7 @@ impl Fetcher {
             });
         }
         let mut buffers: Vec<_> = spans.iter().map(|span| vec![0; span.range.len()]).collect();
-        self.download(spans.iter().zip(&mut buffers), before_wait)?;
+        self.download(spans.iter().zip(&mut buffers))?;
         for (span, stored) in spans.iter().zip(&mut buffers) {
             let copies = disk.map(|_| ciphertext_of(span, parts, stored)); // decoding overwrites it
             let decoded = self.decode(span, parts, stored);
@@ -118,7 +111,6 @@ impl Fetcher {
     fn download<'a>(
         &self,
         spans: impl Iterator<Item = (&'a Span, &'a mut Vec<u8>)>,
-        before_wait: BeforeWait<'_>,
     ) -> io::Result<()> {
         let mut gets = Vec::new();
         for (span, buffer) in spans {
@@ -130,7 +122,7 @@ impl Fetcher {
             }
         }
         while !gets.is_empty() {
-            gets = self.exchange(gets, before_wait)?;
+            gets = self.exchange(gets)?;
         }
         Ok(())
     }
@@ -161,11 +153,7 @@ impl Fetcher {
     }
 
     /// Send each request to its next node, then receive the replies. Return the absent ones.
-    fn exchange<'a>(
-        &self,
-        gets: Vec<Get<'a>>,
-        before_wait: BeforeWait<'_>,
-    ) -> io::Result<Vec<Get<'a>>> {
+    fn exchange<'a>(&self, gets: Vec<Get<'a>>) -> io::Result<Vec<Get<'a>>> {
         let mut batches: Vec<(Arc<Node>, Vec<Get<'a>>)> = Vec::new();
         for mut get in gets {
             let Some(node) = get.nodes.pop() else {
@@ -178,11 +166,10 @@ impl Fetcher {
         }
         let mut streams = Vec::new();
         for (node, batch) in &batches {
-            streams.push(self.send(node, batch, before_wait).map_err(|error| node.fail(&error))?);
+            streams.push(self.send(node, batch).map_err(|error| node.fail(&error))?);
         }
         let mut absent = Vec::new();
         for ((node, batch), mut stream) in batches.into_iter().zip(streams) {
-            before_wait((batch.len() == 1).then(|| stream.as_fd()));
             for get in batch {
                 if !receive(&mut stream, get.out).map_err(|error| node.fail(&error))? {
                     absent.push(get);
@@ -193,18 +180,10 @@ impl Fetcher {
         Ok(absent)
     }
 
-    fn send(
-        &self,
-        node: &Node,
-        gets: &[Get<'_>],
-        before_wait: BeforeWait<'_>,
-    ) -> io::Result<Stream> {
+    fn send(&self, node: &Node, gets: &[Get<'_>]) -> io::Result<Stream> {
         let mut stream = match node.reuse() {
             Some(stream) => stream,
-            None => {
-                before_wait(None);
-                self.nodes.connect(node, Instant::now() + TIMEOUT)?
-            }
+            None => self.nodes.connect(node, Instant::now() + TIMEOUT)?,
         };
         let mut message = Vec::new();
         gets.iter().for_each(|get| get.request.encode(&mut message));

@@ -23,7 +23,7 @@ use crate::latency::Served;
 use crate::net::trust::Trust;
 use crate::pool::{Pool, contain};
 use extent::{ChunkId, Extent};
-use fetch::{BeforeWait, Fetcher, Part};
+use fetch::{Fetcher, Part};
 use nodes::Nodes;
 use readahead::{BLOCK_BYTES, Buffer, Source};
 use tables::{Table, Tables};
@@ -73,7 +73,7 @@ impl Reader {
     /// Start a fetch, unless it is certain to fail. Python limits how many are in flight.
     pub fn submit(self: &Arc<Self>, ticket: u64, parts: Vec<Part>) -> bool {
         let (reader, accepted) = (self.clone(), self.fetcher.accepts(&parts));
-        let job = move || reader.completions.post((ticket, reader.fetch(&parts, &mut |_| {}).ok()));
+        let job = move || reader.completions.post((ticket, reader.fetch(&parts).ok()));
         accepted && self.pool.run(job).is_ok()
     }
 
@@ -89,7 +89,6 @@ impl Reader {
         extents: &[Extent],
         range: &Range<u64>,
         sequential: bool,
-        before_wait: BeforeWait<'_>,
     ) -> io::Result<Vec<Slice>> {
         let extents: Vec<_> = extents.iter().filter_map(|extent| extent.trim(range)).collect();
         let (mut parts, mut claims, mut buffered) = (Vec::new(), Vec::new(), Vec::new());
@@ -114,7 +113,7 @@ impl Reader {
 
         // Each chunk's plaintext, and the offset in the chunk at which it starts.
         let mut plains: HashMap<ChunkId, (Arc<Vec<u8>>, usize)> = HashMap::new();
-        let fetched = self.fetch(&parts, before_wait)?.into_iter().map(Arc::new);
+        let fetched = self.fetch(&parts)?.into_iter().map(Arc::new);
         for ((part, claim), plain) in parts.iter().zip(claims).zip(fetched) {
             if let Some(claim) = claim {
                 claim.fulfil(plain.clone());
@@ -122,9 +121,6 @@ impl Reader {
             plains.insert(part.chunk.id, (plain, part.range.start));
         }
         for (id, slot) in buffered {
-            if slot.is_fetching() {
-                before_wait(None);
-            }
             let plain = slot.wait().ok_or_else(|| io::Error::other("readahead failed"))?;
             plains.insert(id, (plain, 0));
         }
@@ -177,12 +173,12 @@ impl Reader {
             }
         }
         self.note(|report| report.misses += parts.len());
-        let plains = self.fetch(&parts, &mut |_| {}).unwrap_or_default();
+        let plains = self.fetch(&parts).unwrap_or_default();
         claims.into_iter().zip(plains).for_each(|(claim, plain)| claim.fulfil(Arc::new(plain)));
     }
 
-    fn fetch(&self, parts: &[Part], before_wait: BeforeWait<'_>) -> io::Result<Vec<Vec<u8>>> {
-        let result = contain(|| self.fetcher.fetch(parts, before_wait));
+    fn fetch(&self, parts: &[Part]) -> io::Result<Vec<Vec<u8>>> {
+        let result = contain(|| self.fetcher.fetch(parts));
         self.note(|report| match &result {
             Ok((_, spans)) => {
                 for span in spans {

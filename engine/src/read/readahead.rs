@@ -70,7 +70,7 @@ pub struct Slot {
 }
 
 impl Slot {
-    pub fn is_fetching(&self) -> bool {
+    fn is_fetching(&self) -> bool {
         matches!(*self.state.lock(), State::Fetching)
     }
 

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::failpoint;
 use crate::latency::Served;
 use crate::net::protocol::{ABSENT, ALPN, FOUND, REQUEST_BYTES, Request, SegmentId};
 use crate::net::stream::Stream;
@@ -106,6 +107,7 @@ impl Server {
                 return Ok(());
             }
             stream.verify()?;
+            failpoint::SERVE.pass();
             let began = Instant::now();
             let request = Request::decode(&message).ok_or(ErrorKind::InvalidData)?;
             let length = request.length as usize;

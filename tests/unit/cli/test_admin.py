@@ -19,7 +19,7 @@ def test_an_unfinished_job_is_followed_instead_of_starting_another(monkeypatch, 
 
     def ask(_directory, request):
         requests.append(request)
-        return SimpleNamespace(moves=[1], settings={"move_rate": 5})
+        return SimpleNamespace(moves=[1], settings={"move_rate": 5}, scaled={})
 
     monkeypatch.setattr(admin, "call_admin", ask)
     monkeypatch.setattr(jobs, "call_admin", ask)

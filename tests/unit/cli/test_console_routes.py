@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import subprocess
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import msgspec
@@ -12,12 +14,15 @@ import pytest
 import trio
 from msgspec import inspect
 
+from cfs.cli.console import launcher
 from cfs.cli.console.api import health, operations
 from cfs.cli.console.handler import ROUTES
 from cfs.cli.console.routing import PREFIX, Call, Input, shell
 from cfs.core.api import admin, gateways, root
 from cfs.core.api.audit import Actor
 from cfs.core.api.cluster import ClusterMap, Profile
+from cfs.fs.node.processes import ProcessError
+from cfs.net.http.message import BadRequest
 from tests.unit.cli.test_manual import accept
 from tests.unit.fs.root.test_admin import example
 
@@ -67,3 +72,38 @@ def test_error_messages_with_file_names_are_hidden_from_viewers(role, mentions):
     call = Call(cluster=cluster, token=Mock(role=role), secret="", actor=Actor())
     replies = [trio.run(run, call, Input()) for run in (health.get_status, operations.list_jobs)]
     assert msgspec.json.encode(replies).count(b"payroll") == mentions
+
+
+@pytest.mark.parametrize(
+    ("role", "started_by", "allowed"),
+    [
+        ("operator", "bo (console)", True), ("operator", "bo (api)", True),
+        ("operator", "bo", False), ("operator", "ann (api)", False), ("operator", "cluster", False),
+        ("administrator", "cluster", True),
+    ],
+)  # fmt: skip
+def test_operators_control_only_their_own_jobs(role, started_by, allowed):
+    job = msgspec.structs.replace(
+        example(inspect.type_info(admin.Job)), kind="drain", spec={"node": 5}, started_by=started_by
+    )
+    status = Mock(map=Mock(nodes=[SimpleNamespace(name="disk", node_id=5)]))
+    command = AsyncMock(return_value=Mock(job=job, jobs=[job]))
+    cluster = Mock(status=AsyncMock(return_value=status), command=command)
+    token = SimpleNamespace(name="bo", role=role)
+    call = Call(cluster=cluster, token=token, secret="", actor=Actor())
+    for run, request in (
+        (operations.control_job, operations.JobChange(id=job.id, action="cancel")),
+        (operations.undrain_node, operations.Member(name="disk")),
+    ):
+        with nullcontext() if allowed else pytest.raises(BadRequest, match="administrator"):
+            trio.run(run, call, request)
+        assert isinstance(command.call_args.args[0], admin.JobControl | admin.DrainUndo) == allowed
+
+
+def test_no_link_leads_to_a_port_that_the_console_has_not_bound(tmp_path):
+    run = launcher.run_directory(tmp_path)
+    launcher.LocalTokens.create(run)
+    launcher.publish(run, "http://earlier.invalid")
+    launcher.claim(run)
+    with pytest.raises(ProcessError, match="not listening yet"):
+        launcher.ensure_running(tmp_path)

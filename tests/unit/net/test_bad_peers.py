@@ -61,6 +61,9 @@ CASES = {
     "damaged header": (HELLO + request()[:30] + b"\xff" + request()[31:], "checksum"),
     "no hello": (request(), "hello"),
     "huge hello": (bytes(encode(Kind.HELLO, bytes(5000))), "hello"),
+    "hello with payload": (bytes(encode(Kind.HELLO, hello.OURS, payload_bytes=1 << 24)), "hello"),
+    "ping with payload": (HELLO + encode(Kind.PING, payload_bytes=1 << 24), "oversized"),
+    "huge cancel": (HELLO + encode(Kind.CANCEL, bytes(5000), request=1), "oversized"),
     "undecodable hello": (bytes(encode(Kind.HELLO, "text")), "hello"),
     "two hellos": (HELLO + HELLO, "hello"),
     "future protocol": (

@@ -8,9 +8,10 @@ import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cfs.cli.commands.up import free_port
 from cfs.core.api.meta import Caller
 from cfs.core.errors import Refused
-from cfs.net.oncrpc import xdr
+from cfs.net.oncrpc import client, dispatch, server, xdr
 from cfs.net.oncrpc.dispatch import Dispatcher, Procedure, Unanswered
 from cfs.net.oncrpc.message import Call, Origin, decode_call, decode_reply, reply_header
 from cfs.net.oncrpc.records import RecordStream
@@ -113,3 +114,39 @@ def test_a_retransmission_is_executed_only_if_the_first_call_stayed_unanswered()
 
     trio.run(main)
     assert replies == [2, 2, 2, 3, 4, 5]
+
+
+def test_a_host_without_access_takes_no_call_slot_or_cache_entry_from_clients(monkeypatch):
+    monkeypatch.setattr(server, "CALLS_MAX", 1)
+    monkeypatch.setattr(dispatch, "CACHED_MAX", 1)
+    monkeypatch.setattr(client, "TIMEOUT_S", 60)
+    monkeypatch.setattr(server, "STRANGER_IDLE_S", 60)
+    monkeypatch.setattr(client.secrets, "randbits", lambda _: 9)  # equal calls are retransmissions
+    known, stranger, port = "127.0.0.1", "127.0.0.2", free_port()
+    executed, entered, release = [], trio.Event(), trio.Event()
+
+    async def handle(call):
+        executed.append(call.origin.address)
+        if call.origin.address == stranger:
+            entered.set()
+            await release.wait()
+        return b""
+
+    async def ask(source):
+        await client.call(client.Target((known, port), source=source), 1, 2, 3, b"")
+
+    async def main():
+        dispatcher = Dispatcher({1: {2: {3: Procedure(handle, cached=True)}}})
+        async with trio.open_nursery() as tasks:
+            rpc = server.Server(tasks, dispatcher, message_bytes_max=999, is_known=known.__eq__)
+            rpc.listen(known, port)
+            async with trio.open_nursery() as calls:
+                calls.start_soon(ask, stranger)
+                await entered.wait()
+                await ask(known)
+                release.set()
+            await ask(known)
+            tasks.cancel_scope.cancel()
+
+    trio.run(main)
+    assert executed == [stranger, known]

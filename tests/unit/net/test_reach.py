@@ -34,10 +34,10 @@ def test_a_silent_address_does_not_block_the_next(monkeypatch):
     silent = (socket.AF_INET, (HOST, 1))
     connected = tls._connected
 
-    async def connect(family, address):
+    async def connect(family, address, protocol):
         if address == silent[1]:
             await trio.sleep_forever()
-        return await connected(family, address)
+        return await connected(family, address, protocol)
 
     monkeypatch.setattr(tls, "_connected", connect)
     with listener, trio.run(tls._reach, [silent, good]) as sock:

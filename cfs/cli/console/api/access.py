@@ -35,6 +35,14 @@ class AuditRange(Input, frozen=True, kw_only=True):
     limit: Annotated[int, msgspec.Meta(ge=1, le=PAGE)] = PAGE
 
 
+class Session(msgspec.Struct, frozen=True, kw_only=True):
+    """The token for further requests. At a console on loopback, it works until that stops."""
+
+    token: admin.ApiToken
+    secret: str
+    from_link: bool
+
+
 class Verification(msgspec.Struct, frozen=True, kw_only=True):
     """The result of checking the hash chain; `anchor` names the last entry that passed."""
 
@@ -51,13 +59,14 @@ async def get_session(call: Call, _request: Input) -> admin.ApiToken:
 
 
 @routes.action("/session", "viewer", lambda _: shell("console"))
-async def sign_in(call: Call, _request: Input) -> admin.ApiSecret:
+async def sign_in(call: Call, _request: Input) -> Session:
     """Sign in to the console, exchanging the secret of a sign-in link for a token."""
     if not call.token.link:  # it can be repeated, so it must not be able to flood the audit log
         action = audit.Action(name=audit.SIGN_IN, outcome=audit.OK, actor=call.actor)
         call.cluster.audit.report_limited(action)
-        return admin.ApiSecret(token=call.token, secret=call.secret)
-    return await call.command(admin.SignIn(secret=call.secret))
+        return Session(token=call.token, secret=call.secret, from_link=False)
+    new = await call.command(admin.SignIn(secret=call.secret))
+    return Session(token=new.token, secret=new.secret, from_link=True)
 
 
 @routes.action("/session/revoke", "viewer", lambda _: shell("admin token revoke", "ID"))

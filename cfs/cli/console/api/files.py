@@ -209,7 +209,7 @@ async def restore_from_snapshot(call: Call, request: Rollback) -> admin.JobId:
             CloneTree(
                 source=source.ino, parent=parent.ino, name=names[-1] if names else b"",
                 path=stored_path(request.path), restore=True, remove=not request.keep_new,
-                caller=None,
+                caller=None, started_by=f"{call.actor.user} ({call.actor.via})",
             )
         )  # fmt: skip
     return admin.JobId(id=job["id"])

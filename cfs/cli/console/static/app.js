@@ -39,8 +39,7 @@ const allowed = (view) => may(view.role ?? "viewer");
 
 async function signIn(secret) {
   try {
-    const reply = await post("/session", {}, secret);
-    session.set({ ...reply, fromLink: reply.secret !== secret });
+    session.set(await post("/session", {}, secret));
     [cluster, refusal] = [{}, ""];
     navigate();
     await loadStatus();
@@ -53,7 +52,7 @@ async function signIn(secret) {
 
 async function signOut() {
   // A token that was typed in may also be in use elsewhere, so it stays valid.
-  const revoked = session.current.fromLink && post("/session/revoke");
+  const revoked = session.current.from_link && post("/session/revoke");
   forgetSession("");
   try {
     await revoked;

@@ -417,11 +417,11 @@ class Writeback:
     # --- journals
 
     def idle_journal(self, file: File) -> Journal | None:
-        """Return a file's journal if it holds all its writes and no other flush is running."""
+        """Return a file's journal if it can take a record at once and no other flush is running."""
         journal = file.journal
         if journal is None or journal.closing is not None or journal.lock.taken:
             return None
-        idle = journal.whole and not file.dirty and not self._flushing
+        idle = journal.whole and not self._flushing
         return journal if idle and self._may_record(file) else None
 
     def _may_record(self, file: File) -> bool:

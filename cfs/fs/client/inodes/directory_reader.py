@@ -56,7 +56,7 @@ class DirectoryReader:
             while True:
                 request = meta.ReadDir(
                     shard=inode.shard, session=self._session.id, ino=ino, cookie=cookie,
-                    limit=PAGE_ENTRIES, lease=not large, ahead=ahead,
+                    limit=PAGE_ENTRIES, lease=not large, ahead=ahead, plain=large,
                 )  # fmt: skip
                 reply: meta.ReadDirReply = await self._session.read(
                     inode.shard, "meta.readdir", request, deadline=deadline

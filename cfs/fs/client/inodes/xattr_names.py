@@ -17,7 +17,7 @@ from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
 from cfs.core.meta import acl as lists
 from cfs.fs.client.inodes.cache import Cache
-from cfs.fs.client.inodes.inode import Inode
+from cfs.fs.client.inodes.inode import XATTR_CACHED_MAX, Inode
 from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.shards.session import Session
 
@@ -57,6 +57,26 @@ class XattrNames:
                 if first <= other.ino <= last and other.xattr_names is None:
                     self._store(other, frozenset(), token)
         return names
+
+    async def value(self, ino: int, name: bytes, deadline: float) -> bytes:
+        """Return the value of an extended attribute, and cache a short one. Raises ENODATA."""
+        inode = self._inodes[ino]
+        if self._cache.leased(inode) and name in inode.xattrs:
+            return inode.xattrs[name]
+        with self._fences.request() as token:
+            request = meta.GetXattr(shard=inode.shard, session=self._session.id, ino=ino, name=name)
+            reply: meta.XattrReply = await self._session.read(
+                inode.shard, "meta.getxattr", request, deadline=deadline
+            )
+            cached = self._inodes.get(ino)
+            if (
+                cached is not None
+                and self._cache.leased(cached)
+                and len(reply.value) <= XATTR_CACHED_MAX
+                and self._fences.passes(token, ino)
+            ):
+                cached.xattrs[name] = reply.value
+        return reply.value
 
     def _store(self, inode: Inode, names: frozenset[bytes], token: int) -> None:
         if self._cache.leased(inode) and self._fences.passes(token, inode.ino):

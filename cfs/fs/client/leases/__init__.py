@@ -8,6 +8,7 @@ delegation     directories and other inodes that only this client may change
 entry_leases   acquires leases on directory entries in batches
 predictor      predicts which entries a traversal visits next
 local_changes  applies operations locally under delegations
+spread_check   selects the mkdirs that the shard leader may spread
 queue          sends locally applied operations to the shards, in order
 in_flight      hides cached state that in-flight mutations may have changed
 lock_table     application locks, and local locking

@@ -23,10 +23,10 @@ from msgspec.structs import replace
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Lease
 from cfs.core.errors import FsError
-from cfs.core.ids import ROOT_INO
 from cfs.core.meta import access, acl, attributes, change, extents, namespace, renaming, xattrs
 from cfs.core.meta.entries import DOTS, NAME_BYTES_MAX, check_name
 from cfs.core.meta.links import NLINK_MAX
+from cfs.core.meta.spreading import SPREAD_XATTR
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.buffers.quotas import Quotas
@@ -39,12 +39,12 @@ from cfs.fs.client.inodes.xattr_names import XattrNames
 from cfs.fs.client.leases.delegation import Delegations
 from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.leases.queue import Queue
+from cfs.fs.client.leases.spread_check import SpreadCheck
 from cfs.fs.client.leases.states import Leases
 from cfs.fs.client.shards.lane import Lane
 from cfs.fs.client.shards.session import Session
 from cfs.net.ports import WallClock
 
-SPREAD_XATTR = b"user.cfs.spread"
 XATTRS_MAX = 32
 """Number of xattrs on an inode from which the client sends xattr changes synchronously.
 
@@ -74,6 +74,7 @@ class LocalChanges:
         self._quotas = quotas
         self._clock = clock
         self._unlinked = unlinked
+        self._spread = SpreadCheck(session, cache, xattr_names, clock)
 
     # --- creating
 
@@ -87,8 +88,10 @@ class LocalChanges:
             await self._quotas.fetch_limits(self._inodes[op.parent].shard, deadline)
             await self._delegations.reserve(self._inodes[op.parent].shard, deadline)
             if stat.S_ISDIR(op.mode):
-                await self._xattr_names.of(op.parent, deadline)  # to check for `SPREAD_XATTR`
+                await self._spread.fetch(op.parent, deadline)
             created = self.try_create(op)
+            if created is None and stat.S_ISDIR(op.mode):
+                self._spread.record(self._inodes[op.parent])
         return created
 
     def try_create(self, op: meta.Create) -> Attr | None:
@@ -108,11 +111,8 @@ class LocalChanges:
         if not self._quotas.may_create(inode.shard, directory, op):
             return None
         is_directory = kind == stat.S_IFDIR
-        if is_directory:
-            if op.parent == ROOT_INO or inode.xattr_names is None:
-                return None
-            if SPREAD_XATTR in inode.xattr_names:
-                return None
+        if is_directory and self._spread.needs_leader(inode):
+            return None
         ino = self._delegations.take_number(inode.shard)
         if not ino:
             return None

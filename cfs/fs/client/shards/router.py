@@ -49,6 +49,13 @@ class Router:
         """Return the number of metadata shards."""
         return self._view.map.shard_count
 
+    async def has_shard(self, shard: int, deadline: float) -> bool:
+        """Return whether a shard exists, asking the root leader if the cached map lacks it."""
+        if shard < self.shards():
+            return True
+        status = await self.call(ROOT_GROUP, "root.status", root.GetStatus(), deadline=deadline)
+        return bool(shard < status.map.shard_count)
+
     def is_secondary(self) -> bool:
         """Return whether this site is a read-only secondary."""
         return bool(self._view.map.follows)

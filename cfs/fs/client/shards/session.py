@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import errno
 import math
+from itertools import takewhile
 from typing import Any
 
 import trio
@@ -37,8 +38,8 @@ from cfs.net.tasks import open_tasks
 CLOSE_TIMEOUT_S = 2.0
 ADOPTED_S = 3.0
 """Lease duration assumed after taking over another process's session, until a shard reports it."""
-DROPS_MAX = 4096
-"""Maximum leases released in one renewal."""
+DROPS_MAX = 16_384
+"""Maximum leases released in one renewal: about as many as `du` acquires between two."""
 
 
 class Session:
@@ -98,6 +99,15 @@ class Session:
         """Return whether the metadata shard's disks were full as of its last reply."""
         state = self._shards.get(shard)
         return state is not None and state.full
+
+    def is_loaded(self, shard: int) -> bool:
+        """Return whether a shard spreads new directories automatically, as of its last reply."""
+        state = self._shards.get(shard)
+        return state is not None and state.loaded and self._router.shards() > 1
+
+    def level(self) -> int:
+        """Return the cluster's feature level."""
+        return self._router.level()
 
     def check_space(self, shard: int) -> None:
         """Raise ENOSPC if the shard is full; call before acknowledging a change locally."""
@@ -241,7 +251,7 @@ class Session:
                     assert isinstance(reply, meta.MutateReply)
                     state.limits = max(state.limits, reply.limits)
                     state.at = max(state.at, reply.at)
-                    state.full = reply.full
+                    state.full, state.loaded = reply.full, reply.loaded
                     if any(r.error and r.error[0] == SessionExpired.code for r in reply.results):
                         await self._open(state, deadline, state.trust_until, expired=True)
                     return reply
@@ -414,8 +424,9 @@ class Session:
         drops: list[Held] = []
         now = trio.current_time()
         for state in states:
-            while state.deferred_drops and next(iter(state.deferred_drops.values())) <= now:
-                del state.deferred_drops[ino := next(iter(state.deferred_drops))]
+            # One pass: finding a dict's first item steps over all that were deleted before it.
+            for ino, _ in list(takewhile(lambda due: due[1] <= now, state.deferred_drops.items())):
+                del state.deferred_drops[ino]
                 state.drops[ino] = state.drops.get(ino, 0) | Lease.READ
             later = {ino: state.drops.pop(ino) for ino in self._pins_in_use(state)}
             while state.drops and len(drops) < DROPS_MAX:

@@ -13,8 +13,8 @@ class ShardSession:
     """The state of the client's session in one metadata shard."""
 
     __slots__ = (
-        "at", "data", "deferred_drops", "drops", "full", "limits", "names", "opened", "opening",
-        "shard", "term_s", "trash", "trust_until",
+        "at", "data", "deferred_drops", "drops", "full", "limits", "loaded", "names", "opened",
+        "opening", "shard", "term_s", "trash", "trust_until",
     )  # fmt: skip
 
     def __init__(self, shard: int, data: Lane, names: Lane) -> None:
@@ -38,6 +38,8 @@ class ShardSession:
         """Whether deleted files go to the trash, as of the last lease renewal."""
         self.full = False
         """Whether the metadata shard's disks were full as of its last reply."""
+        self.loaded = False
+        """See `MutateReply.loaded`."""
         self.trust_until = -math.inf
         self.opening = trio.Lock()
         self.drops: dict[int, int] = {}

@@ -15,6 +15,7 @@ from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
 from cfs.core.meta import access
 from cfs.fs.client.files import Files
+from cfs.fs.client.numbers import SNAPSHOT_BIT, identity
 from cfs.fs.gateway.nfs import handles
 from cfs.fs.gateway.nfs.groups import Groups
 from cfs.fs.gateway.read_only import refuse_change
@@ -112,7 +113,7 @@ class ExportTable:
             refuse_change()
         fsid, caller = self._fsids[export.ino], await self.caller(call, export)
         try:
-            attr = self._files.try_getattr(handle.ino) or await self._files.getattr(handle.ino)
+            attr = self._files.try_getattr(handle.ino) or await self._fetch(handle.ino)
         except FsError as error:
             if error.errno != errno.ENOENT:
                 raise
@@ -120,6 +121,13 @@ class ExportTable:
         if not attr.nlink or handles.generation_of(attr) != handle.generation:
             raise FsError(errno.ESTALE)
         return Target(attr, export, fsid, caller)
+
+    async def _fetch(self, ino: int) -> Attr:
+        """Fetch the attributes for a handle, whose shard a failover or restore may have lost."""
+        client, (shard, _) = self._files.client, identity(ino)
+        if ino < SNAPSHOT_BIT and not await client.router.has_shard(shard, client.deadline()):
+            raise FsError(errno.ESTALE)
+        return await self._files.getattr(ino)
 
     def is_read_only(self, export: Export) -> bool:
         """Return whether changes are refused, as they are on all exports of a secondary site."""

@@ -1,6 +1,6 @@
 """Generates the files of a private Samba instance. Nothing in /etc/samba or /etc/passwd is used.
 
-    RUNTIME/mount            the gateway's FUSE mount
+    RUNTIME/mount/_/.../_    the gateway's FUSE mount; see `links`
     RUNTIME/samba/smb.conf
     RUNTIME/samba/shares/ID  a symbolic link to a share's directory
     RUNTIME/samba/passwd, group, hosts   the name service that Samba sees, through nss_wrapper
@@ -21,6 +21,7 @@ from ipaddress import ip_interface
 from pathlib import Path
 
 from cfs.core.api.smb import SYSTEM_USERS, Share, Table, User, check_share, check_user
+from cfs.fs.gateway.smb import links
 
 RUN = Path("/run/cfs-smb")
 """The parent of the SMB gateways' runtime directories, which hold their FUSE mounts.
@@ -123,7 +124,12 @@ class Configuration:
     @property
     def mountpoint(self) -> Path:
         """The directory in which Samba finds the file system."""
-        return self.runtime / "mount"
+        return self.runtime / links.MOUNT
+
+    @property
+    def mount_parents(self) -> list[Path]:
+        """The directories above the mount point, from its parent to the runtime directory."""
+        return [self.runtime / parent for parent in links.MOUNT.parents]
 
     @property
     def home(self) -> Path:
@@ -146,7 +152,7 @@ class Configuration:
         """Create Samba's runtime directories, discarding the state of an earlier instance."""
         self.remove()
         inner = (self.home / name for name in ("shares", "lock", "state", "rpc"))
-        for directory in (self.runtime.parent, self.runtime, self.home, *inner):
+        for directory in (self.runtime.parent, *reversed(self.mount_parents), self.home, *inner):
             directory.mkdir(exist_ok=True)
             directory.chmod(0o755)
         (self.home / "private").mkdir(0o700)

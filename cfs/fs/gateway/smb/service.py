@@ -30,6 +30,7 @@ from cfs.fs.gateway.fuse.kernel.mountpoint import Mountpoint, attach
 from cfs.fs.gateway.fuse.mount_table import stack
 from cfs.fs.gateway.service import listen_address
 from cfs.fs.gateway.smb.configuration import Configuration
+from cfs.fs.gateway.smb.links import check_target
 from cfs.fs.gateway.smb.previous_versions import names_by_time
 from cfs.fs.gateway.smb.samba import Samba, SambaError
 from cfs.net import interfaces
@@ -74,6 +75,7 @@ class SmbService:
         self._leased_until = -math.inf
         self._holding = False
         """Whether Samba may be serving the SMB-only shares."""
+        files.restrict_links(check_target)
         files.name_snapshots(
             lambda snapshots: names_by_time(snapshots, set[int]().union(*self._usable.values()))
         )
@@ -93,7 +95,8 @@ class SmbService:
             with contextlib.suppress(OSError):
                 self._configuration.remove()
                 self._configuration.mountpoint.rmdir()
-                self._configuration.runtime.rmdir()
+                for directory in self._configuration.mount_parents:
+                    directory.rmdir()
 
     def report(self) -> ServiceReport:
         """Return the listen address, the connected clients and Samba's last error."""
@@ -177,7 +180,7 @@ class SmbService:
                 self._usable[path] = usable
 
     async def _directories_of(self, path: str) -> set[int]:
-        """Walk a path without following links, which Samba would follow out of the mount."""
+        """Walk a path without following links, which Samba would follow to another directory."""
         inodes: list[int] = [ROOT_INO]
         for name in filter(None, path.encode().split(b"/")):
             try:

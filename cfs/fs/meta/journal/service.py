@@ -7,6 +7,7 @@ collection reports that term or a later one from then on, so no earlier leader f
 
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
@@ -26,6 +27,10 @@ from cfs.net.tasks import run_all
 
 POLL_S = 0.3
 """How often to drop obsolete fsync journal records and check on recovering replicas."""
+WAIT_S = 0.002
+"""How long an otherwise idle event loop blocks for the sync of a record."""
+IDLE_CPU_S = 0.001
+"""The loop is otherwise idle if it used less CPU time between two records of one file."""
 
 
 class JournalService:
@@ -37,6 +42,8 @@ class JournalService:
         self._host = host
         self._leader_of = leader_of
         self._belongs = belongs
+        self._last_ino = 0
+        self._last_cpu_s = 0.0
         self.kept_count = 0
         """The number of fsync journal records accepted since startup."""
         self.handlers: Mapping[str, Handler] = {
@@ -67,7 +74,7 @@ class JournalService:
 
     def _store(
         self, context: Context, record: JournalRecord, _payload: Any
-    ) -> Awaitable[RecordKept]:
+    ) -> RecordKept | Awaitable[RecordKept]:
         journal.check(record)
         shard, peer = shard_of(Ino(record.journal.ino)), context.peer
         group = self._group(group_of(shard))
@@ -88,8 +95,18 @@ class JournalService:
                 raise not_owned(session, peer)
         group.journals.add(record, peer.name)
         self.kept_count += 1
-        self._host.writer.submit()  # start the write before the waiting task is created
-        return self._once_written(RecordKept(term=group.term, voters=voters))
+        reply = RecordKept(term=group.term, voters=voters)
+        return reply if self._write(record.journal.ino) else self._once_written(reply)
+
+    def _write(self, ino: int) -> bool:
+        """Start writing the log, and return whether it is already durable."""
+        writer, cpu_s = self._host.writer, time.thread_time()
+        idle = ino == self._last_ino and cpu_s - self._last_cpu_s < IDLE_CPU_S
+        self._last_ino, self._last_cpu_s = ino, cpu_s
+        if idle:
+            return writer.write_within(WAIT_S)
+        writer.submit()
+        return False
 
     async def _once_written(self, reply: RecordKept) -> RecordKept:
         await self._host.writer.written()

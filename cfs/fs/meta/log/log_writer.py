@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from typing import Any, Protocol
 
 import trio
@@ -44,12 +44,14 @@ class Saver(Protocol):
 class _Batch:
     """Write-ahead log records for one group commit, with the replicas and tasks awaiting it."""
 
-    __slots__ = ("records", "saves", "waiters")
+    __slots__ = ("claim", "records", "saves", "waiters")
 
     def __init__(self) -> None:
         self.records: list[Record] = []
         self.saves: dict[Saver, int] = {}
         self.waiters: list[trio.Event] = []
+        self.claim: threading.Lock | None = None
+        """Set by `write_within`. Either the thread takes it in time, or the loop at its timeout."""
 
 
 class LogWriter:
@@ -85,6 +87,8 @@ class LogWriter:
         self._in_flight_waiters: list[trio.Event] = []
         """The tasks waiting for the write-ahead log batch that is being written."""
         self._busy = False
+        self._results: SimpleQueue[LogFailed | None] = SimpleQueue()
+        self._last_write_s = 0.0
         self.writes = Histogram()
         """The latency histogram of write-ahead log batch writes."""
 
@@ -131,6 +135,27 @@ class LogWriter:
             self._nursery.start_soon(self._end_inline, self._inline, batch)
         else:
             self._queue.put((prepared, batch))
+
+    def write_within(self, seconds: float) -> bool:
+        """Submit the next batch, block for at most `seconds`, and return whether it is durable.
+
+        This saves three passes of the event loop. After False, the write continues: see `written`.
+        It does not block if the log is busy, or if the last write took longer.
+        """
+        batch = self._filling
+        if self._thread is None or self._busy or not batch.records or self._last_write_s > seconds:
+            self.submit()
+            return False
+        batch.claim = threading.Lock()
+        self.submit()
+        try:
+            error = self._results.get(timeout=seconds)
+        except Empty:
+            if batch.claim.acquire(blocking=False):
+                return False
+            error = self._results.get()
+        self._ended(batch, error)
+        return error is None
 
     async def write_through(self, record: Record) -> None:
         """Append a write-ahead log record and wait until it and all earlier ones are durable.
@@ -226,6 +251,9 @@ class LogWriter:
         while (work := self._queue.get()) is not None:
             prepared, batch = work
             error = self._commit(prepared)
+            if batch.claim is not None and batch.claim.acquire(blocking=False):
+                self._results.put(error)
+                continue
             try:
                 token.run_sync_soon(self._ended, batch, error)
             except trio.RunFinishedError:
@@ -280,7 +308,8 @@ class LogWriter:
             return error
         except Exception as error:  # noqa: BLE001 - a dead log thread must not go unnoticed
             return LogFailed(f"the write-ahead log failed: {error!r}")
-        self.writes.observe(time.perf_counter() - began)
+        self._last_write_s = time.perf_counter() - began
+        self.writes.observe(self._last_write_s)
         self.full = ""
         return None
 

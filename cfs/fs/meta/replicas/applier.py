@@ -122,7 +122,7 @@ class Applier:
             elif entry.kind is EntryKind.LEVEL:
                 state.raise_level(entry.data[0])
             elif entry.kind is EntryKind.MARK:
-                state.mark(int.from_bytes(entry.data, "big"))
+                state.apply_mark(entry.data)
             state.advance(entry.index, entry.term, config)
             self._wake_proposer(entry, result)
         self._waiters.applied(state.applied)

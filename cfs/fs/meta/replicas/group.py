@@ -174,7 +174,8 @@ class Group:
         if len(command) > self._host.settings.entry_bytes_max:
             raise FsError(
                 errno.E2BIG,
-                f"a command of {len(command)} bytes is too long for the log: change less at a time",
+                f"a command of {len(command)} bytes is too long for the log, whose limit is "
+                f"{self._host.settings.entry_bytes_max} bytes: change less at a time",
             )
         result: tuple[int, Any] = await self._submit(
             lambda token: raft.Propose(token=token, data=command)
@@ -201,7 +202,7 @@ class Group:
         if self.machine.role != "leader":
             raise self._not_leader(self.machine.leader)
         levels.require(levels.SITES, self.state.level, "site replication")
-        data = number.to_bytes(8, "big")
+        data = self.state.mark_entry(number)
         await self._submit(lambda token: raft.Propose(token=token, data=data, kind=EntryKind.MARK))
 
     def readable(self) -> bool:
@@ -248,6 +249,15 @@ class Group:
             if self.machine.role != "leader":
                 raise Unavailable(f"group {self.group}: leadership lost while changing members")
             await self._progress.park()
+
+    async def log_config(self) -> None:
+        """Commit the initial membership as a log entry, for replicas that start without it."""
+        config = self.machine.config
+        await self._submit(
+            lambda token: raft.ProposeConfig(
+                token=token, voters=config.voters, learners=config.learners
+            )
+        )
 
     async def transfer(self, peer: int) -> None:
         """Hand leadership to `peer`. Raises NotLeader, Unavailable when it did not take over."""

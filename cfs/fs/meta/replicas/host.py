@@ -8,9 +8,9 @@ Decides when machines are stepped and when their effects happen; `group` execute
    thread as one batch, or join the next batch if the thread is busy (`log_writer`).
 3. When a batch is durable, the effects that waited for it run and the groups are stepped again.
 
-A flusher moves applied state to LMDB every `FLUSH_S` or when the overlay is large, and then
-compacts the logs. Snapshots are sent and received in separate tasks; installing one pauses its
-group.
+A flusher moves applied state to LMDB every `FLUSH_S` (but see `flush_delay`) or when the overlay is
+large, and then compacts the logs. Snapshots are sent and received in separate tasks; installing one
+pauses its group.
 
 If the log or the state cannot be made durable, `run` raises LogFailed or the store's error and
 nothing more is acknowledged, because the disk's contents are unknown after a failed sync. An
@@ -47,6 +47,7 @@ from cfs.fs.meta.replicas.peers import Outbox, Sender
 from cfs.fs.meta.replicas.reconcile import reconcile
 from cfs.fs.meta.replicas.ticks import send_ticks
 from cfs.fs.meta.replicas.transfer import Transfers
+from cfs.fs.meta.state.flush_delay import FlushDelay
 from cfs.fs.meta.state.group_record import meta_key
 from cfs.fs.meta.state.snapshot import wipe, wipe_orphans
 from cfs.fs.meta.state.state import State
@@ -371,13 +372,17 @@ class Host:
             self._turn(saves)
 
     async def _flushing(self) -> None:
+        delay = FlushDelay(self.state)
         while True:
             with trio.move_on_after(FLUSH_S):
                 await self._flush_now.wait()
+            urgent = self._flush_now.is_set() or self.state.wants_flush
+            urgent = urgent or bool(self.disk_space.full_reason)
             self._flush_now = trio.Event()
             try:
                 with suppress(NoSpace, LogFull):  # retried; `disk_space` reports it
-                    await self.flush()
+                    if not delay.should_wait(trio.current_time(), urgent=urgent):
+                        await self.flush()
                     if self.log.reserve_spent and not self.disk_space.blocked:
                         self.renew_log()
             except Exception as error:  # noqa: BLE001 - `run` raises it

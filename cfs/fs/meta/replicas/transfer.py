@@ -132,7 +132,9 @@ class Transfers:
             await host.flush_locked()
             if group.removed or not group.is_leader:
                 raise Unavailable(f"group {group.group}: no longer the leader")
-            out = await host.threads.run(Outgoing, host.state.store, group.group)
+            out = await host.threads.run(
+                lambda: Outgoing(host.state.store, group.group, for_replica=True)
+            )
             host.catch_up.retain(group, peer, out.meta.index)
         try:
             sequence = 0

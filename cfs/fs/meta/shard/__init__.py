@@ -10,11 +10,13 @@ changes        feeds the file index
 backups        reads and loads the records of full backups
 access_times   stores the access times that clients report
 quota_share    requests more quota before an operation needs it
+spreader       chooses the new directories that go to other shards
 full_disk      refuses operations while the metadata disks are full
 packer         moves small files into deduplicated segments
 reaper         reclaims unlinked inodes
 session_sweep  finds session records to expire or delete
-trash          lists, purges and expires the trash
+sorted_names   serves and builds the name indexes of large directories
+trash          lists, indexes, purges and expires the trash
 freezer        pauses mutations for a snapshot or recovery point
 read_barrier   blocks reads while a secondary site switches recovery points
 """

@@ -19,6 +19,7 @@ state has reasserted its leases, or a lease term has passed.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, TypeVar
@@ -53,6 +54,7 @@ from cfs.fs.meta.shard.freezer import Freezer
 from cfs.fs.meta.shard.quota_share import QuotaShares
 from cfs.fs.meta.shard.read_barrier import ReadBarrier
 from cfs.fs.meta.shard.session_sweep import SessionSweep
+from cfs.fs.meta.shard.spreader import Spreader
 from cfs.net.accounts import BOUNDS
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
@@ -125,13 +127,14 @@ class ShardLeader:
         self.locks = LockQueue(group=group, table=self.table, recalls=self.recalls)
         self.freezer = Freezer(group=group, recalls=self.recalls, propose=self.propose)
         self.replayer = Replayer(group, self._propose)
+        self.spreader = Spreader(group, clock)
         self.quota_shares = QuotaShares(shard=shard, group=group)
         self.barrier = ReadBarrier(closed=mirror.showing(group.state))
         self.deadlock_detector = DeadlockDetector()
         """The cross-shard deadlock detector; used only on shard 0."""
         self.orphans: set[int] = set()
         """Unlinked inodes, to be deleted once no client session holds them open."""
-        self.lingering: dict[int, float] = {}
+        self.lingering: OrderedDict[int, float] = OrderedDict()
         """Recently unlinked inodes, each with the time at which it may be reclaimed."""
         self.reap = trio.Event()
         self._reaping: dict[int, trio.Event] = {}
@@ -433,12 +436,15 @@ class ShardLeader:
         With `lingers` it is kept for `LINGER_S`: a program that looked its name up just before
         the removal, and uses the inode next, finds it, as on a local file system.
         """
+        if (inode := read.inode(self.group.state, ino)) is not None and inode.trashed:
+            return  # it is reported again when it is purged
         if not lingers:
             self.orphans.add(ino)
             self.wake_reaper()
             return
         self.lingering[ino] = trio.current_time() + LINGER_S
         if not 1 < len(self.lingering) <= LINGERING_MAX:  # else the reaper's timer is running
+            self.end_lingering()  # the reaper may be in a long round
             self.wake_reaper()
 
     def may_linger(self, attr: meta.Attr) -> bool:
@@ -514,8 +520,8 @@ class ShardLeader:
         owner = peer.role, peer.name
         count = sum(entry.owner == owner for entry in self.table.sessions.values())
         if count >= BOUNDS.sessions and peer.role != Role.META:
-            raise Refused(f"{peer.role} {peer.name} has {count} sessions open: stop some of its "
-            "mounts and programs, or wait a minute")  # fmt: skip
+            raise Refused(f"{peer.role} {peer.name} has {count} sessions open, the limit for one "
+            "member: stop some of its mounts and programs, or wait a minute")  # fmt: skip
 
     def renew(self, session: int, peer: Any, drop: Iterable[Held]) -> bool:
         """Renew a client session; return False if it is unknown or expiring. Raises Refused."""

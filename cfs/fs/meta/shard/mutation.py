@@ -101,7 +101,11 @@ class Mutations:
             at = max(at, index)
         at = at or leader.group.applied
         return meta.MutateReply(
-            at=at, results=tuple(results), limits=leader.quota_shares.version, full=full
+            at=at,
+            results=tuple(results),
+            limits=leader.quota_shares.version,
+            full=full,
+            loaded=leader.spreader.is_loaded(),
         )
 
     async def _refuse_for_space(
@@ -187,6 +191,8 @@ class Mutations:
         await leader.latches.take(names)
         try:
             while True:
+                if names and not request.chained:
+                    self._check_local(leader, ops)
                 index, answers = await self._attempt(leader, session, request, first_seq, ops)
                 lock = _first_lock(answers)
                 if lock is None:
@@ -251,6 +257,12 @@ class Mutations:
         }
         self._after(leader, session, ops, answers, gone)
         return index, answers
+
+    def _check_local(self, leader: ShardLeader, ops: Sequence[Any]) -> None:
+        """Force a retry if an entry came to name another shard's inode during a wait."""
+        for op in ops:
+            if not isinstance(op, meta.Create) and self._transactions.spans(leader, op):
+                raise PlanAgain("the directory entries changed meanwhile; try again")
 
     def _check_unchanged(
         self, leader: ShardLeader, ops: Sequence[Any], inos: Sequence[int]

@@ -1,16 +1,27 @@
-"""Lists, purges and expires the trash of a metadata shard."""
+"""Lists, indexes, purges and expires the trash of a metadata shard."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any
 
 import trio
 
+from cfs.core import levels
 from cfs.core.api import meta
-from cfs.core.api.trash import ListTrash, ListTrashReply, PurgeTrash, TrashEntry
-from cfs.core.errors import Retryable
-from cfs.core.meta import commands, keys, read, results
-from cfs.core.meta.trash import EMPTIED_MAX, is_due, listing
+from cfs.core.api.trash import (
+    FindTrash,
+    FindTrashReply,
+    ListTrash,
+    ListTrashReply,
+    PurgeTrash,
+    TrashEntry,
+)
+from cfs.core.errors import Retryable, Unavailable, from_wire
+from cfs.core.kv import Reader
+from cfs.core.meta import commands, keys, read, results, trash_index
+from cfs.core.meta.trash import EMPTIED_MAX, TrashRow, entry_of, is_due, is_enabled, listing, size
 from cfs.fs.meta.leases.leases import MARGIN_MS, TERM_MS
 from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.net.periodic import run_periodically
@@ -18,6 +29,15 @@ from cfs.net.ports import WallClock
 
 PAGE_MAX = 1024
 POLL_S = 5.0
+BACKLOG_MAX = 8192
+"""The number of orphans above which purging waits for the reaper.
+
+A leader keeps the orphans in memory, and a new one reads them all before it serves.
+"""
+PURGE_RATE_MIN = 1000
+"""The entries per second that are purged anyway, because open files may keep the backlog large."""
+BACKLOG_WAIT_S = 2.0
+"""The longest wait for the reaper. A client repeats its request after twice this time."""
 
 
 def page(leader: ShardLeader, request: ListTrash) -> Any:
@@ -28,11 +48,25 @@ def page(leader: ShardLeader, request: ListTrash) -> Any:
     def now() -> ListTrashReply:
         state = leader.group.state
         records = list(listing(state, after, limit + 1))
-        entries = tuple(
-            TrashEntry(stamp=t.stamp, attr=read.attr(state, t.ino), parent=t.parent, name=t.name)
-            for t in records[:limit]
-        )
-        return ListTrashReply(entries=entries, end=len(records) <= limit)
+        return ListTrashReply(entries=_entries(state, records[:limit]), end=len(records) <= limit)
+
+    return leader.serve_read(now)
+
+
+def find(leader: ShardLeader, request: FindTrash) -> Any:
+    """Return one page of a search of the trash index."""
+    limit = min(max(1, request.limit), PAGE_MAX)
+
+    def now() -> FindTrashReply:
+        state = leader.group.state
+        inos = [request.ino]
+        if not request.ino:
+            inos = trash_index.find(state, request.owner, request.name_hash, request.after, limit)
+        rows = [row for ino in inos if (row := entry_of(state, ino)) is not None]
+        return FindTrashReply(
+            entries=_entries(state, rows), end=len(inos) < limit or not rows,
+            indexed=trash_index.is_complete(state), total=size(state),
+        )  # fmt: skip
 
     return leader.serve_read(now)
 
@@ -40,6 +74,7 @@ def page(leader: ShardLeader, request: ListTrash) -> Any:
 async def purge(leader: ShardLeader, request: PurgeTrash) -> meta.Empty:
     """Permanently delete the requested inodes from the trash."""
     inos = request.inos
+    await _wait_for_reaper(leader, len(inos))
     for start in range(0, len(inos), EMPTIED_MAX):
         await _empty(leader, commands.EmptyTrash(inos=inos[start : start + EMPTIED_MAX]))
     return meta.Empty()
@@ -52,21 +87,48 @@ async def set_retention(leader: ShardLeader, command: commands.SetTrash) -> resu
     setting with each renewal of its leases, so the leases renewed until now have to run out.
     """
     _, (result,) = await leader.propose(command)
+    if _needs_index(leader):  # an empty trash is indexed in one step; `maintain` does the rest
+        with suppress(Retryable):
+            await leader.work(commands.IndexTrash())
     if command.keep_s:
         await trio.sleep((TERM_MS + MARGIN_MS) / 1000)
     return result  # type: ignore[no-any-return]
 
 
-async def expire(leader: ShardLeader, clock: WallClock) -> None:
-    """Delete expired trash for as long as this node leads the metadata shard."""
+async def maintain(leader: ShardLeader, clock: WallClock, is_full: Callable[[], bool]) -> None:
+    """Expire and index the trash for as long as this node leads the metadata shard."""
 
     async def step() -> None:
         while before_ns := is_due(leader.group.state, clock.time_ns()):
             await _empty(leader, commands.EmptyTrash(before_ns=before_ns))
+            await _wait_for_reaper(leader, EMPTIED_MAX)
+        while _needs_index(leader) and not is_full():
+            _, (result,) = await leader.work(commands.IndexTrash())
+            if isinstance(result, results.Failed):
+                raise Unavailable(f"the trash cannot be indexed: {from_wire(result.error)}")
 
     await run_periodically(
         step, POLL_S, shard=leader.shard, tolerate=(Retryable,), failure_event="trash_failed"
     )
+
+
+def _needs_index(leader: ShardLeader) -> bool:
+    state = leader.group.state
+    wanted = leader.group.level >= levels.SHARD_INDEXES and is_enabled(state)
+    return wanted and not trash_index.is_complete(state)
+
+
+def _entries(state: Reader, rows: Iterable[TrashRow]) -> tuple[TrashEntry, ...]:
+    return tuple(
+        TrashEntry(stamp=t.stamp, attr=read.attr(state, t.ino), parent=t.parent, name=t.name)
+        for t in rows
+    )
+
+
+async def _wait_for_reaper(leader: ShardLeader, entries: int) -> None:
+    with trio.move_on_after(min(BACKLOG_WAIT_S, entries / PURGE_RATE_MIN)):
+        while len(leader.orphans) > BACKLOG_MAX:  # noqa: ASYNC110 - briefly, and rarely
+            await trio.sleep(0.05)
 
 
 async def _empty(leader: ShardLeader, command: commands.EmptyTrash) -> None:

@@ -176,7 +176,7 @@ class Exporter:
         changed = tracker.between(request.since, request.mark)
         store = self._host.state.store
         out = await self._host.threads.run(
-            recovery_point.Outgoing, store, group.group, before, changed
+            recovery_point.Outgoing, store, group.group, before, changed, request.after
         )
         if tracker.before is before:
             tracker.before = None  # the view hides later changes

@@ -16,6 +16,8 @@ from cfs.fs.kv.lmdb_store import KEY_BYTES_MAX
 _FORMAT = Format("the metadata of this node", "the metadata node does not start", levels=())
 KEY_BYTES_USER_MAX: Final = KEY_BYTES_MAX - 2
 META_PREFIX = b"\xff\xff"
+TRACKER_PREFIX = b"\xff\xfftracker"
+"""Keys of a slot that differ between replicas, and belong to neither the digest nor backups."""
 SLOT_MAX = 0xFFFE
 
 pack_slot = struct.Struct(">H").pack

@@ -20,11 +20,13 @@ _Tagged = tuple[bytes, bytes | None]
 class Layer:
     """One in-memory layer of key-value changes over a sorted store."""
 
-    __slots__ = ("_unsorted", "keys", "values")
+    __slots__ = ("_unsorted", "keys", "skipped", "values")
 
     def __init__(self) -> None:
         self.values: Changes = {}
         self.keys: SortedList[bytes] = SortedList()
+        self.skipped = 0
+        """The deleted keys that scans have stepped over while this was the top layer."""
         self._unsorted: list[bytes] = []
 
     def put(self, key: bytes, value: bytes | None) -> None:
@@ -78,6 +80,8 @@ def merged(
     for key, value in _over(above, below, reverse=reverse):
         if value is not None:
             yield key, value
+        else:
+            layers[0].skipped += 1
 
 
 def _walk(layer: Layer, start: bytes, end: bytes, *, reverse: bool) -> Iterator[_Tagged]:

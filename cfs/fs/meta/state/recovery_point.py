@@ -7,7 +7,10 @@ value for a deleted record.
 
 from __future__ import annotations
 
+import heapq
+import itertools
 from collections.abc import Iterable, Iterator
+from operator import itemgetter
 
 from cfs.core.kv import ViewableStore
 from cfs.core.meta.mirror import SHARED
@@ -23,18 +26,23 @@ class Outgoing:
     """An outgoing stream of a recovery point's records; `next_piece` and `close` block."""
 
     def __init__(
-        self, store: ViewableStore, group: int, before: Changes, keys: Iterable[bytes] | None
-    ) -> None:
+        self, store: ViewableStore, group: int, before: Changes, keys: Iterable[bytes] | None,
+        after: bytes = b"",
+    ) -> None:  # fmt: skip
         """Open an LMDB read transaction from which to export metadata to the peer site.
 
-        `keys` lists the keys to send, in order; None sends all.
+        `keys` lists the keys to send, in order; None sends all. A key `after` continues an
+        interrupted full copy: every record beyond it is sent as well.
         """
         self._view = store.view()
         data = self._view.get(meta_key(group))
         assert data is not None
         self._slot = decode_group(data).slot
         self._before = before
-        self._records = self._all() if keys is None else self._some(keys)
+        self._records = self._all(b"") if keys is None else self._some(keys)
+        if keys is not None and after:
+            both = heapq.merge(self._records, self._all(after), key=itemgetter(0))
+            self._records = (next(same) for _, same in itertools.groupby(both, itemgetter(0)))
 
     def next_piece(self) -> bytes:
         """Return the next piece of a recovery point's exported metadata; empty at the end."""
@@ -58,9 +66,10 @@ class Outgoing:
         for key in keys:
             yield key, self._before[key] if key in self._before else self._view.get(prefix + key)
 
-    def _all(self) -> Iterator[tuple[bytes, bytes | None]]:
-        waiting = sorted(self._before.items(), reverse=True)
-        for stored_key, value in self._view.scan(*slot_range(self._slot)):
+    def _all(self, after: bytes) -> Iterator[tuple[bytes, bytes | None]]:
+        waiting = sorted((p for p in self._before.items() if p[0] > after), reverse=True)
+        prefix, end = slot_range(self._slot)
+        for stored_key, value in self._view.scan(prefix + after + b"\0", end):
             key = stored_key[2:]
             while waiting and waiting[-1][0] < key:
                 yield waiting.pop()

@@ -31,6 +31,7 @@ from cfs.core.raft.message import SnapshotMeta
 from cfs.fs.meta.state.group_record import (
     KEY_BYTES_USER_MAX,
     SLOT_MAX,
+    TRACKER_PREFIX,
     GroupRecord,
     decode_group,
     meta_key,
@@ -93,10 +94,10 @@ def piece_of(records: Sequence[tuple[bytes, bytes]]) -> bytes:
 class Outgoing:
     """Reads a Raft snapshot, piece by piece, from an LMDB read transaction.
 
-    Raises Unavailable if the map grows meanwhile.
+    Only a replica gets the tracker. Raises Unavailable if the map grows meanwhile.
     """
 
-    def __init__(self, store: ViewableStore, group: int) -> None:
+    def __init__(self, store: ViewableStore, group: int, *, for_replica: bool = False) -> None:
         self._view = store.view()
         data = self._view.get(meta_key(group))
         assert data is not None, "flush a group before its first snapshot"
@@ -104,6 +105,8 @@ class Outgoing:
         self.meta = SnapshotMeta(index=record.applied, term=record.term, config=record.config)
         self.header = _encode_header(Header(record.level, self.meta, record.digest))
         self._records: Iterator[tuple[bytes, bytes]] = self._view.scan(*slot_range(record.slot))
+        if not for_replica:
+            self._records = (r for r in self._records if not r[0].startswith(TRACKER_PREFIX, 2))
 
     def next_piece(self) -> bytes:
         """Return the next piece of the outgoing Raft snapshot; empty at the end."""
@@ -147,7 +150,8 @@ class Incoming:
         changes: list[tuple[bytes, bytes | None]] = []
         total = 0
         for key, value in records_of(bytes(piece)):
-            total += record_hash(key, value)
+            if not key.startswith(TRACKER_PREFIX):
+                total += record_hash(key, value)
             changes.append((prefix + key, value))
         self._store.write(changes, sync=False)
         self._sum = self._sum + total & _DIGEST_MASK
@@ -177,7 +181,8 @@ def check_digest(store: ViewableStore, group: int) -> SnapshotMeta | None:
         record = decode_group(data)
         total = 0
         for key, value in view.scan(*slot_range(record.slot)):
-            total += record_hash(key[2:], value)
+            if not key.startswith(TRACKER_PREFIX, 2):
+                total += record_hash(key[2:], value)
     finally:
         view.close()
     if record.digest and (total & _DIGEST_MASK).to_bytes(16, "little") != record.digest:

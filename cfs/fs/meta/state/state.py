@@ -22,6 +22,7 @@ Invariants:
 Keys in LMDB, numbers big endian:
 
     u16 slot, key            a record (slot 0..0xfffe)
+    u16 slot, TRACKER_PREFIX see `tracker`
     u16 0xffff, u16 group    msgpack [level, slot, applied, term, config, digest 16 bytes]
 
 All of it is used from the event loop except `commit_flush`, which blocks and runs in a thread.
@@ -37,13 +38,14 @@ import lmdb
 
 from cfs.core import levels
 from cfs.core.errors import Corrupt, Unavailable
-from cfs.core.kv import ViewableStore
+from cfs.core.kv import ViewableStore, prefix_end
 from cfs.core.raft.message import Config, SnapshotMeta
 from cfs.fs.meta.state.change_log import ChangeLog
 from cfs.fs.meta.state.group_record import (
     KEY_BYTES_USER_MAX,
     META_PREFIX,
     SLOT_MAX,
+    TRACKER_PREFIX,
     GroupRecord,
     decode_group,
     encode_group,
@@ -192,7 +194,6 @@ class GroupState:
         self.dirty = False
         self.recent: deque[tuple[int, int]] = deque(maxlen=RECENT_MAX)
         """State digests at recently applied Raft indexes, for comparing replicas at one index."""
-        self.tracker: Tracker | None = None
         self.change_log: ChangeLog | None = None
         self._active = Layer()
         self._active_bytes = 0
@@ -200,6 +201,7 @@ class GroupState:
         self._flushing: Layer | None = None
         self._clean: Changes = {}
         self._clean_old: Changes = {}
+        self.tracker = self._stored_tracker()
 
     @property
     def digests(self) -> dict[int, bytes]:
@@ -211,6 +213,11 @@ class GroupState:
     def digest(self) -> bytes:
         """The 16-byte multiset hash of the replica's applied state; equal on equal replicas."""
         return self._digest.to_bytes(16, "little")
+
+    @property
+    def unflushed(self) -> Layer:
+        """The changes that the next flush will write."""
+        return self._active
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value stored under `key`, or None."""
@@ -263,6 +270,22 @@ class GroupState:
         self.tracker = self.tracker or Tracker()
         self.tracker.mark(number)
 
+    def mark_entry(self, number: int) -> bytes:
+        """Encode a MARK entry: u64 mark and, from level 4, the oldest mark still needed (u64).
+
+        Only the leader learns which recovery point the other site has.
+        """
+        data = number.to_bytes(8, "big")
+        if self.tracker is not None and self.level >= levels.SITE_RESUME:
+            data += self.tracker.oldest.to_bytes(8, "big")
+        return data
+
+    def apply_mark(self, entry: bytes) -> None:
+        """Apply a MARK entry; see `mark_entry`."""
+        if self.tracker is not None:
+            self.tracker.release(int.from_bytes(entry[8:], "big"))
+        self.mark(int.from_bytes(entry[:8], "big"))
+
     def advance(self, index: int, term: int, config: Config | None = None) -> None:
         """Record that all Raft log entries up to `index` have been applied."""
         assert index == self.applied + 1, (index, self.applied)
@@ -302,9 +325,12 @@ class GroupState:
 
     def take_over(self, changes: Changes, digest: bytes) -> None:
         """Apply key-value changes and adopt another replica's state digest instead of hashing."""
-        if self.tracker is not None:  # the tracker needs the old values
-            self.fold(changes)
-            return
+        if self.tracker is not None:
+            if self.tracker.before is not None:  # the tracker needs the old values
+                self.fold(changes)
+                return
+            for key in changes:
+                self.tracker.changed(key, None)
         self._active.put_all(changes)
         if self.change_log is not None:
             self.change_log.append(changes)
@@ -321,6 +347,10 @@ class GroupState:
     def begin_flush(self) -> Layer:
         """Freeze this Raft group's buffered changes for a flush to LMDB, and return them."""
         assert self._flushing is None
+        if self.tracker is not None and self.level >= levels.SITE_RESUME:
+            for key, value in self.tracker.save(self.applied, self.digest).items():
+                self._active.put(key, value)
+                self._active_bytes += len(value or b"") + _RECORD_OVERHEAD_BYTES
         self._flushing, self._active = self._active, Layer()
         self._flushing_bytes, self._active_bytes = self._active_bytes, 0
         self.dirty = False
@@ -357,7 +387,7 @@ class GroupState:
         self._active = Layer()
         self._active_bytes = 0
         self._clean, self._clean_old = {}, {}
-        self.tracker = self.change_log = None
+        self.change_log = None
         self.dirty = False
         self.slot = record.slot
         self._prefix = pack_slot(record.slot)
@@ -365,7 +395,18 @@ class GroupState:
         self.level = record.level
         self._digest = int.from_bytes(record.digest, "little")
         self.recent.clear()
+        self.tracker = self._stored_tracker()
         self.flushed = SnapshotMeta(index=record.applied, term=record.term, config=record.config)
+
+    def _stored_tracker(self) -> Tracker | None:
+        if self.level < levels.SITE_RESUME:
+            return None
+        start = self._prefix + TRACKER_PREFIX
+        try:
+            stored = {key[2:]: value for key, value in self._store.scan(start, prefix_end(start))}
+        except (Corrupt, lmdb.Error) as error:
+            raise _advised(error) from error
+        return Tracker.load(stored, self.applied, self.digest) if stored else None
 
     def _below(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:  # noqa: FBT001
         prefix = self._prefix

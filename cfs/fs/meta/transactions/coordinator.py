@@ -35,9 +35,10 @@ from cfs.core.errors import (
     from_wire,
 )
 from cfs.core.ids import Ino, ShardId, group_of, shard_of
-from cfs.core.meta import commands, keys, read, receipts, results
-from cfs.core.meta.commands import Attach
-from cfs.core.meta.conflict import touched
+from cfs.core.kv import Reader
+from cfs.core.meta import commands, read, receipts, results, seeding, trash
+from cfs.core.meta.commands import Adjust, Attach
+from cfs.core.meta.conflict import has_remote_ancestors, touched
 from cfs.core.meta.operations import OPERATIONS
 from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.fs.meta.transactions import participant
@@ -47,7 +48,6 @@ from cfs.net.periodic import run_periodically
 
 _LOG = structlog.get_logger()
 
-SPREAD_XATTR = b"user.cfs.spread"
 STEP_S = 30.0
 RESOLVE_AFTER_S = 2.0
 """How long a request waits on a cross-shard transaction's lock before resolving it."""
@@ -73,11 +73,14 @@ class Transactions:
             return stat.S_ISDIR(op.mode) and not op.ino and self._home(leader, op) != leader.shard
         if not OPERATIONS[type(op)].names(op):
             return False
-        return bool(touched(leader.group.state, op).shards - {leader.shard})
+        if touched(leader.group.state, op).shards - {leader.shard}:
+            return True
+        return isinstance(op, meta.Rename) and has_remote_ancestors(leader.group.state, op)
 
     def _home(self, leader: ShardLeader, op: meta.Create) -> int:
-        spread = leader.group.state.get(keys.xattr(op.parent, SPREAD_XATTR)) is not None
-        return home_of_directory(op.parent, op.name, self._shard_count(), spread=spread)
+        if not leader.spreader.spreads(op.parent):
+            return leader.shard
+        return home_of_directory(op.parent, op.name, self._shard_count(), spread=True)
 
     async def attempt(self, leader: ShardLeader, session: int, seq: int, op: Any) -> OpResult:
         """Make one attempt at a cross-shard operation.
@@ -94,17 +97,24 @@ class Transactions:
         here = [i for i in touched(leader.group.state, op).inos if not leader.owns(session, i)]
         await leader.recalls.recall(here, but=session, keep=Lease.READ)
         home = self._home(leader, op) if isinstance(op, meta.Create) else leader.shard
+        if isinstance(op, meta.Create) and home == leader.shard:
+            raise PlanAgain("the new directory stays in its parent's shard after all")
         space = _NamespaceReader(leader, self.leaders, session)
         try:
             txn_plan = await plan(space, op, home)
             if not txn_plan.order:
                 return OpResult()
-            return await self._begin(leader, session, seq, txn_plan, request_id)
+            if isinstance(op, meta.Unlink):
+                await _hide_annex(leader.group.state, space, op, txn_plan)
+            result = await self._begin(leader, session, seq, txn_plan, request_id)
         except FsError as error:
             if _is_impossible(op, error) or await space.changed():
                 message = f"directory entries changed during the operation ({error}); try again"
                 raise PlanAgain(message) from error
             raise
+        if isinstance(op, meta.Create):
+            leader.spreader.record(op.parent)
+        return result
 
     async def _begin(
         self, leader: ShardLeader, session: int, seq: int, txn_plan: Plan, request_id: bytes
@@ -279,7 +289,8 @@ class Transactions:
         # The participants are not recorded, so notify every shard; finishing is idempotent.
         result = await participant.decide(leader, commands.TxnDecide(txid=open_.txid, commit=False))
         assert isinstance(result, results.Decided)
-        others = [s for s in range(self._shard_count()) if s != leader.shard]
+        count = max(self._shard_count(), seeding.read_growth(leader.group.state).shard_count)
+        others = [s for s in range(count) if s != leader.shard]
         for shard in others:
             finish = commands.TxnFinish(txid=open_.txid, commit=result.commit)
             await self._command(shard, finish)
@@ -366,6 +377,16 @@ class _NamespaceReader:
         if lock := self._leader.locked(target):
             txid, coordinator = lock
             raise Locked(f"a transaction holds {target!r}", txid=txid, coordinator=coordinator)
+
+
+async def _hide_annex(kv: Reader, space: _NamespaceReader, op: meta.Unlink, txn_plan: Plan) -> None:
+    """Apply the trash's rules for annexes, because the file's own shard cannot see the annex."""
+    if chain := trash.annex_ancestors(lambda ino: read.inode(kv, ino), op.parent):
+        shard, index = txn_plan.order[0]
+        step = txn_plan.steps[shard][index]
+        assert isinstance(step, Adjust)
+        entry = trash.annex_entry(kv, chain, await space.attr(step.ino), op.name)
+        txn_plan.steps[shard][index] = msgspec.structs.replace(step, thrown_from=entry)
 
 
 def _is_impossible(op: Any, error: FsError) -> bool:

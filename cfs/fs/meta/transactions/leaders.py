@@ -72,6 +72,8 @@ class Leaders:
             return reply
         context = Context(peer=None, method=method, deadline=None, epoch=0)  # type: ignore[arg-type]
         with trio.move_on_after(timeout_s):
+            # A read may never wait, so a scan of a local shard would stall Raft and all clients.
+            await trio.lowlevel.checkpoint()
             answer = self._handlers[method](context, request, b"")
             return await answer if inspect.isawaitable(answer) else answer
         raise DeadlineExceeded(f"{method}: this node did not finish in time")

@@ -67,8 +67,8 @@ class Plan:
 def home_of_directory(parent: int, name: bytes, shard_count: int, *, spread: bool) -> int:
     """Choose the metadata shard of a new directory's inode.
 
-    Directories follow their parent; those at the top, and in a directory marked `cfs.spread`, are
-    spread over all shards by a hash of parent and name.
+    Directories follow their parent; those at the top, and any with `spread`, are distributed
+    over all shards by a hash of parent and name.
     """
     if parent != ROOT_INO and not spread:
         return shard_of(Ino(parent))

@@ -56,6 +56,10 @@ class Restores:
         self._jobs = jobs
         self._lock = trio.Lock()
 
+    def excluded(self) -> trio.Lock:
+        """Return the lock under which a restore begins and ends."""
+        return self._lock
+
     async def begin(self, request: api.BeginRestore) -> api.RestoreState:
         """Begin or resume a restore. Raises Refused unless the cluster is empty and unused."""
         async with self._lock:

@@ -128,7 +128,12 @@ class BackupService:
             name, scope=ROOT_INO, path="/", schedule=_tag(target), local=True
         )
         settings = read_settings(self._replica.state, self._vault)
-        return api.BackupPoint(snapshot=name, taken_ms=taken.created_ms, settings=settings)
+        return api.BackupPoint(
+            snapshot=name,
+            taken_ms=taken.created_ms,
+            settings=settings,
+            shard_count=self._replica.cluster().shard_count,
+        )
 
     async def _status(self, _request: admin.BackupStatus, _by: str) -> admin.BackupDestinations:
         contents, master = self._catalog.read(), fingerprint(self._vault.master_key)

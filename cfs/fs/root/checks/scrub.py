@@ -27,12 +27,14 @@ from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.scrub import Finding, VerifyFragments
 from cfs.core.errors import DeadlineExceeded, Malformed, Retryable
 from cfs.core.root import commands, findings
+from cfs.core.root.rates import growth, scale
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.checks.replicas import Replicas
 from cfs.fs.root.checks.stripes import Stripes
 from cfs.fs.root.health.conditions import disks_lacking
 from cfs.fs.root.health.detector import Detector
 from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
+from cfs.fs.root.jobs.pace import NodePace
 from cfs.fs.root.jobs.repair_scheduler import lacks_fragments
 from cfs.fs.root.placement.gaps import WRITTEN_S, Gaps
 from cfs.fs.root.replica import RootReplica
@@ -42,7 +44,7 @@ from cfs.net.tasks import run_all
 _LOG = structlog.get_logger()
 
 RATE = 100 << 20
-"""The default scrub rate limit in bytes per second, for all storage nodes together."""
+"""The default scrub rate limit in bytes per second, which grows with the cluster."""
 STEP_BYTES = 16 << 20
 VERIFY_S = 60.0
 ATTEMPTS = 5
@@ -105,7 +107,12 @@ class ScrubJob:
         self._replicas = replicas
         self._gaps = Gaps(view=view, calls=calls)
         self.kind = JobKind(
-            name="scrub", run=self.run, unit="bytes", rate=RATE, check=_check, key=_key
+            name="scrub",
+            run=self.run,
+            unit="bytes",
+            rate=lambda: scale(RATE, growth(replica.state)),
+            check=_check,
+            key=_key,
         )
 
     async def run(self, job: Job, context: JobContext) -> dict[str, Any]:
@@ -162,7 +169,7 @@ class ScrubJob:
         after, index, finished = progress.nodes.get(node, (b"", 0, False))
         attempts = 0
         while not finished:
-            await context.pace(STEP_BYTES)
+            await _pace(context)(node, STEP_BYTES)
             request = VerifyFragments(
                 after=after, after_index=index, bytes_max=STEP_BYTES, repair=spec.repair
             )
@@ -203,11 +210,10 @@ class ScrubJob:
                 if segment <= progress.after:
                     continue  # the step for an earlier gap already covered this segment
                 before = (int.from_bytes(segment, "big") - 1).to_bytes(len(segment), "big")
-                step = await self._stripes.step(before, repair=spec.repair)
+                step = await self._stripes.step(before, repair=spec.repair, pace=_pace(context))
                 await self._note(step.findings, progress, context)
                 progress.after = max(segment, step.after)
                 context.advance(step.bytes_read, cursor=_cursor(progress))
-                await context.pace(step.bytes_read)
             progress.after = max(progress.after, listed.after)
             context.advance(0, cursor=_cursor(progress))
 
@@ -223,8 +229,7 @@ class ScrubJob:
             n for n in missing if not any(s.startswith(n) for s in progress.skipped)
         ]
         while True:
-            await context.pace(STEP_BYTES)
-            step = await self._stripes.step(progress.after, repair=spec.repair)
+            step = await self._stripes.step(progress.after, repair=spec.repair, pace=_pace(context))
             await self._note(step.findings, progress, context)
             progress.after = step.after
             context.advance(step.bytes_read, cursor=_cursor(progress))
@@ -256,8 +261,7 @@ class ScrubJob:
     ) -> None:
         context.message = f"verifying the segments of {spec.path or spec.ino}"
         context.total = 0
-        async for step in self._stripes.of_tree(spec.ino, repair=spec.repair):
-            await context.pace(step.bytes_read)
+        async for step in self._stripes.of_tree(spec.ino, repair=spec.repair, pace=_pace(context)):
             await self._note(step.findings, progress, context)
             context.advance(step.bytes_read)
 
@@ -334,6 +338,14 @@ class ScrubJob:
 
     def _now_ms(self) -> int:
         return self._clock.time_ns() // 1_000_000
+
+
+def _pace(context: JobContext) -> NodePace:
+    async def pace(node: int, count: int) -> None:
+        await context.pace_node(node, count)
+        await context.pace(count)
+
+    return pace
 
 
 def _count(new_findings: Sequence[Finding], progress: ScrubCursor, context: JobContext) -> None:

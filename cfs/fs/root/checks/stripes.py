@@ -1,9 +1,9 @@
 """Walks all data segments and has each verified by a storage node that holds one of its fragments.
 
 Three kinds of sorted streams are merged: each storage node's fragments, each storage node's dedupe
-entries, and the segments that each shard's extents refer to. A step reads one page of every stream
-and processes the ids below the lowest page end, so memory use is one page per stream regardless of
-the cluster's size.
+entries, and the segments that each shard's extents refer to. A step reads one page of every node's
+streams, and enough of the shards' to give every node some work. It processes the ids below the
+lowest page end, on all nodes in parallel. Pages shrink as the cluster grows, which bounds memory.
 
 Concurrent writes and garbage collection are not faults. A suspect segment is checked again after
 `RECHECK_S`, and counts only if a shard still refers to it. Unreferenced segments are left to the
@@ -27,6 +27,7 @@ from cfs.core.errors import FsError, Unavailable
 from cfs.core.ids import Ino, ShardId, group_of, shard_of
 from cfs.core.meta import queries
 from cfs.fs.membership.view import ClusterView
+from cfs.fs.root.jobs.pace import NodePace
 from cfs.fs.root.segments.sweep import Shards, Sweep
 from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks, run_all
@@ -34,6 +35,10 @@ from cfs.net.tasks import open_tasks, run_all
 PAGE = 500
 REFERRED_PAGE = 32
 BATCH = 8
+LISTED_MAX = 32_768
+"""The rows of one kind that a step requests from all storage nodes together."""
+EXTENTS_MAX = 100_000
+"""The number of extents, about 20 MB, after which a step reads no more pages from the shards."""
 CALL_TIMEOUT_S = 10.0
 VERIFY_TIMEOUT_S = 120.0
 RECHECK_S = 2.0
@@ -82,17 +87,17 @@ class Stripes:
         self._shards = shards
         self._sweep = sweep
 
-    async def step(self, after: bytes, *, repair: bool) -> Step:
+    async def step(self, after: bytes, *, repair: bool, pace: NodePace | None = None) -> Step:
         """Verify the next batch of data segments after the cursor `after`.
 
-        Raises a shard leader's error.
+        `pace` is charged with the bytes that each node reads. Raises a shard leader's error.
         """
         segments: dict[bytes, _Segment] = {}
         bounds: list[bytes] = []
         nodes = self._serving()
         await self._fragments(after, nodes, segments, bounds)
         await self._entries(after, nodes, segments, bounds)
-        await self._referred(after, segments, bounds)
+        await self._referred(after, 2 * BATCH * len(nodes), segments, bounds)
         bound = min(bounds) if bounds else None
         chosen = {s: segments[s] for s in sorted(segments) if bound is None or s < bound}
         await self._relist([s for s, state in chosen.items() if state.lacks_some()], chosen)
@@ -101,21 +106,21 @@ class Stripes:
             await trio.sleep(RECHECK_S)
             await self._relist(lost, chosen)
         step = Step(after=max(chosen, default=after), end=bound is None)
-        await self._check(chosen, step, repair=repair)
+        await self._check(chosen, step, pace, repair=repair)
         return step
 
     def repairer(self, segment: bytes) -> int:
         """Return the storage node that is currently repairing a data segment, or 0."""
         return self._repairers.get(segment, 0)
 
-    async def of_tree(self, ino: int, *, repair: bool) -> AsyncIterator[Step]:
+    async def of_tree(
+        self, ino: int, *, repair: bool, pace: NodePace | None = None
+    ) -> AsyncIterator[Step]:
         """Verify the data segments of one file, or of every file below a directory."""
         async for segments in self._files(ino):
             step = Step(after=b"", end=False)
-            for segment in segments:
-                for node in self._serving():
-                    await self._holders_of(node, segment, segments[segment])
-            await self._check(segments, step, repair=repair)
+            await self._relist(list(segments), segments)
+            await self._check(segments, step, pace, repair=repair)
             yield step
 
     # --- the streams
@@ -123,8 +128,8 @@ class Stripes:
     async def _fragments(
         self, after: bytes, nodes: list[int], segments: dict[bytes, _Segment], bounds: list[bytes]
     ) -> None:
-        for node in nodes:
-            request = store.ListFragments(after=after, after_index=65535, limit=PAGE)
+        async def list_node(node: int) -> None:
+            request = store.ListFragments(after=after, after_index=65535, limit=_page(nodes))
             reply = await self._call(node, "store.list", request)
             for info in reply.fragments:
                 state = segments.setdefault(info.segment, _Segment())
@@ -133,11 +138,13 @@ class Stripes:
             if not reply.end and reply.fragments:
                 bounds.append(reply.fragments[-1].segment)
 
+        await run_all(list_node, nodes)
+
     async def _entries(
         self, after: bytes, nodes: list[int], segments: dict[bytes, _Segment], bounds: list[bytes]
     ) -> None:
-        for node in nodes:
-            request = scrub.ListEntries(after=after, limit=PAGE)
+        async def list_node(node: int) -> None:
+            request = scrub.ListEntries(after=after, limit=_page(nodes))
             reply = await self._call(node, "store.entries", request)
             for row in reply.segments:
                 state = segments.setdefault(row.segment, _Segment())
@@ -145,11 +152,23 @@ class Stripes:
             if not reply.end and reply.segments:
                 bounds.append(reply.segments[-1].segment)
 
+        await run_all(list_node, nodes)
+
     async def _referred(
-        self, after: bytes, segments: dict[bytes, _Segment], bounds: list[bytes]
+        self, after: bytes, wanted: int, segments: dict[bytes, _Segment], bounds: list[bytes]
     ) -> None:
-        for shard in range(self._view.map.shard_count):
-            query = queries.Referred(limit=REFERRED_PAGE, after=after)
+        """Read the shards' extents until about `wanted` segments are complete, or a bound."""
+        cursors = dict.fromkeys(range(self._view.map.shard_count), after)
+        listed = min(bounds, default=None)
+        pages_left, extents = len(cursors) + wanted // REFERRED_PAGE, 0
+        while cursors:
+            shard = min(cursors, key=cursors.__getitem__)
+            at = cursors.pop(shard)
+            is_enough = pages_left <= 0 or extents >= EXTENTS_MAX or (listed and at >= listed)
+            if at > after and is_enough:
+                bounds.append(at)
+                return
+            query = queries.Referred(limit=REFERRED_PAGE, after=at)
             rows = queries.decode_references(await self._query(shard, query))
             for row in rows:
                 state = segments.setdefault(row.segment, _Segment())
@@ -157,8 +176,10 @@ class Stripes:
                 state.extents.update(dict.fromkeys(row.chunks))
                 if row.counted != row.found:
                     state.counts.append((shard, row.counted, row.found))
+            pages_left -= 1
+            extents += sum(len(row.chunks) for row in rows)
             if len(rows) == REFERRED_PAGE:
-                bounds.append(rows[-1].segment)
+                cursors[shard] = rows[-1].segment
 
     async def _relist(self, segments: list[bytes], chosen: dict[bytes, _Segment]) -> None:
         """Ask the storage nodes again which fragments of some data segments they hold.
@@ -222,7 +243,9 @@ class Stripes:
 
     # --- verification
 
-    async def _check(self, chosen: dict[bytes, _Segment], step: Step, *, repair: bool) -> None:
+    async def _check(
+        self, chosen: dict[bytes, _Segment], step: Step, pace: NodePace | None, *, repair: bool
+    ) -> None:
         nodes = self._serving()
         work: dict[int, list[Stripe]] = {}
         suspects: dict[bytes, list[Finding]] = {}
@@ -232,13 +255,15 @@ class Stripes:
             elif state.entries and not state.holders:
                 await self._drop_entries(segment, step, repair=repair)
             elif state.extents:
-                verifier = min(state.holders, key=lambda h: (h[1], h[0]))[0]
+                verifier = min(state.holders, key=lambda h: (len(work.get(h[0], ())), h[1], h[0]))[
+                    0
+                ]
                 work.setdefault(verifier, []).append(_stripe(segment, state))
             for shard, counted, actual in state.counts:
                 suspects.setdefault(segment, []).append(_count(segment, shard, counted, actual))
         async with open_tasks() as nursery:
             for node, stripes in work.items():
-                nursery.start_soon(self._verify, node, stripes, step, suspects, repair)
+                nursery.start_soon(self._verify, node, stripes, step, pace, suspects, repair)
         complete = len(nodes) == sum(n.role == Role.STORAGE for n in self._view.map.nodes)
         if suspects:
             await trio.sleep(RECHECK_S)
@@ -248,7 +273,7 @@ class Stripes:
                     step.findings += [f for f in findings if complete or f.kind != "stripe"]
 
     async def _verify(
-        self, node: int, stripes: list[Stripe], step: Step,
+        self, node: int, stripes: list[Stripe], step: Step, pace: NodePace | None,
         suspects: dict[bytes, list[Finding]], repair: bool,  # noqa: FBT001 - a nursery's arguments
     ) -> None:  # fmt: skip
         for at in range(0, len(stripes), BATCH):
@@ -264,6 +289,8 @@ class Stripes:
             step.bytes_read += reply.bytes_read
             for finding in reply.findings:
                 suspects.setdefault(finding.segment, []).append(finding)
+            if pace is not None:
+                await pace(node, reply.bytes_read)
 
     async def _drop_entries(self, segment: bytes, step: Step, *, repair: bool) -> None:
         """Confirm that no storage node holds a data segment that the dedupe index refers to.
@@ -323,13 +350,17 @@ class Stripes:
             raise Unavailable(f"inode {ino}: {error}") from error
 
 
+def _page(nodes: list[int]) -> int:
+    return min(PAGE, max(REFERRED_PAGE, LISTED_MAX // len(nodes)))
+
+
 def _stripe(segment: bytes, state: _Segment) -> Stripe:
     return Stripe(
         segment=segment,
         data=state.data,
         parity=state.parity,
         segment_length=state.length,
-        holders=tuple(state.holders),
+        holders=tuple(sorted(state.holders)),
         extents=tuple(state.extents),
         entries=tuple(state.entries),
     )

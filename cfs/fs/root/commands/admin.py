@@ -17,6 +17,7 @@ from cfs.core.api.cluster import Node, NodeState, Role
 from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.place import domains
 from cfs.core.root import commands, records, rounds, sites
+from cfs.core.root.processes import require_node
 from cfs.core.root.records import CertificateRecord, NodeRecord, TokenRecord
 from cfs.fs.root.keys.admission import KEPT_MS
 from cfs.fs.root.keys.vault import Vault
@@ -127,7 +128,7 @@ class AdminCommands:
         metas = [
             r.node
             for r in self._replica.nodes()
-            if r.node.role == Role.META and r.node.state != NodeState.OUT
+            if r.node.is_meta_node and r.node.state != NodeState.OUT
         ]
         now_ms = self._now_ms()
         token = issue_token(
@@ -370,6 +371,7 @@ class AdminCommands:
     def _find(self, wanted: int | str) -> NodeRecord:
         for record in self._replica.nodes():
             if wanted in (record.node.node_id, record.node.name):
+                require_node(record.node)
                 return record
         raise NotFound(f"there is no node {wanted!r}; see cfs node list")
 

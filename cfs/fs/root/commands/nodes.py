@@ -11,13 +11,19 @@ from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.place import domains
 from cfs.core.place.replicas import REPLICAS
 from cfs.core.root import commands
-from cfs.core.root.nodes import read_settings
+from cfs.core.root.nodes import SCALING_RATES, read_settings
+from cfs.core.root.processes import PROCESSES_MAX, require_node
+from cfs.core.root.rates import default_rate
 from cfs.core.root.records import JobState, NodeRecord, SettingsRecord
 from cfs.fs.root.commands.admin import Table
 from cfs.fs.root.jobs.runner import Jobs
 from cfs.fs.root.placement.plans import Plans
 from cfs.fs.root.placement.redundancy import REPLACE_ADVICE, Redundancy
 from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.rollout.progress import KIND as UPGRADE
+
+_PORTS = range(1024, 1 << 16)
+"""The ports on which an unprivileged process can listen."""
 
 
 class NodeCommands:
@@ -34,12 +40,14 @@ class NodeCommands:
             admin.DrainCheck: self._drain_check,
             admin.DrainUndo: self._drain_undo,
             admin.NodeOut: self._out,
+            admin.NodeProcesses: self._processes,
             admin.NodeRemove: self._remove,
             admin.RebalancePlan: self._plan,
             admin.ProfileGet: self._profile_get,
             admin.ProfileSet: self._profile_set,
             admin.SettingsGet: self._settings_get,
             admin.SettingSet: self._set,
+            admin.SettingAuto: self._set_auto,
         }
 
     async def _drain_check(self, request: admin.DrainCheck, _by: str) -> admin.Done:
@@ -60,7 +68,7 @@ class NodeCommands:
         return admin.NodeName(node=node.name)
 
     async def _out(self, request: admin.NodeOut, _by: str) -> admin.NodeName:
-        nodes = [record.node for record in self._replica.nodes()]
+        nodes = [record.node for record in self._replica.nodes() if not record.node.parent]
         node = self._find(request.node).node
         # The name of a node that is out can be reused.
         node = next((n for n in reversed(nodes) if n.name == request.node), node)
@@ -88,6 +96,46 @@ class NodeCommands:
                 f"{node.name} cannot be rebuilt: {count} {unit} are in service and {needed} are "
                 "needed; start the nodes that are down, or add a replacement (cfs node add)"
             )
+
+    async def _processes(self, request: admin.NodeProcesses, _by: str) -> admin.ProcessAddresses:
+        levels.require(levels.META_PROCESSES, self._replica.require().level, "cfs node processes")
+        node = self._find(request.node).node
+        # The name of a node that is out can be reused.
+        newest_first = (record.node for record in reversed(self._replica.nodes()))
+        node = next((n for n in newest_first if n.name == request.node), node)
+        self._check_processes(node, request)
+        await self._replica.propose(
+            commands.SetProcesses(
+                node_id=node.node_id, count=request.count, first_port=request.first_port or 0
+            )
+        )
+        kept = [
+            r.node
+            for r in self._replica.nodes()
+            if r.node.parent == node.node_id and r.resting != NodeState.DRAINING
+        ]
+        return admin.ProcessAddresses(
+            processes={n.name: f"{n.host}:{n.port}" for n in (node, *kept)}
+        )
+
+    def _check_processes(self, node: Node, request: admin.NodeProcesses) -> None:
+        if not node.is_meta_node:
+            raise Refused(f"{node.name} is a {node.role} node: name a metadata node")
+        if not 1 <= request.count <= PROCESSES_MAX:
+            raise Refused(
+                f"{node.name} cannot run {request.count} processes: use 1 to {PROCESSES_MAX}"
+            )
+        if request.count > (groups := self._replica.cluster().shard_count + 1):
+            raise Refused(
+                f"{node.name} has no work for {request.count} processes: use at most {groups}, "
+                "one for each shard and one for the root group"
+            )
+        if request.first_port is not None and request.first_port not in _PORTS:
+            raise Refused(
+                f"a process cannot use port {request.first_port}: use {_PORTS[0]} to {_PORTS[-1]}"
+            )
+        if any(job.state == JobState.RUNNING for job in self._jobs.active(UPGRADE)):
+            raise Refused("an upgrade is in progress: wait until it has ended (cfs admin jobs)")
 
     async def _remove(self, request: admin.NodeRemove, _by: str) -> admin.NodeName:
         node = self._find(request.node).node
@@ -154,8 +202,18 @@ class NodeCommands:
         await self._replica.propose(commands.Set(name=request.name, value=request.value))
         return self._settings()
 
+    async def _set_auto(self, request: admin.SettingAuto, _by: str) -> admin.Settings:
+        levels.require(levels.LARGE_CLUSTERS, self._replica.require().level, "the value auto")
+        await self._replica.propose(commands.Set(name=request.name, value=0, automatic=True))
+        return self._settings()
+
     def _settings(self) -> admin.Settings:
-        return admin.Settings(settings=msgspec.structs.asdict(read_settings(self._replica.state)))
+        state = self._replica.state
+        values = msgspec.structs.asdict(read_settings(state))
+        del values["fixed_rates"]
+        rates = {name: default_rate(state, name) for name in SCALING_RATES}
+        scaled = {name: rate.total for name, rate in rates.items() if rate.per_node}
+        return admin.Settings(settings=values, scaled=scaled)
 
     def _profile(self) -> admin.CurrentProfile:
         profile = self._replica.cluster().profile
@@ -164,5 +222,6 @@ class NodeCommands:
     def _find(self, wanted: int | str) -> NodeRecord:
         for record in self._replica.nodes():
             if wanted in (record.node.node_id, record.node.name):
+                require_node(record.node)
                 return record
         raise NotFound(f"there is no node {wanted!r}; see cfs admin node list")

@@ -76,7 +76,11 @@ def problems(
                 "are down; start their metadata nodes"
             )
             result.append(Problem(kinds.QUORUM_LOST, message))
-    result += _offline_nodes(cluster_map, nodes, outgrown)
+    processes = {n.node_id for n in cluster_map.nodes if n.parent}
+    result += _offline_nodes(
+        cluster_map, [n for n in nodes if n.node_id not in processes], outgrown
+    )
+    result += _stopped_processes(cluster_map)
     unheard = [n.name for n in nodes if n.seen_ms_ago is None and n.state in _EXPECTED]
     if unheard:
         message = (
@@ -93,11 +97,25 @@ def problems(
             ),
         )
         for n in nodes
-        if n.state == NodeState.JOINING
+        if n.state == NodeState.JOINING and n.node_id not in processes
     ]
     result += _replica_problems(cluster_map, nodes)
     result += _storage_problems(cluster_map, nodes)
     return tuple(result)
+
+
+def _stopped_processes(cluster_map: ClusterMap) -> list[Problem]:
+    """Report the shard processes that do not run although their node does."""
+    running = {n.node_id for n in cluster_map.nodes if n.state in _EXPECTED}
+    return [
+        Problem(
+            kinds.NODE_NOT_STARTED if n.state == NodeState.JOINING else kinds.NODE_DOWN,
+            f"process {n.name} ({n.host}:{n.port}) is not running: if {n.member_name} does not "
+            "start it within a minute, look for shard_process_failed in that node's log",
+        )
+        for n in cluster_map.nodes
+        if n.parent in running and n.state not in _EXPECTED
+    ]
 
 
 def _offline_nodes(
@@ -106,6 +124,7 @@ def _offline_nodes(
     """Report nodes that are down, or marked out but still needed; individually if they are few."""
     held = {node_id for members in cluster_map.placement for node_id in members}
     held |= {node_id for group in cluster_map.groups for node_id in group.voters}
+    held |= {n.main_id for n in cluster_map.nodes if n.node_id in held}
     grouped: dict[tuple[str, str, bool], list[NodeStatus]] = {}
     result: list[Problem] = []
     for node in nodes:
@@ -396,7 +415,7 @@ def _empty_nodes(
 
 
 def _few_metas(cluster_map: ClusterMap) -> tuple[Problem, ...]:
-    metas = sum(n.role == Role.META and n.state != NodeState.OUT for n in cluster_map.nodes)
+    metas = sum(n.is_meta_node and n.state != NodeState.OUT for n in cluster_map.nodes)
     if metas >= REPLICAS:
         return ()
     message = (
@@ -408,7 +427,7 @@ def _few_metas(cluster_map: ClusterMap) -> tuple[Problem, ...]:
 
 def _replica_problems(cluster_map: ClusterMap, nodes: Iterable[NodeStatus]) -> list[Problem]:
     """Report full metadata disks, replicas being built and Raft groups with too few replicas."""
-    metas = sum(n.role == Role.META and n.state == NodeState.IN for n in cluster_map.nodes)
+    metas = sum(n.is_meta_node and n.state == NodeState.IN for n in cluster_map.nodes)
     short = sum(len(g.voters) < size_of(g.group, metas) for g in cluster_map.groups)
     voting = {
         n.node_id: {g.group for g in n.heartbeat.groups if g.role != "learner"}

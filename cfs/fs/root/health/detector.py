@@ -8,6 +8,8 @@ A node that is DOWN becomes OUT after the grace period, unless
 
 * that would leave fewer failure domains (storage) or nodes (metadata) than the cluster needs, or
 * more than `share_max` of its role is missing, which suggests a network fault.
+
+A shard process does not count as a node here, and becomes OUT only after its node.
 """
 
 from __future__ import annotations
@@ -157,7 +159,7 @@ class Detector:
         down = {r.node.node_id for r in nodes if r.node.state == NodeState.DOWN}
         self._missing = {n: self._missing.get(n, now) for n in sorted(down)}
         for role in (Role.META, Role.STORAGE):
-            members = [r.node for r in nodes if r.node.role == role]
+            members = [r.node for r in nodes if r.node.role == role and not r.node.parent]
             members = [n for n in members if n.state not in (NodeState.OUT, NodeState.JOINING)]
             missing = [n for n in members if n.state == NodeState.DOWN]
             alive = [n for n in members if n.state != NodeState.DOWN]
@@ -173,4 +175,11 @@ class Detector:
                 if now - self._missing[n.node_id] >= self._limits.grace_s
                 and self.silent_s(now, n.node_id) >= self._limits.grace_s
             ]
-        return outs
+        out = {r.node.node_id for r in nodes if r.node.state == NodeState.OUT}
+        return outs + [
+            StateChange(r.node.node_id, r.node.state, NodeState.OUT, False)
+            for r in nodes
+            if r.node.parent in out
+            and r.node.state in (NodeState.DOWN, NodeState.JOINING)
+            and self.silent_s(now, r.node.node_id) >= self._limits.silence_s
+        ]

@@ -26,14 +26,16 @@ SILENT_MS = 10_000
 
 After that, the clock may have been corrected.
 """
-CLOCKS_PER_HEARTBEAT = 16
-"""The average number of clocks that one heartbeat may cause to be compared."""
+CLOCKS_PER_HEARTBEAT = 3
+"""The average number of clocks that one heartbeat of a large cluster causes to be compared."""
+SMALL_CLUSTER = 16
+"""The most clocks that are compared again for every heartbeat."""
 
 
 class MedianClock:
     """The median of the nodes' clocks, at a constant cost per heartbeat.
 
-    A small cluster recomputes it for every heartbeat, and a large one about 30 times a second.
+    A small cluster recomputes it for every heartbeat, and a large one a few times a second.
     """
 
     def __init__(self) -> None:
@@ -45,7 +47,7 @@ class MedianClock:
         own = _offset_ms(beats[node_id], now) if node_id in beats else None
         if own is None:
             return 0
-        if not 0 < self._uses * CLOCKS_PER_HEARTBEAT < len(beats):
+        if len(beats) <= SMALL_CLUSTER or not 0 < self._uses * CLOCKS_PER_HEARTBEAT < len(beats):
             offsets = (_offset_ms(beat, now) for beat in beats.values())
             self._offset_ms = median_low(offset for offset in offsets if offset is not None)
             self._uses = 0

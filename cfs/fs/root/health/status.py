@@ -39,6 +39,8 @@ from cfs.net.tasks import open_tasks
 TOTALS_AGE_S = 1.0
 SPACE_AGE_S = 0.1
 """How long the free space is cached, so that its cost does not grow with the number of clients."""
+SPACE_AGE_PER_NODE_S = 0.002
+"""The same for each node of a large cluster, where computing it takes longer."""
 CALL_TIMEOUT_S = 1.5
 CONCURRENT_CALLS = 16
 GatewayStates = tuple[tuple[GatewayStatus, ...], tuple[AddressStatus, ...]]
@@ -160,12 +162,12 @@ class StatusBuilder:
         )
 
     def cached_space(self) -> root.FreeSpace | None:
-        """Return the cluster's free space if it was computed within `SPACE_AGE_S`."""
+        """Return the cluster's free space if it was computed recently."""
         if self._space is None:
             return None
         computed_at, space = self._space
         age_s = trio.current_time() - computed_at
-        if age_s >= SPACE_AGE_S:
+        if age_s >= max(SPACE_AGE_S, SPACE_AGE_PER_NODE_S * len(self._view.map.nodes)):
             return None
         return msgspec.structs.replace(space, age_ms=space.age_ms + round(1000 * age_s))
 

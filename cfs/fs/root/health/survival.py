@@ -158,6 +158,7 @@ def quorum_at_risk(cluster_map: ClusterMap, nodes: Sequence[NodeStatus]) -> tupl
     if not at_risk:
         return ()
     offline = {n.node_id: n.name for n in nodes if n.state in _OFFLINE}
+    offline |= {n.node_id: n.member_name for n in cluster_map.nodes if n.parent in offline}
     names = sorted({offline[v] for group in at_risk for v in group.voters if v in offline})
     advice = f"start {join_names(names)}" if names else "their replicas are catching up"
     count = f"{len(at_risk)} of {len(cluster_map.groups)} metadata groups"

@@ -37,8 +37,9 @@ from typing import Any
 
 import msgspec
 
+from cfs.core.root.rates import Rate
 from cfs.core.root.records import JobRecord
-from cfs.fs.root.jobs.pace import Pace
+from cfs.fs.root.jobs.pace import ClusterPace, Pace
 
 Job = JobRecord
 """The stored state of a background job: its parameters, last checkpoint and progress.
@@ -90,6 +91,11 @@ class JobContext:
         """Wait until the job's rate limit allows moving or reading this many bytes."""
         await self._pace.spend(bytes_count)
 
+    async def pace_node(self, node: int, bytes_count: int) -> None:
+        """Wait for the job's limit on one storage node, if it has one. Call `pace` as well."""
+        if isinstance(self._pace, ClusterPace):
+            await self._pace.spend_at(node, bytes_count)
+
 
 def _no_key(_spec: dict[str, Any]) -> str:
     return ""
@@ -110,7 +116,7 @@ class JobKind(msgspec.Struct, frozen=True, kw_only=True):
     run: Callable[[Job, JobContext], Awaitable[dict[str, Any] | None]]
     unit: str = "bytes"
     """The unit of the job's progress, such as bytes, segments or placement groups."""
-    rate: int | Callable[[], int] = 0
+    rate: int | Callable[[], int | Rate] = 0
     """The default rate limit of this kind of background job in bytes per second; 0 is unlimited."""
     key: Callable[[dict[str, Any]], str] = _no_key
     check: Callable[[dict[str, Any]], None] = _any_spec

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 import trio
+
+from cfs.core.root.rates import Rate
 
 BURST_S = 0.5
 """The burst size, in seconds of unused rate that can accumulate."""
@@ -15,6 +17,9 @@ YIELDING = 0.1
 
 It is above 0 so that the job finishes.
 """
+
+NodePace = Callable[[int, int], Awaitable[None]]
+"""Waits until a node may process a number of bytes."""
 
 
 class Pace:
@@ -55,3 +60,26 @@ class Pace:
     def allowed(self) -> float:
         """Return the current rate limit in bytes per second, reduced while clients are waiting."""
         return self.rate() * (YIELDING if self._busy() else 1.0)
+
+
+class ClusterPace(Pace):
+    """Limits work that many storage nodes share, both in total and for each node.
+
+    With a limit for each node, only the busy nodes slow down: a large cluster always has one.
+    """
+
+    def __init__(
+        self, rate: Callable[[], Rate], busy: Callable[[], bool], busy_at: Callable[[int], bool]
+    ) -> None:
+        super().__init__(lambda: rate().total, lambda: not rate().per_node and busy())
+        self.local = Pace(lambda: rate().per_node or rate().total, busy)
+        """The limit for work that the root leader does itself."""
+        self._node_rate: Callable[[], int] = lambda: rate().per_node
+        self._busy_at = busy_at
+        self._nodes: dict[int, Pace] = {}
+
+    async def spend_at(self, node: int, count: int) -> None:
+        """Wait until one node's limit allows `count` bytes. They do not count towards the total."""
+        if node not in self._nodes:
+            self._nodes[node] = Pace(self._node_rate, lambda: self._busy_at(node))
+        await self._nodes[node].spend(count)

@@ -6,7 +6,7 @@ job is left to the operator, and a cancelled job is not restarted for `HELD_S`.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import structlog
 import trio
@@ -16,6 +16,7 @@ from cfs.core.api.store import StoreStat
 from cfs.core.errors import Refused
 from cfs.core.root import commands, jobs
 from cfs.core.root.nodes import read_settings
+from cfs.core.root.rates import Rate
 from cfs.core.root.records import JobRecord, JobState, NodeRecord, get_counters
 from cfs.fs.root.health.detector import Detector
 from cfs.fs.root.jobs.runner import Jobs
@@ -46,6 +47,15 @@ def lacks_fragments(record: NodeRecord, stats: StoreStat) -> bool:
     return stats.lost_ms not in (0, record.mended_ms)
 
 
+class _Summary(NamedTuple):
+    """A summary of the placement groups, so that no poll has to read thousands of them."""
+
+    epoch: int = -1
+    members: frozenset[int] = frozenset()
+    widths: frozenset[int] = frozenset()
+    has_moves: bool = False
+
+
 class RepairScheduler:
     """Detects the need for repair and maintenance, and starts those jobs."""
 
@@ -67,26 +77,37 @@ class RepairScheduler:
         self._left: dict[int, int] = {}
         """For each repair job that skipped placement groups, the placement version at its end."""
         self._stable_since = 0.0
+        self._summary = _Summary()
 
     def begin(self) -> None:
         """Reset the repair job scheduler when this node becomes the root Raft leader."""
         self._missing.clear()
         self._left.clear()
+        self._summary = _Summary()
         self._stable_since = trio.current_time()
 
     async def poll(self) -> None:
         """Start the automatic repair, cleanup and re-encoding jobs that are due."""
         nodes = [r for r in self._replica.nodes() if r.node.role == Role.STORAGE]
         out = {r.node.node_id for r in nodes if r.node.state == NodeState.OUT}
-        if out and any(not out.isdisjoint(r.members) for r in self._mover.lists()):
+        if out & self._placement().members:
             await self.start("repair", {})
-        elif self._mover.open_moves() and not self.moving():
+        elif self._placement().has_moves and not self.moving():
             await self.start("repair", {})  # finish the moves of a cancelled job
         await self._check_encoding(nodes)
         for record in nodes:
             if record.stray and record.node.state in (NodeState.IN, NodeState.DRAINING):
                 await self.start("tidy", {"node": record.node.name})
             await self._check_disks(record)
+
+    def _placement(self) -> _Summary:
+        epoch = get_counters(self._replica.state).placement_epoch
+        if self._summary.epoch != epoch:
+            lists = [record.members for record in self._mover.lists()]
+            members = frozenset(node for nodes in lists for node in nodes)
+            widths = frozenset(map(len, lists))
+            self._summary = _Summary(epoch, members, widths, bool(self._mover.open_moves()))
+        return self._summary
 
     async def _check_encoding(self, nodes: list[NodeRecord]) -> None:
         """Re-encode data to the current profile once all nodes have been up for a while.
@@ -99,10 +120,10 @@ class RepairScheduler:
         stable = (
             len({n.domain for n in serving}) >= total
             and not any(r.node.state == NodeState.DOWN for r in nodes)
-            and all(len(r.members) >= total for r in self._mover.lists())
+            and all(width >= total for width in self._placement().widths)
             and not self.moving()
         )
-        wide = any(len(r.members) > total for r in self._mover.lists())
+        wide = any(width > total for width in self._placement().widths)
         if not stable or not (self._replica.degraded() or wide):
             self._stable_since = now
         elif now - self._stable_since >= STABLE_S:
@@ -145,7 +166,7 @@ class RepairScheduler:
         """Return whether any background job is moving data between nodes."""
         return any(self._jobs.active(kind) for kind in ("repair", "drain", "rebalance", "shorten"))
 
-    async def start(self, kind: str, spec: dict[str, Any], *, rate: int | None = None) -> None:
+    async def start(self, kind: str, spec: dict[str, Any], *, rate: Rate | None = None) -> None:
         """Start an automatic job, unless it is running or an operator recently cancelled it."""
         previous = [
             j for j in jobs.read_jobs(self._replica.state) if j.kind == kind and j.spec == spec

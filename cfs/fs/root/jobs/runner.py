@@ -7,7 +7,7 @@ job ends or is interrupted. The next leader resumes from the saved progress.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import msgspec
@@ -18,9 +18,10 @@ from cfs.core.api.admin import Job
 from cfs.core.api.root import WorkerStatus
 from cfs.core.errors import CfsError, DeadlineExceeded, Malformed, NotLeader, Refused, Retryable
 from cfs.core.root import commands, jobs
+from cfs.core.root.rates import Rate
 from cfs.core.root.records import JobRecord, JobState
 from cfs.fs.root.jobs.jobs import JobContext, JobKind
-from cfs.fs.root.jobs.pace import Pace
+from cfs.fs.root.jobs.pace import ClusterPace
 from cfs.fs.root.jobs.progress import progress_text
 from cfs.fs.root.replica import RootReplica
 from cfs.net.periodic import run_periodically
@@ -41,10 +42,13 @@ SPEED_S = 5.0
 class _Running:
     """The in-memory state of a running background job."""
 
-    def __init__(self, record: JobRecord, busy: Callable[[], bool]) -> None:
-        self.rate = record.rate
+    def __init__(
+        self, record: JobRecord, busy: Callable[[], bool], busy_at: Callable[[int], bool]
+    ) -> None:
+        self.rate = Rate(record.rate, record.node_rate)
+        self.kind = record.kind
         self.scope = trio.CancelScope()
-        self.context = JobContext(record, Pace(lambda: self.rate, busy))
+        self.context = JobContext(record, ClusterPace(lambda: self.rate, busy, busy_at))
         self.saved = self.progress_fields()
         self.speed = 0.0
         self._measured = trio.current_time(), record.done
@@ -73,11 +77,12 @@ class Jobs:
         replica: RootReplica,
         clock: WallClock,
         busy: Callable[[], bool] = lambda: False,
+        busy_at: Callable[[int], bool] = lambda _node: False,
     ) -> None:
         self._node = node
         self._replica = replica
         self._clock = clock
-        self._busy = busy
+        self._busy, self._busy_at = busy, busy_at
         self._kinds: dict[str, JobKind] = {}
         self._running: dict[int, _Running] = {}
         self._wake = trio.Event()
@@ -88,7 +93,12 @@ class Jobs:
         self._kinds[kind.name] = kind
 
     async def start(
-        self, kind_name: str, spec: dict[str, Any], *, started_by: str, rate: int | None = None
+        self,
+        kind_name: str,
+        spec: dict[str, Any],
+        *,
+        started_by: str,
+        rate: int | Rate | None = None,
     ) -> int:
         """Store a new background job durably, start it immediately and return its id.
 
@@ -102,12 +112,14 @@ class Jobs:
             await self._replica.settle()
             jobs.refuse_duplicate(jobs.read_jobs(self._replica.state), kind.key(spec))
             raise
+        limit = _default_rate(kind) if rate is None else _as_rate(rate)
         number = await self._replica.propose(
             commands.StartJob(
                 kind=kind_name,
                 spec=spec,
                 key=kind.key(spec),
-                rate=rate if rate is not None else _default_rate(kind),
+                rate=limit.total,
+                node_rate=limit.per_node,
                 unit=kind.unit,
                 started_by=started_by,
                 now_ms=self._now_ms(),
@@ -119,11 +131,16 @@ class Jobs:
 
     async def control(self, number: int, *, state: str = "", rate: int | None = None) -> JobRecord:
         """Pause, resume or cancel a job, or set its rate; return its record."""
+        node_rate = 0
         record = self.find(number)
         if kind := self._kinds.get(record.kind):
             kind.check_control(record, state, rate)
+            if rate == (default := _default_rate(kind)).total:
+                node_rate = default.per_node
         await self._replica.propose(
-            commands.ControlJob(number=number, now_ms=self._now_ms(), state=state, rate=rate)
+            commands.ControlJob(
+                number=number, now_ms=self._now_ms(), state=state, rate=rate, node_rate=node_rate
+            )
         )
         _LOG.info("job_control", job=number, state=state, rate=rate)
         self._wake.set()
@@ -137,6 +154,12 @@ class Jobs:
         """Return the unfinished background jobs of a kind."""
         records = jobs.read_jobs(self._replica.state)
         return [j for j in records if j.kind == kind and not jobs.is_over(j)]
+
+    def is_stopping(self, kinds: Collection[str]) -> bool:
+        """Return whether a job of these kinds has been stopped, but its task has not ended yet."""
+        records = jobs.read_jobs(self._replica.state)
+        wanted = {job.number for job in records if job.state == JobState.RUNNING}
+        return any(r.kind in kinds and n not in wanted for n, r in self._running.items())
 
     def describe(self) -> list[Job]:
         """Return every recorded job with its current progress, oldest first."""
@@ -185,12 +208,12 @@ class Jobs:
         for number, running in self._running.items():
             running.measure()
             if number in wanted:
-                running.rate = wanted[number].rate
+                running.rate = Rate(wanted[number].rate, wanted[number].node_rate)
             else:
                 running.scope.cancel()
         for number, record in wanted.items():
             if number not in self._running:
-                self._running[number] = running = _Running(record, self._busy)
+                self._running[number] = running = _Running(record, self._busy, self._busy_at)
                 nursery.start_soon(self._supervise, record, running)
 
     async def _supervise(self, record: JobRecord, running: _Running) -> None:
@@ -300,8 +323,12 @@ class Jobs:
         return self._clock.time_ns() // 1_000_000
 
 
-def _default_rate(kind: JobKind) -> int:
-    return kind.rate if isinstance(kind.rate, int) else kind.rate()
+def _default_rate(kind: JobKind) -> Rate:
+    return _as_rate(kind.rate if isinstance(kind.rate, int) else kind.rate())
+
+
+def _as_rate(rate: int | Rate) -> Rate:
+    return Rate(rate) if isinstance(rate, int) else rate
 
 
 def _as_of_now(record: JobRecord, context: JobContext) -> JobRecord:

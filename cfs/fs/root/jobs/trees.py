@@ -23,6 +23,7 @@ import structlog
 import trio
 
 from cfs.core.api import admin, root
+from cfs.core.api.cluster import Role
 from cfs.core.api.meta import Caller
 from cfs.core.api.trees import CloneTree, ControlJob, GetJob
 from cfs.core.errors import CfsError, FsError, Malformed, NotFound, Refused, Unavailable
@@ -238,6 +239,8 @@ class TreeJobs:
             if _spec(job.spec) == spec:  # a retry after a lost reply, or a request to reattach
                 return root.AdminReply(value={"id": job.number})
         by = context.peer.name + (f", user {caller.uid}" if caller is not None else "")
+        if request.started_by and context.peer.role == Role.ADMIN:
+            by = request.started_by
         plain = msgspec.to_builtins(spec, builtin_types=(bytes,))
         number = await self._jobs.start(_kind(spec), plain, started_by=by, rate=request.rate)
         return root.AdminReply(value={"id": number})

@@ -30,6 +30,8 @@ KEPT_MS = AUTHORITY_VALID_S * 1000
 
 They take about 24 x 60 bytes per member and year.
 """
+STORAGE_NODES_MAX = 1000
+"""The root leader receives every node's heartbeats, and sends them all in one status message."""
 _REJOIN_ADVICE = "; join the cluster again with a new token and an empty directory"
 _NODE_ROLES = (Role.META, Role.STORAGE)
 
@@ -91,6 +93,21 @@ def node_of(state: Reader, serial: int) -> int:
 def certificates(state: Reader) -> list[CertificateRecord]:
     """Return all certificate records."""
     return records.get_all(state, CertificateRecord, records.CERTIFICATE_PREFIX)
+
+
+def check_node_limit(state: Reader, role: str) -> None:
+    """Raise Refused if the cluster cannot take another member of this role.
+
+    A node that is out does not count, so that a full cluster can replace it.
+    """
+    if role != Role.STORAGE:
+        return
+    nodes = [r.node for r in records.get_all(state, NodeRecord, records.NODE_PREFIX)]
+    if sum(n.role == role and n.state != NodeState.OUT for n in nodes) >= STORAGE_NODES_MAX:
+        raise Refused(
+            f"the cluster has reached the limit of {STORAGE_NODES_MAX} storage nodes: "
+            "add disks to the existing nodes, or remove a node first"
+        )
 
 
 def claim_name(state: Reader, role: str, name: str, now_ms: int) -> tuple[int, ...]:

@@ -21,7 +21,7 @@ from typing import Any
 import structlog
 import trio
 
-from cfs.core.api.cluster import Node, NodeState, Role
+from cfs.core.api.cluster import Node, NodeState
 from cfs.core.api.root import MasterKeys
 from cfs.core.errors import CfsError, Malformed, Refused, Unavailable
 from cfs.core.kv import Reader
@@ -186,7 +186,7 @@ class MasterKey:
 
     def _others(self) -> list[Node]:
         nodes = [r.node for r in self._replica.nodes()]
-        return [n for n in nodes if n.role == Role.META and n.node_id != self._me]
+        return [n for n in nodes if n.is_meta_node and n.node_id != self._me]
 
     # --- the root leader
 

@@ -1,9 +1,11 @@
 """Placement of fragments on storage nodes: planning, repair and movement.
 
 placer      proposes the members of placement groups and Raft groups
+processes   moves shard replicas between the processes of a metadata node
 plans       plans data movement for the current or a hypothetical cluster
 redundancy  the repair, drain, rebalance and tidy jobs
 balancer    starts a rebalance when data is unevenly distributed
+splitter    raises the number of placement groups as the cluster grows
 batches     chooses the moves that run together
 mover       replaces members of placement groups: copy, switch, fence, verify, drop
 shortener   removes surplus members from placement groups

@@ -15,6 +15,7 @@ import trio
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.root import records
 from cfs.core.root.nodes import read_settings
+from cfs.core.root.rates import default_rate
 from cfs.fs.root.jobs.repair_scheduler import RepairScheduler
 from cfs.fs.root.placement.plans import Plans
 from cfs.fs.root.replica import RootReplica
@@ -62,5 +63,5 @@ class Balancer:
         plan = await self._plans.rebalance()
         if plan.moves and (plan.uneven > share or plan.crowded):
             _LOG.info("data_uneven", furthest=round(plan.uneven, 2), crowded=plan.crowded)
-            rate = read_settings(self._replica.state).quiet_rate
+            rate = default_rate(self._replica.state, "quiet_rate")
             await self._scheduler.start("rebalance", {}, rate=rate)

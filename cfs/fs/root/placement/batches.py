@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
 from cfs.core.place.planner import Moves
 from cfs.fs.root.placement.throttle import READERS_MAX
@@ -27,6 +27,12 @@ def targets_for(job_rate: int, node_rate: int) -> int:
     if not job_rate:
         return BATCH_GROUPS
     return math.ceil(job_rate / min(node_rate or TARGET_RATE, TARGET_RATE))
+
+
+def most_endangered(moves: Moves, risks: Sequence[int]) -> tuple[int, Moves, Moves]:
+    """Return the highest risk among the moves' groups, the moves with that risk, and the others."""
+    risk = max(risks[group] for group, _, _ in moves)
+    return risk, [m for m in moves if risks[m[0]] == risk], [m for m in moves if risks[m[0]] < risk]
 
 
 def next_batch(

@@ -46,7 +46,8 @@ CALL_FRAGMENTS = 128
 CALL_BYTES = 16 << 20
 """Maximum bytes per request, which is the unit of rate limiting and of retries."""
 FAST_CALL_BYTES = 64 << 20
-"""The limit instead for a job without a rate limit, whose many requests would load the leader."""
+"""The limit instead for a fast job, whose many requests would load the leader."""
+CALLS_PER_S = 32
 SEGMENTS_PER_QUERY = 4096
 
 Wanted = tuple[int, Fetch]
@@ -127,7 +128,9 @@ class Fragments:
         failed: dict[int, str] = {}
         lost: list[bytes] = []
         per_second = min(self.throttle.rate() or FAST_CALL_BYTES, FAST_CALL_BYTES)
-        call_bytes = CALL_BYTES if context.rate else max(CALL_BYTES, per_second)
+        if context.rate:
+            per_second = min(per_second, context.rate // CALLS_PER_S)
+        call_bytes = max(CALL_BYTES, per_second)
 
         async def serve(node: int, rows: Sequence[Wanted]) -> None:
             for page in pages(rows, call_bytes):
@@ -154,6 +157,7 @@ class Fragments:
         request = FetchFragments(fragments=tuple(fetch for _, fetch in page))
         size = sum(map(bytes_of, request.fragments))
         await self.throttle.receive(node, size)
+        await context.pace_node(node, size)
         await context.pace(size)
         source, _index = request.fragments[0].holders[0]  # a page rarely has another
         try:

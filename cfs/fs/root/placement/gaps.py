@@ -22,6 +22,8 @@ from cfs.net.ports import Calls
 from cfs.net.tasks import run_all
 
 PAGE = 1000
+LISTED_MAX = 65_536
+"""The fragments that a step requests from all storage nodes together."""
 CALL_TIMEOUT_S = 10.0
 WRITTEN_S = 10
 """The time within which a successful write stores all fragments of a data segment."""
@@ -54,9 +56,10 @@ class Gaps:
         """
         held: dict[bytes, list[tuple[int, FragmentInfo]]] = {}
         bounds: list[bytes] = []
+        limit = min(PAGE, LISTED_MAX // len(self._view.map.nodes))
 
         async def list_node(node: int) -> None:
-            request = ListFragments(after=after, after_index=65535, limit=PAGE)
+            request = ListFragments(after=after, after_index=65535, limit=limit)
             reply, _ = await self._calls.call(node, "store.list", request, timeout_s=CALL_TIMEOUT_S)
             for info in reply.fragments:
                 held.setdefault(info.segment, []).append((node, info))

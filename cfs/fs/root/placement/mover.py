@@ -17,11 +17,16 @@ idempotent. One batch is in progress at a time. If a target goes down before the
 abandoned. After the switch, the move waits, and is reversed once that node is out; the source drops
 no fragment before it is verified elsewhere. If the source does not respond, its fragments are
 rebuilt from the other members, and it is tidied when it returns.
+
+The *risk* of a group is the number of its members that do not respond. Copying is suspended between
+two windows when a batch of higher risk waits, or when another node goes out. Its moves stay open,
+and keep what was copied.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 import structlog
@@ -45,6 +50,7 @@ SOURCES_AT_ONCE = 16
 """The number of nodes whose moved fragments are verified at once, each with its own listing."""
 
 _Moves = dict[int, MoveRecord]
+_Preempted = Callable[[], bool] | None
 
 
 class _Slot(NamedTuple):
@@ -63,6 +69,8 @@ class Mover:
         self._replica = replica
         self._fragments = fragments
         self._lock = trio.Lock()
+        self._risks: list[int] = []
+        """The risk of each batch that holds the lock or waits for it."""
         self._lists: tuple[int, list[PlacementRecord]] = (-1, [])
 
     def lists(self) -> list[PlacementRecord]:
@@ -82,19 +90,30 @@ class Mover:
         lists = enumerate(self.lists())
         return {number: r.move for number, r in lists if r.move is not None}
 
+    def risks(self) -> list[int]:
+        """Return the number of unresponsive members of each placement group."""
+        nodes = (record.node.node_id for record in self._replica.nodes())
+        silent = {node for node in nodes if not self._fragments.is_up(node)}
+        return [len(silent.intersection(record.members)) for record in self.lists()]
+
     async def move(
-        self, context: JobContext, wanted: Sequence[Replacement], planned: Sequence[PlacementRecord]
+        self,
+        context: JobContext,
+        wanted: Sequence[Replacement],
+        planned: Sequence[PlacementRecord],
+        risk: int = 0,
     ) -> int:
         """Start placement group moves, advance all unfinished ones, and return how many started.
 
-        A group is skipped if another job has changed its members since `planned` was read.
+        A group is skipped if another job has changed its members since `planned` was read. Groups
+        below `risk` are not copied. Raises Unavailable when it yields to more endangered data.
         """
-        async with self._lock:
+        async with self._turn(risk):
             placements = self.lists()
             fresh = [w for w in wanted if placements[w.group].members == planned[w.group].members]
             if fresh:
                 await self._replica.propose(commands.BeginMoves(moves=tuple(fresh)))
-            await self._advance(context)
+            await self._advance(context, risk)
         return len(fresh)
 
     async def cut(self, context: JobContext, groups: Sequence[int]) -> int:
@@ -106,9 +125,9 @@ class Mover:
             after = self.lists()
         return sum(len(after[g].members) < len(before[g].members) for g in groups)
 
-    async def settle(self, context: JobContext) -> None:
+    async def settle(self, context: JobContext, risk: int = 0) -> None:
         """Advance all unfinished placement group moves as far as possible."""
-        await self.move(context, (), ())
+        await self.move(context, (), (), risk)
 
     async def complete(
         self, context: JobContext, node: int, groups: Iterable[int]
@@ -117,25 +136,48 @@ class Mover:
 
         Returns errors by group.
         """
-        async with self._lock:
-            return await self._complete(context, node, groups)
+        async with self._turn(1):
+            return await self._complete(context, node, groups, self._preemption(1))
+
+    @asynccontextmanager
+    async def _turn(self, risk: int) -> AsyncIterator[None]:
+        self._risks.append(risk)
+        try:
+            async with self._lock:
+                yield
+        finally:
+            self._risks.remove(risk)
+
+    def _preemption(self, risk: int) -> Callable[[], bool]:
+        """Return a test of whether copying that starts now should yield to more urgent work."""
+
+        def out() -> set[int]:
+            return {r.node.node_id for r in self._replica.nodes() if r.node.state == NodeState.OUT}
+
+        before = out()
+        return lambda: max(self._risks, default=0) > risk or not out() <= before
 
     async def _complete(
-        self, context: JobContext, node: int, groups: Iterable[int]
+        self, context: JobContext, node: int, groups: Iterable[int], preempted: _Preempted = None
     ) -> dict[int, str]:
         placements = self.lists()
         lists = {g: placements[g].members for g in groups if node in placements[g].members}
         slots = {g: _Slot(members, members.index(node)) for g, members in lists.items()}
-        return await self._fill(context, slots)
+        return await self._fill(context, slots, preempted=preempted)
 
     # --- one round over all open moves
 
-    async def _advance(self, context: JobContext) -> None:
+    async def _advance(self, context: JobContext, risk: int = 0) -> None:
         await self._settle_targets()
         copying = {g: m for g, m in self.open_moves().items() if not m.switched}
+        if copying and risk:
+            risks = self.risks()
+            copying = {g: m for g, m in copying.items() if risks[g] >= risk}
         if copying:
             context.message = f"copying {len(copying)} groups"
-            failed = await self._copy(context, copying, until_ms=self._replica.now_ms())
+            failed = await self._copy(
+                context, copying, self._replica.now_ms(), self._preemption(risk)
+            )
             for group, reason in failed.items():
                 context.last_error = f"placement group {group}: {reason}"
             if failed:
@@ -262,7 +304,9 @@ class Mover:
             return True
         return bool(await self._fragments.evict(context, source, members))
 
-    async def _copy(self, context: JobContext, moves: _Moves, until_ms: int = 0) -> dict[int, str]:
+    async def _copy(
+        self, context: JobContext, moves: _Moves, until_ms: int = 0, preempted: _Preempted = None
+    ) -> dict[int, str]:
         """Copy missing fragments to each move's target node; return errors by placement group."""
         placements = self.lists()
         slots: dict[int, _Slot] = {}
@@ -270,10 +314,14 @@ class Mover:
             members = list(placements[group].members)
             members[move.position] = move.target
             slots[group] = _Slot(tuple(members), move.position, move.source)
-        return await self._fill(context, slots, until_ms)
+        return await self._fill(context, slots, until_ms, preempted)
 
     async def _fill(
-        self, context: JobContext, slots: Mapping[int, _Slot], until_ms: int = 0
+        self,
+        context: JobContext,
+        slots: Mapping[int, _Slot],
+        until_ms: int = 0,
+        preempted: _Preempted = None,
     ) -> dict[int, str]:
         """Make nodes fetch the fragments that they lack; return errors by placement group.
 
@@ -300,6 +348,9 @@ class Mover:
                     wanted.setdefault(slot.members[slot.position], []).extend(missing)
             del listing  # the next window would double the memory
             failed |= await self._fragments.fetch(context, wanted)
+            # Yielding only after some progress keeps a repair that is stuck from starving others.
+            if after is not None and any(wanted.values()) and preempted and preempted():
+                raise Unavailable("suspended while more endangered data is repaired")
         return failed
 
     async def _lacking(

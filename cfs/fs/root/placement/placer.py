@@ -59,6 +59,9 @@ class Placer:
             self._worker.state = "idle"
 
     async def _propose(self, cluster_map: ClusterMap, counters: records.Counters) -> None:
+        if not counters.written and _may_hold_replicated_data(cluster_map):
+            await self._replica.propose(commands.IssueSessions())  # this sets `written`
+            return
         epoch = counters.placement_epoch
         # In a thread, because 1024 groups over 100 nodes take a second and Raft shares this event
         # loop. A concurrent change makes the state machine reject the plan.
@@ -68,12 +71,20 @@ class Placer:
             await self._replica.propose(commands.Place(placement_epoch=epoch, lists=lists))
             epoch = records.get_counters(self._replica.state).placement_epoch
         groups = await self._threads.run(plan_groups, cluster_map)
+        # All voters of a new group must create it with the same membership.
+        groups = tuple(g for g in groups if not cluster_map.is_pending(g.group))
         if groups:
             _LOG.info("replicas_change", groups=len(groups))
             await self._replica.propose(commands.PlaceGroups(placement_epoch=epoch, groups=groups))
         if not lists and not groups:
             self._planned = epoch
             self._worker.progress = f"as planned at epoch {epoch}"
+
+
+def _may_hold_replicated_data(cluster_map: ClusterMap) -> bool:
+    """Return whether this is a secondary site that can store data, which needs no client."""
+    copies = cluster_map.profile.parity + 1
+    return bool(cluster_map.follows) and any(len(m) >= copies for m in cluster_map.placement)
 
 
 def plan_lists(
@@ -111,11 +122,23 @@ def plan_lists(
 
 def plan_groups(cluster_map: ClusterMap) -> tuple[ShardPlacement, ...]:
     """Return the Raft groups whose replicas or preferred leader should change."""
-    metas = [n for n in cluster_map.nodes if n.role == Role.META]
+    metas = [n for n in cluster_map.nodes if n.is_meta_node]
     staying = [n for n in metas if n.state in (NodeState.IN, NodeState.DOWN)]
     hosts = [replicas.Host(node_id=n.node_id, domain=n.domain) for n in staying]
+    parents = {n.node_id: n.parent for n in cluster_map.nodes if n.parent}
+    by_node = [
+        ShardPlacement(group=g.group, voters=tuple(parents.get(v, v) for v in g.voters))
+        for g in cluster_map.groups
+    ]
     if any(n.state == NodeState.DOWN for n in staying):
         stay = {n.node_id for n in staying}
-        if all(set(g.voters) <= stay for g in cluster_map.groups):
+        if all(set(g.voters) <= stay for g in by_node):
             return ()
-    return tuple(replicas.plan(cluster_map.groups, hosts))
+    # A replica that stays on its node stays in its process. A new one starts in the main process.
+    process_of = {(g.group, parents.get(v, v)): v for g in cluster_map.groups for v in g.voters}
+    return tuple(
+        ShardPlacement(
+            group=g.group, voters=tuple(process_of.get((g.group, n), n) for n in g.voters)
+        )
+        for g in replicas.plan(by_node, hosts)
+    )

@@ -24,11 +24,12 @@ from cfs.core.place.planner import Moves
 from cfs.core.place.replicas import REPLICAS
 from cfs.core.root import commands, records
 from cfs.core.root.commands import Replacement
-from cfs.core.root.nodes import read_settings
+from cfs.core.root.processes import require_node
+from cfs.core.root.rates import Rate, default_rate
 from cfs.core.root.records import NodeRecord, PlacementRecord
 from cfs.fs.root.health.detector import Detector
 from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
-from cfs.fs.root.placement.batches import BATCH_GROUPS, next_batch, targets_for
+from cfs.fs.root.placement.batches import BATCH_GROUPS, most_endangered, next_batch, targets_for
 from cfs.fs.root.placement.fragments import Fragments
 from cfs.fs.root.placement.mover import Mover, require_complete
 from cfs.fs.root.placement.plans import Plans
@@ -75,11 +76,11 @@ class Redundancy:
         self._threads = threads
         self._store_of = store_of
 
-        def repair_rate() -> int:
-            return read_settings(replica.state).repair_rate
+        def repair_rate() -> Rate:
+            return default_rate(replica.state, "repair_rate")
 
-        def move_rate() -> int:
-            return read_settings(replica.state).move_rate
+        def move_rate() -> Rate:
+            return default_rate(replica.state, "move_rate")
 
         self.kinds = (
             JobKind(name="repair", run=self.repair, key=_key_of("repair"), rate=repair_rate),
@@ -103,7 +104,7 @@ class Redundancy:
         def plan() -> Moves:
             return self._plans.leaving({n.node_id for n in self._storage(NodeState.OUT)})
 
-        moved = await self._move_all(context, plan)
+        moved = await self._move_all(context, plan, by_risk=True)
         out = self._storage(NodeState.OUT)
         left = sum(any(n.node_id in r.members for n in out) for r in self._mover.lists())
         if left:
@@ -192,6 +193,7 @@ class Redundancy:
 
         The nodes in `counted` are treated as in service.
         """
+        require_node(node)
         states = (NodeState.IN, NodeState.DRAINING)
         if node.state not in states and node.node_id not in counted:
             raise Refused(f"{node.name} is {node.state}{REPLACE_ADVICE}")
@@ -199,6 +201,7 @@ class Redundancy:
             r.node
             for r in self._replica.nodes()
             if r.node.role == node.role
+            and not r.node.parent
             and (r.node.state == NodeState.IN or r.node.node_id in counted)
             and r.node.node_id != node.node_id
         ]
@@ -254,20 +257,32 @@ class Redundancy:
 
     # --- execution
 
-    async def _move_all(self, context: JobContext, plan: Callable[[], Moves]) -> int:
-        """Execute planned moves in batches until none is left; count the placement groups moved."""
-        moved = 0
+    async def _move_all(
+        self, context: JobContext, plan: Callable[[], Moves], *, by_risk: bool = False
+    ) -> int:
+        """Execute planned moves in batches until none is left; count the placement groups moved.
+
+        With `by_risk`, the most endangered groups share their batch, and thus the rate, with no
+        others.
+        """
+        moved = moved_before_plan = 0
+        settles_all = not by_risk
         moves: Moves = []
         basis: object = None
         planned: list[PlacementRecord] = []
         while True:
-            await self._mover.settle(context)
+            await self._mover.settle(
+                context, 0 if settles_all else max(self._mover.risks(), default=0)
+            )
             busy = self._mover.open_moves()
             if not moves or basis != self._plans.basis():  # a new failure changes the priorities
                 basis, planned = self._plans.basis(), self._mover.lists()
                 # In a thread: it takes up to a second, and Raft shares this loop.
-                moves = await self._threads.run(plan)
+                moves, moved_before_plan = await self._threads.run(plan), moved
             moves = [m for m in moves if m[0] not in busy]
+            if not moves and busy and not settles_all:
+                settles_all = True  # only suspended moves are left
+                continue
             if not moves:
                 if busy:
                     raise Unavailable(
@@ -280,16 +295,20 @@ class Redundancy:
             context.message = f"{len(moves)} groups to move"
             lost = {node.node_id for node in self._storage(NodeState.OUT)}
             targets = targets_for(context.rate, self._fragments.throttle.rate())
-            batch, moves = next_batch(moves, weights, lost, targets)
+            risk, urgent, later = (
+                most_endangered(moves, self._mover.risks()) if by_risk else (0, moves, [])
+            )
+            batch, moves = next_batch(urgent, weights, lost, targets)
+            moves += later
             wanted = [Replacement(*move) for move in batch]
-            if not await self._mover.move(context, wanted, planned):
+            if not await self._mover.move(context, wanted, planned, risk):
                 moves = []  # another job has changed these groups since
                 continue
             lists = self._mover.lists()
-            arrived = sum(target in lists[group].members for group, _, target in batch)
-            if not arrived:
+            moved += sum(target in lists[group].members for group, _, target in batch)
+            # Groups that cannot be moved yet must not hold up the rest of the plan.
+            if moved == moved_before_plan and not (by_risk and moves):
                 raise Unavailable(context.last_error or "no group could be moved")
-            moved += arrived
 
     async def _refill(self, job: Job, context: JobContext) -> dict[str, Any]:
         """Rebuild the fragments that a node has lost, individually or with entire disks.
@@ -334,13 +353,20 @@ class Redundancy:
             self._require_draining(node)
             state = self._replica.state
             groups = records.get_all(state, ShardPlacement, records.GROUP_PREFIX)
-            planned = sum(node.node_id in g.voters + g.learners for g in groups)
-            beat = self._detector.beats.get(node.node_id)
-            held = len(beat.heartbeat.groups) if beat is not None else 0
+            processes = {
+                r.node.node_id
+                for r in self._replica.nodes()
+                if r.node.main_id == node.node_id and r.node.state != NodeState.JOINING
+            }
+            planned = sum(not processes.isdisjoint(g.voters + g.learners) for g in groups)
+            beats = [self._detector.beats.get(process) for process in processes]
+            held = sum(len(beat.heartbeat.groups) for beat in beats if beat is not None)
             context.total = max(context.total, planned, held)
             context.done = context.total - max(planned, held)
             context.message = f"{held} replicas on {node.name}"
-            if beat is not None and not planned and not held:
+            if not all(beats):
+                context.message = f"waiting for a heartbeat from every process of {node.name}"
+            if all(beats) and not planned and not held:
                 return {"node": node.name, "replicas": context.total}
             await trio.sleep(WAIT_S)
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import trio
 
-from cfs.core.root.nodes import read_settings
+from cfs.core.root.rates import default_rate
 from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.placement.fragments import Fragments, batched
 from cfs.fs.root.placement.mover import Mover
@@ -48,7 +48,7 @@ class Shortener:
             run=self.run,
             unit="members",
             key=lambda _spec: "shorten",
-            rate=lambda: read_settings(replica.state).move_rate,
+            rate=lambda: default_rate(replica.state, "move_rate"),
         )
 
     async def run(self, _job: Job, context: JobContext) -> dict[str, Any]:

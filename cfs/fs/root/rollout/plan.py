@@ -59,7 +59,8 @@ class _Planner:
         """Each machine's failure domain, largest unit first; empty without nodes."""
 
     def nodes_of(self, machines: Collection[str]) -> tuple[int, ...]:
-        nodes = (node for name in machines for node in self._reports[name].nodes)
+        nodes = [node for name in machines for node in self._reports[name].nodes]
+        nodes += [node.node_id for node in self._map.nodes if node.parent in nodes]
         return tuple(node for node in nodes if node in self._domains)
 
     def can_restart(self, machines: Collection[str]) -> bool:
@@ -94,7 +95,7 @@ def _check_agents(cluster_map: ClusterMap, reports: Mapping[str, Report]) -> Non
                     "of its directory from /var/lib/cfs"
                 )
     missing = [
-        n.name for n in cluster_map.nodes if n.state != NodeState.OUT and n.node_id not in owners
+        n.name for n in cluster_map.nodes if n.state != NodeState.OUT and n.main_id not in owners
     ]
     if missing:
         raise Refused(

@@ -5,6 +5,7 @@ sweep        finds candidates for garbage collection
 survey       finds the live chunks of segments
 compactor    rewrites the live chunks of mostly dead segments
 relocator    copies chunks to new segments and switches their references
+dispatcher   hands that copying to the storage nodes
 rechunker    rewrites file ranges that use only a small part of their chunks
 rewriter     re-encodes segments with the current erasure profile
 reencryptor  re-encrypts data with a new volume key and retires the old keys

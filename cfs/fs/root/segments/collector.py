@@ -36,9 +36,11 @@ from cfs.core.api import store
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.errors import CfsError, Refused
 from cfs.core.ids import ShardId, group_of
+from cfs.core.levels import LARGE_CLUSTERS
 from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import results
 from cfs.core.root import commands, rounds
+from cfs.core.root.rates import growth
 from cfs.core.root.records import Phase, RoundRecord
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.replica import RootReplica
@@ -51,14 +53,20 @@ _LOG = structlog.get_logger()
 _R = TypeVar("_R")
 
 SEGMENTS_PER_ROUND = 512
-"""The number of data segments per garbage collection round.
+"""The number of data segments per garbage collection round in a small cluster.
 
-That is 2 GB of data, and about 10 ms for a shard to apply one entry.
+That is 2 GB of data, and about 10 ms for a shard to apply one entry. Rounds grow with the cluster,
+up to `commands.ROUND_SEGMENTS_MAX`.
 """
-PASS_SEGMENTS_MAX = 64 * SEGMENTS_PER_ROUND
-"""The most segments in one pass, whose rounds share a grace period.
+PASS_ROUNDS_MAX = 64
+"""The most rounds in one pass, which share a grace period.
 
 A pass takes up to twice as many candidates as the previous one freed, so it grows with a backlog.
+"""
+OWED_MAX = (rounds.OPEN_ROUNDS_MAX - 2) * SEGMENTS_PER_ROUND
+"""The most segments whose deletion is remembered for nodes that are down, counting full rounds.
+
+From feature level 4, collection then goes on, and what those nodes miss is later found as orphans.
 """
 ORPHANS_MIN = 64
 """The number of orphans that a pass accepts even if other candidates have filled it."""
@@ -113,6 +121,7 @@ class Collector:
         self.on_collected: Callable[[Iterable[bytes]], None] | None = None
         """Called with the segments that a round has permanently deleted."""
         self._wake = trio.Event()
+        self._round_size = SEGMENTS_PER_ROUND
         self._freed = 0
         self._freed_before_pass = 0
         self._queued: dict[bytes, None] = {}
@@ -189,8 +198,8 @@ class Collector:
             candidates = await self._sweep.unreferred(candidates)
         if candidates:
             await self._withhold(candidates)
-        for start in range(0, len(candidates), SEGMENTS_PER_ROUND):
-            batch = candidates[start : start + SEGMENTS_PER_ROUND]
+        for start in range(0, len(candidates), self._round_size):
+            batch = candidates[start : start + self._round_size]
             await self._collect_batch(await self._sweep.unreferred(batch))
             if self._held():
                 return
@@ -198,9 +207,12 @@ class Collector:
     def _begin_pass(self) -> int:
         """Return the number of segments that the next pass may collect."""
         freed, self._freed_before_pass = self._freed - self._freed_before_pass, self._freed
-        if not all(self._reachable(n) or self._is_gone(n) for n in self._storage_nodes()):
+        absent = not all(self._reachable(n) or self._is_gone(n) for n in self._storage_nodes())
+        if absent and self._view.map.level < LARGE_CLUSTERS:
             return SEGMENTS_PER_ROUND  # rounds stay open for that node, and their number is limited
-        return max(SEGMENTS_PER_ROUND, min(2 * freed, PASS_SEGMENTS_MAX))
+        size = int(SEGMENTS_PER_ROUND * growth(self._replica.state))
+        size = self._round_size = min(size, commands.ROUND_SEGMENTS_MAX)
+        return max(size, min(2 * freed, PASS_ROUNDS_MAX * size))
 
     async def _collect_batch(self, candidates: list[bytes]) -> None:
         """Free the segments of one round, retrying without those that turn out to be in use."""
@@ -346,8 +358,18 @@ class Collector:
         record = self._record(number)
         if not record.pending:
             await self._replica.propose(commands.CloseRound(number=number))
-        elif record.phase != Phase.OWED:
+        elif record.phase != Phase.OWED and self._may_owe():
             await self._advance(number, Phase.OWED)
+        elif record.phase != Phase.OWED:
+            await self._replica.propose(commands.RoundDeleted(number=number, nodes=record.pending))
+            await self._replica.propose(commands.CloseRound(number=number))
+
+    def _may_owe(self) -> bool:
+        """Return whether all open rounds may stay open until their nodes return."""
+        if self._view.map.level < LARGE_CLUSTERS:
+            return True
+        sizes = (len(record.segments) for record in rounds.read_rounds(self._replica.state))
+        return sum(max(size, SEGMENTS_PER_ROUND) for size in sizes) <= OWED_MAX
 
     # --- lookups and remote calls
 

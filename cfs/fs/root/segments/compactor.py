@@ -17,6 +17,8 @@ leader runs older software cannot answer the query, so compaction waits for its 
 
 from __future__ import annotations
 
+import functools
+from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from heapq import nsmallest
@@ -26,13 +28,12 @@ import structlog
 import trio
 
 from cfs.core.api.cluster import Profile
-from cfs.core.data.pipeline import EncryptedChunk
-from cfs.core.errors import BucketUnavailable, CfsError, Corrupt, Malformed, NotFound
-from cfs.core.levels import Newer
-from cfs.core.root.nodes import read_settings
-from cfs.core.segment.container import built_length
+from cfs.core.api.repack import Source
+from cfs.core.errors import CfsError, Malformed
+from cfs.core.root.rates import Rate, default_rate, growth
+from cfs.core.segment.container import SEGMENT_BYTES_MAX, built_length
 from cfs.fs.data.sender import REPLICATE_BYTES_MAX
-from cfs.fs.root.jobs.pace import Pace
+from cfs.fs.root.jobs.pace import ClusterPace, Pace
 from cfs.fs.root.jobs.progress import amount
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.segments.rechunker import Rechunker
@@ -41,6 +42,7 @@ from cfs.fs.root.segments.survey import SegmentUsage, Survey
 from cfs.fs.root.segments.sweep import Shards
 from cfs.fs.root.workers import Worker
 from cfs.net.periodic import run_periodically
+from cfs.net.tasks import run_all
 
 _LOG = structlog.get_logger()
 
@@ -55,11 +57,11 @@ STILL_S = 60.0
 BRIEF_S = 10.0
 NEARLY_DEAD_RATIO = 8
 """A data segment counts as cheap to compact if at most 1/N of its bytes are still referenced."""
-BATCH_BYTES = 4 << 20
+BATCH_BYTES = SEGMENT_BYTES_MAX - built_length(0, 0)
 BATCH_SEGMENTS = 256
 """The limits of one compaction batch, in live bytes and in old segments.
 
-A batch makes one full new segment, held in memory.
+A batch makes one full new segment. One batch for each storage node runs at a time.
 """
 THIN_BYTES = 1 << 20
 """The minimum bytes wasted in partly used chunks before the affected files are rewritten.
@@ -135,11 +137,12 @@ class Compactor:
         busy: Callable[[], bool],
         nearly_full: Callable[[], bool],
         held: Callable[[], bool],
+        busy_at: Callable[[int], bool] = lambda _node: False,
     ) -> None:
         """Create the worker that compacts data segments which are mostly unreferenced.
 
-        `busy` returns whether clients are waiting for disks, and `held` whether a job is relocating
-        chunks. `free` is `Collector.free`.
+        `busy` returns whether clients are waiting for disks, `busy_at` for those of one node, and
+        `held` whether a job is relocating chunks. `free` is `Collector.free`.
         """
         self._replica = replica
         self._shards = shards
@@ -150,7 +153,7 @@ class Compactor:
         self._worker = worker
         self._nearly_full = nearly_full
         self._held = held
-        self._busy = busy
+        self._busy, self._busy_at = busy, busy_at
         self._candidates: dict[bytes, _Candidate] = {}
         self._thin: dict[int, _Thin] = {}
         self._thin_seen: dict[int, int] = {}
@@ -158,6 +161,7 @@ class Compactor:
         self._survey: Survey | None = None
         self._changes: dict[int, int] = {}
         self._scans = 0
+        self._growth = 1.0
         self._next_scan_at = 0.0
         self._freed = 0
 
@@ -167,7 +171,7 @@ class Compactor:
         self._thin.clear()
         self._changes = {}
         self._survey, self._next_scan_at = None, trio.current_time()
-        pace = Pace(self._rate, self._busy)
+        pace = ClusterPace(self._rate, self._busy, self._busy_at)
         await self._relocator.ready()
         pause_s = 0.0
 
@@ -193,9 +197,9 @@ class Compactor:
 
         await run_periodically(step, lambda: pause_s)
 
-    def _rate(self) -> int:
-        settings = read_settings(self._replica.state)
-        return settings.move_rate if self._nearly_full() else settings.quiet_rate
+    def _rate(self) -> Rate:
+        setting = "move_rate" if self._nearly_full() else "quiet_rate"
+        return default_rate(self._replica.state, setting, self._growth)
 
     def _report(self) -> None:
         waiting = [
@@ -211,20 +215,20 @@ class Compactor:
         self._worker.progress = f"{amount(self._freed)} freed so far"
         if waits:
             self._worker.progress = (
-                f"to be freed: {', '.join(waits)}; at most {amount(self._rate())}/s are moved; "
-                + self._worker.progress
+                f"to be freed: {', '.join(waits)}; "
+                f"at most {amount(self._rate().total)}/s are moved; " + self._worker.progress
             )
 
-    async def _step(self, pace: Pace) -> float:
-        """Scan for candidates and compact one batch of data segments; return how long to sleep."""
+    async def _step(self, pace: ClusterPace) -> float:
+        """Scan for candidates and compact some data segments; return how long to sleep."""
         pause_s = await self._scan_step()
         if self._held():
             return max(pause_s, RETRY_S)
         if files := self._thin_due():
-            await self._rechunk(files, pace)
+            await self._rechunk(files, pace.local)
             return 0.0
-        if batch := self._due():
-            await self._compact(batch, pace)
+        if batches := self._due():
+            await self._compact(batches, pace)
             return HURRY_S if self._nearly_full() else 0.0
         return pause_s
 
@@ -241,6 +245,7 @@ class Compactor:
                 return 1.0
             self._survey = survey
             self._scans += 1
+            self._growth = growth(self._replica.state)
             self._thin_seen = {}
         usages, thin = await self._survey.step()
         for usage in usages:
@@ -304,7 +309,7 @@ class Compactor:
         brief = candidate.nearly_dead or self._nearly_full()
         return _backoff_s(BRIEF_S if brief else STILL_S, candidate.tries)
 
-    def _due(self) -> list[bytes]:
+    def _due(self) -> list[list[bytes]]:
         """Choose the next segments to compact, preferring the most space freed per byte written."""
         now = trio.current_time()
         due = [
@@ -312,13 +317,24 @@ class Compactor:
             for name, candidate in self._candidates.items()
             if now - candidate.since >= self._wait_s(candidate)
         ]
+        width = self._relocator.width
+        if self._nearly_full():  # the reserves have room for about one new fragment each
+            width = max(1, width // self._replica.cluster().profile.total)
+        queue = deque(name for _, name in nsmallest(width * BATCH_SEGMENTS, due))
+        batches: list[list[bytes]] = []
+        while queue and len(batches) < width and (batch := self._take_batch(queue)):
+            batches.append(batch)
+        return batches
+
+    def _take_batch(self, queue: deque[bytes]) -> list[bytes]:
+        """Dequeue the candidates for one new segment; empty if that would not free space."""
         batch: list[bytes] = []
         live, cost = 0, 0.0
-        for _, name in nsmallest(BATCH_SEGMENTS, due):
-            candidate = self._candidates[name]
+        while queue and len(batch) < BATCH_SEGMENTS:
+            candidate = self._candidates[queue[0]]
             if batch and live + candidate.live > BATCH_BYTES:
                 break
-            batch.append(name)
+            batch.append(queue.popleft())
             live, cost = live + candidate.live, cost + candidate.cost
         return batch if self._frees(live, cost) else []
 
@@ -355,13 +371,14 @@ class Compactor:
         written = await self._rechunker.rewrite(files, pace)
         _LOG.info("rechunked", files=len(files), bytes=written)
 
-    async def _compact(self, batch: Collection[bytes], pace: Pace) -> None:
+    async def _compact(self, batches: list[list[bytes]], pace: ClusterPace) -> None:
         """Rewrite the live chunks of some segments, skipping those that changed meanwhile."""
         self._worker.state = "compacting"
-        await self._sweep.withhold(batch)
-        usages = await Survey(self._shards, self._replica.cluster().shard_count).measure(batch)
+        names = [name for batch in batches for name in batch]
+        await self._sweep.withhold(names)
+        usages = await Survey(self._shards, self._replica.cluster().shard_count).measure(names)
         chosen: dict[bytes, SegmentUsage] = {}
-        for name in batch:
+        for name in names:
             since = self._candidates[name].since
             if name not in usages:
                 del self._candidates[name]  # now unreferenced: left to the collector
@@ -369,18 +386,31 @@ class Compactor:
                 self._track(usages[name])
                 if name in self._candidates and self._candidates[name].since == since:
                     chosen[name] = usages[name]
+        await run_all(
+            functools.partial(self._relocate, pace),
+            [{name: chosen[name] for name in batch if name in chosen} for batch in batches],
+        )
+
+    async def _relocate(self, pace: ClusterPace, chosen: dict[bytes, SegmentUsage]) -> None:
         await pace.spend(sum(2 * usage.live + SEGMENT_COST for usage in chosen.values()))
-        chunks = await self._read(chosen)
+        copied = await self._relocator.copy(
+            list(map(_live_part, chosen.values())),
+            lambda ref: ref.segment not in self._candidates,
+            pace.spend_at,
+        )
+        for source in copied.unreadable:
+            self._back_off(source.segment)  # it was deleted meanwhile, or the status will report it
+            _LOG.info("not_compacted", segment=source.segment.hex(), error=source.error)
+        chunks, refs = copied.refs, copied.all_refs()
         if not chunks:
             return
-        refs = await self._relocator.store(chunks, lambda ref: ref.segment not in self._candidates)
         # While some disks are full, chunks may be stored with a profile that takes more space.
         taken = sum(_raw_bytes(ref.stored, Profile(ref.data, ref.parity)) for ref in refs)
         if _is_gain(taken, sum(self._candidates[name].cost for name in chunks)):
-            await self._relocator.switch(chunks, refs, lambda segment: chosen[segment].shards)
+            await self._relocator.switch(copied, lambda segment: chosen[segment].shards)
             self._free(chunks)
             self._freed += sum(self._candidates[name].dead for name in chunks)
-            _LOG.info("compacted", segments=len(chunks), chunks=sum(map(len, chunks.values())))
+            _LOG.info("compacted", segments=len(chunks), chunks=len(refs))
         else:
             self._free({ref.segment for ref in refs})
         for name in chunks:
@@ -395,15 +425,13 @@ class Compactor:
         candidate.tries = min(TRIES_MAX, candidate.tries + 1)
         candidate.since = trio.current_time()
 
-    async def _read(self, chosen: dict[bytes, SegmentUsage]) -> dict[bytes, list[EncryptedChunk]]:
-        chunks: dict[bytes, list[EncryptedChunk]] = {}
-        for name, usage in chosen.items():
-            try:
-                chunks[name] = await self._relocator.read(usage.segment, usage.chunks)
-            except (Corrupt, NotFound, Newer, BucketUnavailable) as error:
-                self._back_off(name)  # it was deleted meanwhile, or the status will report it
-                _LOG.info("not_compacted", segment=name.hex(), error=str(error))
-        return chunks
+
+def _live_part(usage: SegmentUsage) -> Source:
+    segment = usage.segment
+    return Source(
+        segment=segment.segment_id, profile=segment.profile, segment_length=segment.length,
+        size=usage.live, offsets=tuple(usage.chunks),
+    )  # fmt: skip
 
 
 def _backoff_s(wait_s: float, tries: int) -> float:

@@ -46,13 +46,14 @@ from cfs.core.root.nodes import read_settings
 from cfs.core.root.records import JobRecord, JobState, Phase
 from cfs.core.segment.container import Row
 from cfs.fs.data.fragments import Segment
+from cfs.fs.data.segment_reader import HEAD_BYTES
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.health import kinds
 from cfs.fs.root.health.conditions import RELINK
 from cfs.fs.root.health.kinds import Problem
 from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.replica import RootReplica
-from cfs.fs.root.segments.relocator import HEAD_BYTES, DataPath, Relocator
+from cfs.fs.root.segments.relocator import DataPath, Relocator
 from cfs.fs.root.segments.sweep import CONCURRENT_QUERIES, Shards
 from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks, run_all

@@ -4,6 +4,7 @@ Segments are immutable. Re-encoding one (`rewriter`) or dropping its dead chunks
 three steps, provided here: read the encrypted chunks, store them in new segments, and switch the
 references through the shards' logs. The old segment is then garbage.
 
+From feature level 4 the storage nodes read and store (`dispatcher`); below it, this process does.
 Only ciphertext moves, so no key is needed. A crash between any two steps loses nothing. Chunks that
 are stored but not yet referenced are found through the dedupe index or become garbage, and a retry
 completes a switch that reached only some shards.
@@ -11,32 +12,23 @@ completes a switch that reached only some shards.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from typing import NamedTuple, Protocol
 
+from cfs.core.api.repack import Source
 from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import Condemned, Unavailable
 from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import results
-from cfs.core.segment import container
-from cfs.core.segment.container import Row
-from cfs.fs.data.fragments import Segment
+from cfs.fs.data.segment_reader import Reader, SegmentReader
+from cfs.fs.root.jobs.pace import NodePace
+from cfs.fs.root.segments.dispatcher import Copied, Dispatcher
 from cfs.fs.root.segments.sweep import Shards
 from cfs.net.tasks import run_all
 
 COMMAND_S = 15.0
-HEAD_BYTES = 16 << 10
-"""Size of the first read of a data segment's chunk table; enough for 300 chunks."""
-
-
-class Reader(Protocol):
-    """Reads segments; implemented by `cfs.fs.data.fragments.Fragments`."""
-
-    async def read(self, segment: Segment, at: int, length: int) -> Any:
-        """Return a byte range of a data segment."""
-        ...
 
 
 class Packs(Protocol):
@@ -70,68 +62,50 @@ class DataPath(NamedTuple):
     reader: Reader
     uploader: Packs
     ready: Callable[[], Awaitable[None]]
+    dispatcher: Dispatcher | None = None
 
 
-class Relocator:
+class Relocator(SegmentReader):
     """Moves encrypted chunks to new segments and updates the references to them."""
 
     def __init__(self, *, shards: Shards, data: DataPath) -> None:
+        super().__init__(data.reader)
         self._shards = shards
-        self._reader, self._uploader, self.ready = data
+        _, self._uploader, self.ready, self._dispatcher = data
 
-    async def read(
-        self, segment: Segment, wanted: Collection[int] | None = None
-    ) -> list[EncryptedChunk]:
-        """Read all chunks of a data segment, or those that start at the offsets `wanted`.
+    @property
+    def width(self) -> int:
+        """The number of batches that can be copied at the same time."""
+        return self._dispatcher.width if self._dispatcher and self._dispatcher.available else 1
 
-        Raises Corrupt or NotFound when too few fragments are left, Unavailable.
+    async def copy(
+        self, sources: Sequence[Source], accept: Callable[[ChunkRef], bool], pace: NodePace
+    ) -> Copied:
+        """Store the chunks of some segments durably elsewhere. Raises Unavailable, NoSpace.
+
+        An existing copy outside these segments may be reused if `accept` approves it.
         """
-        if wanted is None:
-            whole = await self._reader.read(segment, 0, segment.length)
-            rows = container.parse_table(memoryview(whole)[: container.table_length(whole)])
-            return [container.extract(whole, row) for row in rows]
-        chunks: list[EncryptedChunk] = []
-        for run in _runs([row for row in await self.table(segment) if row.at in wanted]):
-            start = run[0].at
-            data = await self._reader.read(segment, start, run[-1].at + run[-1].stored - start)
-            blobs = memoryview(data)
-            chunks += [
-                container.chunk_from_row(row, blobs[row.at - start : row.at - start + row.stored])
-                for row in run
-            ]
-        return chunks
-
-    async def table(self, segment: Segment) -> list[Row]:
-        """Read a data segment's chunk table. Raises the same errors as `read`."""
-        head = await self._reader.read(segment, 0, min(HEAD_BYTES, segment.length))
-        length = container.table_length(head)
-        if length > len(head):
-            head = await self._reader.read(segment, 0, length)
-        return container.parse_table(memoryview(head)[:length])
-
-    async def store(
-        self, chunks: Mapping[bytes, Sequence[EncryptedChunk]], accept: Callable[[ChunkRef], bool]
-    ) -> list[ChunkRef]:
-        """Store the chunks of some segments durably elsewhere; return their new locations.
-
-        An existing copy outside these segments is reused if `accept` approves it.
-        """
+        if self._dispatcher is not None and self._dispatcher.available:
+            return await self._dispatcher.copy(sources, pace)
+        chunks, unreadable = await self.read_sources(sources)
         sealed = [chunk for of_segment in chunks.values() for chunk in of_segment]
-        return await self._uploader.pack(sealed, avoid=frozenset(chunks), accept=accept)
+        avoid = frozenset(chunks)
+        stored = await self._uploader.pack(sealed, avoid=avoid, accept=accept) if sealed else []
+        by_id = {bytes(ref.chunk_id): ref for ref in stored}
+        refs = {
+            segment: tuple(dict.fromkeys(by_id[chunk.chunk_id] for chunk in of_segment))
+            for segment, of_segment in chunks.items()
+        }
+        return Copied(refs, unreadable)
 
-    async def switch(
-        self, chunks: Mapping[bytes, Sequence[EncryptedChunk]], refs: Iterable[ChunkRef],
-        shards: Callable[[bytes], Iterable[int]],
-    ) -> None:  # fmt: skip
+    async def switch(self, copied: Copied, shards: Callable[[bytes], Iterable[int]]) -> None:
         """Update the file extents in the metadata shards to the new locations of copied chunks.
 
         Raises a shard's error, or Unavailable if a new segment was collected meanwhile.
         """
-        by_id = {bytes(ref.chunk_id): ref for ref in refs}
-        for segment, of_segment in chunks.items():
-            new = tuple(dict.fromkeys(by_id[chunk.chunk_id] for chunk in of_segment))
+        for segment, refs in copied.refs.items():
             try:
-                await self.refer(segment, new, shards(segment))
+                await self.refer(segment, refs, shards(segment))
             except Condemned as error:
                 self._uploader.forget(error.detail.get("segments", ()))
                 raise Unavailable("a new segment was collected meanwhile: retrying") from error
@@ -157,13 +131,3 @@ class Relocator:
                     return
 
         await run_all(switch, shards)
-
-
-def _runs(rows: Iterable[Row]) -> list[list[Row]]:
-    """Group the rows of a data segment's chunk table into runs of adjacent chunks."""
-    runs: list[list[Row]] = []
-    for row in rows:
-        if not runs or runs[-1][-1].at + runs[-1][-1].stored != row.at:
-            runs.append([])
-        runs[-1].append(row)
-    return runs

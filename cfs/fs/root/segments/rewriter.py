@@ -21,13 +21,13 @@ import trio
 
 from cfs.core.api.cluster import Profile
 from cfs.core.api.moving import Encoding
+from cfs.core.api.repack import Source
 from cfs.core.api.store import ChunkRef
-from cfs.core.data.pipeline import EncryptedChunk
-from cfs.core.errors import Corrupt, NotFound, Unavailable
-from cfs.core.levels import Newer
+from cfs.core.errors import BucketUnavailable, Unavailable
 from cfs.core.root import commands
-from cfs.core.root.nodes import read_settings
+from cfs.core.root.rates import default_rate
 from cfs.core.root.records import get_counters
+from cfs.core.segment.container import built_length
 from cfs.fs.data.fragments import Segment
 from cfs.fs.data.sender import REPLICATE_BYTES_MAX
 from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
@@ -36,6 +36,7 @@ from cfs.fs.root.placement.mover import Mover
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.segments.relocator import DataPath, Relocator
 from cfs.fs.root.segments.sweep import Shards
+from cfs.net.tasks import run_until_error
 
 __all__ = ["DataPath", "Rewriter", "batches", "profile_for"]
 
@@ -91,7 +92,7 @@ class Rewriter:
             name="reencode",
             run=self.run,
             key=lambda _spec: "reencode",
-            rate=lambda: read_settings(replica.state).move_rate,
+            rate=lambda: default_rate(replica.state, "move_rate"),
         )
 
     async def run(self, _job: Job, context: JobContext) -> dict[str, Any]:
@@ -148,11 +149,14 @@ class Rewriter:
         skipped = garbage | work.unreadable
         due = [segment for name, (_, segment) in sorted(old.items()) if name not in skipped]
         context.total = max(context.total, context.done + sum(s.length for s in due))
-        for batch in batches(due):
+
+        async def rewrite(batch: list[Segment]) -> None:
             context.message = f"{work.rewritten} segments re-encoded"
             await context.pace(2 * sum(s.length for s in batch))
             await self._rewrite(work, batch)
             context.advance(sum(s.length for s in batch))
+
+        await run_until_error(rewrite, batches(due), at_once=self._relocator.width)
         return {group for name, (group, _) in old.items() if name not in work.unreadable}
 
     async def _old_segments(
@@ -178,29 +182,28 @@ class Rewriter:
 
     async def _rewrite(self, work: _Work, batch: list[Segment]) -> None:
         """Re-encode data segments with the current erasure profile, and update all references."""
-        chunks: dict[bytes, list[EncryptedChunk]] = {}
-        for segment in batch:
-            try:
-                chunks[segment.segment_id] = await self._relocator.read(segment)
-            except (Corrupt, NotFound, Newer) as error:
-                if await self._fragments.garbage([segment.segment_id]):
-                    continue  # the segment was deleted meanwhile
-                work.unreadable.add(segment.segment_id)
-                work.context.findings += 1
-                work.context.last_error = f"segment {segment.segment_id.hex()}: {error}"
-        if not any(chunks.values()):
-            return
         # An earlier attempt may have left copies with another profile, which must not be reused.
-        refs = await self._relocator.store(chunks, accept=self._has_current_profile)
-        if not all(map(self._has_current_profile, refs)):
+        copied = await self._relocator.copy(
+            list(map(_whole, batch)), self._has_current_profile, work.context.pace_node
+        )
+        for source in copied.unreadable:
+            if source.bucket_down or await self._fragments.garbage([source.segment]):
+                continue  # it is retried, or was deleted meanwhile
+            work.unreadable.add(source.segment)
+            work.context.findings += 1
+            work.context.last_error = f"segment {source.segment.hex()}: {source.error}"
+        if not all(map(self._has_current_profile, copied.all_refs())):
             profile = self._replica.cluster().profile
             raise Unavailable(
                 f"{profile.data}+{profile.parity} cannot be written now: nodes are missing, or "
                 "groups wait for members"
             )
         all_shards = range(self._replica.cluster().shard_count)
-        await self._relocator.switch(chunks, refs, lambda _segment: all_shards)
-        work.rewritten += len(chunks)
+        await self._relocator.switch(copied, lambda _segment: all_shards)
+        work.rewritten += len(copied.refs)
+        for source in copied.unreadable:
+            if source.bucket_down:
+                raise BucketUnavailable(source.error)
 
     def _has_current_profile(self, ref: ChunkRef) -> bool:
         expected = profile_for(ref.segment_length, self._replica.cluster().profile)
@@ -226,6 +229,13 @@ def batches(segments: Iterable[Segment]) -> list[list[Segment]]:
         result[-1].append(segment)
         size += segment.length
     return result
+
+
+def _whole(segment: Segment) -> Source:
+    return Source(
+        segment=segment.segment_id, profile=segment.profile, segment_length=segment.length,
+        size=segment.length - built_length(0, 0),
+    )  # fmt: skip
 
 
 def _pair(profile: Profile) -> tuple[int, int]:

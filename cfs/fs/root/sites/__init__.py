@@ -5,6 +5,7 @@ follower      the secondary's side: fetches recovery points; read this first
 source        the primary's side: serves recovery points and hands over its role
 state         owns the site record and its role transitions
 link          the interface of the connection to the other site
+checkpoints   how much each shard has staged
 chunks        copies chunks from the primary
 controls      pauses and throttles replication
 space         frees space at a full secondary

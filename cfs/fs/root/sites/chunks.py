@@ -21,7 +21,8 @@ from cfs.core.errors import Corrupt, NotFound
 from cfs.core.meta import keys, pages
 from cfs.core.meta.records import since_of
 from cfs.fs.data.fragments import Segment
-from cfs.fs.root.segments.relocator import Packs, Reader, Relocator
+from cfs.fs.data.segment_reader import Reader
+from cfs.fs.root.segments.relocator import Packs, Relocator
 
 BATCH_BYTES = 16 << 20
 """Maximum bytes of ciphertext in flight."""

@@ -5,8 +5,8 @@ previous point are transferred and, after their chunks are stored, staged in the
 When everything is staged, the root group records that, and from then on any leader will publish the
 recovery point. Readers wait while the shards switch to it.
 
-An interrupted pass keeps its staged records, so for a finished shard the next pass fetches only
-newer changes (`_staged`). The same applies when the primary collects data before it is copied: the
+An interrupted pass keeps its staged records, so the next pass fetches only the rest and any newer
+changes (`checkpoints`). The same applies when the primary collects data before it is copied: the
 records that referred to it have changed, and arrive with the next recovery point.
 
 No garbage is condemned until the recovery point is published, because no visible record refers to
@@ -63,6 +63,7 @@ from cfs.fs.root.segments.relocator import Relocator
 from cfs.fs.root.segments.rewriter import DataPath
 from cfs.fs.root.segments.sweep import Shards
 from cfs.fs.root.sites import space
+from cfs.fs.root.sites.checkpoints import Checkpoints
 from cfs.fs.root.sites.chunks import Chunks, Metered, Records, batches
 from cfs.fs.root.sites.link import Connect, Incoming, Link
 from cfs.fs.root.sites.state import SiteState
@@ -106,13 +107,15 @@ class Follower:
         connect: Connect, data: DataPath, worker: Worker, invite: Callable[[], Awaitable[str]],
         site_state: SiteState, capacity: Callable[[], int | None],
         raise_level: Callable[[], Awaitable[object]] | None = None,
+        match_shards: Callable[[int], Awaitable[None]] | None = None,
     ) -> None:  # fmt: skip
         """Create the worker that replicates from the primary site.
 
         `invite` creates an invitation to this site, `capacity` returns its size (see `_fits`),
-        and `raise_level` runs `cfs admin upgrade finish`.
+        and `raise_level` runs `cfs admin upgrade finish`. `match_shards` is `ShardGrowth.match`.
         """
         self._raise_level = raise_level
+        self._match_shards = match_shards
         self._site_state = site_state
         self._capacity = capacity
         self._all = all_shards
@@ -128,16 +131,7 @@ class Follower:
         self._pass_lock = trio.Lock()
         """The lock held during a replication pass or a failover."""
         self._pass = trio.CancelScope()
-        self._base = 0, 0
-        """The base version of the updates received from the primary site but not yet applied.
-
-        It consists of the failover count and the recovery point.
-        """
-        self._staged: dict[int, int] = {}
-        """The recovery point up to which each shard has received all updates from the primary."""
-        self._lacking: dict[int, set[bytes]] = {}
-        """Keys of the extent lists whose data the primary site had already deleted, by shard."""
-
+        self._checkpoints = Checkpoints(replica, shards)
         self._number = 0
         """The sequence number of the current pass of replication from the primary site."""
         self._unreadable: dict[int, set[bytes]] = {}
@@ -198,8 +192,7 @@ class Follower:
     async def run(self) -> None:
         """Replicate from the primary until cancelled."""
         self.busy = True  # until it is clear that no pass is unfinished
-        self._staged.clear()  # another leader may have staged something since
-        self._lacking.clear()
+        self._checkpoints.reset()  # another leader may have staged something since
         try:
             await self._follow()
         finally:
@@ -248,7 +241,7 @@ class Follower:
     def _has_progress(self) -> bool:
         """Return whether an interrupted replication pass stored data that the next can reuse."""
         site = self._site_state.record
-        return site is not None and self._base == (site.term, site.moment)
+        return site is not None and self._checkpoints.begun(site)
 
     def _check_pause(self) -> None:
         """Raise Paused if either site has paused replication."""
@@ -327,6 +320,7 @@ class Follower:
             return False
         self.busy = True
         point = await self._request_point(link, site)
+        await self._follow_shards(point)
         before = read_replication(self._replica.state).evicted_moment
         await self._replica.propose(commands.SetReplication(evicted_moment=site.moment))
         released = await space.evict(
@@ -343,7 +337,7 @@ class Follower:
 
     async def _unstage(self) -> None:
         """Discard all unapplied updates from the primary, so that garbage can be collected."""
-        self._base = 0, 0
+        self._checkpoints.reset()
         await self._all.repeat(
             shard_commands.Unstage(number=self._begin_pass()), timeout_s=COMMAND_S
         )
@@ -422,9 +416,10 @@ class Follower:
         requested_ms = self._replica.now_ms()
         await self._fits(link, site)  # before the primary marks a recovery point
         point = given or await self._request_point(link, site)
+        await self._follow_shards(point)
         await self._keys(link)
         copied = await self._stage_all(link, point, site)
-        if any(self._lacking.values()):
+        if self._checkpoints.lacking:
             raise Unavailable(
                 "some data was garbage-collected during the transfer: the next recovery "
                 "point replaces it"
@@ -433,7 +428,8 @@ class Follower:
             if not self._urgent:
                 self._check_pause()
             await self._site_state.change(site, msgspec.structs.replace(
-                site, showing=point.number, moment_ms=requested_ms, handed=0
+                site, showing=point.number, moment_ms=requested_ms, handed=0,
+                arrived_ms=site.arrived_ms or requested_ms,
             ))  # fmt: skip
         await self._mirror(point)
         published = await self.finish()
@@ -468,13 +464,14 @@ class Follower:
     async def _fits(self, link: Link, site: SiteRecord) -> None:
         """Raise Refused if this site's shard count, feature level or capacity does not fit."""
         local, remote = self._replica.cluster(), link.map
-        if remote.shard_count != local.shard_count:
+        level = self._replica.require().level
+        can_grow = max(level, remote.level) >= levels.SHARD_GROWTH
+        if remote.shard_count != local.shard_count and not can_grow:
             raise Refused(
                 f"{remote.name} has {remote.shard_count} shards, {local.name} "
                 f"{local.shard_count}: recreate {local.name} with an invitation from "
                 f"{remote.name}"
             )
-        level = self._replica.require().level
         if levels.of_records(remote.level) > level:
             raise Refused(
                 f"{remote.name} is at feature level {remote.level}, {local.name} at "
@@ -490,6 +487,11 @@ class Follower:
                 f"{remote.name} has {amount(needed)} of data, and {local.name} has space "
                 f"for {amount(capacity)}: add storage nodes or disks to {local.name}"
             )
+
+    async def _follow_shards(self, point: RecoveryPoint) -> None:
+        """Add the shards that the primary has added."""
+        if self._match_shards is not None:
+            await self._match_shards(point.shard_count)
 
     async def _request_point(self, link: Link, site: SiteRecord) -> RecoveryPoint:
         self._worker.state = "asking"
@@ -538,19 +540,16 @@ class Follower:
     async def _stage_all(self, link: Link, point: RecoveryPoint, site: SiteRecord) -> Chunks:
         self._worker.state = "bringing"
         count = self._replica.cluster().shard_count
-        _, uploader, ready = self._data
+        uploader, ready = self._data.uploader, self._data.ready
         await ready()
         reader = Metered(link.fragments, self._spend)
         remote_relocator = Relocator(shards=self._shards, data=DataPath(reader, uploader, ready))
         chunks = Chunks(remote_relocator, uploader)
-        if self._base != (site.term, site.moment):  # the staged records are obsolete
-            self._base = site.term, site.moment
-            self._staged.clear()
-            self._lacking.clear()
+        self._checkpoints.begin(site)
+        since = site.moment if site.arrived_ms else 0  # see `sites.require_full_copy`
         for shard in range(count):
             self._worker.progress = f"shard {shard + 1} of {count}"
-            if self._staged.get(shard) != point.number:
-                await self._stage_shard(link, shard, point.number, site.moment, chunks)
+            await self._stage_shard(link, shard, point.number, since, chunks)
         return chunks
 
     def _rate(self) -> int:
@@ -573,12 +572,20 @@ class Follower:
         They are the changes since its last staged or published recovery point.
         """
         group = group_of(ShardId(shard))
-        begun, lacking = self._staged.get(shard), set(self._lacking.get(shard, ()))
-        stream = await link.export(group, number, begun or since)
+        begun = await self._checkpoints.get(shard, self._number)
+        if begun is not None and begun.mark == number and not begun.after:
+            return
+        resumable = link.map.level >= levels.SITE_RESUME
+        if begun is not None and begun.after and not resumable:  # restored to an older level
+            begun = None
+        since, after = (begun.mark, begun.after) if begun else (since, b"")
+        lacking = set(begun.lacking if begun else ())
+        save = partial(self._checkpoints.put, shard, self._number)
+        stream = await link.export(group, number, since, after)
         reset = stream.whole or begun is None
         if reset:
-            self._staged.pop(shard, None)
-            lacking = set()
+            self._checkpoints.discard(shard)
+            since, after, lacking = number, b"", set()
             command = shard_commands.Unstage(number=self._number)
             await repeat(self._shards, group, command, timeout_s=COMMAND_S)
         chunks.lacking, chunks.unreadable = set(), self._unreadable.setdefault(shard, set())
@@ -592,12 +599,16 @@ class Follower:
                 lacking.difference_update(key for key, _ in records)
                 await self._stage(group, records, chunks, reset=reset, whole=reset and stream.whole)
                 reset = False
+                if resumable and records and (stream.whole or after):
+                    # Until the copy is complete, it keeps the mark at which it began.
+                    after = max(after, records[-1][0])
+                    await save(mark=since, after=after, lacking=lacking | chunks.lacking)
         if lacking:
-            self._staged.pop(shard, None)
+            self._checkpoints.discard(shard)
             self._unreadable[shard] |= lacking  # the next pass skips their data
             raise Corrupt("the data of some files cannot be read at the other site: run cfs admin "
             "scrub there to list them")  # fmt: skip
-        self._staged[shard], self._lacking[shard] = number, chunks.lacking
+        await save(mark=number, after=b"", lacking=chunks.lacking)
 
     async def _stage(
         self, group: int, records: Records, chunks: Chunks, *, reset: bool, whole: bool
@@ -657,8 +668,9 @@ class Follower:
             await self._all.stage(site.showing, Stage.HIDE, timeout_s=COMMAND_S)
             command = shard_commands.Show(number=self._begin_pass())
             await self._all.repeat(command, timeout_s=COMMAND_S)
+        arrived_ms = self._replica.now_ms() if site.arrived_ms else 0  # restored while showing
         published = msgspec.structs.replace(
-            site, moment=site.showing, showing=0, arrived_ms=self._replica.now_ms()
+            site, moment=site.showing, showing=0, arrived_ms=arrived_ms
         )
         await self._site_state.change(site, published)
         with trio.CancelScope(shield=True), suppress(CfsError):

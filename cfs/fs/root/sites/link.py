@@ -11,8 +11,8 @@ import trio
 from cfs.core.api.cluster import ClusterMap
 from cfs.core.kv import Reader
 from cfs.fs.client.files import Files
+from cfs.fs.data import segment_reader
 from cfs.fs.root.replica import RootReplica
-from cfs.fs.root.segments import relocator
 
 
 class Incoming(Protocol):
@@ -52,7 +52,7 @@ class Link(Protocol):
         ...
 
     @property
-    def fragments(self) -> relocator.Reader:
+    def fragments(self) -> segment_reader.Reader:
         """The reader of the other site's segments."""
         ...
 
@@ -64,10 +64,11 @@ class Link(Protocol):
         """Return a read-only client of the other site, which lives as long as the nursery."""
         ...
 
-    async def export(self, group: int, mark: int, since: int) -> Incoming:
+    async def export(self, group: int, mark: int, since: int, after: bytes = b"") -> Incoming:
         """Start streaming a Raft group's metadata changes between two recovery points.
 
-        The stream has the records at `mark` that have changed since `since`.
+        The stream has the records at `mark` that have changed since `since`, and all those beyond
+        the key `after`, if it is given.
 
         Raises NotFound if the mark has been discarded.
         """

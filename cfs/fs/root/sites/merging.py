@@ -215,6 +215,9 @@ class Merging:
 
         Only changes at the old primary count.
         """
+        shard, _ = identity(wanted.ino)
+        if shard >= self._here.client.router.shards():  # the old primary added it later
+            return 0
         common = await self._entries.attr(snapshot_ino(self._slot, wanted.ino))
         return common.ino if common is not None and same_data(common, wanted) else 0
 

@@ -16,6 +16,7 @@ from cfs.fs.root.keys.vault import Vault
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.segments.rewriter import DataPath
 from cfs.fs.root.segments.sweep import Shards
+from cfs.fs.root.shard_growth import ShardGrowth
 from cfs.fs.root.sites.conflicts import Client, Conflicts
 from cfs.fs.root.sites.controls import Controls
 from cfs.fs.root.sites.failback import Failback
@@ -37,7 +38,7 @@ class SiteReplication:
     def __init__(
         self, *, replica: RootReplica, shards: Shards, all_shards: AllShards,
         snapshots: Snapshots, vault: Vault, data: DataPath, links: Links, worker: Worker,
-        client: Client, capacity: Callable[[], int | None],
+        client: Client, capacity: Callable[[], int | None], growth: ShardGrowth,
         jobs: Jobs, resolve: Callable[[str], Awaitable[int]], observed: Observed,
     ) -> None:  # fmt: skip
         self.admin: AdminCommands
@@ -65,10 +66,11 @@ class SiteReplication:
             replica=replica, shards=all_shards, snapshots=snapshots, observed=observed,
             announce=announce,
         )  # fmt: skip
+        growth.locks.insert(0, lambda: site_state.role_lock)
         self.follower = Follower(
             replica=replica, shards=shards, all_shards=all_shards, vault=vault, connect=connect,
             data=data, worker=worker, invite=invite, site_state=site_state, capacity=capacity,
-            raise_level=lambda: administer(UpgradeFinish()),
+            raise_level=lambda: administer(UpgradeFinish()), match_shards=growth.match,
         )  # fmt: skip
         controls = Controls(
             replica=replica, follower=self.follower, announce=announce,
@@ -76,7 +78,7 @@ class SiteReplication:
         )  # fmt: skip
         self.source = Source(
             replica=replica, shards=all_shards, snapshots=snapshots, enrol=enrol,
-            can_call=links.known, connect=connect, site_state=site_state,
+            can_call=links.known, connect=connect, site_state=site_state, add_shards=growth.start,
         )  # fmt: skip
         conflicts = Conflicts(replica=replica, resolve=resolve, client=client)
         settings = Settings(replica=replica, vault=vault)

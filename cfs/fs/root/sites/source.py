@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -39,16 +40,18 @@ class Source:
         self, *, replica: RootReplica, shards: AllShards, snapshots: Snapshots,
         enrol: Callable[[str], Awaitable[None]], can_call: Callable[[Reader], bool],
         connect: Connect, site_state: SiteState,
+        add_shards: Callable[[int], Awaitable[None]] | None = None,
     ) -> None:  # fmt: skip
         """Build the dispatch table of the RPCs that the remote replication site calls.
 
         `enrol` enrols this site with the other one by its invitation, and `can_call` returns
-        whether that has been done.
+        whether that has been done. `add_shards` is `ShardGrowth.start`.
         """
         self._replica = replica
         self._shards = shards
         self._snapshots = snapshots
         self._enrol = enrol
+        self._add_shards = add_shards
         self._can_call = can_call
         self._connect = connect
         self._site_state = site_state
@@ -86,11 +89,15 @@ class Source:
             raise Refused(f"this site is not the primary: {current.peer} is")
         self.asked_at = trio.current_time()
         number, now_ms = self._next(), self._replica.now_ms()
+        shard_count = self._replica.cluster().shard_count
         await self._snapshots.mark_recovery_point(number)
         if current is not None and current.handed:  # renumber the handed-over recovery point
             await self._site_state.change(
                 current, msgspec.structs.replace(current, moment=number, handed=number)
             )
+        await self._replica.read()
+        if self._replica.cluster().shard_count != shard_count:
+            raise Unavailable("shards were added while the recovery point was marked: try again")
         return self._described(number, now_ms)
 
     def _with_progress(self, current: SiteRecord | None, peer: str, published: int) -> SiteRecord:
@@ -193,6 +200,10 @@ class Source:
             if remote.role == SiteRole.WRITES and remote.term > current.term:
                 await self._stop(current.term, remote)
                 return
+            if remote.role == SiteRole.FOLLOWS and self._add_shards is not None:
+                # A former primary may have added shards that it never replicated.
+                with suppress(Refused):  # the secondary reports the difference
+                    await self._add_shards(link.map.shard_count)
             await trio.sleep(WATCH_S)
 
     def _is_primary(self, term: int) -> bool:

@@ -16,7 +16,7 @@ locals {
   zones = coalesce(var.zones, sort(data.aws_availability_zones.region.names))
 
   services = {
-    metadata       = { protocol = "tcp", from = 7001, to = 7001 }
+    metadata       = { protocol = "tcp", from = 7001, to = 7016 }
     storage        = { protocol = "tcp", from = 7101, to = 7101 }
     console        = { protocol = "tcp", from = 7480, to = 7480 }
     s3             = { protocol = "tcp", from = 9000, to = 9000 }

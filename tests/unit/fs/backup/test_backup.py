@@ -17,8 +17,10 @@ import trio
 import trio.testing
 
 from cfs.cli.output.meter import Meter
+from cfs.core.api.cluster import Profile
 from cfs.core.errors import CfsError, Corrupt, Malformed, NotFound
 from cfs.core.raft.message import Config
+from cfs.core.root.records import CLUSTER_KEY, ClusterRecord, encode
 from cfs.fs.backup.directory import Directory
 from cfs.fs.backup.format import read_manifest, read_records
 from cfs.fs.backup.writer import Backup
@@ -67,7 +69,7 @@ class Cluster:
             map=SimpleNamespace(
                 shard_count=len(GROUPS) - 1, name="t", cluster_id=b"c", groups=groups
             ),
-            meta_nodes=lambda: [NODE],
+            meta_nodes=lambda: [NODE], refresh=nothing,
         )  # fmt: skip
         self.pool = self
         self.leader = RootLeader(self, self.view)  # type: ignore[arg-type]
@@ -153,6 +155,23 @@ def test_a_slow_backup_is_consistent_and_releases_its_read_snapshots(
     assert summary["later"] == []
     assert summary["records"] == RECORDS * len(GROUPS)
     assert values(tmp_path / "bk") == {str(group): {b"old"} for group in GROUPS}
+
+
+def test_shards_that_are_added_during_a_backup_are_included(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    record = ClusterRecord(
+        cluster_id=b"c", name="t", site=0, shard_count=2, placement_count=1, profile=Profile(1, 0),
+        ca_bundle=b"", created_ms=0,
+    )  # fmt: skip
+    transaction = cluster.state.groups[0].transaction()
+    transaction.put(CLUSTER_KEY, encode(record))
+    transaction.commit()
+    cluster.change(0, b"old")
+    cluster.view.map.shard_count = 1
+    back_up(cluster, tmp_path / "bk", 0)
+    assert values(tmp_path / "bk")["2"] == {b"old"}
+    assert read_manifest(Directory(tmp_path / "bk"))["shards"] == 2
 
 
 def test_a_node_restart_makes_the_backup_retry_its_groups(cluster: Cluster, tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ import trio.testing
 from cfs.core.api.root import MakeWebCertificate, WebCertificate
 from cfs.core.errors import Malformed, Refused, Unavailable
 from cfs.fs.gateway.https import RENEW_S, ClusterCertificate, FileCertificate
+from cfs.fs.root.keys import web_names
 from cfs.net.certificates import Authority, make_request, new_key, subject_of
 
 NOW_S = 1_800_000_000
@@ -92,3 +93,14 @@ def test_the_certificate_is_renewed_on_schedule_and_when_the_ca_changes() -> Non
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_domains_cover_their_subdomains_and_networks_their_addresses() -> None:
+    entries = [web_names.canonical(e) for e in ("S3.example", "192.0.2.0/24", "2001:db8::1")]
+    allowed = ["s3.example", "*.s3.example", "A.S3.example", "192.0.2.9", "2001:db8::1", "::1"]
+    others = ["example", "*.example", "xs3.example", "s3.example.org", "198.51.100.1", "::2"]
+    assert [name for name in allowed + others if web_names.is_allowed(name, entries)] == allowed
+    assert all(web_names.is_allowed(name, ()) for name in others)
+    for entry in ("", "*.example", ".example", "a b", "192.0.2", "192.0.2.1/24"):
+        with pytest.raises(Malformed):
+            web_names.canonical(entry)

@@ -81,3 +81,4 @@ def test_the_tables_of_level_4_stay_readable():
     assert (table.handle_key, msgspec.to_builtins(table.exports)) == (KEY, (export,))
     registry = read_registry(vault([["192.0.2.10"], ["a"]]), None)
     assert registry == Registry(addresses=("192.0.2.10",), names=("a",))
+    assert read_registry(vault([[], [], ["s3.example"]]), None).domains == ("s3.example",)

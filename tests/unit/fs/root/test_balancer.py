@@ -13,6 +13,7 @@ import trio.testing
 from cfs.core.api.cluster import Node, NodeState, Role
 from cfs.core.kv import MemoryStore
 from cfs.core.root import records
+from cfs.core.root.rates import Rate
 from cfs.core.root.records import NodeRecord
 from cfs.fs.root.placement.balancer import SETTLED_S, Balancer
 from cfs.fs.root.placement.plans import Plans
@@ -62,9 +63,9 @@ class Cluster:
     def moving(self) -> bool:
         return self.busy
 
-    async def start(self, kind: str, _spec: dict[str, Any], *, rate: int) -> None:
+    async def start(self, kind: str, _spec: dict[str, Any], *, rate: Rate) -> None:
         await trio.lowlevel.checkpoint()
-        self.started.append((trio.current_time(), kind, rate))
+        self.started.append((trio.current_time(), kind, rate.total))
 
     async def run(self, call: Callable[..., Any], *arguments: Any) -> Any:
         await trio.lowlevel.checkpoint()

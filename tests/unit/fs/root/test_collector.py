@@ -60,6 +60,7 @@ class FakeShard:
                 live = tuple(s for s in command.segments if s in self.live)
                 self.gone |= set(command.segments) - set(live)
                 self.noted -= self.gone
+                self.condemned = {s: r for s, r in self.condemned.items() if s not in self.gone}
                 return results.Gone(live=live)
         raise AssertionError(command)
 
@@ -457,5 +458,26 @@ def test_passes_grow_with_a_backlog_unless_a_node_is_down(tmp_path: Path, *, dow
             freed.append(len(garbage - b.disks.held[3]))
         assert freed == ([512, 1024, 1536, 2048] if down else [512, 1536, 3584, 5000])
         assert trio.current_time() == 4 * GRACE_S
+
+    run(tmp_path, scenario)
+
+
+def test_at_level_4_a_down_node_neither_slows_nor_stops_collection(tmp_path, monkeypatch):
+    monkeypatch.setattr("cfs.fs.root.segments.collector.OWED_MAX", 1024)
+
+    async def scenario(b: Bench) -> None:
+        await b.cluster.replica.require().raise_level(4)
+        await b.cluster.replica.propose(commands.SetLevel(level=4))
+        garbage = {segment(n) for n in range(1, 3001)}
+        b.disks.fill(*garbage)
+        b.shards.shards[0].noted = set(garbage)
+        for old, new in ((NodeState.IN, NodeState.DOWN), (NodeState.DOWN, NodeState.IN)):
+            change = commands.StateChange(2, old, new, False)
+            await b.cluster.replica.propose(commands.SetStates(changes=(change,)))
+            for _ in range(3):
+                await b.collector.collect(sweep=new == NodeState.IN)
+            assert not b.disks.held[3]
+            assert len(b.rounds()) == (2 if new == NodeState.DOWN else 0)
+        assert not b.disks.all()
 
     run(tmp_path, scenario)

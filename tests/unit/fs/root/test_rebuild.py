@@ -9,14 +9,16 @@ import trio
 
 from bench.synthetic import Stores
 from cfs.core.api import admin
-from cfs.core.api.cluster import NodeState
+from cfs.core.api.cluster import NodeState, Profile
 from cfs.core.api.store import StoreStat
 from cfs.core.errors import Refused, Unavailable
 from cfs.core.root import commands
+from cfs.core.root.rates import Rate
 from cfs.core.root.records import JobRecord, JobState
 from cfs.fs.root.commands.nodes import NodeCommands
 from cfs.fs.root.jobs.jobs import JobContext
-from cfs.fs.root.jobs.pace import Pace
+from cfs.fs.root.jobs.pace import ClusterPace
+from cfs.fs.root.jobs.runner import Jobs
 from cfs.fs.root.placement import listing
 from cfs.fs.root.placement.batches import next_batch, targets_for
 from cfs.fs.root.placement.fragments import Fragments
@@ -24,6 +26,7 @@ from cfs.fs.root.placement.mover import Mover
 from cfs.fs.root.placement.plans import Plans
 from cfs.fs.root.placement.redundancy import Redundancy
 from cfs.fs.root.placement.throttle import READERS_MAX, Throttle
+from cfs.net.system import SystemClock
 from tests.unit.fs.root.fakes import InlineThreads
 from tests.unit.fs.root.test_service import run
 
@@ -39,10 +42,11 @@ class Rig:
     def __init__(self, cluster):
         self.cluster, self.replica = cluster, cluster.replica
         self.replica.now_ms = lambda: 1 + int(1000 * trio.current_time())
+        self.node_rate = NODE_RATE
         self.stores = Stores(cluster.view.map.profile)
         self.fragments = Fragments(
             view=cluster.view, calls=cluster.calls, unreferred=self._unreferred,
-            throttle=Throttle(lambda: NODE_RATE, cluster.detector.clients_queue_at),
+            throttle=Throttle(lambda: self.node_rate, cluster.detector.clients_queue_at),
         )  # fmt: skip
         parts = {
             "replica": self.replica,
@@ -84,13 +88,22 @@ class Rig:
         await self.stop(node)
         await self.out(node)
 
-    async def run(self, kind, rate=0, **spec):
-        """Run a job, check that it leaves every fragment in place, and return its duration."""
+    async def raise_level(self):
+        await self.replica.require().raise_level(4)
+        await self.replica.propose(commands.SetLevel(level=4))
+
+    def job(self, kind, rate, **spec):
+        """Return the arguments of a job; a rate of None is the cluster's default for repairs."""
         job = JobRecord(
             number=1, kind=kind, spec=spec, key="", state=JobState.RUNNING, started_by="",
             started_ms=0, updated_ms=0,
         )  # fmt: skip
-        context = JobContext(job, Pace(lambda: rate, lambda: False))
+        limit = self.jobs.kinds[0].rate() if rate is None else Rate(rate)
+        return job, JobContext(job, ClusterPace(lambda: limit, lambda: False, lambda _node: False))
+
+    async def run(self, kind, rate=0, **spec):
+        """Run a job, check that it leaves every fragment in place, and return its duration."""
+        job, context = self.job(kind, rate, **spec)
         began = trio.current_time()
         await getattr(self.jobs, kind)(job, context)
         assert not any(FIRST in members for members in self.placement)
@@ -104,6 +117,9 @@ def rebuild(path, nodes, segments, rate=0):
 
     async def scenario(cluster):
         rig = await Rig(cluster).fill(nodes, segments)
+        if rate is None:
+            rig.node_rate = 0
+            await rig.raise_level()
         await rig.lose(FIRST)
         result.seconds = await rig.run("repair", rate)
         result.received = rig.stores.received
@@ -114,8 +130,9 @@ def rebuild(path, nodes, segments, rate=0):
 
 
 @pytest.mark.acceptance
-def test_a_rebuild_on_100_nodes_is_ten_times_as_fast_as_on_6(tmp_path):
-    small, large = (rebuild(tmp_path, nodes, 51_200).seconds for nodes in (6, 100))
+@pytest.mark.parametrize("rate", [None, 0], ids=["defaults", "node_rate"])
+def test_a_rebuild_on_100_nodes_is_ten_times_as_fast_as_on_6(tmp_path, rate):
+    small, large = (rebuild(tmp_path, nodes, 51_200, rate).seconds for nodes in (6, 100))
     print(f"100 GiB rebuilt in {small:.0f} s on 6 nodes, in {large:.0f} s on 100")
     assert small >= 10 * large
 
@@ -247,3 +264,107 @@ def test_a_batch_has_the_most_urgent_large_groups_that_can_move_at_once(rate, lo
     moves = [(group, 1, 2 + group % 50) for group in range(120)]
     batch, rest = next_batch(moves, {1: 40 << 30}, lost, targets_for(rate, 0))
     assert (batch, rest) == (moves[:width], moves[width:])
+
+
+def test_by_default_twelve_nodes_rebuild_twice_as_fast_as_six(tmp_path):
+    assert rebuild(tmp_path, 13, 2000, None).seconds == pytest.approx(4000 / 200, rel=0.1)
+
+
+def test_only_rates_that_no_administrator_has_set_grow_with_the_cluster(tmp_path):
+    async def scenario(cluster):
+        rig = await Rig(cluster).fill(12, 0)
+
+        async def scaled(request):
+            return (await rig.commands[type(request)](request, "admin")).scaled
+
+        assert await scaled(admin.SettingSet(name="quiet_rate", value=MIB)) == {}
+        with pytest.raises(Refused, match="level 4"):
+            await scaled(admin.SettingAuto(name="quiet_rate"))
+        await rig.raise_level()
+        both = {"repair_rate": 200 * MIB, "move_rate": 100 * MIB}
+        assert await scaled(admin.SettingsGet()) == both
+        for value in (0, 100 * MIB, 300 * MIB):
+            assert "repair_rate" not in await scaled(
+                admin.SettingSet(name="repair_rate", value=value)
+            )
+            assert rig.jobs.kinds[0].rate() == Rate(value)
+        assert await scaled(admin.SettingAuto(name="repair_rate")) == both
+        with pytest.raises(Refused, match="grace_s cannot be auto"):
+            await scaled(admin.SettingAuto(name="grace_s"))
+
+        jobs = Jobs(node="m1", replica=rig.replica, clock=SystemClock())
+        jobs.register(rig.jobs.kinds[0])
+        number = await jobs.start("repair", {}, started_by="admin")
+        job = await jobs.control(number, state="paused")
+        assert (job.rate, job.node_rate) == (200 * MIB, 100 * MIB)
+        job = await jobs.control(number, rate=900 * MIB)
+        assert (job.rate, job.node_rate) == (900 * MIB, 0)
+
+    run(tmp_path, scenario)
+
+
+@pytest.mark.parametrize(("per_node", "seconds"), [(10, {1: 10, 2: 1}), (0, {1: 5, 2: 5})])
+def test_with_a_limit_for_each_node_only_the_busy_node_slows_down(tmp_path, per_node, seconds):
+    async def scenario(_cluster):
+        for node, expected in seconds.items():
+            pace = ClusterPace(
+                lambda: Rate(20 * MIB, per_node * MIB), lambda: True, lambda n: n == 1
+            )
+            began = trio.current_time()
+            for _ in range(11):
+                await pace.spend_at(node, MIB)
+                await pace.spend(MIB)
+            assert trio.current_time() - began == pytest.approx(expected, rel=0.1)
+
+    run(tmp_path, scenario)
+
+
+def test_a_slow_drain_yields_to_a_repair_and_keeps_what_it_has_copied(tmp_path, monkeypatch):
+    monkeypatch.setattr(listing, "MEMBER_ROWS_MAX", 2)
+
+    async def scenario(cluster):
+        rig = await Rig(cluster).fill(9, 20)
+        drained = FIRST + 1
+        rig.stores.write(rig.placement, drained, 200)
+
+        async def drain():
+            with pytest.raises(Unavailable, match="more endangered"):
+                await rig.jobs.drain(*rig.job("drain", MIB, node=drained))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(drain)
+            await trio.sleep(5)
+            await rig.lose(FIRST)
+            assert await rig.run("repair") < 100, "the drain alone takes 400 s"
+        await rig.run("drain", node=drained)
+        assert not rig.stores.nodes[drained].fragments
+
+    run(tmp_path, scenario, groups=32)
+
+
+def test_after_a_second_failure_the_groups_that_lost_both_nodes_go_first(tmp_path, monkeypatch):
+    monkeypatch.setattr(listing, "MEMBER_ROWS_MAX", 2)
+
+    async def scenario(cluster):
+        rig = await Rig(cluster).fill(8, 0)
+        rig.stores.profile = Profile(1, 2)
+        rig.stores.write(rig.placement, FIRST, 200)
+        lost = {FIRST, next(n for m in rig.placement if FIRST in m for n in m if n != FIRST)}
+        both = {g for g, members in enumerate(rig.placement) if lost.issubset(members)}
+        switched = []
+        cluster.view.watch(lambda m: switched.extend(x.group for x in m.moves if x.switched))
+        await rig.lose(FIRST)
+
+        async def fail():
+            await trio.sleep(1.05)
+            await rig.lose(max(lost))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fail)
+            with pytest.raises(Unavailable, match="more endangered"):
+                await rig.run("repair", 10 * MIB)
+        await rig.jobs.repair(*rig.job("repair", 10 * MIB))
+        assert set(switched[: len(both)]) == both < set(switched)
+        assert all(map(lost.isdisjoint, rig.placement))
+
+    run(tmp_path, scenario, groups=32)

@@ -54,7 +54,7 @@ class Cluster:
             "Any",
             SimpleNamespace(
                 done=0, total=0, findings=0, pace=self.pace, message="", last_error="",
-                advance=lambda *_a, **_k: None,
+                advance=lambda *_a, **_k: None, pace_node=None,
             ),
         )  # fmt: skip
 

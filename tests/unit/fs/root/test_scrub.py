@@ -105,7 +105,7 @@ class Cluster:
         )  # fmt: skip
         return ListFragmentsReply(fragments=fragments, end=len(rows) <= request.limit), b""
 
-    async def step(self, after: bytes, *, repair: bool) -> Step:
+    async def step(self, after: bytes, *, repair: bool, **_options: object) -> Step:
         """Emulate one scrub step by checking the next five data segments for missing fragments.
 
         This stands in for `Stripes`.

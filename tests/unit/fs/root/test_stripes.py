@@ -108,3 +108,62 @@ def test_the_repairing_node_is_announced_only_during_the_repair(*, repair: bool)
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     assert cluster.repairers == [(1, 1 if repair else 0)]
     assert cluster.stripes.repairer(SEGMENT) == 0
+
+
+class LargeCluster:
+    """Twenty nodes that take a second for each request to verify, and two unequal shards."""
+
+    def __init__(self) -> None:
+        self.names = [n.to_bytes(16, "big") for n in range(1, 1001)]
+        self.verified: list[bytes] = []
+        nodes = [
+            SimpleNamespace(node_id=n, role=Role.STORAGE, state=NodeState.IN) for n in range(20)
+        ]
+        self.map = SimpleNamespace(nodes=nodes, shard_count=2)
+
+    async def call(self, target: int, method: str, request: Any, **_options: Any) -> Any:
+        if method == "store.entries":
+            return SimpleNamespace(segments=(), end=True), b""
+        if method == "store.prove":
+            assert {len(stripe.holders) for stripe in request.stripes} == {3}
+            self.verified += [stripe.segment for stripe in request.stripes]
+            await trio.sleep(1)
+            return VerifyStripesReply(bytes_read=len(request.stripes)), b""
+        form = {"data": 2, "parity": 1, "segment_length": 5}
+        if method == "store.list":
+            held = [
+                FragmentInfo(segment=name, index=index, length=3, **form)
+                for n, name in enumerate(self.names)
+                if name > request.after and (index := (target - n) % 20) < 3
+            ]
+            end = len(held) < request.limit
+            return ListFragmentsReply(fragments=tuple(held[: request.limit]), end=end), b""
+        query = msgspec.msgpack.decode(request.command, type=queries.Referred)
+        rows = [
+            queries.Reference(segment=name, chunks=(CHUNK,), counted=1, found=1, **form)
+            for n, name in enumerate(self.names)
+            if name > query.after and (n % 7 == 0) == (target == 1)
+        ]
+        page = queries.References(tuple(rows[: query.limit]))
+        return SimpleNamespace(result=msgspec.msgpack.encode(page))
+
+
+@pytest.mark.parametrize("page", [30, 500])
+def test_all_nodes_verify_in_parallel_and_every_segment_once(monkeypatch, page: int) -> None:
+    monkeypatch.setattr("cfs.fs.root.checks.stripes.PAGE", page)
+    cluster = cast("Any", LargeCluster())
+    paced = []
+
+    async def pace(_node: int, count: int) -> None:
+        paced.append(count)
+
+    async def main() -> float:
+        stripes = Stripes(view=cluster, calls=cluster, shards=cluster, sweep=cluster)
+        step = Step(after=b"", end=False)
+        while not step.end:
+            step = await stripes.step(step.after, repair=False, pace=pace)
+        return trio.current_time()
+
+    assert trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0)) <= 12
+    assert sorted(cluster.verified) == cluster.names
+    assert sum(paced) == len(cluster.names)

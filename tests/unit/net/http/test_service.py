@@ -332,3 +332,18 @@ def test_available_tls_records_are_read_in_one_call(
 
     with peer:
         trio.run(main)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [b"x\r\n\r\n0\r\n\r\n", b"1\r\nab\r\n\r\n0\r\n\r\n", b"0\r\n" + b"a: b\r\n" * 32, b"0\r\na\n"],
+    ids=["size", "length", "trailers", "line end"],
+)
+def test_no_request_is_served_after_a_malformed_chunked_body(body):
+    def story(port):
+        first = b"PUT / HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n\r\n" + body
+        answer = exchange(port, first + b"GET /unread HTTP/1.1\r\nhost: x\r\n\r\n")
+        check_status(answer, 400)
+        assert answer.count(b"HTTP/1.1 ") == 1
+
+    serve(threaded(story))

@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING
 import trio
 
 from cfs.core.meta.files import SIZE_MAX
+from cfs.fs.client.contents import SYNCED
 from cfs.fs.gateway.fuse.invalidate import Invalidator
-from cfs.fs.gateway.fuse.kernel.message import WRITE_OUT, Request
+from cfs.fs.gateway.fuse.kernel.message import HEADER, WRITE_OUT, Request
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
-from cfs.fs.gateway.fuse.kernel.replies import HandlerResult
+from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult
 from cfs.fs.gateway.fuse.kernel.turns import SharedSession
 from cfs.fs.gateway.privileges import may_have_privileges
 
@@ -25,30 +26,50 @@ if TYPE_CHECKING:
 BUSY_S = 0.0005
 """CPU time of other tasks after a burst from which the event loop counts as busy."""
 BUSY_PAUSE_S = 0.1
+"""The pause when the loop was busy after two bursts in a row. Once may be just its timers."""
 
 
 class SyncingSession(SharedSession):
     """A `SharedSession` with bursts; call `allow_bursts` after `share`."""
 
     def allow_bursts(self, invalidator: Invalidator) -> None:
-        """Offer the engine each WRITE to a file that is synced often."""
+        """Offer the engine each FSYNC and synchronous WRITE of a file that is synced often."""
         self._invalidator = invalidator
         self._bursts = self._files.bursts(self._native)
-        self._write_in_python = self._handlers[Opcode.WRITE]
-        self._handlers[Opcode.WRITE] = self._write_or_burst
+        self._was_busy = False
+        self._offering: dict[int, Handler] = {
+            Opcode.WRITE: self._write_or_burst,
+            Opcode.FSYNC: self._fsync_or_burst,
+        }
+        self._in_python = {opcode: self._handlers[opcode] for opcode in self._offering}
+        self._handlers.update(self._offering)
 
     def _write_or_burst(self, request: Request) -> HandlerResult:
-        fh, outcome = request.fields[0], None
-        if self._bursts.is_due(self._files.handle(fh).file) and self._may_burst(request):
-            outcome = self._bursts.serve(self._device, fh, bytes(self._head) + request.data)
+        if self._files.handle(request.fields[0]).flags & SYNCED and self._burst(request):
+            return None
+        return self._in_python[request.opcode](request)
+
+    def _fsync_or_burst(self, request: Request) -> HandlerResult:
+        handle = self._files.handle(request.fields[0])
+        if handle.writes and handle.file.dirty and self._burst(request):
+            return None
+        return self._in_python[request.opcode](request)
+
+    def _burst(self, request: Request) -> bool:
+        """Start a burst with the request in the buffer; return False if Python must serve it."""
+        fh = request.fields[0]
+        if not self._bursts.is_due(self._files.handle(fh).file) or not self._may_burst(request):
+            return False
+        length = HEADER.unpack_from(self._head)[0]
+        outcome = self._bursts.serve(self._device, fh, bytes(self._head[:length]) + request.data)
         if outcome is None:
-            return self._write_in_python(request)
-        self._after_request = self._yield
+            return False
         if self._meter is not None:
             self._meter.add_burst(outcome.writes_s, outcome.fsyncs_s, outcome.written_bytes)
         if outcome.unanswered:
             self._take_back(outcome)
-        return None
+        self._after_request = self._yield
+        return True
 
     def _may_burst(self, request: Request) -> bool:
         return (
@@ -62,13 +83,13 @@ class SyncingSession(SharedSession):
 
     def _take_back(self, outcome: cfs_engine.BurstOutcome) -> None:
         """Dispatch the request that ended a burst, without starting another burst."""
-        self._handlers[Opcode.WRITE] = (
-            self._sync_only if outcome.accepted else self._write_in_python
-        )
+        self._handlers.update(self._in_python)
+        if outcome.accepted:
+            self._handlers[Opcode.WRITE] = self._sync_only
         try:
             self._restart(outcome.unanswered)
         finally:
-            self._handlers[Opcode.WRITE] = self._write_or_burst
+            self._handlers.update(self._offering)
 
     async def _sync_only(self, request: Request) -> bytes:
         """Finish an O_SYNC write that is already in the file; with O_APPEND it cannot be redone."""
@@ -85,5 +106,7 @@ class SyncingSession(SharedSession):
         began = time.thread_time()
         await trio.lowlevel.checkpoint()
         await trio.lowlevel.checkpoint()  # this task may have been the first of its pass
-        if time.thread_time() - began >= BUSY_S:
+        busy = time.thread_time() - began >= BUSY_S
+        if busy and self._was_busy:
             self._bursts.defer(BUSY_PAUSE_S)
+        self._was_busy = busy

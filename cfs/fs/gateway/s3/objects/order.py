@@ -1,8 +1,9 @@
 """Caches directory entries in S3 key order between the pages of a listing.
 
-Directories are ordered by name hash, but S3 lists by name. One full scan therefore produces a
-*window*: the first `WINDOW_NAMES` names after some point, sorted. Memory is bounded for any
-directory size, and a million objects take four scans instead of a thousand.
+Directories are ordered by name hash, but S3 lists by name. A *window* holds the sorted names that
+follow some point. For a large directory it is one page of the shard's name index. Without an index,
+a full scan produces a window of up to `WINDOW_NAMES` names. Memory is bounded for any directory
+size, and a million objects then take four scans instead of a thousand.
 
 A window is valid while its directory is unchanged. A continued listing (`continued`) may use it for
 `STALE_S` despite changes. A client that pages through a changing directory thus gets every name
@@ -23,6 +24,7 @@ import trio
 
 from cfs.fs.client.files import Files
 from cfs.fs.client.listing import Listed
+from cfs.fs.client.sorted_names import sorted_page
 from cfs.fs.gateway.s3.objects import keys
 from cfs.fs.gateway.s3.objects.routes import suppress_errno
 
@@ -31,6 +33,8 @@ KEPT_NAMES = 1 << 20
 """Maximum number of cached names in all directories: about 110 MB at 30 bytes each."""
 SMALL_NAMES = 4096
 """Directories up to this many entries are cheap enough to rescan after any change."""
+INDEXED_NAMES = 2048
+"""Directories with more entries than this are listed from a name index."""
 STALE_S = 60.0
 _UNKNOWN = -1
 
@@ -76,7 +80,8 @@ class Order:
         Subdirectory names end with `/`, which determines their order. `quoted` means that the
         directory is the `keys` or `versions` of a hidden area.
         """
-        version = (await self._files.getattr(ino)).data_version
+        attr = await self._files.getattr(ino)
+        version = attr.data_version
         lock = self._reading.setdefault(ino, trio.Lock())
         try:
             async with lock:
@@ -84,7 +89,10 @@ class Order:
                 if window is None or not self._is_usable(
                     window, version, first, continued=continued
                 ):
-                    window = await self._read(ino, first, version, quoted=quoted)
+                    window = None
+                    if attr.size > INDEXED_NAMES:
+                        window = await self._read_index(ino, first, version, quoted=quoted)
+                    window = window or await self._read(ino, first, version, quoted=quoted)
                     self._keep(ino, window)
         finally:
             if not lock.statistics().tasks_waiting:
@@ -96,6 +104,17 @@ class Order:
             return False
         fresh = continued and trio.current_time() < window.read_at + STALE_S
         return window.version == version or (fresh and len(window.names) > SMALL_NAMES)
+
+    async def _read_index(
+        self, ino: int, first: bytes, version: int, *, quoted: bool
+    ) -> Window | None:
+        following = first
+        while reply := await sorted_page(self._files, ino, following, quoted=quoted):
+            page, following = reply
+            entries = list(_quoted(page, b"", []) if quoted else _plain(page))
+            if entries or not following:  # a page may hold only names that are not keys
+                return Window(first, entries, version, whole=not following)
+        return None
 
     async def _read(self, ino: int, first: bytes, version: int, *, quoted: bool) -> Window:
         entries: list[tuple[bytes, int]] = []

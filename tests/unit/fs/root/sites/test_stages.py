@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 import trio
 import trio.testing
@@ -14,7 +15,8 @@ import trio.testing
 from cfs.core.errors import Corrupt, Unavailable
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import commands as shard_commands
-from cfs.core.meta.results import Shown
+from cfs.core.meta.results import Scanned, Shown
+from cfs.core.root.records import get_counters, put_counters
 from cfs.core.root.replication import SetReplication, set_replication
 from cfs.fs.meta.state.exporter import IDLE_S
 from cfs.fs.meta.state.recovery_point import DELETED, PRESENT
@@ -48,16 +50,20 @@ class Site:
         monkeypatch.setattr(module, "Chunks", Pages)
         self.staged: dict[int, dict[bytes, bytes]] = {}
         self.requests: list[tuple[int, int]] = []
+        self.checkpoints: dict[int, bytes] = {}
+        self.arrived_ms = 1
         self.breaks = 0
         """How many of the fake primary site's next replies are lost."""
         self.state = MemoryStore()
         self.paused_at: tuple[str, ...] = ()
         self.follower = Follower(
             replica=SimpleNamespace(
-                cluster=lambda: SimpleNamespace(shard_count=2), state=self.state
+                cluster=lambda: SimpleNamespace(shard_count=2), state=self.state,
+                require=lambda: SimpleNamespace(level=4),
             ),
             shards=self, all_shards=None, vault=None, connect=None,
-            data=(None, None, self.ready), worker=SimpleNamespace(last_error=""), invite=None,
+            data=SimpleNamespace(uploader=None, ready=self.ready),
+            worker=SimpleNamespace(last_error=""), invite=None,
             site_state=SimpleNamespace(observed=Observed(), replication=lambda: self),
             capacity=lambda: None,
         )  # type: ignore[arg-type]  # fmt: skip
@@ -65,11 +71,16 @@ class Site:
     async def ready(self) -> None:
         await trio.lowlevel.checkpoint()
 
-    async def command(self, group: int, command: Any, *, timeout_s: float) -> Shown:
+    async def command(self, group: int, command: Any, *, timeout_s: float) -> Shown | Scanned:
         del timeout_s
         await trio.lowlevel.checkpoint()
+        if isinstance(command, shard_commands.SwapCheckpoint):
+            previous = self.checkpoints.get(group, b"")
+            self.checkpoints[group] = command.value or previous
+            return Scanned(changed=0, after=previous)
         if isinstance(command, shard_commands.Unstage) or command.reset:
             self.staged[group] = {}
+            self.checkpoints.pop(group, None)
         if isinstance(command, shard_commands.Stage):
             self.staged[group].update(command.records)
         return Shown(left=False)
@@ -77,7 +88,7 @@ class Site:
     async def bring(self, number: int, pieces: Sequence[Any], *, moment: int = 1) -> None:
         """Replicate metadata from a fake primary site that gives one batch or error per shard."""
 
-        async def export(group: int, _mark: int, since: int) -> Any:
+        async def export(group: int, _mark: int, since: int, _after: bytes) -> Any:
             await trio.lowlevel.checkpoint()
             self.requests.append((group, since))
             left = [pieces[group - 1]]
@@ -96,8 +107,8 @@ class Site:
                 whole=since == 0, next=next_piece, keep_open=trio.lowlevel.checkpoint
             )
 
-        link: Any = SimpleNamespace(export=export, fragments=None)
-        record: Any = SimpleNamespace(term=1, moment=moment)
+        link: Any = SimpleNamespace(export=export, fragments=None, map=SimpleNamespace(level=4))
+        record: Any = SimpleNamespace(term=1, moment=moment, arrived_ms=self.arrived_ms)
         await self.follower._stage_all(link, SimpleNamespace(number=number), record)  # type: ignore[arg-type]
 
 
@@ -129,9 +140,12 @@ def test_data_collected_during_a_pass_arrives_with_the_next_recovery_point(
         site = Site(monkeypatch)
         monkeypatch.setattr(Pages, "gone", frozenset({b"old"}))
         await site.bring(5, [{b"e1": PRESENT + b"old"}, {}])
-        assert site.follower._lacking == {0: {b"e1"}, 1: set()}
+        assert [(await site.follower._checkpoints.get(n, 0)).lacking for n in (0, 1)] == [
+            (b"e1",),
+            (),
+        ]
         await site.bring(6, [{b"e1": PRESENT + b"new"}, {}])
-        assert not any(site.follower._lacking.values())
+        assert not site.follower._checkpoints.lacking
         assert site.staged[1] == {b"e1": b"new"}
 
         await site.bring(7, [{b"e1": PRESENT + b"old"}, {}], moment=6)
@@ -139,7 +153,7 @@ def test_data_collected_during_a_pass_arrives_with_the_next_recovery_point(
             await site.bring(8, [Corrupt("a node died"), {}], moment=6)
         with pytest.raises(Corrupt, match="cannot be read at the other site"):  # page unchanged
             await site.bring(8, [{}, {}], moment=6)
-        assert 0 not in site.follower._staged
+        assert await site.follower._checkpoints.get(0, 0) is None
         assert site.follower._unreadable[0] == {b"e1"}  # the next pass copies its readable part
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
@@ -183,5 +197,28 @@ def test_a_stream_is_kept_open_while_its_data_is_copied() -> None:
             await trio.sleep(3 * IDLE_S)
         times = [0.0, *reminded, trio.current_time()]
         assert max(b - a for a, b in itertools.pairwise(times)) < IDLE_S / 2
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@pytest.mark.parametrize(("event", "since"), [("nothing", 5), ("collection", 1), ("restore", 0)])
+def test_a_new_leader_resumes_only_if_the_staged_records_are_still_valid(
+    event: str, since: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        site = Site(monkeypatch)
+        monkeypatch.setattr(Pages, "gone", frozenset({b"old"}))
+        await site.bring(5, [{b"i1": PRESENT + b"one"}, {b"e1": PRESENT + b"old"}])
+        site.follower._checkpoints.reset()
+        site.arrived_ms = int(event != "restore")
+        if event == "nothing":
+            with pytest.raises(Corrupt, match="cannot be read"):  # the skipped page is remembered
+                await site.bring(6, [{}, {}])
+        else:
+            counters = get_counters(site.state)
+            put_counters(site.state, msgspec.structs.replace(counters, next_round=2))
+            await site.bring(6, [{}, {}])
+        assert site.requests[2:] == [(1, since), (2, since)]
+        assert site.staged[1] == ({b"i1": b"one"} if event == "nothing" else {})
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

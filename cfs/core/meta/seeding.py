@@ -1,0 +1,110 @@
+"""Makes a new shard look as if it had existed, empty, since the cluster was created.
+
+It has every snapshot, refuses deleted segments and retired keys, and has a share of zero in every
+quota. Code that visits all shards therefore needs no special case for added ones.
+`cfs.fs.root.shard_growth` sends the commands, each of which may arrive late or twice.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+import msgspec
+from msgspec.structs import replace
+
+from cfs.core.errors import Refused
+from cfs.core.kv import Reader, prefix_end
+from cfs.core.meta import collection, keys, mirror, quota, read
+from cfs.core.meta.draft import Draft
+from cfs.core.meta.mirror_commands import Follow
+from cfs.core.meta.records import (
+    DELETED,
+    GROWTH,
+    LOCAL_SNAPSHOTS,
+    Growth,
+    LocalSnapshots,
+    State,
+    Usage,
+)
+from cfs.core.meta.results import Done
+from cfs.core.meta.seed_commands import AddDeleted, Seed, SetShardCount
+
+PAGE_RANGES = 512
+"""The ranges of deleted segments in one log entry: as much work as a garbage collection round."""
+
+
+class GetTemplate(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="template"):
+    """Ask an existing shard for the state that new shards inherit."""
+
+    after: bytes = b""
+
+
+class Template(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """A shard's counters, and one page of its ranges of deleted segments."""
+
+    state: State
+    loading: bool
+    deleted: tuple[tuple[int, int, int], ...]
+    after: bytes
+    """The cursor for the next page; empty after the last one."""
+
+
+def template(kv: Reader, query: GetTemplate) -> Template:
+    """Read the state that new shards inherit."""
+    start = max(b"D", query.after + b"\0")
+    page = list(islice(kv.scan(start, prefix_end(b"D")), PAGE_RANGES))
+    return Template(
+        state=read.totals(kv),
+        loading=kv.get(keys.LOADING) is not None,
+        deleted=tuple(
+            (keys.number_at(key, 1), keys.number_at(key, 9), DELETED.decode(value).last)
+            for key, value in page
+        ),
+        after=page[-1][0] if len(page) == PAGE_RANGES else b"",
+    )
+
+
+def read_growth(kv: Reader) -> Growth:
+    """Return a shard's record of the addition of shards."""
+    value = kv.get(keys.GROWTH)
+    return Growth() if value is None else GROWTH.decode(value)
+
+
+def set_shard_count(draft: Draft, command: SetShardCount) -> Done:
+    """Raise the recorded number of shards."""
+    growth = read_growth(draft)
+    if command.count > growth.shard_count:
+        draft.put(keys.GROWTH, GROWTH.encode(replace(growth, shard_count=command.count), 0))
+    return Done()
+
+
+def add_deleted(draft: Draft, command: AddDeleted) -> Done:
+    """Merge ranges of deleted segments into those of the shard."""
+    for session, first, last in command.ranges:
+        collection.add_deleted_range(draft, session, first, last)
+    return Done()
+
+
+def seed(draft: Draft, command: Seed) -> Done:
+    """Replace the inherited state. Raises Refused for a stale command or a shard in use."""
+    growth, state = read_growth(draft), draft.state
+    if command.number == growth.seed:
+        return Done()
+    if command.number < growth.seed or state.inodes or state.versions:
+        raise Refused(f"shard {draft.shard} is in use, or a later leader has initialised it")
+    draft.put(keys.GROWTH, GROWTH.encode(replace(growth, seed=command.number), 0))
+    state.serial = max(state.serial, command.serial)
+    state.epoch, state.snapshots = command.epoch, command.snapshots
+    state.trash_s, state.key_floor = command.trash_s, command.key_floor
+    state.limits, state.quota_term = command.limits, command.quota_term
+    numbers = command.local_snapshots
+    draft.local = LocalSnapshots(numbers=numbers, highest=max(numbers, default=0))
+    draft.put(keys.LOCAL_SNAPSHOTS, LOCAL_SNAPSHOTS.encode(draft.local, 0))
+    for domain, _ in list(quota.usages(draft.kv)):
+        draft.ledger.set_usage(domain, Usage())
+    for cap in command.caps:
+        draft.ledger.set_usage(cap.domain, Usage(cap_bytes=cap.bytes, cap_inodes=cap.inodes))
+    if command.secondary:
+        return mirror.follow(draft, Follow())
+    draft.delete(keys.FOLLOWS)
+    return Done()

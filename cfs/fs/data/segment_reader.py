@@ -1,0 +1,98 @@
+"""Reads the tables and encrypted chunks of stored segments, which needs no key."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any, Protocol
+
+from cfs.core.api.repack import Source, Unreadable
+from cfs.core.data.pipeline import EncryptedChunk
+from cfs.core.errors import BucketUnavailable, Corrupt, NotFound
+from cfs.core.levels import Newer
+from cfs.core.segment import container
+from cfs.core.segment.container import Row
+from cfs.fs.data.fragments import Segment
+from cfs.net.tasks import run_until_error
+
+HEAD_BYTES = 16 << 10
+"""Size of the first read of a data segment's chunk table; enough for 300 chunks."""
+SOURCES_AT_ONCE = 8
+
+
+class Reader(Protocol):
+    """Reads segments; implemented by `cfs.fs.data.fragments.Fragments`."""
+
+    async def read(self, segment: Segment, at: int, length: int) -> Any:
+        """Return a byte range of a data segment."""
+        ...
+
+
+class SegmentReader:
+    """Reads chunks and verifies them against their segment's checksums."""
+
+    def __init__(self, reader: Reader) -> None:
+        self._reader = reader
+
+    async def read_sources(
+        self, sources: Sequence[Source]
+    ) -> tuple[dict[bytes, list[EncryptedChunk]], list[Unreadable]]:
+        """Return the chunks of the readable sources, in order, and the other sources.
+
+        Raises Unavailable.
+        """
+        chunks: dict[bytes, list[EncryptedChunk]] = {source.segment: [] for source in sources}
+        unreadable: list[Unreadable] = []
+
+        async def read(source: Source) -> None:
+            name = source.segment
+            wanted = None if source.offsets is None else frozenset(source.offsets)
+            try:
+                segment = Segment(name, source.profile, source.segment_length)
+                chunks[name] = await self.read(segment, wanted)
+            except (Corrupt, NotFound, Newer, BucketUnavailable) as error:
+                del chunks[name]
+                down = isinstance(error, BucketUnavailable)
+                unreadable.append(Unreadable(segment=name, error=str(error), bucket_down=down))
+
+        await run_until_error(read, sources, at_once=SOURCES_AT_ONCE)
+        return chunks, unreadable
+
+    async def read(
+        self, segment: Segment, wanted: Collection[int] | None = None
+    ) -> list[EncryptedChunk]:
+        """Read all chunks of a data segment, or those that start at the offsets `wanted`.
+
+        Raises Corrupt or NotFound when too few fragments are left, Unavailable.
+        """
+        if wanted is None:
+            whole = await self._reader.read(segment, 0, segment.length)
+            rows = container.parse_table(memoryview(whole)[: container.table_length(whole)])
+            return [container.extract(whole, row) for row in rows]
+        chunks: list[EncryptedChunk] = []
+        for run in _runs([row for row in await self.table(segment) if row.at in wanted]):
+            start = run[0].at
+            data = await self._reader.read(segment, start, run[-1].at + run[-1].stored - start)
+            blobs = memoryview(data)
+            chunks += [
+                container.chunk_from_row(row, blobs[row.at - start : row.at - start + row.stored])
+                for row in run
+            ]
+        return chunks
+
+    async def table(self, segment: Segment) -> list[Row]:
+        """Read a data segment's chunk table. Raises the same errors as `read`."""
+        head = await self._reader.read(segment, 0, min(HEAD_BYTES, segment.length))
+        length = container.table_length(head)
+        if length > len(head):
+            head = await self._reader.read(segment, 0, length)
+        return container.parse_table(memoryview(head)[:length])
+
+
+def _runs(rows: Iterable[Row]) -> list[list[Row]]:
+    """Group the rows of a data segment's chunk table into runs of adjacent chunks."""
+    runs: list[list[Row]] = []
+    for row in rows:
+        if not runs or runs[-1][-1].at + runs[-1][-1].stored != row.at:
+            runs.append([])
+        runs[-1].append(row)
+    return runs

@@ -1,0 +1,20 @@
+//! Lets tests make one thread panic, to show that this fails only its request.
+
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+pub static FETCH: Failpoint = Failpoint(AtomicBool::new(false));
+pub static SERVE: Failpoint = Failpoint(AtomicBool::new(false));
+
+pub struct Failpoint(AtomicBool);
+
+impl Failpoint {
+    /// Arm or disarm the failpoint, and return whether it was armed.
+    pub fn set(&self, armed: bool) -> bool {
+        self.0.swap(armed, Relaxed)
+    }
+
+    /// Panic once if the failpoint is armed.
+    pub fn pass(&self) {
+        assert!(!(self.0.load(Relaxed) && self.set(false)), "a test armed this failpoint");
+    }
+}

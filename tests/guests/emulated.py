@@ -1,0 +1,89 @@
+"""A guest that runs a Debian kernel under QEMU's emulation, for drivers such as soft-RoCE.
+
+As in `kernel`, its root is this machine's, read-only, and /run is its own. It caches what
+it reads there, so files must be complete before it first looks at them.
+"""
+
+import re
+import shutil
+from pathlib import Path
+
+from tests.guests.image import cached
+from tests.guests.kernel import AGENT, Agent
+from tests.guests.network import Host, address_of
+from tests.system.cluster import run
+
+PROGRAMS = ("qemu-system-x86_64", "busybox", "depmod")
+_BOOT_MODULES = ("virtio_pci", "virtio_net", "9pnet_virtio", "9p")
+_SLOW_CLOCK = "tsc_early_khz=20000000 tsc=reliable clocksource=tsc"
+"""Claims a 20 GHz CPU, so that time passes slowly and emulated programs meet their deadlines."""
+_INITRD_INIT = """#!/busybox sh
+for module in /*.ko; do /busybox insmod $module; done
+/busybox mkdir /host
+/busybox mount -t 9p -o ro,trans=virtio,cache=loose,msize=512000 host /host
+exec /busybox switch_root /host $home/init
+"""
+_INIT = """#!/bin/sh -e
+export PATH=/usr/sbin:/usr/bin HOME=/run TMPDIR=/run LANG=C.UTF-8 MODPROBE_OPTIONS="-d {kernel}"
+mount -t proc proc /proc
+mount -t sysfs sysfs /sys
+mount -t devtmpfs dev /dev
+mount -t tmpfs tmpfs /run
+echo {home}/modprobe >/proc/sys/kernel/modprobe
+printf 'link set lo up\\naddress add {address}/24 dev eth0\\nlink set eth0 up\\n' | ip -batch -
+python3 -IS {home}/agent.py
+"""
+
+
+class EmulatedGuest(Agent):
+    """A QEMU guest on the tests' private bridge. It boots in the background; see `wait`."""
+
+    def __init__(self, hub: Host, home: Path, number: int, kernel: Path):
+        self.address = address_of(number)
+        self._hub, self._home = hub, home
+        home.mkdir()
+        for name, text in {
+            "init": _INIT.format(home=home, address=self.address, kernel=kernel),
+            "agent.py": AGENT,
+            "modprobe": f'#!/bin/sh\nexec /usr/sbin/modprobe -d {kernel} "$@"\n',
+        }.items():
+            (home / name).write_text(text)
+            (home / name).chmod(0o755)
+        hub.ip(f"tuntap add tap{number} mode tap", f"link set tap{number} master eth0 up")
+        self._process = hub.start(
+            "qemu-system-x86_64", "-accel", "tcg", "-cpu", "Westmere", "-m", "3G", "-nodefaults",
+            "-display", "none", "-serial", "stdio", "-no-reboot",
+            "-kernel", next(kernel.glob("boot/vmlinuz-*")), "-initrd", kernel / "initrd",
+            "-append", f"console=ttyS0 quiet panic=-1 mitigations=off {_SLOW_CLOCK} home={home}",
+            "-virtfs",
+            "local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap",
+            "-netdev", f"tap,id=net,ifname=tap{number},script=no,downscript=no",
+            "-device", f"virtio-net-pci,netdev=net,romfile=,mac=02:00:00:00:00:{number:02x}",
+            log=home / "console.log",
+        )  # fmt: skip
+
+
+def debian_kernel(metapackage: str) -> Path:
+    """Return a directory with a kernel, its modules and an initrd, unpacked but not installed."""
+    depends = run("apt-cache", "depends", metapackage).stdout
+    version = re.search(r"Depends: linux-image-(\S+)", depends)[1]
+    return cached(f"linux-{version}", lambda directory: _unpack(directory, version))
+
+
+def _unpack(directory: Path, version: str) -> None:
+    initrd = directory / "initrd.d"
+    initrd.mkdir(parents=True)
+    run("apt-get", "download", f"linux-image-{version}", cwd=directory, timeout=900)
+    (package,) = directory.glob("*.deb")
+    run("dpkg-deb", "--extract", package, directory, timeout=900)
+    package.unlink()
+    if not (directory / "lib").exists():
+        (directory / "lib").symlink_to("usr/lib")
+    run("depmod", "--basedir", directory, version, timeout=900)
+    needed = run("modprobe", "-d", directory, "-S", version, "-a", "--show-depends", *_BOOT_MODULES)
+    for order, module in enumerate(dict.fromkeys(re.findall(r"insmod (\S+)", needed.stdout))):
+        run("sh", "-c", 'xz -dcf "$0" >"$1"', module, initrd / f"{order:02}.ko")
+    shutil.copy(shutil.which("busybox"), initrd)
+    (initrd / "init").write_text(_INITRD_INIT)
+    (initrd / "init").chmod(0o755)
+    run("sh", "-c", "find . | busybox cpio -o -H newc >../initrd", cwd=initrd)

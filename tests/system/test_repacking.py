@@ -1,0 +1,96 @@
+"""At feature level 4, re-encoding and compaction move no data through the metadata node."""
+
+import os
+import random
+import re
+
+import pytest
+
+from tests.system.cluster import FEW_GROUPS, run, until
+from tests.system.redundancy import Load, admin, jobs, nodes, remount, start, state_of
+from tests.system.test_repair import cluster
+
+__all__ = ["cluster"]
+
+MIB = 1 << 20
+
+
+def up(cluster):
+    cluster.up(
+        "--meta", 1, "--storage", 3, "--profile", "2+1", "--groups", FEW_GROUPS, "--shards", 1,
+        "--newest-level",
+    )  # fmt: skip
+
+
+def received(cluster):
+    """Return the bytes that the kernel has delivered on the metadata node's open connections."""
+    lines = run("ss", "-tinpO").stdout.splitlines()
+    own = "".join(line for line in lines if f"pid={cluster.pid('meta1')}," in line)
+    return sum(map(int, re.findall(r"bytes_received:(\d+)", own)))
+
+
+def until_stored(cluster, low, high):
+    def stored():
+        return sum(node["stored"] or 0 for node in nodes(cluster).values())
+
+    until(lambda: low <= stored() <= high, seconds=240, what=lambda: (stored(), jobs(cluster)))
+
+
+def write_during_a_reboot(cluster, size):
+    data = random.Random(1).randbytes(size)
+    cluster.kill("storage3")
+    until(lambda: state_of(cluster, "storage3") == "down", seconds=180, what="storage3 is down")
+    with (cluster.mount / "file").open("wb") as file:
+        file.write(data)
+        os.fsync(file.fileno())
+    start(cluster, "storage3")
+    return data
+
+
+def test_storage_nodes_re_encode_what_was_written_during_a_reboot(cluster):
+    up(cluster)
+    data = write_during_a_reboot(cluster, 32 * MIB)
+    until(
+        lambda: sum(job["done"] for job in jobs(cluster, "reencode")) >= len(data),
+        seconds=240,
+        what=lambda: jobs(cluster),
+    )
+    assert 0 < received(cluster) < len(data) / 4
+    remount(cluster)
+    assert (cluster.mount / "file").read_bytes() == data
+
+
+@pytest.mark.acceptance
+def test_re_encoding_and_compaction_survive_crashes_under_load(cluster):
+    up(cluster)
+    admin(cluster, "set", "move_rate", "8M")
+    data = bytearray(write_during_a_reboot(cluster, 64 * MIB))
+    load = Load(cluster.mount / "load", seed=1, pause_s=0.5)
+    load.start()
+    until(lambda: any(j["done"] for j in jobs(cluster, "reencode")), seconds=240, what="progress")
+    for name in ("storage1", "meta1"):
+        cluster.kill(name)
+        start(cluster, name)
+    admin(cluster, "set", "move_rate", "auto")
+    load.end()
+    until(
+        lambda: {job["state"] for job in jobs(cluster, "reencode")} == {"done"},
+        seconds=300,
+        what=lambda: jobs(cluster),
+    )
+    remount(cluster)
+    load.verify()
+    run("rm", "-r", load.root)
+    assert (cluster.mount / "file").read_bytes() == data
+
+    before = sum(node["stored"] or 0 for node in nodes(cluster).values())
+    for at in range(0, len(data), 4 * MIB):
+        run("fallocate", "-p", "-o", at, "-l", 3 * MIB, cluster.mount / "file")
+        data[at : at + 3 * MIB] = bytes(3 * MIB)
+    until_stored(cluster, 24 * MIB, before - 60 * MIB)
+    assert 0 < received(cluster) < 10 * MIB
+    admin(cluster, "scrub", "--deep")
+    assert [job["findings"] for job in jobs(cluster, "scrub")] == [0]
+    cluster.kill("storage2")
+    remount(cluster)
+    assert (cluster.mount / "file").read_bytes() == data
