@@ -40,24 +40,29 @@ TABLE = {
     ),
     3: "journals: a small fsync takes one round trip",
     4: "file attributes (chattr), and the other features that docs/upgrade.md lists for this level",
+    5: "growth: more placement groups, shards and metadata processes; trash and listing indexes",
 }
 SITES = 2
 """The cluster feature level that introduced replication to a secondary site."""
-SITE_RESUME = 4
+SITE_RESUME = 5
 """From this level, the progress of site replication survives restarts."""
 SITE_CONTROLS = 4
 """The feature level for local snapshots, replication controls and secondary eviction."""
 LARGE_CLUSTERS = 4
-"""The feature level for `root.space`, `store.repack`, scaled rates and deleting session records."""
-SPLITS = 4
+"""The feature level for `root.space` and the deletion of session records."""
+DISTRIBUTED_JOBS = 5
+"""The feature level for `store.repack`, and for rates and collection that scale with the nodes."""
+GATEWAY_DOMAINS = 5
+"""The feature level for limiting the names and the lifetime of gateways' HTTPS certificates."""
+SPLITS = 5
 """The cluster feature level from which placement groups can be split."""
-SHARD_GROWTH = 4
+SHARD_GROWTH = 5
 """The feature level for adding shards and for spreading directories automatically."""
-META_PROCESSES = 4
+META_PROCESSES = 5
 """The feature level from which a metadata node can run several processes."""
 TIERING = 4
 """The cluster feature level that introduced tiering to an S3 bucket."""
-SHARD_INDEXES = 4
+SHARD_INDEXES = 5
 """The feature level for the trash index and the name indexes of large directories."""
 DRILLS = 4
 """Software that supports this level serves `node.crash`, whatever the cluster's level."""

@@ -22,10 +22,10 @@ def groups(cluster):
     return json.loads(admin(cluster, "groups", "show", "--json").stdout)
 
 
-def test_a_split_needs_level_four_and_keeps_the_data(tmp_path):
+def test_a_split_needs_level_five_and_keeps_the_data(tmp_path):
     with running(tmp_path, *SMALL, "--storage", 1, "--profile", "1+0") as cluster:
         tree = write_tree(cluster.mount, seed=1, small=2, medium=4, large_bytes=1 << 20)
-        assert "feature level 4" in admin(cluster, "groups", "set", 6, check=False).stderr
+        assert "feature level 5" in admin(cluster, "groups", "set", 6, check=False).stderr
         until(
             lambda: admin(cluster, "upgrade", "finish", check=False).returncode == 0,
             seconds=WAIT_S, what="the level is raised",

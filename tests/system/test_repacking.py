@@ -1,4 +1,4 @@
-"""At feature level 4, re-encoding and compaction move no data through the metadata node."""
+"""At feature level 5, re-encoding and compaction move no data through the metadata node."""
 
 import os
 import random

@@ -89,7 +89,7 @@ def test_a_mounted_tree_extends_into_an_added_shard(tmp_path):
 @pytest.mark.acceptance
 def test_backups_the_index_and_s3_cover_added_shards(tmp_path):
     with running(tmp_path / "old", "--shards", 1) as cluster:
-        assert "level 4" in admin(cluster, "admin", "shards", "set", 2, check=False).stderr
+        assert "level 5" in admin(cluster, "admin", "shards", "set", 2, check=False).stderr
         admin(cluster, "admin", "upgrade", "finish")
         (cluster.mount / "early").write_bytes(b"early" * 50_000)
         admin(cluster, "trash", "keep", "1d")

@@ -191,7 +191,7 @@ def processes(
     """Set how many processes, and so cores, a metadata node uses.
 
     The node starts or stops them, and its shards move between them online. Each has its own port,
-    which all nodes and clients must be able to reach. Needs feature level 4.
+    which all nodes and clients must be able to reach. Needs feature level 5.
     """
     request = admin.NodeProcesses(node=name, count=count, first_port=first_port)
     addresses = call_admin(directory, request).processes

@@ -63,7 +63,7 @@ class ExportState(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     Only the changes since then are exported, if they are known.
     """
     after: bytes = b""
-    """The last key of an interrupted full copy; all later records are exported too (level 4)."""
+    """The last key of an interrupted full copy; all later records are exported too (level 5)."""
 
 
 class ExportStateReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -221,7 +221,7 @@ class Ranges(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
-    """How much of the primary site's metadata a shard has staged (level 4)."""
+    """How much of the primary site's metadata a shard has staged (level 5)."""
 
     base: tuple[int, int, int]
     """The site's term, its visible recovery point, and its next garbage collection round."""

@@ -225,7 +225,7 @@ class Set(Command, frozen=True, kw_only=True, tag="set"):
     name: str
     value: float
     now_ms: int = 0
-    automatic: Annotated[bool, Since(4)] = False
+    automatic: Annotated[bool, Since(5)] = False
     """Restore the default of a rate, which grows with the cluster, instead of using `value`."""
 
 
@@ -290,7 +290,7 @@ class EndMoves(Command, frozen=True, kw_only=True, tag="end"):
 class SplitGroups(Command, frozen=True, kw_only=True, tag="split"):
     """Raise the number of placement groups to a multiple of it; return how many were added."""
 
-    LEVEL: ClassVar[int] = 4
+    LEVEL: ClassVar[int] = 5
 
     count: int
     now_ms: int = 0
@@ -390,7 +390,7 @@ class StartJob(Command, frozen=True, kw_only=True, tag="job"):
     unit: str
     started_by: str
     now_ms: int
-    node_rate: Annotated[int, Since(4)] = 0
+    node_rate: Annotated[int, Since(5)] = 0
 
 
 class ReportJob(Command, frozen=True, kw_only=True, tag="report"):
@@ -418,7 +418,7 @@ class ControlJob(Command, frozen=True, kw_only=True, tag="control"):
     now_ms: int
     state: str = ""
     rate: int | None = None
-    node_rate: Annotated[int, Since(4)] = 0
+    node_rate: Annotated[int, Since(5)] = 0
 
 
 class SetLevel(Command, frozen=True, kw_only=True, tag="level"):

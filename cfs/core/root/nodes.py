@@ -13,7 +13,7 @@ import msgspec
 from cfs.core.api.cluster import Node, NodeState, Role, ShardPlacement
 from cfs.core.errors import Malformed, NotFound, Refused, Retryable
 from cfs.core.kv import Reader, Writer
-from cfs.core.levels import LARGE_CLUSTERS
+from cfs.core.levels import DISTRIBUTED_JOBS
 from cfs.core.root import commands, records
 from cfs.core.root.records import (
     ClusterRecord,
@@ -293,7 +293,7 @@ def set_setting(kv: Writer, command: commands.Set) -> int:
     fixed = tuple(name for name in settings.fixed_rates if name != command.name)
     if command.automatic:
         value = getattr(SettingsRecord(), command.name)
-    elif command.name in SCALING_RATES and records.get_counters(kv).level >= LARGE_CLUSTERS:
+    elif command.name in SCALING_RATES and records.get_counters(kv).level >= DISTRIBUTED_JOBS:
         fixed += (command.name,)
     changed = msgspec.structs.replace(settings, fixed_rates=fixed, **{command.name: value})
     kv.put(records.SETTINGS_KEY, records.encode(changed))

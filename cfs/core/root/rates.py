@@ -1,4 +1,4 @@
-"""The default rate limits of background work, which grow with the cluster from feature level 4.
+"""The default rate limits of background work, which grow with the cluster from feature level 5.
 
 A default applies to every `BASE_NODES` storage nodes, and no single node gets more than the default
 itself. A rate that an administrator has set is a limit for the whole cluster, and never grows.
@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.kv import Reader
-from cfs.core.levels import LARGE_CLUSTERS
+from cfs.core.levels import DISTRIBUTED_JOBS
 from cfs.core.root import records
 from cfs.core.root.nodes import SCALING_RATES, read_settings
 from cfs.core.root.records import NodeRecord, SettingsRecord
@@ -29,7 +29,7 @@ class Rate(NamedTuple):
 
 def growth(kv: Reader) -> float:
     """Return the factor by which the cluster's size multiplies the defaults; at least 1."""
-    if records.get_counters(kv).level < LARGE_CLUSTERS:
+    if records.get_counters(kv).level < DISTRIBUTED_JOBS:
         return 1.0
     nodes = (record.node for record in records.get_all(kv, NodeRecord, records.NODE_PREFIX))
     count = sum(node.role == Role.STORAGE and node.state == NodeState.IN for node in nodes)
@@ -46,7 +46,7 @@ def default_rate(kv: Reader, setting: str, factor: float | None = None) -> Rate:
     assert setting in SCALING_RATES
     settings = read_settings(kv)
     value = getattr(settings, setting)
-    # Below level 4, only a changed value shows that an administrator has set it.
+    # Below level 5, only a changed value shows that an administrator has set it.
     if setting in settings.fixed_rates or value != getattr(SettingsRecord(), setting):
         return Rate(value)
     return scale(value, factor or growth(kv))

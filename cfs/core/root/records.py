@@ -248,9 +248,9 @@ class SettingsRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     """How long entries stay in the audit log."""
     node_rate: Annotated[int, Since(4)] = 0
     """The bytes per second that one node may receive from repairs and moves; 0 is unlimited."""
-    groups_per_node: Annotated[int, Since(4)] = 20
+    groups_per_node: Annotated[int, Since(5)] = 20
     """Placement groups split when there are fewer than this per storage node; 0 disables it."""
-    fixed_rates: Annotated[tuple[str, ...], Since(4)] = ()
+    fixed_rates: Annotated[tuple[str, ...], Since(5)] = ()
     """The names of the rates that an administrator has set; not itself a setting."""
 
 
@@ -304,7 +304,7 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A human-readable description of the background job's current activity."""
     last_error: str = ""
     result: dict[str, Any] = {}
-    node_rate: Annotated[int, Since(4)] = 0
+    node_rate: Annotated[int, Since(5)] = 0
     """The limit for each node, if `rate` is a default that grew with the cluster."""
 
 

@@ -142,7 +142,7 @@ class StorageNode:
 
     def _encoding(self) -> Encoding | None:
         cluster_map = self.process.view.map
-        if cluster_map.level < levels.LARGE_CLUSTERS:
+        if cluster_map.level < levels.DISTRIBUTED_JOBS:
             return None
         return Encoding(profile=cluster_map.profile, replicated_bytes_max=REPLICATE_BYTES_MAX)
 

@@ -21,9 +21,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cfs.core.api import admin as api
 from cfs.core.api import meta, root, scrub
 from cfs.core.api.cluster import Role
-from cfs.core.api.gateways import GATEWAYS_LEVEL
 from cfs.core.api.snapshots import GetSnapshots, GetSnapshotsReply
 from cfs.core.errors import Malformed, NotFound, Refused, Unavailable
+from cfs.core.levels import GATEWAY_DOMAINS
 from cfs.core.place import domains
 from cfs.core.root import commands, records, snapshots
 from cfs.core.root.machine import check_token
@@ -267,7 +267,7 @@ class RootService:
         if len(names) > WEB_NAMES_MAX:
             raise Malformed(f"an HTTPS certificate needs 1 to {WEB_NAMES_MAX} names")
         # Below this level, a gateway may run a release that renews only every ten days.
-        if context.peer.role == Role.GATEWAY and self._replica.require().level >= GATEWAYS_LEVEL:
+        if context.peer.role == Role.GATEWAY and self._replica.require().level >= GATEWAY_DOMAINS:
             domains, valid_s = read_registry(self._vault, state).domains, WEB_VALID_S
             names = tuple(name for name in names if web_names.is_allowed(name, domains))
         certificate = self._vault.authority(state).issue_web(

@@ -2,7 +2,7 @@
 
 With that list, re-encoding after a reboot reads only the entries written meanwhile. The index
 updates it with every put and delete. This worker builds it from the whole index, a page at a time:
-once at feature level 4, and after a change of profile or a rebuild of the index.
+once at feature level 5, and after a change of profile or a rebuild of the index.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ async def track_encoding(
     committers: Callable[[], Sequence[Committer]], intended: Callable[[], Encoding | None],
     threads: Threads,
 ) -> None:  # fmt: skip
-    """Keep the lists current until cancelled. `intended` returns None below feature level 4."""
+    """Keep the lists current until cancelled. `intended` returns None below feature level 5."""
     pause_s = IDLE_S
 
     async def step() -> None:

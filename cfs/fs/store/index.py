@@ -8,7 +8,7 @@ Owns the keys of one `cfs.core.kv.Store`. Numbers big endian:
     P volume(4) offset(8)        length(4): a dead record whose blocks are not known to be free
     V volume(4)                  use of a volume: fragments(4) stored(8) raw(8) sealed(8)
     H segment(16)                wall clock(8), s, of a client's last read; only with a tier
-    O segment(16) index(2)       empty: a fragment with another encoding than `M encoding` (level 4)
+    O segment(16) index(2)       empty: a fragment with another encoding than `M encoding` (level 5)
     M encoding                   data(2) parity(2) longest replicated segment(4); while `O` is being
                                  built, followed by the `F` key at which that continues
     M tiered                     stubs(8), and for those of fragment 0: segments(8) bytes(8)

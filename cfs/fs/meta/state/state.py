@@ -271,7 +271,7 @@ class GroupState:
         self.tracker.mark(number)
 
     def mark_entry(self, number: int) -> bytes:
-        """Encode a MARK entry: u64 mark and, from level 4, the oldest mark still needed (u64).
+        """Encode a MARK entry: u64 mark and, from level 5, the oldest mark still needed (u64).
 
         Only the leader learns which recovery point the other site has.
         """

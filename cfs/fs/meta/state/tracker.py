@@ -7,7 +7,7 @@ are kept here (`before`).
 
 Nothing is tracked before the first mark. Forgetting a mark is always safe: it causes a full copy.
 
-From feature level 4, each flush stores the tracker in the same transaction as the changes that it
+From feature level 5, each flush stores the tracker in the same transaction as the changes that it
 describes. Its keys follow `TRACKER_PREFIX` in the group's slot, so Raft snapshots carry them:
 
     h             u8 version, msgpack [applied index, state digest, [[mark, run], ...], next run]

@@ -203,7 +203,7 @@ class NodeCommands:
         return self._settings()
 
     async def _set_auto(self, request: admin.SettingAuto, _by: str) -> admin.Settings:
-        levels.require(levels.LARGE_CLUSTERS, self._replica.require().level, "the value auto")
+        levels.require(levels.DISTRIBUTED_JOBS, self._replica.require().level, "the value auto")
         await self._replica.propose(commands.Set(name=request.name, value=0, automatic=True))
         return self._settings()
 

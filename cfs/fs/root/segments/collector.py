@@ -36,7 +36,7 @@ from cfs.core.api import store
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.errors import CfsError, Refused
 from cfs.core.ids import ShardId, group_of
-from cfs.core.levels import LARGE_CLUSTERS
+from cfs.core.levels import DISTRIBUTED_JOBS
 from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import results
 from cfs.core.root import commands, rounds
@@ -66,7 +66,7 @@ A pass takes up to twice as many candidates as the previous one freed, so it gro
 OWED_MAX = (rounds.OPEN_ROUNDS_MAX - 2) * SEGMENTS_PER_ROUND
 """The most segments whose deletion is remembered for nodes that are down, counting full rounds.
 
-From feature level 4, collection then goes on, and what those nodes miss is later found as orphans.
+From feature level 5, collection then goes on, and what those nodes miss is later found as orphans.
 """
 ORPHANS_MIN = 64
 """The number of orphans that a pass accepts even if other candidates have filled it."""
@@ -208,7 +208,7 @@ class Collector:
         """Return the number of segments that the next pass may collect."""
         freed, self._freed_before_pass = self._freed - self._freed_before_pass, self._freed
         absent = not all(self._reachable(n) or self._is_gone(n) for n in self._storage_nodes())
-        if absent and self._view.map.level < LARGE_CLUSTERS:
+        if absent and self._view.map.level < DISTRIBUTED_JOBS:
             return SEGMENTS_PER_ROUND  # rounds stay open for that node, and their number is limited
         size = int(SEGMENTS_PER_ROUND * growth(self._replica.state))
         size = self._round_size = min(size, commands.ROUND_SEGMENTS_MAX)
@@ -366,7 +366,7 @@ class Collector:
 
     def _may_owe(self) -> bool:
         """Return whether all open rounds may stay open until their nodes return."""
-        if self._view.map.level < LARGE_CLUSTERS:
+        if self._view.map.level < DISTRIBUTED_JOBS:
             return True
         sizes = (len(record.segments) for record in rounds.read_rounds(self._replica.state))
         return sum(max(size, SEGMENTS_PER_ROUND) for size in sizes) <= OWED_MAX

@@ -1,4 +1,4 @@
-"""Hands the copying for re-encoding and compaction to the storage nodes (feature level 4).
+"""Hands the copying for re-encoding and compaction to the storage nodes (feature level 5).
 
     plan     the root leader chooses the new segment's id, and thereby its nodes
     build    the least busy of them reads the chunks, encodes the segment and stores its fragments
@@ -67,7 +67,7 @@ class Dispatcher:
     @property
     def available(self) -> bool:
         """Whether all storage nodes serve `store.repack`."""
-        return self._nodes.map.level >= levels.LARGE_CLUSTERS
+        return self._nodes.map.level >= levels.DISTRIBUTED_JOBS
 
     @property
     def width(self) -> int:

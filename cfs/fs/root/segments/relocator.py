@@ -4,7 +4,7 @@ Segments are immutable. Re-encoding one (`rewriter`) or dropping its dead chunks
 three steps, provided here: read the encrypted chunks, store them in new segments, and switch the
 references through the shards' logs. The old segment is then garbage.
 
-From feature level 4 the storage nodes read and store (`dispatcher`); below it, this process does.
+From feature level 5 the storage nodes read and store (`dispatcher`); below it, this process does.
 Only ciphertext moves, so no key is needed. A crash between any two steps loses nothing. Chunks that
 are stored but not yet referenced are found through the dedupe index or become garbage, and a retry
 completes a switch that reached only some shards.

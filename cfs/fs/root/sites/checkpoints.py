@@ -1,6 +1,6 @@
 """Remembers how much each shard of a secondary has staged, so that an interrupted pass resumes.
 
-From feature level 4 each shard also stores its checkpoint, for the next root leader, and deletes it
+From feature level 5 each shard also stores its checkpoint, for the next root leader, and deletes it
 together with the staged records. Staged pages do not protect their segments, so a stored checkpoint
 is void once a garbage collection round has begun. A restore advances the round number too.
 

@@ -99,7 +99,7 @@ def test_golden_bytes_of_the_indexes():
     make(world, 1, b"f")
     commands = IndexNames(ino=1), IndexTrash()
     for command in commands:
-        assert levels.needed(command) == 4
+        assert levels.needed(command) == 5
         world.one(0, command)
     assert msgspec.msgpack.encode(commands) == b"\x92\x93\xabindex_names\1\xc2\x91\xabindex_trash"
     complete = b"\1\0\0\0\0\x93\xc3\xc4\0\xc2"

@@ -40,10 +40,10 @@ def test_every_segment_keeps_its_nodes_and_its_fence():
         assert locations(root) == before
 
 
-def test_the_command_has_fixed_bytes_and_needs_level_four():
+def test_the_command_has_fixed_bytes_and_needs_level_five():
     command = c.SplitGroups(count=8, now_ms=1)
     assert c.encode(command) == b"\x01\x93\xa5split\x08\x01"
-    assert levels.needed(command) == 4
+    assert levels.needed(command) == 5
 
 
 @pytest.mark.parametrize(

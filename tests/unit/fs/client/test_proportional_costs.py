@@ -1,4 +1,4 @@
-"""Sorted listings and trash searches read only their result, once the cluster is at level 4."""
+"""Sorted listings and trash searches read only their result, once the cluster is at level 5."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_an_existing_trash_is_indexed_when_the_level_is_raised(monkeypatch):
         with pytest.raises(FsError, match="ENODATA"):
             await files.getxattr(TRASH, trash.INDEX)
         assert (world.calls("meta.find_trash"), world.shared.state.get(b"Y")) == (0, None)
-        world.map = replace(world.map, level=4)
+        world.map = replace(world.map, level=5)
         files = await world.client("b")
         await trio.sleep(20)
         scans, one = world.calls("meta.trash"), everything[77]
@@ -74,7 +74,7 @@ def test_a_changed_directory_is_listed_without_another_scan(monkeypatch):
     monkeypatch.setattr(sorted_names, "PAGE", 4)
 
     async def scenario(world):
-        world.map = replace(world.map, level=4)
+        world.map = replace(world.map, level=5)
         writer, gateway = await world.client("a"), await world.client("b")
         top = (await writer.make_directories("/d")).ino
         hidden = [f".s3~{number}" for number in range(8)]

@@ -109,7 +109,7 @@ def test_too_many_changes_are_forgotten_and_everything_is_sent(
 def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(tracker, "RUN_BYTES", 48)
     state = State(LmdbStore(tmp_path, sync=False))
-    state.create(7, Config(voters=(1,))).raise_level(3)
+    state.create(7, Config(voters=(1,))).raise_level(4)
     yield state
     state.store.close()
 
@@ -140,8 +140,8 @@ def test_changes_survive_restarts_snapshots_and_failed_flushes(seed: int, state:
     mark(group, 1)
     change(group, chance, 50)
     flush(state)
-    assert not tracker_keys(group)  # level 3 stores nothing new
-    group.raise_level(4)
+    assert not tracker_keys(group)  # level 4 stores nothing new
+    group.raise_level(5)
     replica: dict[bytes, bytes] = {}
     for number in range(2, 30):
         for _ in range(3):
@@ -171,7 +171,7 @@ def test_changes_survive_restarts_snapshots_and_failed_flushes(seed: int, state:
 @pytest.mark.parametrize("event", ["backup", "lost header", "lost run", "untracked change"])
 def test_a_doubtful_tracker_causes_a_full_copy(event: str, state: State) -> None:
     group = state.groups[7]
-    group.raise_level(4)
+    group.raise_level(5)
     mark(group, 1)
     change(group, random.Random(0), 50)
     flush(state)
@@ -192,7 +192,7 @@ def test_a_doubtful_tracker_causes_a_full_copy(event: str, state: State) -> None
     assert len(tracker_keys(group)) == 2
 
 
-@pytest.mark.parametrize("level", [3, 4])
+@pytest.mark.parametrize("level", [4, 5])
 def test_a_follower_can_take_over_after_many_recovery_points(level: int, state: State) -> None:
     leader, follower = state.groups[7], state.create(8, Config(voters=(1,)))
     leader.raise_level(level)
@@ -202,7 +202,7 @@ def test_a_follower_can_take_over_after_many_recovery_points(level: int, state: 
             group.fold({b"i%d" % number: b"x"})
             group.apply_mark(entry)
         leader.tracker.between(number - 1, number)
-    assert (len(entry), follower.tracker.oldest) == ((8, 1) if level == 3 else (16, 197))
+    assert (len(entry), follower.tracker.oldest) == ((8, 1) if level == 4 else (16, 197))
     assert list(follower.tracker.between(198, 199)) == [b"i199"]
 
 

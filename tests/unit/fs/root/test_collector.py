@@ -462,12 +462,12 @@ def test_passes_grow_with_a_backlog_unless_a_node_is_down(tmp_path: Path, *, dow
     run(tmp_path, scenario)
 
 
-def test_at_level_4_a_down_node_neither_slows_nor_stops_collection(tmp_path, monkeypatch):
+def test_at_level_5_a_down_node_neither_slows_nor_stops_collection(tmp_path, monkeypatch):
     monkeypatch.setattr("cfs.fs.root.segments.collector.OWED_MAX", 1024)
 
     async def scenario(b: Bench) -> None:
-        await b.cluster.replica.require().raise_level(4)
-        await b.cluster.replica.propose(commands.SetLevel(level=4))
+        await b.cluster.replica.require().raise_level(5)
+        await b.cluster.replica.propose(commands.SetLevel(level=5))
         garbage = {segment(n) for n in range(1, 3001)}
         b.disks.fill(*garbage)
         b.shards.shards[0].noted = set(garbage)

@@ -205,8 +205,8 @@ def test_the_command_assigns_ports_and_refuses_what_cannot_work(tmp_path):
         assert cluster.view.meta_nodes() == [1]
         await cluster.admin("node_set", node="m1", domain="rack/m1")
         assert {n.domain for n in cluster.view.map.nodes if n.main_id == 1} == {"rack/m1"}
-        cluster.host.groups[0].level = 3
-        with pytest.raises(Refused, match="requires feature level 4"):
+        cluster.host.groups[0].level = 4
+        with pytest.raises(Refused, match="requires feature level 5"):
             await cluster.set(1)
 
     run(main)

@@ -89,8 +89,8 @@ class Rig:
         await self.out(node)
 
     async def raise_level(self):
-        await self.replica.require().raise_level(4)
-        await self.replica.propose(commands.SetLevel(level=4))
+        await self.replica.require().raise_level(5)
+        await self.replica.propose(commands.SetLevel(level=5))
 
     def job(self, kind, rate, **spec):
         """Return the arguments of a job; a rate of None is the cluster's default for repairs."""
@@ -278,7 +278,7 @@ def test_only_rates_that_no_administrator_has_set_grow_with_the_cluster(tmp_path
             return (await rig.commands[type(request)](request, "admin")).scaled
 
         assert await scaled(admin.SettingSet(name="quiet_rate", value=MIB)) == {}
-        with pytest.raises(Refused, match="level 4"):
+        with pytest.raises(Refused, match="level 5"):
             await scaled(admin.SettingAuto(name="quiet_rate"))
         await rig.raise_level()
         both = {"repair_rate": 200 * MIB, "move_rate": 100 * MIB}

@@ -24,8 +24,8 @@ class Growing(Rig):
         self.splitter = Splitter(self.replica, self.runner)
 
     async def raise_level(self):
-        await self.replica.group.raise_level(4)
-        await self.replica.propose(commands.SetLevel(level=4))
+        await self.replica.group.raise_level(5)
+        await self.replica.propose(commands.SetLevel(level=5))
 
     async def grow_to(self, nodes):
         joining = range(FIRST + len(self.stores.nodes), FIRST + nodes)
@@ -81,7 +81,7 @@ def test_a_small_cluster_grows_evenly(tmp_path, steps):
 def test_a_split_waits_for_the_level_the_setting_and_the_end_of_a_job(tmp_path):
     async def scenario(cluster):
         rig = await Growing(cluster).fill(13, 1)
-        assert "feature level 4" in (await rig.poll()).blocked_by
+        assert "feature level 5" in (await rig.poll()).blocked_by
         await rig.raise_level()
         await rig.replica.propose(commands.Set(name="groups_per_node", value=0))
         assert (await rig.poll()).target == 8

@@ -59,7 +59,7 @@ class Site:
         self.follower = Follower(
             replica=SimpleNamespace(
                 cluster=lambda: SimpleNamespace(shard_count=2), state=self.state,
-                require=lambda: SimpleNamespace(level=4),
+                require=lambda: SimpleNamespace(level=5),
             ),
             shards=self, all_shards=None, vault=None, connect=None,
             data=SimpleNamespace(uploader=None, ready=self.ready),
@@ -107,7 +107,7 @@ class Site:
                 whole=since == 0, next=next_piece, keep_open=trio.lowlevel.checkpoint
             )
 
-        link: Any = SimpleNamespace(export=export, fragments=None, map=SimpleNamespace(level=4))
+        link: Any = SimpleNamespace(export=export, fragments=None, map=SimpleNamespace(level=5))
         record: Any = SimpleNamespace(term=1, moment=moment, arrived_ms=self.arrived_ms)
         await self.follower._stage_all(link, SimpleNamespace(number=number), record)  # type: ignore[arg-type]
 
