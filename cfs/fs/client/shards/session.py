@@ -39,7 +39,7 @@ CLOSE_TIMEOUT_S = 2.0
 ADOPTED_S = 3.0
 """Lease duration assumed after taking over another process's session, until a shard reports it."""
 DROPS_MAX = 16_384
-"""Maximum leases released in one renewal: about as many as `du` acquires between two."""
+"""Maximum leases released in one renewal. A full one is followed by the next at once."""
 
 
 class Session:
@@ -419,6 +419,10 @@ class Session:
             if state.shard in reply.not_leader:
                 self._router.forget(group_of(ShardId(state.shard)), node)
             self._reassert(state)
+        # `du` evicts faster than the periodic renewals release, so the leases would pile up.
+        if len(drops) == DROPS_MAX and not failed and not self._stopped:
+            assert self._nursery is not None
+            self._nursery.start_soon(self._renew, node, states)
 
     def _take_drops(self, states: list[ShardSession]) -> list[Held]:
         drops: list[Held] = []

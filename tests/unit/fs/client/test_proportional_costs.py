@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from cfs.core.errors import FsError
 from cfs.core.meta.keys import name_hash
 from cfs.fs.client import sorted_names, trash
+from cfs.fs.client.shards import session
 from cfs.fs.client.trash import TRASH
 from cfs.fs.gateway.s3.objects import order
 from cfs.fs.meta.shard import trash as shard_trash
@@ -131,5 +132,23 @@ def test_mass_deletions_do_not_pile_up_in_front_of_the_reaper():
         for ino in range(LINGERING_MAX + 10):
             leader.orphaned(10**6 + ino, lingers=True)
         assert (len(leader.lingering), len(leader.orphans)) == (LINGERING_MAX, 10)
+
+    run(scenario, seeds=1)
+
+
+def test_leases_are_released_as_fast_as_a_walk_evicts_them(monkeypatch):
+    monkeypatch.setattr(session, "DROPS_MAX", 4)
+
+    async def scenario(world):
+        writer = await world.client("a")
+        for number in range(300):
+            await writer.mkdir(1, b"%d" % number, 0o755)
+        await writer.close()
+        files = await world.client("b", inodes=32)
+        await files.list_directory("/")
+        held = world.services[1].shard_leader(0).table.sessions[files.client.session.id].read
+        assert len(held) >= 300
+        await trio.sleep(6)
+        assert len(held) <= 40
 
     run(scenario, seeds=1)
