@@ -41,7 +41,7 @@ def change(directory, group, changes):
         for key, edit in changes.items():
             old = store.get(prefix + key)
             new = edit(old)
-            total -= record_hash(key, old)
+            total -= 0 if old is None else record_hash(key, old)
             total += 0 if new is None else record_hash(key, new)
             writes.append((prefix + key, new))
         digest = (total % (1 << 128)).to_bytes(16, "little")

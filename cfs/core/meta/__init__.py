@@ -8,6 +8,7 @@ read               lookups, attributes, listings, layouts, and scans for workers
 queries            read-only queries between metadata nodes
 check              paged fsck queries
 repair             fsck repairs
+index_check        fsck of the trash index and the name indexes
 conflict           the inodes, entries and shards that an operation touches
 keys               the key layout
 records            the record formats

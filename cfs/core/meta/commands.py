@@ -33,6 +33,7 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     EmptyTrash         Emptied         turn inodes in the trash into orphans
     IndexTrash         Done            add a batch of entries to the trash index
     IndexNames         Done            add a batch of entries to a directory's name index
+    Reindex            Done            fsck: correct records of these indexes
     SetCaps            Capped          set the shard's shares of quotas
     MarkTree           Marked          assign a page of a directory to a quota tree
     Recount            Reclaimed       fsck: recount quota usage
@@ -74,6 +75,7 @@ from cfs.core.errors import Malformed
 from cfs.core.formats import UNREADABLE, Format
 from cfs.core.meta.index_commands import IndexNames as IndexNames
 from cfs.core.meta.index_commands import IndexTrash as IndexTrash
+from cfs.core.meta.index_commands import Reindex as Reindex
 from cfs.core.meta.mirror_commands import BeginLoad as BeginLoad
 from cfs.core.meta.mirror_commands import EndLoad as EndLoad
 from cfs.core.meta.mirror_commands import Evict as Evict
@@ -470,6 +472,7 @@ Command: TypeAlias = (
     | EmptyTrash
     | IndexTrash
     | IndexNames
+    | Reindex
     | SetCaps
     | MarkTree
     | Recount

@@ -1,4 +1,4 @@
-"""The Raft commands that build a metadata shard's secondary indexes.
+"""The Raft commands that build and repair a metadata shard's secondary indexes.
 
 The first command creates the index, which every later change keeps up to date. Each command adds a
 batch of the older records. The `commands` module re-exports them.
@@ -30,3 +30,11 @@ class IndexTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag
     """Add the next batch of trash entries to the trash index."""
 
     LEVEL: ClassVar[int] = SHARD_INDEXES
+
+
+class Reindex(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="reindex"):
+    """Correct the indexes for some primary or index records, as they are when this is applied."""
+
+    LEVEL: ClassVar[int] = SHARD_INDEXES
+
+    keys: tuple[bytes, ...]

@@ -95,6 +95,14 @@ def sort_key(name: bytes, kind: int, *, quoted: bool) -> bytes | None:
     return name + b"/" if stat.S_ISDIR(kind) else name
 
 
+def records_of(kv: Reader, key: bytes, value: bytes) -> dict[bytes, bytes]:
+    """Return the index records, with epoch 0, that belong to a record of directory entries."""
+    ino = keys.number_at(key, 1)
+    if (index := state_of(kv, ino)) is None:
+        return {}
+    return {_key(ino, index, slot): SLOT.encode(slot, 0) for slot in ENTRIES.decode(value).slots}
+
+
 def _put(draft: Draft, ino: int, index: IndexState, slot: Slot) -> None:
     draft.put(_key(ino, index, slot), SLOT.encode(slot, draft.state.epoch))
 

@@ -16,7 +16,7 @@ from cfs.core.errors import Malformed
 from cfs.core.formats import UNREADABLE
 from cfs.core.ids import SEGMENT_ID_BYTES
 from cfs.core.kv import Reader, prefix_end
-from cfs.core.meta import check, keys, live, read, reencryption, seeding, totals
+from cfs.core.meta import check, index_check, keys, live, read, reencryption, seeding, totals
 from cfs.core.meta.records import ENTRIES
 
 SEGMENTS_MAX = 4096
@@ -139,7 +139,7 @@ class Found(msgspec.Struct, frozen=True, array_like=True):
 
 Query = (
     Candidates | Unreferred | Referred | Referrers | Name | Names
-    | check.EntryPage | check.InodePage | check.EntriesOf
+    | check.EntryPage | check.InodePage | check.EntriesOf | index_check.IndexPage
     | totals.UsageOf | totals.UsagePage | totals.CountPage
     | live.Live | reencryption.OldKeyQuery | seeding.GetTemplate
 )  # fmt: skip
@@ -303,6 +303,7 @@ _HANDLERS: dict[type, Callable[[Reader, Any], Any]] = {
     check.EntryPage: check.entry_rows,
     check.InodePage: check.inode_rows,
     check.EntriesOf: check.missing,
+    index_check.IndexPage: index_check.page,
     totals.UsageOf: totals.usage_of,
     totals.UsagePage: totals.usage_page,
     totals.CountPage: totals.count_page,

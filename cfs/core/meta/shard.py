@@ -21,6 +21,7 @@ from cfs.core.machine import decode_committed
 from cfs.core.meta import (
     attributes,
     collection,
+    index_check,
     journal,
     limiting,
     loading,
@@ -73,6 +74,7 @@ from cfs.core.meta.commands import (
     Recount,
     Reencrypt,
     Refuse,
+    Reindex,
     Relocate,
     Replay,
     RetireKeys,
@@ -197,6 +199,7 @@ _RUN: dict[type[Any], Callable[[Draft, Any], Any]] = {
     EmptyTrash: trash.empty,
     IndexTrash: trash_index.build,
     IndexNames: name_index.build,
+    Reindex: index_check.repair,
     Accessed: attributes.accessed,
 }
 

@@ -16,7 +16,7 @@ from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import keys, link_notes
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.index_commands import BATCH_RECORDS, IndexTrash
-from cfs.core.meta.records import INDEX_STATE, PRESENT, TRASHED, IndexState, Present
+from cfs.core.meta.records import INDEX_STATE, INODE, PRESENT, TRASHED, IndexState, Inode, Present
 from cfs.core.meta.results import Done
 
 
@@ -62,6 +62,17 @@ def find(
     return [keys.number_at(key, 17) for key, _ in islice(kv.scan(min(start, end), end), limit)]
 
 
+def records_of(kv: Reader, key: bytes, value: bytes) -> dict[bytes, bytes]:
+    """Return the index records, with epoch 0, that belong to a trash record."""
+    stamp, ino = keys.number_at(key, 1), keys.number_at(key, 9)
+    inode = kv.get(keys.TRASH_INDEX) and kv.get(keys.inode(ino))
+    if not inode:
+        return {}
+    return dict.fromkeys(
+        _keys_of(ino, INODE.decode(inode), value), PRESENT.encode(Present(stamp), 0)
+    )
+
+
 def _state(kv: Reader) -> IndexState:
     value = kv.get(keys.TRASH_INDEX)
     return IndexState() if value is None else INDEX_STATE.decode(value)
@@ -72,6 +83,10 @@ def _keys(draft: Draft, stamp: int, ino: int) -> list[bytes]:
     value = draft.get(keys.TRASH_INDEX) and draft.get(keys.trashed(stamp, ino))
     if not value or (inode := draft.find(ino)) is None:
         return []
+    return _keys_of(ino, inode, value)
+
+
+def _keys_of(ino: int, inode: Inode, value: bytes) -> list[bytes]:
     if inode.rdev and (link := link_notes.read(inode.attr(ino))) is not None:
         name_hash = keys.name_hash(link.name)
         return [keys.trash_index(owner, name_hash, ino) for owner in (link.parent, link.ino)]

@@ -10,26 +10,29 @@ unchanged.
 
 Detected: entries whose inode is missing or of another type; inodes without an entry; wrong link
 counts and directory sizes; unlinked inodes that are not being reclaimed; extents that do not tile a
-file or are not counted; directories disconnected from the root; wrong shard totals and quota usage.
-Repaired: counts, dangling entries and unlinked inodes. The rest needs an operator, because nothing
-is ever deleted to make counts agree.
+file or are not counted; directories disconnected from the root; wrong shard totals and quota usage;
+a trash index or name index that differs from its primary records.
+Repaired: counts, dangling entries, unlinked inodes and indexes. The rest needs an operator, because
+nothing is ever deleted to make counts agree.
 """
 
 from __future__ import annotations
 
 import stat
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from contextlib import aclosing
 from functools import partial
 from typing import Any
 
 import msgspec
 import trio
 
+from cfs.core import levels
 from cfs.core.api.methods import Internal
 from cfs.core.api.scrub import Finding
 from cfs.core.errors import CfsError, DeadlineExceeded, Malformed, Refused, Retryable
 from cfs.core.ids import ROOT_INO, Ino, ShardId, group_of, shard_of
-from cfs.core.meta import check, queries
+from cfs.core.meta import check, index_check, keys, queries
 from cfs.core.meta import commands as shard_commands
 from cfs.core.meta.results import Reclaimed
 from cfs.core.root import commands, findings, sites
@@ -56,13 +59,22 @@ See `QuotaCommands.miscounted`.
 """
 
 
+class Index(msgspec.Struct, frozen=True):
+    """An index to repair: its shard, and the key prefixes of its primary and its own records."""
+
+    shard: int
+    prefixes: tuple[bytes, ...]
+
+
 class Fault(msgspec.Struct, frozen=True):
     """One inconsistency of an inode. Faults compare equal if a rescan finds the same values."""
 
     ino: int
     what: str
     detail: str
-    fix: shard_commands.Mend | shard_commands.DropEntry | shard_commands.Recount | None = None
+    fix: shard_commands.Mend | shard_commands.DropEntry | shard_commands.Recount | Index | None = (
+        None
+    )
 
 
 class Scan(msgspec.Struct):
@@ -110,6 +122,9 @@ class FsckJob:
         context.message = "names"
         scan = await self._scan(None, context)
         confirmed = await self._confirm(scan.faults, context)
+        if self._view.map.level >= levels.SHARD_INDEXES:
+            context.message = "indexes"
+            confirmed += await self._check_indexes()
         repaired_count = await self._report(confirmed, context, repair=repair)
         await self._replica.propose(
             commands.CloseFindings(kinds=("namespace",), before_ms=job.started_ms)
@@ -227,6 +242,29 @@ class FsckJob:
         still = set(again.faults)
         return [f for f in dict.fromkeys(faults) if f in still]
 
+    async def _check_indexes(self) -> list[Fault]:
+        """Return one fault for each wrong index. These need no confirmation; see `index_check`."""
+        faults: dict[Fault, None] = {}
+        for shard in self._shard_numbers():
+            async for wrong in self._mismatches(shard, index_check.NAMES + index_check.TRASH):
+                if len(faults) < SUSPECTS_MAX:
+                    faults |= dict.fromkeys(_index_fault(shard, key) for key in wrong)
+        return list(faults)
+
+    async def _mismatches(
+        self, shard: int, prefixes: tuple[bytes, ...]
+    ) -> AsyncGenerator[tuple[bytes, ...], None]:
+        """Yield, in batches, the keys of the records on which an index and its source disagree."""
+        for prefix in prefixes:
+            after = b""
+            while True:
+                answer = await self._query(shard, index_check.IndexPage(prefix=prefix, after=after))
+                page = msgspec.msgpack.decode(answer, type=index_check.Mismatches)
+                if page.keys:
+                    yield page.keys
+                if not (after := page.after):
+                    break
+
     # --- reporting and repair
 
     async def _report(self, faults: list[Fault], context: JobContext, *, repair: bool) -> int:
@@ -256,6 +294,9 @@ class FsckJob:
 
     async def _repair(self, fault: Fault) -> None:
         command = fault.fix
+        if isinstance(command, Index):
+            await self._reindex(command)
+            return
         if isinstance(command, shard_commands.Recount):
             group = group_of(ShardId(-1 - fault.ino))
             done = False
@@ -267,6 +308,14 @@ class FsckJob:
         assert command is not None
         ino = command.ino if isinstance(command, shard_commands.Mend) else command.parent
         await self._shards.command(group_of(shard_of(Ino(ino))), command, timeout_s=CALL_TIMEOUT_S)
+
+    async def _reindex(self, index: Index) -> None:
+        send = partial(
+            self._shards.command, group_of(ShardId(index.shard)), timeout_s=CALL_TIMEOUT_S
+        )
+        async with aclosing(self._mismatches(index.shard, index.prefixes)) as batches:
+            async for wrong in batches:
+                await _retry(partial(send, shard_commands.Reindex(keys=wrong)))
 
     # --- shard queries
 
@@ -329,6 +378,16 @@ def _dangling_fault(row: check.EntryRow) -> Fault:
     )
     command = shard_commands.DropEntry(parent=row.parent, name=row.name, ino=row.ino)
     return Fault(row.ino, f"name {row.parent} {name}", detail, command)
+
+
+def _index_fault(shard: int, key: bytes) -> Fault:
+    if key[:1] in index_check.TRASH:
+        detail = "the trash index differs from the trash, so cfs undelete may miss files"
+        return Fault(-1 - shard, "trash-index", detail, Index(shard, index_check.TRASH))
+    ino = keys.number_at(key, 1)
+    detail = "the name index differs from the directory, so S3 listings may be wrong"
+    prefixes = tuple(kind + keys.u64(ino) for kind in index_check.NAMES)
+    return Fault(ino, "name-index", detail, Index(shard, prefixes))
 
 
 def _check_inode(row: check.InodeRow, links: Links, allocated: int) -> Iterator[Fault]:

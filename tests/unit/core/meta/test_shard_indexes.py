@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import stat
 
 import msgspec
@@ -10,8 +11,17 @@ import pytest
 from cfs.core import levels
 from cfs.core.api.meta import Create, Rmdir, Unlink
 from cfs.core.kv import prefix_end
-from cfs.core.meta import keys, link_notes, mirror, name_index, read, trash, trash_index
-from cfs.core.meta.commands import EmptyTrash, IndexNames, IndexTrash, Reclaim, SetTrash
+from cfs.core.meta import (
+    index_check,
+    keys,
+    link_notes,
+    mirror,
+    name_index,
+    read,
+    trash,
+    trash_index,
+)
+from cfs.core.meta.commands import EmptyTrash, IndexNames, IndexTrash, Reclaim, Reindex, SetTrash
 from tests.model.shard_world import DIR, World
 from tests.unit.core.meta.test_trash import MachineWithTrash, make
 
@@ -27,6 +37,39 @@ def names(world, ino, first=b"", *, quoted=False):
     return None if slots is None else [slot.name for slot in slots]
 
 
+def mismatches(kv):
+    for prefix in index_check.NAMES + index_check.TRASH:
+        after = None
+        while after != b"":
+            page = index_check.page(kv, index_check.IndexPage(prefix=prefix, after=after or b""))
+            yield from page.keys
+            after = page.after
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_any_wrong_index_record_is_found_and_repaired(seed, monkeypatch):
+    monkeypatch.setattr(index_check, "RECORDS_MAX", 3)
+    machine, rng = MachineWithTrash(seed, dirs=3), random.Random(seed)
+    world, kv = machine.world, machine.kv
+    world.one(0, SetTrash(keep_s=3600))
+    machine.run(150, WEIGHTS)
+    last = make(world, 1, b"last", DIR | 0o755)
+    make(world, last, b"\xff")
+    for command in (IndexNames(ino=1), IndexNames(ino=last, quoted=True), IndexTrash()):
+        world.one(0, command)
+    correct = records(kv, b"E") + records(kv, b"Y")
+    entries = [(key, value) for key, value in correct if len(key) > 9]
+    for key, value in entries:
+        other = rng.choice([v for _, v in entries if v != value])
+        elsewhere = key[:1] + keys.u64(1 << 40) + key[9:]
+        for damage in ((key, None), (key, other), (key + b"~", value), (elsewhere, value)):
+            kv.write([damage], sync=False)
+            world.one(0, Reindex(keys=tuple(mismatches(kv))))
+            assert records(kv, b"E") + records(kv, b"Y") == correct
+    world.one(0, Reindex(keys=tuple(key for key, _ in kv.scan(b"\0", b"\xff"))))
+    assert records(kv, b"E") + records(kv, b"Y") == correct
+
+
 @pytest.mark.parametrize("seed", range(3))
 def test_indexes_that_are_built_amid_changes_are_exact(seed, monkeypatch):
     monkeypatch.setattr(name_index, "BATCH_RECORDS", 2)
@@ -39,6 +82,7 @@ def test_indexes_that_are_built_amid_changes_are_exact(seed, monkeypatch):
         world.one(0, IndexNames(ino=1))
         world.one(0, IndexTrash())
         machine.run(4, WEIGHTS)
+        assert not list(mismatches(kv))
         if step % 10 == 0:
             oldest = next(trash.listing(kv, b"", 1)).ino
             world.one(0, EmptyTrash(inos=(oldest,)))
@@ -90,6 +134,7 @@ def test_a_link_note_is_found_by_its_former_directory_and_by_its_file():
     world.op(Unlink(parent=1, name=b"note"))
     found = [trash_index.find(world.kvs[0], owner, None, (0, 0), 9) for owner in (1, 70, 80)]
     assert found == [[], [note], [note]]
+    assert not list(mismatches(world.kvs[0]))
     world.one(0, EmptyTrash(inos=(note,)))
     assert len(records(world.kvs[0], b"Y")) == 1
 
@@ -102,6 +147,8 @@ def test_golden_bytes_of_the_indexes():
         assert levels.needed(command) == 5
         world.one(0, command)
     assert msgspec.msgpack.encode(commands) == b"\x92\x93\xabindex_names\1\xc2\x91\xabindex_trash"
+    assert levels.needed(Reindex(keys=())) == 5
+    assert msgspec.msgpack.encode(Reindex(keys=(b"Y",))) == b"\x92\xa7reindex\x91\xc4\1Y"
     complete = b"\1\0\0\0\0\x93\xc3\xc4\0\xc2"
     assert records(world.kvs[0], b"E") == [
         (b"E\0\0\0\0\0\0\0\1", complete),

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import errno
 import heapq
+import math
 import stat
 from array import array
 from bisect import bisect_left
@@ -36,16 +37,24 @@ SMALL_NAMES = 4096
 INDEXED_NAMES = 2048
 """Directories with more entries than this are listed from a name index."""
 STALE_S = 60.0
+INDEXED_S = 1.0
+"""How long a page of an index is reused: fsck repairs an index without changing its directory."""
 _UNKNOWN = -1
 
 
 class Window:
     """A sorted range of a directory's names. Subdirectory names end with `/`."""
 
-    __slots__ = ("first", "inos", "names", "read_at", "version", "whole")
+    __slots__ = ("expires_at", "first", "inos", "names", "read_at", "version", "whole")
 
     def __init__(
-        self, first: bytes, entries: list[tuple[bytes, int]], version: int, *, whole: bool
+        self,
+        first: bytes,
+        entries: list[tuple[bytes, int]],
+        version: int,
+        *,
+        whole: bool,
+        lifetime_s: float = math.inf,
     ) -> None:
         self.first = first
         self.names = [name for name, _ in entries]
@@ -55,6 +64,7 @@ class Window:
         self.whole = whole
         """Whether this cached part of a sorted directory listing reaches the directory's end."""
         self.read_at = trio.current_time()
+        self.expires_at = self.read_at + lifetime_s
 
     def covers(self, first: bytes) -> bool:
         """Return whether this cached part of a sorted directory listing covers a start name."""
@@ -100,7 +110,7 @@ class Order:
         return window, bisect_left(window.names, first), window.version == version
 
     def _is_usable(self, window: Window, version: int, first: bytes, *, continued: bool) -> bool:
-        if not window.covers(first):
+        if not window.covers(first) or trio.current_time() >= window.expires_at:
             return False
         fresh = continued and trio.current_time() < window.read_at + STALE_S
         return window.version == version or (fresh and len(window.names) > SMALL_NAMES)
@@ -113,7 +123,7 @@ class Order:
             page, following = reply
             entries = list(_quoted(page, b"", []) if quoted else _plain(page))
             if entries or not following:  # a page may hold only names that are not keys
-                return Window(first, entries, version, whole=not following)
+                return Window(first, entries, version, whole=not following, lifetime_s=INDEXED_S)
         return None
 
     async def _read(self, ino: int, first: bytes, version: int, *, quoted: bool) -> Window:
