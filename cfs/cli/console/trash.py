@@ -7,30 +7,31 @@ user gains access to it. `cfs.cli.undelete` handles the other cases. As there, a
 
 from __future__ import annotations
 
-import json
 import os
 from collections import defaultdict
-from pathlib import Path
+from collections.abc import Collection
 
 import trio
 
-from cfs.cli.trash_entries import Entry, parse_entry
+from cfs.cli.trash_entries import Entry
 from cfs.cli.undelete import ONLY_BY_NAME
 from cfs.core.errors import FsError, NotFound, Refused
 from cfs.fs.client.files import Files
-from cfs.fs.client.trash import ENTRIES, TRASH
+from cfs.fs.client.trash import TRASH
 from cfs.fs.client.tree_copy import TreeCopy
 
-ENTRIES_MAX = 100_000
-"""The largest trash that the console reads, since it holds all entries in memory."""
 RESTORE_MAX = 10_000
 """The most entries that one request restores."""
 
 
 class DeletedTrees:
-    """The entries of the trash, linked to their deleted parents."""
+    """Entries of the trash, linked to their deleted parents."""
 
-    def __init__(self, entries: list[Entry]) -> None:
+    def __init__(self, entries: Collection[Entry], *, complete: bool = True, cut: str = "") -> None:
+        self.complete = complete
+        """Whether all the trees that were asked for are present."""
+        self.cut = cut
+        """The path of a tree that was too large to read in full, if any."""
         self._by_ino = {entry.ino: entry for entry in entries}
         self._children: defaultdict[int, dict[str, Entry]] = defaultdict(dict)
         self.tops: dict[str, Entry] = {}
@@ -42,19 +43,6 @@ class DeletedTrees:
                 self._children[entry.parent][entry.path] = entry
             elif entry.path.startswith("/"):
                 self.tops[entry.path] = entry
-
-    @classmethod
-    async def read(cls, files: Files) -> DeletedTrees:
-        """Read the whole trash. Raises Refused if it is too large."""
-        entries: list[Entry] = []
-        position = "0.0.0"
-        while position:
-            page = json.loads(await files.getxattr(TRASH, ENTRIES + position.encode()))
-            entries += [parse_entry(Path(fields["entry"]), fields) for fields in page["entries"]]
-            position = page["next"]
-            if len(entries) > ENTRIES_MAX:
-                raise Refused(f"the trash has over {ENTRIES_MAX} entries; use cfs trash list")
-        return cls(entries)
 
     def tree(self, top: Entry) -> list[Entry]:
         """Return an entry and the newest version of everything below it, parents first."""
@@ -105,6 +93,8 @@ class DeletedTrees:
         outside = self._by_ino.keys() - {entry.ino for entry in tree}
         if len(tree) > RESTORE_MAX:
             raise Refused(f"{path} has over {RESTORE_MAX} entries; use cfs undelete")
+        if path == self.cut:
+            raise Refused(f"{path} is too large for the console; use cfs undelete")
         if any(entry.had_quota or entry.file in outside for entry in tree):
             raise Refused(f"{path} had a quota, or hard links deleted elsewhere; use cfs undelete")
         return tree

@@ -21,6 +21,8 @@ class ListTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     stamp: int = 0
     ino: int = 0
     limit: int = 1024
+    newest_first: bool = False
+    """Reverses the order. Needs `levels.SHARD_INDEXES`, because older shards ignore it."""
 
 
 class TrashEntry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

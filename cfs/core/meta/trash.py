@@ -109,10 +109,12 @@ def empty(draft: Draft, command: EmptyTrash) -> Emptied:
     return Emptied(inos=tuple(purged))
 
 
-def listing(kv: Reader, after: bytes, limit: int) -> Iterator[TrashRow]:
-    """Yield trash entries, oldest first; `after` is the key of the last one seen."""
-    start = after + b"\0" if after else b"y"
-    for count, (key, value) in enumerate(kv.scan(start, prefix_end(b"y"))):
+def listing(kv: Reader, after: bytes, limit: int, *, reverse: bool = False) -> Iterator[TrashRow]:
+    """Yield trash entries, oldest first unless `reverse`; `after` is the last key seen."""
+    start, end = b"y", prefix_end(b"y")
+    if after:
+        start, end = (start, after) if reverse else (after + b"\0", end)
+    for count, (key, value) in enumerate(kv.scan(start, end, reverse=reverse)):
         if count >= limit:
             return
         record = TRASHED.decode(value)

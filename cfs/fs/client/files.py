@@ -87,6 +87,7 @@ class Files:
         """
         handles = self._handles = Handles()
         snapshots = self._snapshots = Snapshots(client)
+        self.trash = snapshots.trash
         self.annexes = Annexes(client)
         names = self._names = Names(client, snapshots, self.annexes)
         directories = self._directories = Directories(client, names, handles, snapshots)

@@ -35,7 +35,8 @@ import json
 import os
 import stat
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import trio
@@ -177,6 +178,28 @@ class Trash:
     async def purge(self, name: bytes) -> None:
         """Delete a trash entry permanently. Raises ENOENT."""
         await self._purge([(await self.find(name)).attr.ino])
+
+    async def latest(self) -> AsyncGenerator[dict[str, Any] | None, None]:
+        """Describe the entries, newest first. Needs `levels.SHARD_INDEXES`.
+
+        None stands for an entry of a deleted directory, whose path would take a scan to find.
+        """
+        self._forget()
+        fetch = partial(self._fetch, newest_first=True)
+        shards = [_Entries(fetch, shard) for shard in range(self._router.shards())]
+        heads = {shard: head for shard in shards if (head := await shard.next()) is not None}
+        parent, is_live = 0, False
+        while heads:
+            shard = max(heads, key=lambda shard: heads[shard].stamp)
+            record = heads.pop(shard)
+            if parent != _former(record).parent:
+                parent, is_live = _former(record).parent, False
+                with contextlib.suppress(FsError):
+                    is_live = (await self._attr_of(parent)).nlink > 0
+            name = {"entry": os.fsdecode(_name(record))}
+            yield await self._describe(record) | name if is_live else None
+            if (head := await shard.next()) is not None:
+                heads[shard] = head
 
     # --- extended attributes
 
@@ -389,17 +412,20 @@ class Trash:
             raise FsError(errno.ENODATA)
         return reply
 
-    async def _fetch(self, shard: int, stamp: int, ino: int, limit: int) -> ListTrashReply:
+    async def _fetch(
+        self, shard: int, stamp: int, ino: int, limit: int, *, newest_first: bool = False
+    ) -> ListTrashReply:
         await self._wait_for_removals(self._deadline())
         reply: ListTrashReply = await self._router.call(
             group_of(ShardId(shard)), "meta.trash",
-            ListTrash(shard=shard, stamp=stamp, ino=ino, limit=limit), deadline=self._deadline(),
+            ListTrash(shard=shard, stamp=stamp, ino=ino, limit=limit, newest_first=newest_first),
+            deadline=self._deadline(),
         )  # fmt: skip
         return reply
 
 
 class _Entries:
-    """Iterates over one metadata shard's trash, oldest first."""
+    """Iterates over one metadata shard's trash, in the order that `fetch` gives."""
 
     def __init__(
         self, fetch: Callable[[int, int, int, int], Awaitable[ListTrashReply]], shard: int

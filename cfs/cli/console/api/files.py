@@ -13,7 +13,7 @@ import msgspec
 
 from cfs.cli.calls import stored_path
 from cfs.cli.console.routing import Call, FilePath, Input, Name, Routes, duration, shell
-from cfs.cli.console.trash import DeletedTrees
+from cfs.cli.console.trash_reader import read_latest, read_tree
 from cfs.core.api import admin
 from cfs.core.api.meta import Attr
 from cfs.core.api.snapshots import GetSnapshots, is_local
@@ -111,13 +111,14 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Deleted(msgspec.Struct, frozen=True, kw_only=True):
-    """A deleted file or tree, with the number and size of all its entries."""
+    """A deleted file or tree. The number and size of its entries are lower bounds if `partial`."""
 
     path: str
     type: FileType
     entries: int
     size: int
     removed_ms: int
+    partial: bool
 
 
 class Trash(msgspec.Struct, frozen=True, kw_only=True):
@@ -224,19 +225,20 @@ async def list_trash(call: Call, request: TrashSearch) -> Trash:
     _require_primary(call)
     keep_s = (await call.command(admin.TrashKeep())).keep_s
     async with call.cluster.files() as files:
-        trash = await DeletedTrees.read(files)
+        trash = await read_latest(files, ROWS_MAX + 1, request.search)
     search = request.search.casefold()
     matches = [
         Deleted(
             path=tree[0].path, type=_type(tree[0].mode), entries=len(tree),
             size=sum(entry.size for entry in tree if not entry.is_directory),
-            removed_ms=tree[0].removed_ns // 1_000_000,
+            removed_ms=tree[0].removed_ns // 1_000_000, partial=tree[0].path == trash.cut,
         )
         for tree in map(trash.tree, trash.tops.values())
         if any(search in entry.path.casefold() for entry in tree)
     ]  # fmt: skip
     newest = heapq.nlargest(ROWS_MAX, matches, key=lambda deleted: deleted.removed_ms)
-    return Trash(keep_s=keep_s, entries=newest, truncated=len(matches) > ROWS_MAX)
+    truncated = len(matches) > ROWS_MAX or not trash.complete
+    return Trash(keep_s=keep_s, entries=newest, truncated=truncated)
 
 
 @routes.action("/trash/restore", "operator", lambda r: shell("undelete", path=r.path))
@@ -244,7 +246,7 @@ async def undelete(call: Call, request: DeletedPath) -> Restored:
     """Restore a deleted file or tree. Nothing is overwritten."""
     async with call.audited("undelete", request), call.cluster.files() as files:
         _require_primary(call)
-        trash = await DeletedTrees.read(files)
+        trash = await read_tree(files, request.path)
         restored = await trash.restore(files, request.path)
     return Restored(restored=restored)
 

@@ -47,7 +47,7 @@ def page(leader: ShardLeader, request: ListTrash) -> Any:
 
     def now() -> ListTrashReply:
         state = leader.group.state
-        records = list(listing(state, after, limit + 1))
+        records = list(listing(state, after, limit + 1, reverse=request.newest_first))
         return ListTrashReply(entries=_entries(state, records[:limit]), end=len(records) <= limit)
 
     return leader.serve_read(now)

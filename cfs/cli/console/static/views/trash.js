@@ -9,6 +9,7 @@ export const title = "Trash";
 export const role = "operator";
 export const load = ({ search }) => get("/trash", { search });
 const DAY_S = 86_400;
+const atLeast = ({ partial }) => (partial ? "≥ " : "");
 
 const restore = ({ path }) =>
   action("Restore", {
@@ -32,9 +33,9 @@ export const render = ({ data, parameters }) =>
     table(data.entries, {
       Path: (entry) => fileName(entry.type, entry.path),
       Deleted: (entry) => time(entry.removed_ms),
-      ">Entries": (entry) => entry.type === "directory" && number(entry.entries),
-      ">Size": (entry) => size(entry.size),
+      ">Entries": (entry) => entry.type === "directory" && atLeast(entry) + number(entry.entries),
+      ">Size": (entry) => atLeast(entry) + size(entry.size),
       Actions: restore,
-    }, empty("trash", parameters.search ? "Nothing matches" : "The trash is empty")),
-    data.truncated && note("These are the latest deletions. Search to find older ones."),
+    }, empty("trash", parameters.search || data.truncated ? "Nothing matches" : "The trash is empty")),
+    data.truncated && note("These are the latest deletions. Search for a full path to find an older one."),
   ], searchBox("trash", parameters), retention(data.keep_s));
