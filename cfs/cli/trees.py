@@ -5,11 +5,12 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 from cfs.cli.mount_control import open_control
 from cfs.cli.mounted import SNAPSHOTS
@@ -19,10 +20,12 @@ from cfs.fs.gateway.fuse.orders import ControlRequest, bit_of
 
 COMPARE_BYTES = 1 << 20
 WALKED_ENTRIES = 256
-"""The number of entries compared before the cluster is asked where the changes are.
+"""The most entries that are compared before the cluster is asked where the changes are.
 
 The cost of its answer depends on the changes everywhere, so a small tree is faster without it.
 """
+
+_Entries = dict[str, os.stat_result]
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,36 +71,57 @@ def differences(old: Path, new: Path, *, removals: bool = True) -> Iterator[Chan
     but its contents are cached. Both trees are therefore held open, and all paths start from there.
     """
     with _opened(old) as old_top, _opened(new) as new_top:
-        yield from _differences(
-            old_top, new_top, "", _Shortcut(old_top, new_top), removals=removals
-        )
+        shortcut = _Shortcut(old_top, new_top)
+        yield from _differences(old_top, new_top, "", shortcut, removals=removals)
 
 
 class _Shortcut:
-    """Tells which subtrees are identical. Without an answer from the cluster, it skips none."""
+    """Skips identical subtrees and entries. Without an answer from the cluster, it skips none."""
 
     def __init__(self, old: Path, new: Path) -> None:
-        self.walked = 0
+        self._walked = 0
         self._old = old
         self._new = new
 
     def skips(self, old_stat: os.stat_result, new_stat: os.stat_result) -> bool:
         """Return whether nothing differs below two directories."""
-        if self.walked < WALKED_ENTRIES or not untouched(old_stat, new_stat) or not self._changed:
+        if self._walked < WALKED_ENTRIES or not untouched(old_stat, new_stat):
             return False
         byte, bit = bit_of(old_stat.st_ino)
-        return not self._changed[byte] >> bit & 1
+        return "changed" in self._reply and not self._reply["changed"][byte] >> bit & 1
+
+    def entries(self, old: Path, new: Path) -> tuple[_Entries, _Entries]:
+        """Return the entries of two directories; those that do not differ may be left out."""
+        old_stat, new_stat = old.stat(), new.stat()
+        self._walked += max(old_stat.st_size, new_stat.st_size)
+        same = identity(old_stat.st_ino) == identity(new_stat.st_ino)
+        if same and self._walked >= WALKED_ENTRIES and "comparison" in self._reply:
+            with suppress(Refused):
+                names = self._names(old) | self._names(new)
+                return _named(old, names), _named(new, names)
+        return _entries(old), _entries(new)
+
+    def _names(self, directory: Path) -> set[str]:
+        names: set[str] = set()
+        number, after = self._reply["comparison"], b""
+        with open_control(directory) as mount:
+            while True:
+                page = mount.call(ControlRequest(comparison=number, after=after, sync=True))
+                if "names" not in page:
+                    raise Refused("the mount now runs an older release; list the directory")
+                names.update(map(os.fsdecode, page["names"]))
+                if not (after := page["after"]):
+                    return names
 
     @cached_property
-    def _changed(self) -> bytes:
+    def _reply(self) -> dict[str, Any]:
         other = self._old.stat().st_ino
         if identity(other) == identity(self._new.stat().st_ino):
             with suppress(Refused), open_control(self._new) as mount:
                 mount.flush()
                 # Older mounts ignore `compare`, and without `sync` would start a clone.
-                reply = mount.call(ControlRequest(compare=other, sync=True))
-                return bytes(reply.get("changed", b""))
-        return b""
+                return mount.call(ControlRequest(compare=other, sync=True))
+        return {}
 
 
 @contextmanager
@@ -112,8 +136,7 @@ def _opened(top: Path) -> Iterator[Path]:
 def _differences(
     old: Path, new: Path, inside: str, shortcut: _Shortcut, *, removals: bool
 ) -> Iterator[Change]:
-    before, after = _entries(old), _entries(new)
-    shortcut.walked += len(after)
+    before, after = shortcut.entries(old, new)
     for name in sorted(before.keys() | after.keys() if removals else after):
         path = f"{inside}/{name}"
         old_stat, new_stat = before.get(name), after.get(name)
@@ -173,15 +196,17 @@ def _all(path: Path, status: os.stat_result, kind: str, inside: str) -> Iterator
         yield from _all(path / name, below, kind, f"{inside}/{name}")
 
 
-def _entries(path: Path) -> dict[str, os.stat_result]:
-    entries: dict[str, os.stat_result] = {}
+def _entries(path: Path) -> _Entries:
     with os.scandir(path) as listed:
-        for entry in listed:
-            if entry.name != SNAPSHOTS:
-                try:
-                    entries[entry.name] = entry.stat(follow_symlinks=False)
-                except FileNotFoundError:
-                    continue  # deleted since the listing
+        return _named(path, (entry.name for entry in listed))
+
+
+def _named(directory: Path, names: Iterable[str]) -> _Entries:
+    entries: _Entries = {}
+    for name in names:
+        if name != SNAPSHOTS:
+            with suppress(FileNotFoundError):
+                entries[name] = os.lstat(f"{directory}/{name}")
     return entries
 
 

@@ -8,6 +8,7 @@ refuses MARK.
 from __future__ import annotations
 
 import enum
+from typing import Annotated
 
 import msgspec
 
@@ -92,6 +93,8 @@ class GetSnapshotsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
 
 DIFF_LEVEL = 4
 """The feature level from which shards answer `GetChanged` and `FindNames`."""
+ENTRY_DIFF_LEVEL = 5
+"""The feature level from which shards answer `CompareEntries`."""
 
 
 class GetChanged(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -130,4 +133,22 @@ class FoundNames(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Entries as (inode, directory, name), and the key to continue from; empty at the end."""
 
     entries: tuple[tuple[int, int, bytes], ...]
+    before: bytes
+
+
+class CompareEntries(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Compare a batch of the entries of directory `ino` in two versions, as for `GetChanged`."""
+
+    shard: int
+    session: int
+    ino: Annotated[int, msgspec.Meta(ge=0)]
+    base: int
+    later: int
+    before: bytes = b""
+
+
+class ChangedEntries(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Added, removed or replaced names, and the key to continue from; empty at the end."""
+
+    names: frozenset[bytes]
     before: bytes

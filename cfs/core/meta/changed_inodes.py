@@ -1,24 +1,39 @@
-"""Finds the inodes that have changed since a snapshot, and their names, for `cfs snapshot diff`."""
+"""Finds the inodes and names that have changed since a snapshot, for `cfs snapshot diff`."""
 
 from __future__ import annotations
 
 import heapq
 import stat
+from collections.abc import Iterable
 from itertools import islice, takewhile
 
+import msgspec
 from msgspec.structs import replace
 
-from cfs.core.api.snapshots import LOCAL, Changed, FindNames, FoundNames, GetChanged, is_local
+from cfs.core.api.snapshots import (
+    LOCAL,
+    Changed,
+    ChangedEntries,
+    CompareEntries,
+    FindNames,
+    FoundNames,
+    GetChanged,
+    is_local,
+)
 from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import keys, read
 from cfs.core.meta.history import snapshot_view
-from cfs.core.meta.records import ENTRIES
+from cfs.core.meta.records import ENTRIES, Slot, since_of
 from cfs.core.meta.snapshot_records import changed_keys
 from cfs.core.meta.versions import EPOCH_MAX
 
 INODES_MAX = 512
 ENTRIES_MAX = 4096
 """The limits of one request, which keep the shard leader responsive."""
+NEEDLES_MAX = 16
+"""Up to this many inode numbers, a byte search of the entries is faster than decoding them."""
+
+_Record = tuple[bytes, bytes]
 
 
 def changed(kv: Reader, request: GetChanged) -> Changed:
@@ -53,22 +68,69 @@ def changed(kv: Reader, request: GetChanged) -> Changed:
 def find_names(kv: Reader, request: FindNames) -> FoundNames:
     """Search directory entries for inodes. Only directories know their parent."""
     view, end = snapshot_view(kv, request.snapshot), min(request.before, prefix_end(b"d"))
-    prefix = b"v" if is_local(request.snapshot) else b"h"
-    versions = kv.scan(prefix + b"d", prefix + end, reverse=True)
-    saved = ((keys.of_version(key)[0], value) for key, value in versions)
-    both = heapq.merge(saved, kv.scan(b"d", end, reverse=True), reverse=True)
-    entries: list[tuple[int, int, bytes]] = []
-    limit = min(request.limit, ENTRIES_MAX)
+    limit = min(max(1, request.limit), ENTRIES_MAX)
+    saved, before = _take(_saved(kv, request.snapshot, b"d", end), limit)
+    live, live_before = _take(kv.scan(before or b"d", end, reverse=True), limit)
+    before = max(before, live_before)
+    entries = tuple(
+        (slot.ino, keys.number_at(key, 1), slot.name)
+        for key in sorted(_naming(saved + live, request.inos))
+        if key >= before
+        for slot in _slots(view.get(key))  # some version matches, so look up the right one
+        if slot.ino in request.inos
+    )
+    return FoundNames(entries=entries, before=before)
 
-    def matches(key: bytes, value: bytes | None) -> list[tuple[int, int, bytes]]:
-        slots = ENTRIES.decode(value).slots if value else ()
-        return [(s.ino, keys.number_at(key, 1), s.name) for s in slots if s.ino in request.inos]
 
-    previous = b""
-    for count, (key, value) in enumerate(both):
-        if count >= limit and key != previous:
-            return FoundNames(entries=tuple(entries), before=previous)
-        if matches(key, value):  # some version of the entry matches, so look up the right one
-            entries += matches(key, view.get(key))
-        previous = key
-    return FoundNames(entries=tuple(entries), before=b"")
+def compare_entries(kv: Reader, request: CompareEntries) -> ChangedEntries:
+    """Return the next names that differ in two versions of a directory.
+
+    A local snapshot saves a version of every changed entry. The others save none for a new entry,
+    which only a scan of the live entries finds, by its epoch.
+    """
+    base = snapshot_view(kv, request.base)
+    later = snapshot_view(kv, request.later) if request.later else kv
+    start, end = keys.entries_range(request.ino)
+    end = max(start, min(end, request.before or end))
+    records, before = _take(_saved(kv, request.base, start, end), INODES_MAX)
+    if not is_local(request.base):
+        live, live_before = _take(kv.scan(before or start, end, reverse=True), ENTRIES_MAX)
+        new, new_before = _take((r for r in live if since_of(r[1]) >= request.base), INODES_MAX)
+        records, before = records + new, max(before, live_before, new_before)
+    names = frozenset(
+        slot.name
+        for key in dict(records)
+        if key >= before
+        for slot in {*_slots(base.get(key))} ^ {*_slots(later.get(key))}
+    )
+    return ChangedEntries(names=names, before=before)
+
+
+def _saved(kv: Reader, snapshot: int, start: bytes, end: bytes) -> Iterable[_Record]:
+    """Yield, backwards, all versions of a key range that snapshots of this one's kind keep."""
+    prefix = b"v" if is_local(snapshot) else b"h"
+    versions = kv.scan(prefix + start, prefix + end, reverse=True)
+    return ((keys.of_version(key)[0], value) for key, value in versions)
+
+
+def _take(records: Iterable[_Record], limit: int) -> tuple[list[_Record], bytes]:
+    """Return a batch with all versions of its keys, and its last key if more may follow."""
+    records = iter(records)
+    batch = list(islice(records, limit))
+    if len(batch) < limit:
+        return batch, b""
+    last = batch[-1][0]
+    return [*batch, *takewhile(lambda record: record[0] == last, records)], last
+
+
+def _naming(records: list[_Record], inos: frozenset[int]) -> set[bytes]:
+    """Return the keys of the entry records that refer to one of these inodes."""
+    if len(inos) <= NEEDLES_MAX:
+        values = b"".join([value for _, value in records])
+        if not any(msgspec.msgpack.encode(ino) in values for ino in inos):
+            return set()
+    return {key for key, value in records for slot in _slots(value) if slot.ino in inos}
+
+
+def _slots(value: bytes | None) -> tuple[Slot, ...]:
+    return ENTRIES.decode(value).slots if value else ()

@@ -28,7 +28,14 @@ from cfs.core.api.meta import Lease
 from cfs.core.api.methods import Internal, InternalReply
 from cfs.core.api.quota import GetLimits
 from cfs.core.api.reports import GetChanges
-from cfs.core.api.snapshots import FindNames, GetChanged, RunStage, Stage
+from cfs.core.api.snapshots import (
+    ChangedEntries,
+    CompareEntries,
+    FindNames,
+    GetChanged,
+    RunStage,
+    Stage,
+)
 from cfs.core.api.sorted_names import SortedNames
 from cfs.core.api.trash import FindTrash, ListTrash, PurgeTrash
 from cfs.core.errors import FsError, Malformed, Retryable, Unavailable
@@ -132,6 +139,7 @@ class MetaService:
             "meta.snapshot": self._snapshot,
             "meta.changed": self._changed,
             "meta.names": self._names,
+            "meta.compare_entries": self._compare_entries,
             "meta.records": self._records,
             "meta.load": self._load,
             "meta.trash": self._trash,
@@ -394,6 +402,17 @@ class MetaService:
 
     async def _names(self, _context: Context, request: FindNames, _payload: Any) -> Any:
         return changed_inodes.find_names(await self._settled_state(request.shard), request)
+
+    def _compare_entries(self, context: Context, request: CompareEntries, _payload: Any) -> Any:
+        leader = self.shard_leader(request.shard)
+        _session(leader, request.session, context)
+
+        def now() -> ChangedEntries:
+            if not request.later:
+                leader.check_readable(request.session, (request.ino,))
+            return changed_inodes.compare_entries(leader.group.state, request)
+
+        return leader.serve_read(now)
 
     async def _settled_state(self, shard: int) -> Reader:
         """Return a shard's current state, once no recovery point is partly applied."""

@@ -4,6 +4,7 @@ kernel/        the default binding, which speaks the kernel's FUSE protocol dire
 libfuse/       the alternative binding, through pyfuse3
 attachment     mount options, readahead, unmounting and aborting a connection
 callers        the credentials behind a request, including supplementary groups
+comparisons    serves the changed names of a tree to `cfs snapshot diff`
 invalidate     invalidates the kernel's attribute and page caches
 known_inodes   tracks the inodes and pages that the kernel has cached
 mount_table    parses /proc/self/mountinfo and resolves mount point paths

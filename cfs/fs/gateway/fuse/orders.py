@@ -30,8 +30,6 @@ if TYPE_CHECKING:  # commands that send requests need not import the client
 ATTRIBUTE = "system.cfs.order"
 ORDER_BYTES_MAX = 8188
 BITMAP_BYTES = 8000
-COMPARE_S = 60.0
-"""How long a mount searches for changes before the caller must walk the trees instead."""
 
 
 class ControlRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,6 +42,10 @@ class ControlRequest(msgspec.Struct, frozen=True, kw_only=True):
     sync: bool = False
     compare: int = 0
     """Another version of the directory, by inode number: asks where the two differ."""
+    comparison: int = 0
+    """The id from a reply to `compare`: asks which of the directory's names may differ."""
+    after: bytes = b""
+    """The cursor from the previous page of those names."""
     job: int = 0
     action: str = ""
     """The action on a background job: pause, resume, cancel or rate; empty queries progress."""
@@ -81,8 +83,8 @@ async def _execute(
     request = msgspec.convert(order, ControlRequest)
     if request.warm_up is not None:
         return msgspec.structs.asdict(await warm_up(files, directory, caller, request.warm_up))
-    if request.compare:
-        return await _compare(files, directory, request.compare, caller)
+    if request.compare or request.comparison:
+        return await _compare(files, directory, request, caller)
     if request.sync:
         await files.sync()
         return {}
@@ -108,18 +110,22 @@ async def _execute(
     )  # fmt: skip
 
 
-async def _compare(files: Files, top: int, other: int, caller: Caller | None) -> dict[str, Any]:
-    """Return a bitmap in which the directories with a clear bit have identical subtrees."""
-    import trio  # noqa: PLC0415 - commands that send requests need neither
+async def _compare(
+    files: Files, directory: int, request: ControlRequest, caller: Caller | None
+) -> dict[str, Any]:
+    """Answer `cfs snapshot diff`. A clear bit in `changed` marks identical subtrees."""
+    from cfs.fs.gateway.fuse import comparisons  # noqa: PLC0415 - as `Files` above
 
-    from cfs.fs.client.changed_directories import changed_directories  # noqa: PLC0415
-
+    if request.comparison:
+        names, after = await comparisons.page(
+            files, request.comparison, directory, request.after, caller
+        )
+        return {"names": names, "after": after}
+    number, directories = await comparisons.start(files, directory, request.compare, caller)
     bitmap = bytearray(BITMAP_BYTES)
-    with trio.move_on_after(COMPARE_S):
-        for byte, bit in map(bit_of, await changed_directories(files.client, top, other, caller)):
-            bitmap[byte] |= 1 << bit
-        return {"changed": bytes(bitmap)}
-    return {}
+    for byte, bit in map(bit_of, directories):
+        bitmap[byte] |= 1 << bit
+    return {"changed": bytes(bitmap), "comparison": number}
 
 
 async def _copy_from_trash(
