@@ -8,6 +8,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 import urllib.parse
@@ -17,7 +18,7 @@ from typing import NamedTuple
 import boto3
 from botocore.config import Config
 
-from bench.usage import cpu_s, memory_mb, written_bytes
+from bench.usage import cpu_s, machine_cpu_s, memory_mb, written_bytes
 
 IDLE_S = 5
 QUIET_CORES = 0.08
@@ -32,6 +33,8 @@ class Cost(NamedTuple):
     memory_mb: float
     written_mb: float
     """The bytes that the metadata node passed to write calls."""
+    other_cores: float | None = None
+    """The load of the rest of the machine meanwhile, which inflates the job's CPU time."""
 
 
 class Cluster:
@@ -71,24 +74,30 @@ class Cluster:
         self.cfs("down", "--state", self._state)
 
     def cfs(self, *arguments):
-        self.run(*CFS, *arguments)
+        return self.run(*CFS, *arguments)
 
     def run(self, *words):
-        """Run a program, and note its CPU time and peak memory."""
+        """Run a program, note its CPU time and peak memory, and return its output."""
         command = [str(word) for word in words]
         environment = os.environ | {"CFS_DIR": str(self.admin)}
         before, deadline = os.times(), time.monotonic() + TIMEOUT_S
-        with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL) as process:
+        with (
+            tempfile.TemporaryFile() as output,
+            subprocess.Popen(command, env=environment, stdout=output) as process,
+        ):
             while process.poll() is None:
                 self._command_mb = max(self._command_mb, memory_mb(process.pid))
                 if time.monotonic() > deadline:
                     process.kill()
                 time.sleep(0.05)
+            output.seek(0)
+            text = output.read().decode()
         if process.returncode:
             raise subprocess.CalledProcessError(process.returncode, command)
         after = os.times()
         self._command_cpu_s += after.children_user - before.children_user
         self._command_cpu_s += after.children_system - before.children_system
+        return text
 
     def measure(self, work, job, *arguments):
         """Return the cost of a job, including the background work that follows it."""
@@ -102,14 +111,19 @@ class Cluster:
         threading.Thread(target=sample, daemon=True).start()
         self._command_mb, began, before = 0, time.monotonic(), self._cpu_s()
         written = written_bytes(self._pids["meta1"])
+        others_s = machine_cpu_s() - time.process_time() - before
         try:
             job(*arguments)
             self.settle()
         finally:
             done.set()
-        used_s = self._cpu_s() - before - self._idle_cores * (time.monotonic() - began)
+        after, elapsed_s = self._cpu_s(), time.monotonic() - began
+        used_s = after - before - self._idle_cores * elapsed_s
+        others_s = machine_cpu_s() - time.process_time() - after - others_s
         written = written_bytes(self._pids["meta1"]) - written
-        return Cost(work, max(0, used_s), max(peaks) + self._command_mb, written / 1e6)
+        return Cost(
+            work, max(0, used_s), max(peaks) + self._command_mb, written / 1e6, others_s / elapsed_s
+        )
 
     def settle(self):
         wait_until(lambda: self._cores(1) < QUIET_CORES, "the cluster is still busy")

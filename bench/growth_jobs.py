@@ -9,10 +9,14 @@ from typing import NamedTuple
 
 from bench.growth_cluster import wait_until
 from bench.growth_files import FAN_OUT, empty_leaf, fill_flat, fill_leaf, in_batches, leaf
+from cfs.core.meta.keys import name_hash
+from cfs.fs.client.inodes.access_times import SEND_INTERVAL_S
 from cfs.fs.meta.state.flush_delay import DELAY_S
 
 SAMPLE = 10_000
 """The number of files created or deleted through the mount, whatever the size."""
+ROUNDS = 3
+"""`snapshot diff` and `rm -r` are short and vary much, so they report the median of this many."""
 
 
 class Job(NamedTuple):
@@ -35,6 +39,7 @@ JOBS = (
     Job("tree", "undelete_directory", "`undelete`, 50 files"),
     Job("tree", "empty_directory", "`trash empty`, 50 files"),
     Job("tree", "empty_all", "`trash empty`, all files, until reclaimed"),
+    Job("flat", "flat_diff", "one directory: `snapshot diff`, 1 change"),
     Job("flat", "flat_first", "one directory: a new mount creates 1 % more files"),
     Job("flat", "flat_create", "one directory: it then creates 10,000 more files"),
     Job("flat", "flat_index", "one directory: first S3 listing, which indexes all files"),
@@ -55,7 +60,12 @@ class Tree:
         in_batches(self._cluster.admin, fill_leaf, self._files)
 
     def du(self):
-        return self._cluster.measure(self._files, self._cluster.run, "du", "-s", self._tree)
+        def walk():
+            self._cluster.run("du", "-s", self._tree)
+            # Access times and lease releases are sent later. Only a long walk would include them.
+            time.sleep(SEND_INTERVAL_S)
+
+        return self._cluster.measure(self._files, walk)
 
     def fsck(self):
         return self._command(self._files, "admin", "fsck")
@@ -75,25 +85,20 @@ class Tree:
         return _cold_listing(self._cluster, "tree", self._files)
 
     def diff(self):
-        self._cluster.restart()
-        self._cluster.cfs("snapshot", "create", "before")
-        for number in range(10):
-            (self._tree / leaf(0) / str(number)).write_text("changed")
-        self._cluster.cfs("snapshot", "create", "after")
-        try:
-            return self._command(10, "snapshot", "diff", self._tree, "before", "after")
-        finally:
-            for name in ("before", "after"):
-                self._cluster.cfs("snapshot", "delete", name)
+        return _cold_diff(self._cluster, self._tree, [f"{leaf(0)}/{n}" for n in range(10)])
 
     def create(self):
         return self._cluster.measure(SAMPLE, self._create_more)
 
     def delete(self):
-        if not self._more.exists():
-            self._create_more()
+        def once():
+            if not self._more.exists():
+                self._create_more()
+            self._cluster.restart()
+            return self._cluster.measure(SAMPLE, self._cluster.run, "rm", "-r", self._more)
+
         self._fill_trash()
-        return self._cluster.measure(SAMPLE, self._cluster.run, "rm", "-r", self._more)
+        return _median(once)
 
     def undelete_file(self):
         self._fill_trash()
@@ -148,6 +153,12 @@ class Flat:
     def fill(self):
         in_batches(self._cluster.admin, fill_flat, self._files)
 
+    def flat_diff(self):
+        """Measure the worst case: the file whose entry the shard's search reaches last."""
+        names = (f"{number // FAN_OUT}-{number % FAN_OUT}" for number in range(self._files))
+        last = min(names, key=lambda name: name_hash(name.encode()))
+        return _cold_diff(self._cluster, self._directory, [last])
+
     def flat_first(self):
         """Measure the synchronous creates that earn a mount the directory's delegation."""
         count = self._files // 100
@@ -189,6 +200,31 @@ class Flat:
 
 
 LAYOUTS = {"tree": Tree, "flat": Flat}
+
+
+def _median(measure):
+    return sorted((measure() for _ in range(ROUNDS)), key=lambda cost: cost.cpu_s)[ROUNDS // 2]
+
+
+def _cold_diff(cluster, top, paths):
+    def compare():
+        output = cluster.cfs("snapshot", "diff", top, "before", "after")
+        if output.splitlines() != [f"M /{path}" for path in paths]:
+            raise ValueError(f"the differences are wrong: {output}")
+
+    def once():
+        cluster.restart()
+        return cluster.measure(len(paths), compare)
+
+    cluster.cfs("snapshot", "create", "before")
+    for path in paths:
+        (top / path).write_text("changed")
+    cluster.cfs("snapshot", "create", "after")
+    try:
+        return _median(once)
+    finally:
+        cluster.cfs("snapshot", "delete", "before", "after")
+        cluster.restart()
 
 
 def _cold_listing(cluster, bucket, count):

@@ -12,6 +12,14 @@ def cpu_s(pid):
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
+def machine_cpu_s():
+    """Return the CPU time that the whole machine has used, or lost to its hypervisor."""
+    user, nice, system, _, _, irq, softirq, steal = map(
+        int, Path("/proc/stat").read_text().split()[1:9]
+    )
+    return (user + nice + system + irq + softirq + steal) / os.sysconf("SC_CLK_TCK")
+
+
 def memory_mb(pid, field="RssAnon"):
     """Return a memory figure of a process, or 0 if it has exited but was not yet waited for."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
