@@ -120,7 +120,6 @@ def test_a_viewer_sees_no_file_names_or_secrets(cluster, api):
 
     until(finished, seconds=90, what="the restore")
     assert finished()[0]["started_by"] == "script (api)"
-    as_role(api, "operator").post("/jobs/control", id=job, action="cancel", expect=403)
     assert PRIVATE in admin(cluster, "admin", "jobs", "--all")
     viewer = as_role(api, "viewer")
     seen = json.dumps([viewer.get(f"/{path}") for path in LEAST_ROLE["viewer"]["GET"].split()])

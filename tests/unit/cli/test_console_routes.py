@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
-from contextlib import nullcontext
 from pathlib import Path
-from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import msgspec
@@ -22,7 +20,6 @@ from cfs.core.api import admin, gateways, root
 from cfs.core.api.audit import Actor
 from cfs.core.api.cluster import ClusterMap, Profile
 from cfs.fs.node.processes import ProcessError
-from cfs.net.http.message import BadRequest
 from tests.unit.cli.test_manual import accept
 from tests.unit.fs.root.test_admin import example
 
@@ -74,30 +71,12 @@ def test_error_messages_with_file_names_are_hidden_from_viewers(role, mentions):
     assert msgspec.json.encode(replies).count(b"payroll") == mentions
 
 
-@pytest.mark.parametrize(
-    ("role", "started_by", "allowed"),
-    [
-        ("operator", "bo (console)", True), ("operator", "bo (api)", True),
-        ("operator", "bo", False), ("operator", "ann (api)", False), ("operator", "cluster", False),
-        ("administrator", "cluster", True),
-    ],
-)  # fmt: skip
-def test_operators_control_only_their_own_jobs(role, started_by, allowed):
-    job = msgspec.structs.replace(
-        example(inspect.type_info(admin.Job)), kind="drain", spec={"node": 5}, started_by=started_by
-    )
-    status = Mock(map=Mock(nodes=[SimpleNamespace(name="disk", node_id=5)]))
-    command = AsyncMock(return_value=Mock(job=job, jobs=[job]))
-    cluster = Mock(status=AsyncMock(return_value=status), command=command)
-    token = SimpleNamespace(name="bo", role=role)
-    call = Call(cluster=cluster, token=token, secret="", actor=Actor())
-    for run, request in (
-        (operations.control_job, operations.JobChange(id=job.id, action="cancel")),
-        (operations.undrain_node, operations.Member(name="disk")),
-    ):
-        with nullcontext() if allowed else pytest.raises(BadRequest, match="administrator"):
-            trio.run(run, call, request)
-        assert isinstance(command.call_args.args[0], admin.JobControl | admin.DrainUndo) == allowed
+def test_an_operator_controls_jobs_that_others_started():
+    job = msgspec.structs.replace(example(inspect.type_info(admin.Job)), started_by="cluster")
+    cluster = Mock(command=AsyncMock(return_value=Mock(job=job)))
+    call = Call(cluster=cluster, token=Mock(role="operator"), secret="", actor=Actor())
+    trio.run(operations.control_job, call, operations.JobChange(id=job.id, action="pause"))
+    assert cluster.command.call_args.args[0] == admin.JobControl(id=job.id, action="pause")
 
 
 def test_no_link_leads_to_a_port_that_the_console_has_not_bound(tmp_path):

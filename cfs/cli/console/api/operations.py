@@ -9,10 +9,8 @@ from msgspec.structs import replace
 
 from cfs.cli.commands.site import FAILOVER_TIMEOUT_S
 from cfs.cli.console.routing import Call, Input, Name, Number, Routes, shell
-from cfs.core.api import admin, audit
+from cfs.core.api import admin
 from cfs.core.api.gateways import Export
-from cfs.core.errors import NotFound
-from cfs.net.http.message import BadRequest
 
 routes = Routes()
 _JOB_SPECS = {"scrub": {"deep": False, "repair": True}, "fsck": {"repair": False}, "rebalance": {}}
@@ -88,9 +86,7 @@ async def start_job(call: Call, request: NewJob) -> admin.JobId:
 
 @routes.action("/jobs/control", "operator", lambda r: shell(f"admin job {r.action}", r.id))
 async def control_job(call: Call, request: JobChange) -> admin.Job:
-    """Pause, resume or cancel a job. An operator may do so only with its own."""
-    if not call.may("administrator"):
-        _require_own(call, (await call.command(admin.JobGet(id=request.id))).job)
+    """Pause, resume or cancel a job."""
     reply = await call.command(admin.JobControl(id=request.id, action=request.action))
     return _job(call, reply.job)
 
@@ -103,17 +99,7 @@ async def drain_node(call: Call, request: Member) -> admin.JobId:
 
 @routes.action("/nodes/undrain", "operator", lambda r: shell("node drain", r.name, undo=True))
 async def undrain_node(call: Call, request: Member) -> admin.NodeName:
-    """Return a draining node to service. An operator may end only its own drain."""
-    if not call.may("administrator"):
-        nodes = (await call.cluster.status()).map.nodes
-        spellings = ({node.name, str(node.node_id)} for node in nodes)
-        names = set[str]().union(*(names for names in spellings if request.name in names))
-        if not names:
-            raise NotFound(f"there is no node {request.name}; see cfs status")
-        for job in (await call.command(admin.JobList())).jobs:
-            unfinished = job.kind == "drain" and job.state not in {"done", "cancelled"}
-            if unfinished and str((job.spec or {}).get("node")) in names:
-                _require_own(call, job)
+    """Return a draining node to service."""
     return await call.command(admin.DrainUndo(node=request.name))
 
 
@@ -180,16 +166,6 @@ async def get_settings(call: Call, _request: Input) -> admin.Settings:
 async def change_setting(call: Call, request: Setting) -> admin.Settings:
     """Change a cluster setting."""
     return await call.command(admin.SettingSet(name=request.name, value=request.value))
-
-
-def _require_own(call: Call, job: admin.Job) -> None:
-    """Refuse, and audit that, unless a token with the caller's name started the job."""
-    if job.started_by not in {f"{call.token.name} ({via})" for via in ("api", "console")}:
-        reason = f"job {job.id} was started by {job.started_by}"
-        call.cluster.audit.report_limited(
-            audit.Action(name="api_request", outcome=audit.DENIED, actor=call.actor, detail=reason)
-        )
-        raise BadRequest(403, f"{reason}; ask an administrator")
 
 
 def _job(call: Call, job: admin.Job) -> admin.Job:

@@ -1,7 +1,7 @@
 // Background jobs and workers.
 
 import { action } from "../actions.js";
-import { get, session } from "../api.js";
+import { get } from "../api.js";
 import { h } from "../dom.js";
 import { count, duration, number, sentence, size } from "../format.js";
 import { badge, card, empty, meter, note, table, time, toneOf } from "../widgets.js";
@@ -28,13 +28,10 @@ const start = ([kind, text]) =>
     done: (job) => `Job ${job.id} started`,
   });
 
-const isOwn = (by) => ["api", "console"].some((via) => by === `${session.current.token.name} (${via})`);
-
-const control = ({ id, kind, started_by }, verb) =>
+const control = ({ id, kind }, verb) =>
   action(`${sentence(verb)} job`, {
     title: `${sentence(verb)} job ${id} (${kind})?`, text: EFFECTS[verb], path: "/jobs/control",
     body: { id, action: verb }, danger: verb === "cancel",
-    role: isOwn(started_by) ? "operator" : "administrator",
   });
 
 function progress(job) {
