@@ -8,7 +8,7 @@ from tests.system.cluster import FULL, Cluster, full
 from tests.system.conftest import REASON, memory  # noqa: F401 - a fixture
 from tests.upgrade.contents import fill, nameless, pictures
 from tests.upgrade.fleet import Fleet
-from tests.upgrade.software import OLDEST, Missing, Software, earlier
+from tests.upgrade.software import OLDEST, PREVIOUS, Missing, Software, earlier
 
 
 @pytest.fixture(scope="session")
@@ -20,10 +20,20 @@ def new():
 @pytest.fixture(scope="session")
 def old(tmp_path_factory):
     """The CFS release from which the tests upgrade: the oldest one that is supported."""
+    return _extract(OLDEST, tmp_path_factory)
+
+
+@pytest.fixture(scope="session")
+def previous(tmp_path_factory):
+    """The last release at the previous feature level. It runs without the native engine."""
+    return _extract(PREVIOUS, tmp_path_factory)
+
+
+def _extract(commit, tmp_path_factory):
     if REASON:
         pytest.skip(REASON)
     try:
-        return earlier(OLDEST, tmp_path_factory.mktemp("old"))
+        return earlier(commit, tmp_path_factory.mktemp("old"))
     except Missing as reason:
         pytest.skip(str(reason))
 

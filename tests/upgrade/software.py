@@ -19,6 +19,8 @@ from tests.system.warm import Warm
 
 OLDEST = "b74563b"
 """The oldest commit whose clusters every later version must be able to upgrade."""
+PREVIOUS = "9c31c3a4"
+"""The last commit at the previous feature level, beside whose nodes this version must run."""
 ROOT = Path(__file__).parents[2]
 
 
@@ -50,14 +52,14 @@ class Software:
         """The version string that `cfs --version` prints."""
         return self.cfs("--version").stdout.split()[1]
 
-    def start(self, directory):
+    def start(self, directory, *options):
         """Start the node in a directory, as its systemd unit would; does not wait for it."""
         role = directory.name.rstrip("0123456789")
         command = (sys.executable, "-P", "-m", "cfs.cli.main", "serve", role, "--dir", directory)
         with (directory / "log" / "output.log").open("ab") as log:
             return subprocess.Popen(
-                list(map(str, command)), cwd="/", env=self._environment(), start_new_session=True,
-                stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                list(map(str, command + options)), cwd="/", env=self._environment(),
+                start_new_session=True, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
             )  # fmt: skip
 
     @functools.cached_property

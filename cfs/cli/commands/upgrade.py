@@ -162,7 +162,7 @@ def _show(state: admin.UpgradeProgress, *, as_json: bool) -> None:
     )
     for label, names in (
         ("older software, to be upgraded", state.older),
-        ("mounts with older software (cfs remount DIR there)", state.mounts),
+        ("mounts or gateways with older software (remount or restart them)", state.mounts),
         ("offline", state.away),
         ("not at this level yet", state.behind),
     ):

@@ -36,8 +36,11 @@ class LocalTokens:
 
     @classmethod
     def load(cls, run: Path) -> LocalTokens:
-        """Read the key of the running console."""
-        return cls((run / KEY_FILE).read_bytes())
+        """Read the key of the running console. One of an earlier release has none."""
+        try:
+            return cls((run / KEY_FILE).read_bytes())
+        except FileNotFoundError:
+            return cls()
 
     def wrap(self, secret: str) -> str:
         """Return the form of a token that a browser may hold."""

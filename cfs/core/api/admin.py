@@ -1456,11 +1456,13 @@ class UpgradeAbort(Request[JobId], frozen=True, kw_only=True):
 class UpgradeFinish(Request[UpgradeProgress], frozen=True, kw_only=True):
     """Raise the cluster's feature level, after which older software is refused.
 
-    Raises Refused while a node is offline or runs older software. Mounts that run older software
-    also block the upgrade, unless `shut_out` is set.
+    Raises Refused while a node is offline or runs older software. Mounts and gateways with older
+    software also block the upgrade, unless `shut_out` is set.
     """
 
     shut_out: bool = False
+    level: int = 0
+    """The level to reach, with which a new secondary matches its primary; 0 is the newest."""
 
 
 # --- site replication

@@ -21,8 +21,6 @@ from cfs.core.root.command import Command
 from cfs.core.root.notes import CloseFindings as CloseFindings
 from cfs.core.root.notes import NoteEvent as NoteEvent
 from cfs.core.root.notes import NoteFindings as NoteFindings
-
-# ruff: noqa: PLC0414 - these names are re-exported
 from cfs.core.root.processes import SetProcesses as SetProcesses
 from cfs.core.root.quotas import ForgetQuota as ForgetQuota
 from cfs.core.root.quotas import PutQuota as PutQuota

@@ -323,7 +323,7 @@ class MetaNode:
 
 
 def _older_mounts(peers: Iterable[Peer]) -> list[str]:
-    """Return the names of up to `MOUNTS_MAX` connected mounts that run an older release."""
-    newest = levels.newest()
-    names = {p.name for p in peers if p.newest < newest and p.role in (Role.CLIENT, Role.READER)}
+    """Name up to `MOUNTS_MAX` connected mounts and gateways that run an older release."""
+    newest, roles = levels.newest(), (Role.CLIENT, Role.READER, Role.GATEWAY)
+    names = {p.name for p in peers if p.newest < newest and p.role in roles}
     return sorted(names)[:MOUNTS_MAX]

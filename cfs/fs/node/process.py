@@ -105,8 +105,7 @@ class Process:
             return None
         import cfs_engine  # noqa: PLC0415 - optional
 
-        options = {"rdma": True} if transport.rdma else {}  # earlier builds lack this argument
-        trust = cfs_engine.Trust(transport.identity, self.view.map.revoked, **options)
+        trust = cfs_engine.Trust(transport.identity, self.view.map.revoked, rdma=transport.rdma)
 
         def update(*_: object) -> None:
             trust.replace(transport.identity, self.view.map.revoked)

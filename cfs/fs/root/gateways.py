@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from ipaddress import IPv4Address
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 import trio
@@ -50,7 +50,7 @@ class Registry(msgspec.Struct, frozen=True, array_like=True):
 
     addresses: tuple[str, ...] = ()
     names: tuple[str, ...] = ()
-    domains: tuple[str, ...] = ()
+    domains: Annotated[tuple[str, ...], levels.Since(levels.GATEWAY_DOMAINS)] = ()
     """The limit on the names in gateways' HTTPS certificates; see `web_names`."""
 
 
@@ -157,7 +157,8 @@ class Gateways:
         levels.require(GATEWAYS_LEVEL, self._replica.require().level, "gateway failover")
         async with self._vault.changing:
             await self._replica.read()
-            packed = msgspec.msgpack.encode([_FORMAT.version, change(self._registry())])
+            registry = levels.plain(change(self._registry()))
+            packed = msgspec.msgpack.encode([_FORMAT.version, registry])
             blob = self._vault.wrap_named(SECRET, packed)
             await self._replica.propose(commands.PutSecret(name=SECRET, blob=blob))
 

@@ -97,8 +97,8 @@ def obstacles(status: UpgradeProgress, *, shut_out: bool) -> tuple[str, ...]:
         )
     if status.mounts and not shut_out:
         reasons.append(
-            f"mounts with older software: {', '.join(status.mounts)}: run cfs remount "
-            "DIR there, or use --shut-out to evict them"
+            f"mounts or gateways with older software: {', '.join(status.mounts)}: run cfs remount "
+            "DIR there or restart the gateway, or use --shut-out to evict them"
         )
     return tuple(reasons)
 
@@ -144,7 +144,8 @@ class Upgrade:
 
     async def _finish(self, request: admin.UpgradeFinish, _by: str) -> UpgradeProgress:
         status = self.upgrade_status()
-        if status.level < status.newest:
+        level = levels.require_supported(request.level or status.newest, "the requested upgrade")
+        if status.level < level:
             if job := self._rollout():
                 raise Refused(
                     f"upgrade job {job.number} may still roll back; wait for it with: "
@@ -152,6 +153,6 @@ class Upgrade:
                 )
             if reasons := obstacles(status, shut_out=request.shut_out):
                 raise Refused("; ".join(reasons), obstacles=list(reasons))
-            await self._replica.require().raise_level(status.newest)
-            await self._replica.propose(commands.SetLevel(level=status.newest))
+            await self._replica.require().raise_level(level)
+            await self._replica.propose(commands.SetLevel(level=level))
         return self.upgrade_status()

@@ -127,8 +127,10 @@ class SmbService:
 
     def _mount(self) -> Mountpoint:
         point = self._configuration.mountpoint
-        for _ in stack(str(point)):  # left by a gateway that was killed
-            detach(str(point), lazily=True)
+        # A gateway that was killed leaves its mount, which an earlier release had further up.
+        for path in map(str, (point, *self._configuration.mount_parents[:-1])):
+            for _ in stack(path):
+                detach(path, lazily=True)
         point.mkdir(parents=True, exist_ok=True)
         point.chmod(0)  # if it is ever unmounted, users must not reach the local disk
         return attach(str(point), self._options)

@@ -255,9 +255,7 @@ class Stripes:
             elif state.entries and not state.holders:
                 await self._drop_entries(segment, step, repair=repair)
             elif state.extents:
-                verifier = min(state.holders, key=lambda h: (len(work.get(h[0], ())), h[1], h[0]))[
-                    0
-                ]
+                *_, verifier = min((len(work.get(n, ())), index, n) for n, index in state.holders)
                 work.setdefault(verifier, []).append(_stripe(segment, state))
             for shard, counted, actual in state.counts:
                 suspects.setdefault(segment, []).append(_count(segment, shard, counted, actual))

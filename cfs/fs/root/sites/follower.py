@@ -106,7 +106,7 @@ class Follower:
         self, *, replica: RootReplica, shards: Shards, all_shards: AllShards, vault: Vault,
         connect: Connect, data: DataPath, worker: Worker, invite: Callable[[], Awaitable[str]],
         site_state: SiteState, capacity: Callable[[], int | None],
-        raise_level: Callable[[], Awaitable[object]] | None = None,
+        raise_level: Callable[[int], Awaitable[object]] | None = None,
         match_shards: Callable[[int], Awaitable[None]] | None = None,
     ) -> None:  # fmt: skip
         """Create the worker that replicates from the primary site.
@@ -352,11 +352,11 @@ class Follower:
         """
         site, wanted = self._require_secondary(), levels.of_records(link.map.level)
         is_empty = not site.moment and site.term == 1
-        if not is_empty or not self._replica.require().level < wanted == levels.newest():
+        if not is_empty or not self._replica.require().level < wanted <= levels.newest():
             return
         if self._raise_level is not None:
             try:
-                await self._raise_level()
+                await self._raise_level(wanted)
             except Refused as error:  # usually a node that is still starting
                 raise Unavailable(
                     f"{link.map.name} is at feature level {wanted}; {error}"

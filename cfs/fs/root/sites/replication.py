@@ -70,7 +70,8 @@ class SiteReplication:
         self.follower = Follower(
             replica=replica, shards=shards, all_shards=all_shards, vault=vault, connect=connect,
             data=data, worker=worker, invite=invite, site_state=site_state, capacity=capacity,
-            raise_level=lambda: administer(UpgradeFinish()), match_shards=growth.match,
+            raise_level=lambda level: administer(UpgradeFinish(level=level)),
+            match_shards=growth.match,
         )  # fmt: skip
         controls = Controls(
             replica=replica, follower=self.follower, announce=announce,

@@ -1,0 +1,142 @@
+"""Runs beside the previous release at its feature level, then uses the new level on its data."""
+
+import json
+import random
+import shutil
+
+import pytest
+
+from cfs.cli.commands.up import free_port
+from cfs.core import levels
+from tests.system.cluster import FULL, Cluster, until
+from tests.system.console import Api, sign_in_link
+from tests.system.redundancy import Load
+from tests.system.test_site_resume import SMALLEST, catch_up, write
+from tests.system.test_snapshots import admin
+from tests.upgrade.contents import differences, fill, pictures
+from tests.upgrade.fleet import Fleet
+from tests.upgrade.test_upgrade import assert_whole
+
+LEVEL = levels.newest() - 1
+FIRST, REST = ("meta1", "storage1", "mnt"), ("meta2", "meta3", "storage2", "storage3", "mnt2")
+NEW_COMMANDS = (
+    ("admin", "groups", "set", 64),
+    ("admin", "shards", "set", 4),
+    ("admin", "set", "repair_rate", "auto"),
+    ("gateway", "domains", "example.com"),
+    ("node", "processes", "meta1", 1),
+)
+
+
+@pytest.fixture
+def clusters(tmp_path):
+    """A function that starts a named cluster with the given software and options."""
+    started = []
+
+    def start(name, software, *options):
+        started.append(Cluster(tmp_path / name / "state", tmp_path / name / "mnt", software.cfs))
+        started[-1].up("--name", name, *options)
+        return started[-1]
+
+    yield start
+    for cluster in started:
+        cluster.down()
+    shutil.rmtree(tmp_path, ignore_errors=True)
+
+
+def upgrade_status(cluster):
+    return json.loads(cluster.cfs("admin", "upgrade", "status", "--json", *admin(cluster)).stdout)
+
+
+def finish(cluster):
+    until(lambda: not upgrade_status(cluster)["mounts"], seconds=60, what="no older client")
+    cluster.cfs("admin", "upgrade", "finish", *admin(cluster))
+    assert upgrade_status(cluster)["level"] == LEVEL + 1
+
+
+def replace_under_load(fleet, software, names, label):
+    """Switch members one by one while both mounts write, and read each one's data on the other."""
+    mounts = list(fleet.mounts.values())
+    loads = [Load(mount / f"{label} {mount.name}", seed=4, pause_s=0.3) for mount in mounts]
+    for load in loads:
+        load.start()
+    for name in names:
+        fleet.replace(software, name)
+    for load, other in zip(loads, reversed(mounts), strict=True):
+        load.end()
+        load.root = other / load.root.name
+        load.verify()
+
+
+def assert_an_older_gateway_blocks_the_finish(cluster, previous):
+    directory = cluster.join("gateway1", directory=cluster.state / "gateway1", role="gateway")
+    (directory / "log").mkdir(exist_ok=True)
+    gateway = previous.start(directory, "--s3", f"127.0.0.1:{free_port()}")
+    try:
+        until(lambda: upgrade_status(cluster)["mounts"] == ["gateway1"], seconds=60, what="listed")
+        refused = cluster.cfs("admin", "upgrade", "finish", *admin(cluster), check=False)
+        assert "older software: gateway1" in refused.stderr
+    finally:
+        gateway.terminate()
+        gateway.wait(60)
+
+
+def test_a_rolling_upgrade_and_growth_keep_everything(clusters, previous, new, tmp_path):
+    cluster = clusters("a", previous, "--newest-level", "--groups", 32, "--shards", 3)
+    assert upgrade_status(cluster)["level"] == LEVEL, "update PREVIOUS"
+    mounts = [cluster.mount, cluster.second_mount(tmp_path / "a/mnt2")]
+    fleet = Fleet(cluster, mounts, None)
+    fill(cluster, *mounts)
+    was = pictures(cluster, cluster.mount)
+    rollback = [(previous, REST), (previous, FIRST), (new, REST), (new, FIRST)] * FULL
+    for number, (software, names) in enumerate([(new, FIRST), (new, REST), *rollback]):
+        replace_under_load(fleet, software, names, number)
+        assert not differences(was, pictures(cluster, cluster.mount))  # with the older command
+        assert_whole(cluster)
+
+    cluster.cfs = new.cfs
+    link = sign_in_link(cluster, "ann", "viewer")  # the console is still the older one
+    assert Api(link["url"], link["link"].partition("#token=")[2]).post("/session")["secret"]
+    for command in NEW_COMMANDS:
+        assert f"level {LEVEL + 1}" in new.cfs(*command, *admin(cluster), check=False).stderr
+    assert_an_older_gateway_blocks_the_finish(cluster, previous)
+
+    finish(cluster)
+    for command in NEW_COMMANDS:
+        until(
+            lambda words=command: not new.cfs(*words, *admin(cluster), check=False).returncode,
+            seconds=120, what=f"{command} succeeds",
+        )  # fmt: skip
+    assert not differences(was, pictures(cluster, mounts[1]))
+    assert_whole(cluster)
+    assert "upgrade" in previous.cfs("status", *admin(cluster), check=False).stderr
+
+
+def test_sites_and_backups_work_across_the_levels(clusters, previous, new, tmp_path):
+    a = clusters("a", previous, "--newest-level", "--shards", 1, *SMALLEST)
+    data = random.Random(1).randbytes(3 << 20)
+    (a.mount / "data").write_bytes(data)
+    a.cfs("trash", "keep", "7d", *admin(a))
+    write(a, "deleted")
+    a.cfs("backup", "create", tmp_path / "backup", *admin(a))
+    invitation = json.loads(a.cfs("site", "invite", "b", "--json", *admin(a)).stdout)
+    (tmp_path / "invitation").write_text(invitation["invitation"])
+    b = clusters("b", new, "--follow", tmp_path / "invitation", *SMALLEST)
+    b.cfs("admin", "set", "site_period_s", 1, *admin(b))
+    catch_up(a, b)
+    assert upgrade_status(b)["level"] == LEVEL
+
+    Fleet(a, [a.mount], None).replace(new, "meta1", "storage1", "mnt")
+    a.cfs = new.cfs
+    finish(b)
+    (a.mount / "deleted").unlink()
+    write(a, "between the levels")
+    catch_up(a, b)
+    finish(a)
+    a.cfs("backup", "create", tmp_path / "backup", *admin(a))
+    a.cfs("backup", "restore", tmp_path / "backup", "--path", "/data", "--to", "/copy", *admin(a))
+    b.cfs("failover", "b", *admin(b))
+    b.cfs("undelete", b.mount / "deleted")
+    catch_up(b, a)
+    assert (a.mount / "deleted").read_text() == "deleted"
+    assert (b.mount / "copy").read_bytes() == data
