@@ -117,6 +117,9 @@ gateway address remove 192.0.2.10
 backup restore BESIDE/files --path /tree/large --to /large
 
 backup forget BESIDE/files
+admin shards set 9
+node processes meta1 1
+console
 """
 """The `cfs` commands that are run to check the compatibility of their JSON output.
 
@@ -144,10 +147,8 @@ ELSEWHERE = {
 }  # fmt: skip
 """The `cfs` commands whose JSON output is checked in other test modules."""
 UNRECORDED = {
-    "cfs admin shards set",
     "cfs admin audit", "cfs admin node out", "cfs admin token revoke", "cfs admin upgrade abort",
-    "cfs admin upgrade start", "cfs backup schedule", "cfs console", "cfs gateway forget",
-    "cfs node processes",
+    "cfs admin upgrade start", "cfs backup schedule", "cfs gateway forget",
     "cfs key replace-master", "cfs node out", "cfs site pause", "cfs site resume",
     "cfs site throttle", "cfs smb user add", "cfs smb user remove",
 }  # fmt: skip
@@ -186,7 +187,8 @@ def test_json_output_keeps_all_published_fields(cluster, tmp_path):
     runner = CommandRunner(cluster, tmp_path)
     tree = cluster.mount / "tree"
     (tree / "below").mkdir(parents=True)
-    (tree / "large").write_bytes(os.urandom(200_000))
+    for name in ("large", "second"):  # a throttled scrub waits only after its first file
+        (tree / name).write_bytes(os.urandom(200_000))
     for name in ("one", "two", "three"):
         (tree / name).write_text(name)
     runner.run_all(SETUP)
