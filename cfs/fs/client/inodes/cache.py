@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import itertools
 import stat
+from collections.abc import Iterator
 from typing import Any
 
 import msgspec
@@ -341,7 +342,7 @@ class Cache:
     def _evict_oldest(self) -> None:
         inodes_goal = self._limits.inodes * 7 // 8
         entries_goal = self._limits.entries * 7 // 8
-        for ino in list(self._inodes):
+        for ino in self._oldest_first():
             if len(self._inodes) <= inodes_goal and self._entries <= entries_goal:
                 return
             inode = self._inodes[ino]
@@ -350,6 +351,11 @@ class Cache:
             if len(self._inodes) <= inodes_goal and not inode.entries:
                 continue
             self._evict(inode)
+
+    def _oldest_first(self) -> Iterator[int]:
+        """Yield eviction candidates, copying the whole table only if the oldest do not suffice."""
+        yield from list(itertools.islice(self._inodes, self._limits.inodes // 6))
+        yield from list(self._inodes)
 
     def _evict(self, inode: Inode) -> None:
         modes = inode.modes
