@@ -4,11 +4,15 @@ A round condemns segments in every shard. Each shard then refuses new references
 its existing ones. If all counts are zero and the round is still active everywhere, the segments are
 deleted, and the shards refuse them permanently. Deleted ids are stored as merged ranges of sequence
 numbers per session. Rounds are sequential: a round at or below the last closed one is void.
+
+Commands do all their range scans before their first change, because a scan of a draft goes through
+all its changes. Otherwise a round's cost would be quadratic, and a large one would stall the shard.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from bisect import bisect_right
+from collections.abc import Collection, Iterable
 
 from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.errors import Condemned as CondemnedError
@@ -20,6 +24,9 @@ from cfs.core.meta.commands import Collected, Condemn, Withdraw
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.records import CONDEMNATION, COUNT, DELETED, Condemnation, Deleted
 from cfs.core.meta.results import Condemned, CondemnedCount, Done, Gone
+
+_Range = tuple[int, int, int]
+"""Consecutive segments: a session, and the first and last of its sequence numbers."""
 
 
 def check_usable(draft: Draft, new: Iterable[Extent]) -> None:
@@ -51,6 +58,7 @@ def condemn(draft: Draft, command: Condemn) -> Condemned:
     _check_ids(command.segments)
     if command.round <= draft.state.round_closed:
         return Condemned(live=(-1,) * len(command.segments))
+    counts = {s: references(draft, s) for s in referenced_among(draft, command.segments)}
     live: list[int] = []
     record = CONDEMNATION.encode(Condemnation(command.round), draft.state.epoch)
     for segment in command.segments:
@@ -62,7 +70,7 @@ def condemn(draft: Draft, command: Condemn) -> Condemned:
         elif CONDEMNATION.decode(value).round != command.round:
             live.append(-1)
             continue
-        live.append(references(draft, segment))
+        live.append(counts.get(segment, 0))
     return Condemned(live=tuple(live))
 
 
@@ -83,17 +91,32 @@ def standing(kv: Reader, number: int) -> CondemnedCount:
 def collected(draft: Draft, command: Collected) -> Gone:
     """Record that garbage collection deleted data segments, except any this shard still uses."""
     _check_ids(command.segments)
-    live: list[bytes] = []
-    for segment in command.segments:
-        if references(draft, segment):
-            live.append(segment)
-            continue
+    in_use = referenced_among(draft, command.segments)
+    gone = sorted(set(command.segments) - in_use)
+    _add_deleted(draft, [run for run in _runs(gone) if not _covers(draft, *run)])
+    for segment in gone:
         if draft.get(keys.condemned(segment)) is not None:
             draft.delete(keys.condemned(segment))
             draft.state.condemned -= 1
         draft.delete(keys.candidate(segment))
-        _add_deleted(draft, segment)
-    return Gone(live=tuple(live))
+    return Gone(live=tuple(s for s in command.segments if s in in_use))
+
+
+def referenced_among(kv: Reader, segments: Collection[bytes]) -> set[bytes]:
+    """Return those of the segments that have a reference in this shard.
+
+    Each lookup skips to the next referenced segment, so a run of unreferenced ids costs only one.
+    """
+    names = sorted(segments)
+    found: set[bytes] = set()
+    at = 0
+    while at < len(names):
+        start, end = keys.references_range(names[at])[0], keys.references_range(names[-1])[1]
+        if (row := next(kv.scan(start, end), None)) is None:
+            break
+        found.add(segment := row[0][1:17])
+        at = bisect_right(names, segment, at)
+    return found.intersection(names)
 
 
 def references(kv: Reader, segment: bytes) -> int:
@@ -105,45 +128,49 @@ def is_deleted(kv: Reader, segment: bytes) -> bool:
     """Return whether a data segment is recorded as deleted."""
     session = session_of_segment(SegmentId(segment))
     sequence = sequence_of_segment(SegmentId(segment))
-    below = _range_at_or_below(kv, session, sequence)
-    return below is not None and below[1] >= sequence
+    return _covers(kv, session, sequence, sequence)
 
 
 def add_deleted_range(draft: Draft, session: int, first: int, last: int) -> None:
     """Record a range of segments as deleted, merging it with the ranges that it touches."""
-    below = _range_at_or_below(draft, session, first)
-    if below is not None and below[1] + 1 >= first:
-        first = below[0]
-    end = keys.deleted(session, min(last + 1, (1 << 64) - 1)) + b"\0"
-    for key, value in list(draft.scan(keys.deleted(session, first), end)):
-        last = max(last, DELETED.decode(value).last)
-        draft.delete(key)
-        draft.state.deleted -= 1
-    draft.put(keys.deleted(session, first), DELETED.encode(Deleted(last), draft.state.epoch))
-    draft.state.deleted += 1
+    _add_deleted(draft, [(session, first, last)])
 
 
-def _add_deleted(draft: Draft, segment: bytes) -> None:
-    session = session_of_segment(SegmentId(segment))
-    sequence = sequence_of_segment(SegmentId(segment))
-    first = last = sequence
-    below = _range_at_or_below(draft, session, sequence)
-    if below is not None:
-        if below[1] >= sequence:
-            return
-        if below[1] + 1 == sequence:
-            first = below[0]
-            draft.state.deleted -= 1
-    above = None
-    if sequence + 1 < 1 << 64:
-        above = draft.get(keys.deleted(session, sequence + 1))
-    if above is not None:
-        last = DELETED.decode(above).last
-        draft.delete(keys.deleted(session, sequence + 1))
-        draft.state.deleted -= 1
-    record = DELETED.encode(Deleted(last), draft.state.epoch)
-    draft.put(keys.deleted(session, first), record)
-    draft.state.deleted += 1
+def _add_deleted(draft: Draft, ranges: list[_Range]) -> None:
+    touched: set[_Range] = set()
+    for session, first, last in ranges:
+        below = _range_at_or_below(draft, session, first)
+        start = below[0] if below is not None and below[1] + 1 >= first else first
+        end = keys.deleted(session, min(last + 1, (1 << 64) - 1)) + b"\0"
+        for key, value in draft.scan(keys.deleted(session, start), end):
+            touched.add((session, keys.number_at(key, 9), DELETED.decode(value).last))
+    merged = _merge([*ranges, *touched])
+    for session, first, _ in sorted(touched):
+        draft.delete(keys.deleted(session, first))
+    for session, first, last in merged:
+        draft.put(keys.deleted(session, first), DELETED.encode(Deleted(last), draft.state.epoch))
+    draft.state.deleted += len(merged) - len(touched)
+
+
+def _runs(segments: Iterable[bytes]) -> list[_Range]:
+    ids = ((session_of_segment(s), sequence_of_segment(s)) for s in map(SegmentId, segments))
+    return _merge((session, sequence, sequence) for session, sequence in ids)
+
+
+def _merge(ranges: Iterable[_Range]) -> list[_Range]:
+    """Sort ranges, and join those that overlap or are adjacent."""
+    merged: list[_Range] = []
+    for session, first, last in sorted(ranges):
+        if merged and merged[-1][0] == session and merged[-1][2] + 1 >= first:
+            merged[-1] = session, merged[-1][1], max(merged[-1][2], last)
+        else:
+            merged.append((session, first, last))
+    return merged
+
+
+def _covers(kv: Reader, session: int, first: int, last: int) -> bool:
+    below = _range_at_or_below(kv, session, first)
+    return below is not None and below[1] >= last
 
 
 def _range_at_or_below(kv: Reader, session: int, sequence: int) -> tuple[int, int] | None:
