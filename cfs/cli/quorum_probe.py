@@ -32,7 +32,8 @@ async def call_leader(process: Process, method: str, request: Any, *, timeout_s:
     """
     async with open_tasks() as tasks:
         tasks.start_soon(_watch, process)
-        reply = await process.leader.call(method, request, timeout_s=timeout_s)
+        with process.pool.starting():
+            reply = await process.leader.call(method, request, timeout_s=timeout_s)
         tasks.cancel_scope.cancel()
     return reply
 

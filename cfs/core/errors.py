@@ -59,6 +59,11 @@ class CfsError(Exception):
         return bool(self.detail.get("outdated"))
 
     @property
+    def is_at_limit(self) -> bool:
+        """Whether a node found this member at its limit of connections or of a call's rate."""
+        return self.detail.get("reason") == "crowded"
+
+    @property
     def is_foreign_session(self) -> bool:
         """Whether the cluster does not recognise the caller's session, as after a restore."""
         return bool(self.detail.get("foreign_session"))

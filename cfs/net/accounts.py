@@ -30,7 +30,12 @@ class Bounds(NamedTuple):
     connections: int = 128
     """The maximum number of open connections per cluster member; each takes 140 KB.
 
-    A daemon has two per node and a command briefly has one, so this limits concurrent commands.
+    Every mount, program and command has one to the root leader, so this limits their number.
+    """
+    storage_connections: int = 256
+    """The same limit on a storage node, where a client has a second connection for bulk data.
+
+    A client that the metadata nodes have admitted must not fail at its first write.
     """
     requests: int = 4096
     """The maximum number of requests in flight per cluster member.
@@ -54,12 +59,21 @@ class Rate(NamedTuple):
 
     burst: int
     per_hour: int
+    what: str
+    advice: str
 
 
 BOUNDS = Bounds()
 RATES = {
-    "root.renew": Rate(burst=16, per_hour=60),
-    "root.session": Rate(burst=1024, per_hour=60_000),
+    "root.renew": Rate(
+        burst=16, per_hour=60, what="certificate renewals", advice="try again later"
+    ),
+    "root.session": Rate(
+        burst=1024,
+        per_hour=60_000,
+        what="new sessions",
+        advice="start mounts and programs less often, or keep them connected",
+    ),
 }
 """Rate limits by RPC method.
 
@@ -113,15 +127,19 @@ class Account:
         spent, at = self._spent.get(method, (0.0, now))
         spent = max(0.0, spent - (now - at) * rate.per_hour / 3600) + 1
         if self.bounded and spent > rate.burst:
-            raise Unavailable((f"{method} was called too often by this member: the limit is "
-            f"{rate.per_hour} calls an hour; try again later"), reason="crowded")  # fmt: skip
+            raise Unavailable(
+                f"this member requests {rate.what} too often: the limit is {rate.burst} at once, "
+                f"then {rate.per_hour} an hour; {rate.advice}",
+                reason="crowded",
+            )
         self._spent[method] = spent, now
 
 
 class Accounts:
     """The resource use of all callers of one RPC server, by certificate role and name."""
 
-    def __init__(self) -> None:
+    def __init__(self, connections_max: int = BOUNDS.connections) -> None:
+        self._connections_max = connections_max
         self._accounts: dict[tuple[str, str], Account] = {}
 
     def enter(self, role: str, name: str) -> Account:
@@ -130,11 +148,12 @@ class Accounts:
         self._accounts[role, name] = account  # reinserted for LRU order
         if len(self._accounts) > ACCOUNTS_MAX:
             self._evict_idle()
-        if account.connections >= BOUNDS.connections:
+        if account.connections >= self._connections_max:
             raise Unavailable(
                 (
                     f"{role} {name} has {account.connections} connections to this node, the "
-                    "limit for one member: stop some of its processes"
+                    "limit for one member: stop some of its mounts and programs, or enrol "
+                    "another client with cfs node join"
                 ),
                 reason="crowded",
             )

@@ -10,7 +10,8 @@ caller knows whether that is safe.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable, Mapping
+import math
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any
 
 import outcome
@@ -45,6 +46,8 @@ BULK_METHODS = frozenset(
 )
 POSTS_MAX = 256
 """One-way messages kept per node while its connection is being made."""
+LIMIT_WAIT_S = 2.0
+"""How long a starting process retries at a limit of its member; short commands end within it."""
 _SERVING = ("meta", "storage")
 
 
@@ -60,7 +63,7 @@ class _Link:
         self.changed = trio.Event()
         self.error = "the connection was lost"
         self.refused = self.revoked = False
-        self.outdated = False
+        self.outdated = self.at_limit = False
         self.failed = False
         self.retry_at = 0.0
         self.backoff_s = BACKOFF_S_MIN
@@ -75,7 +78,8 @@ class _Link:
         """
         kind = Revoked if self.revoked else Unavailable
         message = f"node {node}: {self.error}"
-        return kind(message, node=node, refused=self.refused, outdated=self.outdated)
+        reason = {"reason": "crowded"} if self.at_limit else {}
+        return kind(message, node=node, refused=self.refused, outdated=self.outdated, **reason)
 
 
 class Pool:
@@ -109,6 +113,21 @@ class Pool:
         self._on_disconnect = on_disconnect
         self._links: dict[tuple[int, bool], _Link] = {}
         self._nursery: trio.Nursery | None = None
+        self._is_starting = False
+        self._limited_since = math.inf
+
+    @contextlib.contextmanager
+    def starting(self) -> Iterator[None]:
+        """Make calls raise Refused once the member has been at a limit for `LIMIT_WAIT_S`.
+
+        A user is waiting for a process that starts. Outside this block the error stays retryable,
+        because an established client has open files and dirty data to lose.
+        """
+        self._is_starting, self._limited_since = True, math.inf
+        try:
+            yield
+        finally:
+            self._is_starting = False
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the RPC connection pool until cancelled, then close every connection.
@@ -148,12 +167,19 @@ class Pool:
         local software is too old for the cluster.
         """
         link = self._links.get((node, method in BULK_METHODS))
-        if link is not None and link.peer is not None and link.peer.alive:
-            return await link.peer.call(method, request, payload, timeout_s=timeout_s)
-        started = trio.current_time()
-        peer = await self._connected(node, method in BULK_METHODS, timeout_s)
-        left_s = timeout_s - (trio.current_time() - started)
-        return await peer.call(method, request, payload, timeout_s=left_s)
+        try:
+            if link is not None and link.peer is not None and link.peer.alive:
+                return await link.peer.call(method, request, payload, timeout_s=timeout_s)
+            started = trio.current_time()
+            peer = await self._connected(node, method in BULK_METHODS, timeout_s)
+            left_s = timeout_s - (trio.current_time() - started)
+            return await peer.call(method, request, payload, timeout_s=left_s)
+        except Unavailable as error:
+            if self._is_starting and error.is_at_limit:
+                self._limited_since = min(self._limited_since, trio.current_time())
+                if trio.current_time() >= self._limited_since + LIMIT_WAIT_S:
+                    raise Refused(str(error), reason="crowded") from None
+            raise
 
     def start_call(
         self, node: int, method: str, request: Any, on_reply: ReplyCallback, *, timeout_s: float
@@ -282,6 +308,7 @@ class Pool:
         except CfsError as error:
             link.error = str(error)
             link.refused = isinstance(error, Refused)
+            link.at_limit = error.is_at_limit
             link.outdated = isinstance(error, levels.Newer)
             link.revoked = link.refused and error.detail.get("reason") == "revoked"
             link.failed = True

@@ -11,7 +11,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.errors import CfsError, Unavailable
-from cfs.net.accounts import Accounts
+from cfs.net.accounts import BOUNDS, Accounts
 from cfs.net.counters import Counters
 from cfs.net.frame import Buffer, Received
 from cfs.net.handlers import Context, Handler, Service
@@ -63,6 +63,7 @@ class Server:
         refused: Callable[[int], bool],
         level: Callable[[], int] = lambda: levels.OLDEST,
         counters: Counters | None = None,
+        connections_max: int = BOUNDS.connections,
         outgrown: OutdatedPeers | None = None,
         on_connect: Callable[[Peer], None] | None = None,
         on_disconnect: Callable[[Peer], None] | None = None,
@@ -73,7 +74,7 @@ class Server:
         """Called when a connection has ended because of the peer's role or certificate."""
         self.outgrown = OutdatedPeers() if outgrown is None else outgrown
         self._listener = listener
-        self._accounts = Accounts()
+        self._accounts = Accounts(connections_max)
         self._refused = refused
         self._service = Service(
             handlers=handlers, epoch=epoch, on_epoch=on_epoch, refused=refused, level=level

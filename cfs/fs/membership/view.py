@@ -258,6 +258,8 @@ class ClusterView:
             if self._wanted <= self._map.epoch:
                 return
         if not answered and failure is not None:
+            if failure.is_at_limit:
+                raise failure
             refused = failure.is_turned_away
             advice = (
                 "join the cluster again with an empty directory"

@@ -78,13 +78,14 @@ class ClientNode:
         await nursery.start(process.pool.run)
         await nursery.start(process.view.run)
         nursery.start_soon(process.renew)
-        if wait_s:
-            await wait_for_cluster(self._reach_leader, wait_s)
-        else:
-            await process.view.refresh()
-        return await connect(
-            process, nursery, self._register, adopt, exclusive=exclusive, disk=self._disk
-        )
+        with process.pool.starting():
+            if wait_s:
+                await wait_for_cluster(self._reach_leader, wait_s)
+            else:
+                await process.view.refresh()
+            return await connect(
+                process, nursery, self._register, adopt, exclusive=exclusive, disk=self._disk
+            )
 
     async def _reach_leader(self) -> None:
         await self.process.view.refresh()

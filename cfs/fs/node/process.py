@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from cfs.core.api.cluster import Role
 from cfs.core.errors import NotFound, Unavailable, cause_of
 from cfs.fs.membership.directory import Membership
 from cfs.fs.membership.leader import RootLeader
@@ -30,6 +31,7 @@ from cfs.fs.node.malloc import DATA, Memory, keep_freed, trim_periodically
 from cfs.fs.node.ports import Ports, SystemPorts
 from cfs.fs.node.stopping import wait_for_mounts
 from cfs.net import native
+from cfs.net.accounts import BOUNDS
 from cfs.net.counters import Counters
 from cfs.net.handlers import Handler
 from cfs.net.log import LOG
@@ -125,6 +127,7 @@ class Process:
         if isinstance(self.transport, TlsTransport) and self.transport.rdma:
             self._links = LinkReporter(listener.port, self.transport.peer_names)
             self.extra_handlers["node.links"] = self._links.handle
+        is_storage = self.member.role == Role.STORAGE
         server = Server(
             listener=listener,
             handlers=self.usage.wrap(handlers) | self.extra_handlers,
@@ -133,6 +136,7 @@ class Process:
             refused=self.view.refused,
             level=lambda: self.view.map.level,
             counters=self.counters,
+            connections_max=BOUNDS.storage_connections if is_storage else BOUNDS.connections,
             outgrown=self.outgrown,
         )
         self.view.watch(lambda _map: server.close_refused())
