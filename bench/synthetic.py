@@ -12,7 +12,7 @@ from collections import Counter
 
 from sortedcontainers import SortedList
 
-from cfs.core.api import moving, store
+from cfs.core.api import garbage, moving, store
 from cfs.core.api.meta import Empty
 from cfs.core.place.group import placement_group_of
 from cfs.fs.store.transfer import PAGE_ROWS
@@ -78,6 +78,7 @@ class Store:
             "store.seal": lambda *_: Empty(),
             "store.stat": lambda *_: store.StoreStat(),
             # No file refers to these segments, so they are hidden from the garbage collector.
+            "store.orphans": lambda *_: garbage.Orphans(segments=(), scanned=0, resume=b""),
             "store.list": lambda *_: store.ListFragmentsReply(fragments=(), end=True),
         }
 

@@ -51,7 +51,7 @@ SITE_CONTROLS = 4
 LARGE_CLUSTERS = 4
 """The feature level for `root.space` and the deletion of session records."""
 DISTRIBUTED_JOBS = 5
-"""The feature level for `store.repack`, and for rates and collection that scale with the nodes."""
+"""The feature level for `store.repack`, `store.orphans`, and rates that scale with the nodes."""
 GATEWAY_DOMAINS = 5
 """The feature level for limiting the names and the lifetime of gateways' HTTPS certificates."""
 SPLITS = 5

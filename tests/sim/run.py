@@ -201,6 +201,7 @@ class Run:
         set_in_all_versions("cfs.fs.root.segments.sweep", AGE_MIN_S=rng.choice((1, 5)))
         # Small windows make the few segments of a simulation span several of them.
         set_in_all_versions("cfs.fs.root.placement.listing", MEMBER_ROWS_MAX=rng.choice((2, 512)))
+        set_in_all_versions("cfs.fs.root.segments.orphan_search", WINDOW_BLOCKS=2)
 
     async def run(self) -> None:
         cluster, report = self.cluster, self.report

@@ -30,6 +30,7 @@
     drills        crashing a node on purpose (administrator -> node)
     scrub         scrub requests and findings
     repack        re-encoding and compaction (root leader -> storage node)
+    garbage       the search for orphaned fragments (root leader -> storage node)
     moving        moving fragments between storage nodes
     site          replication and failover between sites (root leader -> root leader)
     methods       the method table: number, types, allowed callers, idempotence

@@ -20,6 +20,7 @@ from cfs.core.api import (
     audit,
     backup,
     drills,
+    garbage,
     gateways,
     insight,
     journal,
@@ -321,6 +322,7 @@ METHODS: tuple[Method, ...] = (
     _row(76, "store.fetch", moving.FetchFragments, moving.FetchReply, _metas, idempotent=True),
     _row(77, "store.seal", moving.FenceAt, _E, _metas, idempotent=True),
     _row(78, "store.drop", moving.DropFragments, moving.DropReply, _metas, idempotent=True),
+    _row(177, "store.orphans", garbage.FindOrphans, garbage.Orphans, _metas, idempotent=True),
     _row(176, "store.repack", repack.Repack, repack.Repacked, _metas, idempotent=True),
     _row(
         79, "node.usage", insight.GetUsage, insight.UsageReply, _metas | {_ADMIN}, idempotent=True

@@ -46,6 +46,7 @@ leases             WRITE leases
 journal            validation and replay of fsync journals
 packing            moves inline chunks into segments
 live               finds the referenced chunks of segments
+referenced         lists the referenced segments as bitmaps
 relocation         moves chunk references between segments
 reencryption       replaces chunks encrypted with old volume keys
 collection         condemned and deleted segments

@@ -16,7 +16,17 @@ from cfs.core.errors import Malformed
 from cfs.core.formats import UNREADABLE
 from cfs.core.ids import SEGMENT_ID_BYTES
 from cfs.core.kv import Reader, prefix_end
-from cfs.core.meta import check, keys, live, read, reencryption, seeding, totals
+from cfs.core.meta import (
+    check,
+    collection,
+    keys,
+    live,
+    read,
+    reencryption,
+    referenced,
+    seeding,
+    totals,
+)
 from cfs.core.meta.records import ENTRIES
 
 SEGMENTS_MAX = 4096
@@ -141,7 +151,7 @@ Query = (
     Candidates | Unreferred | Referred | Referrers | Name | Names
     | check.EntryPage | check.InodePage | check.EntriesOf
     | totals.UsageOf | totals.UsagePage | totals.CountPage
-    | live.Live | reencryption.OldKeyQuery | seeding.GetTemplate
+    | live.Live | reencryption.OldKeyQuery | seeding.GetTemplate | referenced.ListReferenced
 )  # fmt: skip
 _QUERY: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Query)
 _SEGMENTS = msgspec.msgpack.Decoder(Segments)
@@ -213,11 +223,8 @@ def answer(kv: Reader, query: bytes) -> bytes:
             raise Malformed(f"a query may name at most {SEGMENTS_MAX} segments")
         if any(len(s) != SEGMENT_ID_BYTES for s in request.segments):
             raise Malformed("a segment id has 16 bytes")
-        segments = tuple(
-            s
-            for s in request.segments
-            if next(iter(kv.scan(*keys.references_range(s))), None) is None
-        )
+        in_use = collection.referenced_among(kv, request.segments)
+        segments = tuple(s for s in request.segments if s not in in_use)
     return _ENCODER.encode(Segments(segments))
 
 
@@ -306,6 +313,7 @@ _HANDLERS: dict[type, Callable[[Reader, Any], Any]] = {
     totals.UsageOf: totals.usage_of,
     totals.UsagePage: totals.usage_page,
     totals.CountPage: totals.count_page,
+    referenced.ListReferenced: referenced.page,
     live.Live: live.live_page,
     reencryption.OldKeyQuery: reencryption.old_pages,
 }

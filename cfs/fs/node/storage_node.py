@@ -21,6 +21,7 @@ from cfs.fs.node.version import VERSION
 from cfs.fs.store.encodings import track_encoding
 from cfs.fs.store.fragment_server import FragmentServer
 from cfs.fs.store.ledger import FILE_NAME, Ledger
+from cfs.fs.store.orphans import OrphanFinder
 from cfs.fs.store.peers import Peers
 from cfs.fs.store.replacing import Replacements
 from cfs.fs.store.reporter import Reporter
@@ -125,6 +126,7 @@ class StorageNode:
                 **self.transfers.handlers,
                 **self.tier.handlers,
                 **repacker.handlers,
+                **OrphanFinder(self.service.committers, process.threads, process.clock).handlers,
             }
         )
         await nursery.start(process.pool.run)

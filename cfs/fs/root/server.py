@@ -74,6 +74,7 @@ from cfs.fs.root.rollout.service import Rollouts
 from cfs.fs.root.segments import relinker, sweep
 from cfs.fs.root.segments.collector import Collector
 from cfs.fs.root.segments.compactor import Compactor
+from cfs.fs.root.segments.orphan_search import OrphanSearch
 from cfs.fs.root.segments.rechunker import Rechunker
 from cfs.fs.root.segments.reencryptor import Reencryptor
 from cfs.fs.root.segments.relinker import Relinker
@@ -97,6 +98,7 @@ WORKERS = (
     "placement",
     "members",
     "collector",
+    "orphans",
     "snapshots",
     "quotas",
     "replicas",
@@ -476,6 +478,9 @@ class RootServer:
             shards=shards,
             calls=calls,
             sweep=sweep_of_shards,
+            orphans=OrphanSearch(
+                view=view, shards=shards, calls=calls, worker=self.workers["orphans"]
+            ),
             worker=self.workers["collector"],
             nearly_full=self._nearly_full,
             held=self._collection_suspended,

@@ -141,6 +141,11 @@ class FragmentIndex:
         for key, value in self._scan(start, b"G"):
             yield key[1:17], _u16.unpack_from(key, 17)[0], _decode(value)
 
+    def write_times(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, int]]:
+        """Yield the segment and `written_ns` of the fragments from `start` up to `end`, if any."""
+        for key, value in self._scan(b"F" + start, b"F" + end if end else b"G"):
+            yield key[1:17], _decode(value).written_ns
+
     def holding(self, segments: Collection[bytes]) -> list[bytes]:
         """Return those of the segments that may have a fragment on this disk."""
         return self._present(b"F", segments)

@@ -1,13 +1,14 @@
 """Maintenance of data segments: garbage collection, compaction and rewriting.
 
-collector    frees unreferenced segments in rounds
-sweep        finds candidates for garbage collection
-survey       finds the live chunks of segments
-compactor    rewrites the live chunks of mostly dead segments
-relocator    copies chunks to new segments and switches their references
-dispatcher   hands that copying to the storage nodes
-rechunker    rewrites file ranges that use only a small part of their chunks
-rewriter     re-encodes segments with the current erasure profile
-reencryptor  re-encrypts data with a new volume key and retires the old keys
-relinker     locates, after a restore, the chunks that have moved since the backup
+collector      frees unreferenced segments in rounds
+sweep          finds candidates for garbage collection
+orphan_search  has the storage nodes find unreferenced fragments
+survey         finds the live chunks of segments
+compactor      rewrites the live chunks of mostly dead segments
+relocator      copies chunks to new segments and switches their references
+dispatcher     hands that copying to the storage nodes
+rechunker      rewrites file ranges that use only a small part of their chunks
+rewriter       re-encodes segments with the current erasure profile
+reencryptor    re-encrypts data with a new volume key and retires the old keys
+relinker       locates, after a restore, the chunks that have moved since the backup
 """

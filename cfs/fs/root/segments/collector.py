@@ -44,6 +44,7 @@ from cfs.core.root.rates import growth
 from cfs.core.root.records import Phase, RoundRecord
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.segments.orphan_search import OrphanSearch
 from cfs.fs.root.segments.sweep import CONCURRENT_QUERIES, Shards, Sweep
 from cfs.fs.root.workers import Worker
 from cfs.net.ports import Calls
@@ -59,10 +60,7 @@ That is 2 GB of data, and about 10 ms for a shard to apply one entry. Rounds gro
 up to `commands.ROUND_SEGMENTS_MAX`.
 """
 PASS_ROUNDS_MAX = 64
-"""The most rounds in one pass, which share a grace period.
-
-A pass takes up to twice as many candidates as the previous one freed, so it grows with a backlog.
-"""
+"""The most rounds in one pass, which share a grace period."""
 OWED_MAX = (rounds.OPEN_ROUNDS_MAX - 2) * SEGMENTS_PER_ROUND
 """The most segments whose deletion is remembered for nodes that are down, counting full rounds.
 
@@ -100,6 +98,7 @@ class Collector:
         shards: Shards,
         calls: Calls,
         sweep: Sweep,
+        orphans: OrphanSearch,
         worker: Worker,
         period_s: float = PERIOD_S,
         nearly_full: Callable[[], bool] = lambda: False,
@@ -114,6 +113,7 @@ class Collector:
         self._shards = shards
         self._calls = calls
         self._sweep = sweep
+        self._orphans = orphans
         self._worker = worker
         self._period_s = period_s
         self._nearly_full = nearly_full
@@ -123,12 +123,13 @@ class Collector:
         self._wake = trio.Event()
         self._round_size = SEGMENTS_PER_ROUND
         self._freed = 0
-        self._freed_before_pass = 0
         self._queued: dict[bytes, None] = {}
 
     def wake(self) -> None:
-        """Start the next garbage collection pass now."""
+        """Start the next garbage collection pass, and a search for orphans, now."""
         self._wake.set()
+        if self._nodes_search:
+            self._orphans.request(urgent=True)
 
     def free(self, segments: Iterable[bytes]) -> None:
         """Queue data segments to be garbage-collected if unreferenced, regardless of their age.
@@ -143,6 +144,11 @@ class Collector:
 
         A failed round resumes from its record.
         """
+        async with open_tasks() as tasks:
+            tasks.start_soon(self._orphans.run)
+            await self._run_passes()
+
+    async def _run_passes(self) -> None:
         passes, sweep_at = 0, 0.0
         while True:
             woken = self._wake.is_set()
@@ -151,7 +157,8 @@ class Collector:
             try:
                 freed = self._freed
                 is_late = trio.current_time() >= sweep_at  # in case every pass frees something
-                due = woken or is_late or passes % SWEEP_EVERY == 0 or self._sweep.midway
+                is_midway = self._sweep.midway and not self._nodes_search
+                due = woken or is_late or passes % SWEEP_EVERY == 0 or is_midway
                 await self.collect(sweep=due)
                 if due:
                     sweep_at = trio.current_time() + SWEEP_EVERY * self._period_s
@@ -168,15 +175,15 @@ class Collector:
             await self._sleep(pause_s)
 
     async def _sleep(self, pause_s: float) -> None:
-        """Sleep between garbage collection passes, for less time if disks are nearly full.
+        """Sleep between garbage collection passes, until woken or for `pause_s`.
 
-        It lasts until woken or for `pause_s`; with nearly full disks, at most `HURRY_S`.
+        With nearly full disks, or orphans to collect, it lasts at most `HURRY_S`.
         """
         until = trio.current_time() + pause_s
         while not self._wake.is_set() and (left_s := until - trio.current_time()) > 0:
             with trio.move_on_after(min(left_s, HURRY_S)):
                 await self._wake.wait()
-            if self._nearly_full():
+            if self._nearly_full() or self._orphans.has_results:
                 return
 
     async def collect(self, *, sweep: bool) -> None:
@@ -194,9 +201,6 @@ class Collector:
         self._worker.state = "gathering"
         candidates = await self._gather(self._begin_pass(), sweep=sweep)
         if candidates:
-            # Another shard may still refer to a candidate; this query filters out most of those.
-            candidates = await self._sweep.unreferred(candidates)
-        if candidates:
             await self._withhold(candidates)
         for start in range(0, len(candidates), self._round_size):
             batch = candidates[start : start + self._round_size]
@@ -206,13 +210,12 @@ class Collector:
 
     def _begin_pass(self) -> int:
         """Return the number of segments that the next pass may collect."""
-        freed, self._freed_before_pass = self._freed - self._freed_before_pass, self._freed
         absent = not all(self._reachable(n) or self._is_gone(n) for n in self._storage_nodes())
         if absent and self._view.map.level < DISTRIBUTED_JOBS:
             return SEGMENTS_PER_ROUND  # rounds stay open for that node, and their number is limited
         size = int(SEGMENTS_PER_ROUND * growth(self._replica.state))
-        size = self._round_size = min(size, commands.ROUND_SEGMENTS_MAX)
-        return max(size, min(2 * freed, PASS_ROUNDS_MAX * size))
+        self._round_size = min(size, commands.ROUND_SEGMENTS_MAX)
+        return PASS_ROUNDS_MAX * self._round_size
 
     async def _collect_batch(self, candidates: list[bytes]) -> None:
         """Free the segments of one round, retrying without those that turn out to be in use."""
@@ -227,20 +230,31 @@ class Collector:
             candidates = free if len(free) < len(candidates) else []
 
     async def _gather(self, limit: int, *, sweep: bool) -> list[bytes]:
-        """Return about `limit` segments that are candidates for garbage collection.
+        """Return about `limit` candidates for garbage collection that no shard refers to now.
 
         Queued segments come first, then the shards' candidates, then orphans.
         """
         queued = list(self._queued)[:limit]
         for segment in queued:
             del self._queued[segment]
-        candidates = dict.fromkeys(queued)
-        if len(candidates) < limit:
-            candidates.update(dict.fromkeys(await self._sweep.noted(limit - len(candidates))))
+        free = dict.fromkeys(await self._sweep.unreferred(queued))
+        for _ in range(PASS_ROUNDS_MAX):
+            if len(free) >= limit:
+                break
+            page = await self._sweep.noted(min(self._round_size, limit - len(free)))
+            # A candidate stays listed while another shard refers to it. Stop at a page of those.
+            if not (new := await self._sweep.unreferred([s for s in page if s not in free])):
+                break
+            free.update(dict.fromkeys(new))
+        orphans = await self._find_orphans(max(ORPHANS_MIN, limit - len(free)), sweep=sweep)
+        return list(free | dict.fromkeys(await self._sweep.unreferred(orphans)))
+
+    async def _find_orphans(self, limit: int, *, sweep: bool) -> list[bytes]:
+        if not self._nodes_search:
+            return await self._sweep.orphans(limit) if sweep else []
         if sweep:
-            orphans = await self._sweep.orphans(max(ORPHANS_MIN, limit - len(candidates)))
-            candidates.update(dict.fromkeys(orphans))
-        return list(candidates)
+            self._orphans.request(urgent=False)
+        return self._orphans.take(limit)
 
     async def _drive(self, record: RoundRecord) -> list[bytes]:
         """Take one batch of data segments through the remaining phases of garbage collection.
@@ -351,6 +365,9 @@ class Collector:
                 "run cfs admin fsck and report this"
             )
         self._freed += len(record.segments)
+        self._orphans.discard(record.segments)
+        for segment in record.segments:  # a job that waits for them has queued them again
+            self._queued.pop(segment, None)
         if self.on_collected is not None:
             self.on_collected(record.segments)
 
@@ -372,6 +389,11 @@ class Collector:
         return sum(max(size, SEGMENTS_PER_ROUND) for size in sizes) <= OWED_MAX
 
     # --- lookups and remote calls
+
+    @property
+    def _nodes_search(self) -> bool:
+        """Whether the storage nodes search for orphans themselves."""
+        return self._view.map.level >= DISTRIBUTED_JOBS
 
     def _record(self, number: int) -> RoundRecord:
         if record := rounds.read_round(self._replica.state, number):
@@ -404,5 +426,7 @@ class Collector:
             assert isinstance(result, kind)
             answers.append(result)
 
-        await run_all(call_shard, range(self._view.map.shard_count), at_once=CONCURRENT_QUERIES)
+        processes = sum(node.role == Role.META for node in self._view.map.nodes)
+        at_once = max(CONCURRENT_QUERIES, processes // 2)
+        await run_all(call_shard, range(self._view.map.shard_count), at_once=at_once)
         return answers

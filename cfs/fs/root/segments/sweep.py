@@ -7,8 +7,9 @@ every pass), and fragments on storage nodes that no shard refers to (left by wri
 between upload and commit). Fragments younger than `AGE_MIN_S` are skipped, because their commit may
 be in flight. That heuristic only saves work; safety comes from condemnation.
 
-Storage nodes are listed page by page, and each page is read only once. So its segments are kept
-until the shards have been queried, and the unreferenced ones until the collector has taken them.
+From feature level 5, `orphan_search` finds the second kind. Below it, storage nodes are listed here
+page by page, and each page is read only once. So its segments are kept until the shards have been
+queried, and the unreferenced ones until the collector has taken them.
 """
 
 from __future__ import annotations

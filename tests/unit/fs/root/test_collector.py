@@ -13,14 +13,17 @@ import trio.testing
 from cfs.core.api import meta as meta_api
 from cfs.core.api import store
 from cfs.core.api.cluster import NodeState
+from cfs.core.api.garbage import FindOrphans, Orphans, contains
 from cfs.core.api.methods import Internal, InternalReply
 from cfs.core.api.scrub import ForgetEntries
 from cfs.core.errors import CfsError, Unavailable
+from cfs.core.kv import MemoryStore
 from cfs.core.meta import commands as shard_commands
-from cfs.core.meta import queries, results
+from cfs.core.meta import keys, queries, results
 from cfs.core.root import commands, rounds
 from cfs.core.root.records import Phase
 from cfs.fs.root.segments.collector import GRACE_S, HURRY_S, PERIOD_S, SWEEP_EVERY, Collector
+from cfs.fs.root.segments.orphan_search import OrphanSearch
 from cfs.fs.root.segments.sweep import Sweep
 from cfs.fs.root.workers import Worker
 from tests.unit.fs.root.test_service import Cluster
@@ -74,12 +77,12 @@ class FakeShards:
     async def call(self, group: int, method: str, request: Internal, *, timeout_s: float) -> Any:
         shard = self._shard(group)
         assert request.read
-        query = queries._QUERY.decode(request.command)
-        if isinstance(query, queries.Candidates):
-            rows = sorted(s for s in shard.noted if s > query.after)[: query.limit]
-        else:
-            rows = [s for s in query.segments if s not in shard.live]
-        return InternalReply(result=queries._ENCODER.encode(queries.Segments(tuple(rows))))
+        kv = MemoryStore()
+        for name in shard.noted:
+            kv.put(keys.candidate(name), b"")
+        for name in shard.live:
+            kv.put(keys.reference(name, 1, 0), b"")
+        return InternalReply(result=queries.answer(kv, request.command))
 
     async def command(self, group: int, command: Any, *, timeout_s: float) -> Any:
         await trio.lowlevel.checkpoint()
@@ -121,6 +124,10 @@ class Disks:
             ]
             return store.ListFragmentsReply(fragments=tuple(rows), end=True)
 
+        def orphans(_c: Any, request: FindOrphans, _p: Any) -> Orphans:
+            found = tuple(s for s in self.held[node] if not contains(request.referenced, s))
+            return Orphans(segments=found, scanned=len(self.held[node]), resume=b"")
+
         def forget(_c: Any, request: ForgetEntries, _p: Any) -> meta_api.Empty:
             self.withheld.setdefault(node, set()).update(request.segments)
             return meta_api.Empty()
@@ -128,6 +135,7 @@ class Disks:
         self._cluster.calls.handlers[node] = {
             "store.delete": delete,
             "store.list": listing,
+            "store.orphans": orphans,
             "store.forget": forget,
         }
 
@@ -153,11 +161,18 @@ class Bench:
         """Create a fresh data garbage collector, as a newly elected cluster leader would."""
         c = self.cluster
         sweep = Sweep(view=c.view, shards=self.shards, calls=c.calls)
+        self.orphans = OrphanSearch(
+            view=c.view, shards=self.shards, calls=c.calls, worker=Worker("orphans", "m1")
+        )
         return Collector(
             replica=c.replica, view=c.view, shards=self.shards, calls=c.calls, sweep=sweep,
             worker=self.worker, nearly_full=lambda: self.nearly_full,
-            held=lambda: self.held,
+            held=lambda: self.held, orphans=self.orphans,
         )  # fmt: skip
+
+    async def raise_level(self) -> None:
+        await self.cluster.replica.require().raise_level(5)
+        await self.cluster.replica.propose(commands.SetLevel(level=5))
 
     def rounds(self) -> list[Any]:
         return rounds.read_rounds(self.cluster.replica.state)
@@ -444,7 +459,7 @@ def test_the_worker_survives_failures(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("down", [False, True])
-def test_passes_grow_with_a_backlog_unless_a_node_is_down(tmp_path: Path, *, down: bool) -> None:
+def test_one_pass_frees_a_backlog_unless_a_node_is_down(tmp_path: Path, *, down: bool) -> None:
     async def scenario(b: Bench) -> None:
         garbage = {segment(n) for n in range(1, 5001)}
         b.disks.fill(*garbage)
@@ -456,8 +471,8 @@ def test_passes_grow_with_a_backlog_unless_a_node_is_down(tmp_path: Path, *, dow
         for _ in range(4):
             await b.collector.collect(sweep=False)
             freed.append(len(garbage - b.disks.held[3]))
-        assert freed == ([512, 1024, 1536, 2048] if down else [512, 1536, 3584, 5000])
-        assert trio.current_time() == 4 * GRACE_S
+        assert freed == ([512, 1024, 1536, 2048] if down else [5000] * 4)
+        assert trio.current_time() == (4 if down else 1) * GRACE_S
 
     run(tmp_path, scenario)
 
@@ -466,18 +481,71 @@ def test_at_level_5_a_down_node_neither_slows_nor_stops_collection(tmp_path, mon
     monkeypatch.setattr("cfs.fs.root.segments.collector.OWED_MAX", 1024)
 
     async def scenario(b: Bench) -> None:
-        await b.cluster.replica.require().raise_level(5)
-        await b.cluster.replica.propose(commands.SetLevel(level=5))
+        await b.raise_level()
         garbage = {segment(n) for n in range(1, 3001)}
         b.disks.fill(*garbage)
         b.shards.shards[0].noted = set(garbage)
         for old, new in ((NodeState.IN, NodeState.DOWN), (NodeState.DOWN, NodeState.IN)):
             change = commands.StateChange(2, old, new, False)
             await b.cluster.replica.propose(commands.SetStates(changes=(change,)))
+            if new == NodeState.IN:
+                await b.orphans.search()
             for _ in range(3):
                 await b.collector.collect(sweep=new == NodeState.IN)
             assert not b.disks.held[3]
             assert len(b.rounds()) == (2 if new == NodeState.DOWN else 0)
         assert not b.disks.all()
+
+    run(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("level_5", [False, True])
+def test_the_feature_level_decides_how_orphans_are_found(tmp_path, level_5):
+    async def scenario(b: Bench) -> None:
+        if level_5:
+            await b.raise_level()
+        for node in b.disks.held:
+            unused = "store.list" if level_5 else "store.orphans"
+            b.cluster.calls.handlers[node][unused] = lambda *_: pytest.fail("wrong method")
+        b.shards.shards[1].live = {segment(1)}
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(b.collector.run)
+            for number in (2, 3):
+                b.disks.fill(segment(1), segment(number))
+                await trio.sleep((SWEEP_EVERY + 2) * PERIOD_S)
+                assert b.disks.all() == {segment(1)}
+            b.disks.fill(segment(4))
+            b.collector.wake()
+            await trio.sleep(GRACE_S + 2 * HURRY_S)
+            assert b.disks.all() == {segment(1)}
+            nursery.cancel_scope.cancel()
+
+    run(tmp_path, scenario)
+
+
+def test_reported_orphans_are_kept_while_collection_is_held_or_if_referenced_since(tmp_path):
+    async def scenario(b: Bench) -> None:
+        await b.raise_level()
+        b.disks.fill(segment(1), segment(2))
+        await b.orphans.search()
+        b.held = True
+        await b.collector.collect(sweep=False)
+        assert b.disks.all() == {segment(1), segment(2)}
+        b.shards.shards[1].live, b.held = {segment(1)}, False
+        await b.collector.collect(sweep=False)
+        assert b.disks.all() == {segment(1)}
+
+    run(tmp_path, scenario)
+
+
+def test_a_segment_that_is_queued_again_during_its_round_is_collected_once(tmp_path):
+    async def scenario(b: Bench) -> None:
+        collected: list[bytes] = []
+        b.collector.on_collected = collected.extend
+        b.collector.free([segment(1)])
+        b.shards.before = lambda _command: b.collector.free([segment(1)])
+        for _ in range(2):
+            await b.collector.collect(sweep=False)
+        assert collected == [segment(1)]
 
     run(tmp_path, scenario)
