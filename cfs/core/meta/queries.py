@@ -19,6 +19,7 @@ from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import (
     check,
     collection,
+    index_check,
     keys,
     live,
     read,
@@ -149,7 +150,7 @@ class Found(msgspec.Struct, frozen=True, array_like=True):
 
 Query = (
     Candidates | Unreferred | Referred | Referrers | Name | Names
-    | check.EntryPage | check.InodePage | check.EntriesOf
+    | check.EntryPage | check.InodePage | check.EntriesOf | index_check.IndexPage
     | totals.UsageOf | totals.UsagePage | totals.CountPage
     | live.Live | reencryption.OldKeyQuery | seeding.GetTemplate | referenced.ListReferenced
 )  # fmt: skip
@@ -310,6 +311,7 @@ _HANDLERS: dict[type, Callable[[Reader, Any], Any]] = {
     check.EntryPage: check.entry_rows,
     check.InodePage: check.inode_rows,
     check.EntriesOf: check.missing,
+    index_check.IndexPage: index_check.page,
     totals.UsageOf: totals.usage_of,
     totals.UsagePage: totals.usage_page,
     totals.CountPage: totals.count_page,
