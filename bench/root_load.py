@@ -4,6 +4,9 @@ One metadata node runs in its own process. The others are tasks in this process,
 TLS connection: storage nodes (`bench.synthetic`) send heartbeats, clients ask for free space as
 often as a writing mount, and all follow the cluster map. There are no Raft followers and no file
 operations. The failed node reports its share of a petabyte, but only `--segments` are rebuilt.
+
+Cores are CPU seconds per second of the slowed clock. Raise `--slowdown` until the busiest seconds
+of copying reach the rate limit; otherwise this process is the bottleneck.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ import resource
 import tempfile
 import time
 from pathlib import Path
+from typing import NamedTuple
 
 import trio
 import trio.testing
@@ -55,6 +59,7 @@ GROUPS_PER_NODE = 20
 CLIENTS_PER_CERTIFICATE = 100
 RAW_BYTES = 10**15 * PROFILE.total // PROFILE.data
 IDLE_S = 5
+INTERVAL_S = 15
 TIMEOUT_S = 600
 
 
@@ -102,6 +107,24 @@ def serve_leader(directory, admissions, placement, slowdown, ready):
             ready.set()
 
     trio.run(serve, clock=trio.testing.MockClock(rate=1 / slowdown))
+
+
+class Sample(NamedTuple):
+    """The counters at one time, or their increase during an interval."""
+
+    seconds: float
+    cpu_s: float
+    answers: int
+    gib: float
+
+    def since(self, earlier):
+        return Sample(*(b - a for a, b in zip(earlier, self, strict=True)))
+
+    def __str__(self):
+        return (
+            f"{self.seconds:.1f} s, {self.answers / self.seconds:.0f} heartbeats and space "
+            f"queries/s, {self.gib / self.seconds:.2f} GiB/s, {self.cpu_s / self.seconds:.2f} cores"
+        )
 
 
 class Member:
@@ -237,9 +260,9 @@ class Driver:
         self.nodes[VICTIM].scope.cancel()
         await self.until(lambda m: m.node(VICTIM).state == NodeState.DOWN)
         await trio.sleep(1)
-        with self.phase("idle"):
+        async with self.phase("idle"):
             await trio.sleep(IDLE_S)
-        with self.phase("rebuild"):
+        async with self.phase("rebuild"):
             await self.admin("node_out", node=VICTIM)
             final = await self.until(
                 lambda m: not m.moves and not any(VICTIM in members for members in m.placement)
@@ -248,20 +271,30 @@ class Driver:
         received = self.stores.received
         print(f"{received.total() / 2**30:.0f} GiB rebuilt on {len(received)} nodes")
 
-    @contextlib.contextmanager
-    def phase(self, name):
-        def sample():
-            answers = sum(member.answers for member in (*self.nodes.values(), *self.clients))
-            return trio.current_time(), cpu_s(self.leader.pid), answers
+    def sample(self):
+        answers = sum(member.answers for member in (*self.nodes.values(), *self.clients))
+        gib = self.stores.received.total() / 2**30
+        return Sample(trio.current_time(), cpu_s(self.leader.pid), answers, gib)
 
-        before = sample()
-        yield
-        seconds, cpu, answers = (b - a for a, b in zip(before, sample(), strict=True))
-        print(
-            f"{name}: {seconds:.1f} s, {answers / seconds:.0f} heartbeats and space queries/s, "
-            f"{cpu / seconds:.2f} cores, peak {memory_mb(self.leader.pid, 'VmHWM'):.0f} MB",
-            flush=True,
-        )
+    @contextlib.asynccontextmanager
+    async def phase(self, name):
+        """Print the average load during the block, and that of its most demanding intervals."""
+        samples = [self.sample()]
+
+        async def watch():
+            while True:
+                await trio.sleep(1)
+                samples.append(self.sample())
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            yield
+            nursery.cancel_scope.cancel()
+        peak_mb = memory_mb(self.leader.pid, "VmHWM")
+        print(f"{name}: {self.sample().since(samples[0])}, peak {peak_mb:.0f} MB", flush=True)
+        if spans := [b.since(a) for a, b in zip(samples, samples[INTERVAL_S:], strict=False)]:
+            print(f"  fastest copying: {max(spans, key=lambda s: s.gib / s.seconds)}")
+            print(f"  most CPU: {max(spans, key=lambda s: s.cpu_s / s.seconds)}")
 
     async def admin(self, command, **arguments):
         await self.operator.call("root.admin", root.Admin(command=command, arguments=arguments))
