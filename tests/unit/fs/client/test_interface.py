@@ -16,6 +16,7 @@ IMPLEMENTED_IN_FILES = {
     "trust_left_s",
     "lease_epoch",
     "name_snapshots",
+    "restrict_links",
     "lend_to",
     "bursts",
 }

@@ -65,7 +65,11 @@ class Cluster:
     def open_moves(self) -> set[int]:
         return set()
 
-    async def settle(self, _context: JobContext) -> None:
+    def risks(self) -> list[int]:
+        offline = {n for n, s in self.states.items() if s in (NodeState.DOWN, NodeState.OUT)}
+        return [len(offline.intersection(group.members)) for group in self.lists()]
+
+    async def settle(self, _context: JobContext, _risk: int) -> None:
         await trio.lowlevel.checkpoint()
 
     async def propose(self, command: commands.SetStates) -> None:
@@ -160,7 +164,7 @@ def test_groups_endangered_by_a_second_failure_are_repaired_first() -> None:
     cluster.states[1] = NodeState.OUT
     batches = []
 
-    async def move(_: JobContext, wanted: list[commands.Replacement], _planned: Any) -> int:
+    async def move(_: JobContext, wanted: list[commands.Replacement], *_more: Any) -> int:
         await trio.lowlevel.checkpoint()
         batches.append({lists[w.group] for w in wanted})
         for w in wanted:
@@ -174,9 +178,8 @@ def test_groups_endangered_by_a_second_failure_are_repaired_first() -> None:
         await cluster.redundancy.repair(cast("Any", SimpleNamespace(spec={})), cluster.context)
 
     trio.run(main)
-    assert len(batches) == 4
     assert batches[0] == {(1, 2, 4), (1, 3, 5)}
-    assert (batches[1], batches[3]) == ({(1, 3, 5)}, {(1, 2, 4)})
+    assert batches[1:] == [{(1, 3, 5)}] * 2 + [{(1, 2, 4)}] * 2
 
 
 def test_groups_moved_by_another_job_are_replanned() -> None:
@@ -188,7 +191,9 @@ def test_groups_moved_by_another_job_are_replanned() -> None:
     lists = [(1, 2, 3)] * 2 * BATCH_GROUPS
     cluster.lists = lambda: [SimpleNamespace(members=m) for m in lists]  # type: ignore[method-assign]
 
-    async def move(_: JobContext, wanted: list[commands.Replacement], planned: list[Any]) -> int:
+    async def move(
+        _: JobContext, wanted: list[commands.Replacement], planned: list[Any], _risk: int
+    ) -> int:
         await trio.lowlevel.checkpoint()
         fresh = [w for w in wanted if lists[w.group] == planned[w.group].members]
         for w in fresh:
