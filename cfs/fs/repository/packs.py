@@ -24,6 +24,8 @@ from cfs.core.ids import Ino, shard_of
 from cfs.core.meta import keys, pages
 
 PACK, SEGMENT, UNUSED = b"\xffp", b"\xffs", b"\xffz"
+SHARDS_END = b"\xff\0"
+"""A key after the records of all shards, and before all other records."""
 LOST = bytes(16)
 """The pack id of extents whose data the cluster could not read. No segment has it either."""
 GAP_BYTES_MAX = 256 << 10

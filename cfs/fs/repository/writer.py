@@ -196,7 +196,7 @@ class Writer:
         body.volume_keys |= self._keys.volume_keys
         while True:
             await self._copy_batch(backup, tree, epochs)
-            if done := body.cursor >= packs.shard_prefix(header.shards):
+            if done := body.cursor >= packs.SHARDS_END:
                 header.data_bytes -= await drop_unused(tree, header.number)
                 await self._fetch_keys()  # the master key may have been replaced meanwhile
             body.root, header.master_key = tree.root, self._keys.master
@@ -294,6 +294,9 @@ class Writer:
             batch.cursor = (
                 prefix + page.records[-1][0] if page.more else packs.shard_prefix(shard + 1)
             )
+        if batch.cursor >= packs.shard_prefix(header.shards):
+            # After a metadata restore, the tree may have more shards than the cluster.
+            batch.cursor = packs.SHARDS_END
         return batch
 
 

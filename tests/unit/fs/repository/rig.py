@@ -88,9 +88,9 @@ class InlineStore(Store):
 class Rig:
     """Stands in for `Cluster` and its fragments, and remembers what each snapshot contained."""
 
-    def __init__(self, seed=0):
+    def __init__(self, seed=0, shards=1):
         self.rng = random.Random(seed)
-        self.world = World()
+        self.world = World(shards)
         self.objects = MemoryObjects()
         self.store = InlineStore(self.objects)
         self.fragments = self
@@ -140,9 +140,11 @@ class Rig:
 
     def drop_snapshots(self, keep=""):
         for name in sorted(self.snapshots.keys() - {keep}):
-            epoch, after = self.snapshots.pop(name), b""
-            while after := self.world.one(0, DropLocalSnapshot(epoch=epoch, after=after)).after:
-                pass
+            epoch = self.snapshots.pop(name)
+            for shard in range(len(self.world.kvs)):
+                command = DropLocalSnapshot(epoch=epoch, after=b"")
+                while after := self.world.one(shard, command).after:
+                    command = DropLocalSnapshot(epoch=epoch, after=after)
 
     async def back_up(self, **options):
         headers = await Writer(self, self.store, api.Target("memory"), Options(**options)).run()
@@ -164,7 +166,8 @@ class Rig:
     # --- the cluster
 
     def map(self):
-        return SimpleNamespace(name="rig", cluster_id=b"rig", site=0, shard_count=1, level=4)
+        count = len(self.world.kvs)
+        return SimpleNamespace(name="rig", cluster_id=b"rig", site=0, shard_count=count, level=4)
 
     async def read(self, source, at, length):
         self.before_read()
@@ -176,7 +179,7 @@ class Rig:
         yield lambda: bytes(length)
 
     async def call(self, _group, _method, request):
-        page = snapshot_records.read_page(self.world.kvs[0], request)
+        page = snapshot_records.read_page(self.world.kvs[request.shard], request)
         self.records_read += len(page.records)
         return page
 
@@ -188,11 +191,15 @@ class Rig:
                 )
             case api.BeginBackup(base=base):
                 self.drop_snapshots(base)
-                now, kv = next(self.clock), self.world.kvs[0]
+                now, kvs = next(self.clock), self.world.kvs
                 self.snapshots[name := str(now)] = LOCAL + now
-                self.world.one(0, TakeLocalSnapshot(epoch=LOCAL + now))
+                for shard in range(len(kvs)):
+                    self.world.one(shard, TakeLocalSnapshot(epoch=LOCAL + now))
                 live = (
-                    r for kind in snapshot_records.KINDS for r in kv.scan(kind, prefix_end(kind))
+                    r
+                    for kv in kvs
+                    for kind in snapshot_records.KINDS
+                    for r in kv.scan(kind, prefix_end(kind))
                 )
                 self.expected[name] = _logical((packs.tree_key(k), v) for k, v in live)
                 return api.BackupPoint(snapshot=name, taken_ms=now, settings=api.Settings())

@@ -30,6 +30,7 @@ from cfs.fs.root.backups.catalog import Destination, Schedule
 from cfs.fs.root.backups.scheduler import is_due
 from tests.model.shard_world import World, check
 from tests.unit.core.meta.test_meta_files import commit, file, segment
+from tests.unit.core.meta.test_meta_transactions import remote_directory
 from tests.unit.fs.repository.rig import KEYRING, Rig
 
 
@@ -291,3 +292,14 @@ def test_records_that_are_loaded_twice_count_once():
     for key in (keys.inode(9), keys.page(9, 0), keys.STATE):
         with pytest.raises(Malformed):
             loading.check(LoadRecords(shard=0, records=((key, b"\1junk"),)))
+
+
+@in_trio
+async def test_a_backup_drops_the_shards_that_a_metadata_restore_has_removed():
+    rig = Rig(shards=2)
+    for number in range(3 * writer.BATCH_RECORDS):
+        remote_directory(rig.world, b"%d" % number)
+    await rig.back_up()
+    rig.world, rig.snapshots = World(1), {}
+    assert (await rig.back_up()).inodes == 1
+    await rig.assert_intact()
