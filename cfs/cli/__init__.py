@@ -22,6 +22,7 @@ Mounts and files
     copy_job        starts the job of a clone or snapshot restore
     trees           compares two directory trees
     trash_entries   reads and purges the trash
+    trash_journals  recognises obsolete SQLite journals in the trash
     trash_search    finds the trash entries of a path
     undelete        restores entries from the trash
     recreated       recreates deleted directories

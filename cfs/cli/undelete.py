@@ -19,6 +19,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from cfs.cli import trash_journals
 from cfs.cli.calls import stored_path
 from cfs.cli.mount_control import MountControl
 from cfs.cli.mounted import MountedPath
@@ -106,6 +107,7 @@ class _Undelete:
         """`search` finds the rest of the trash, if `entries` are only those related to the path."""
         self._search = search
         self._root = place.root
+        self._top = place.inside
         self._entries = entries
         self._by_ino = {entry.ino: entry for entry in entries}
         self._plan = self._choose(place.inside)
@@ -124,6 +126,7 @@ class _Undelete:
         """
 
     def run(self) -> Outcome:
+        self._omit_obsolete_journals()
         order = sorted(self._plan)
         self._walk((n for n in order if not self._plan[n].is_note), finish=False)
         again = (n for n in order if self._plan[n].is_note or self._plan[n].is_directory)
@@ -154,6 +157,18 @@ class _Undelete:
         while ancestor is not None and (ancestor := self._by_ino.get(ancestor.parent)) is not None:
             plan[_names(ancestor.path)] = ancestor
         return plan
+
+    def _omit_obsolete_journals(self) -> None:
+        for journal in trash_journals.candidates(list(self._plan.values()), self._top):
+            entry = journal.entry
+            try:
+                with entry.trash_path.open("rb", buffering=0) as file:
+                    header = file.read(len(trash_journals.MAGIC))
+                    if not journal.is_obsolete(header, os.fstat(file.fileno()).st_mtime_ns):
+                        continue
+            except OSError as error:
+                self._fail(entry, error)
+            del self._plan[_names(entry.path)]
 
     def _was_begun(self, entry: Entry) -> bool:
         """Return whether a killed undelete left an unfinished directory at a trash entry's path."""

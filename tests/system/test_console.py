@@ -20,6 +20,7 @@ from cfs.fs.node import processes
 from tests.system.cluster import FULL, cfs, cfs_json, run, until
 from tests.system.conftest import running
 from tests.system.console import Api, chromium, confirm, show, sign_in_link, visit
+from tests.system.databases import check_databases, create_databases, delete_databases
 
 GROUPS = 16
 SMALL = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 1)
@@ -199,6 +200,12 @@ def test_a_deleted_tree_returns_with_its_owners_links_and_attributes(cluster, ap
     assert (top / "symbolic").read_text() == "kept"
     assert os.getxattr(top / "inner", "user.colour") == b"red"
     assert api.get("/trash", search="/tree")["entries"] == []
+
+    create_databases(databases := cluster.mount / "databases")
+    delete_databases(databases)
+    api.post("/trash/restore", path="/databases")
+    check_databases(databases)
+    cfs("trash", "empty", cluster.mount)
 
 
 def test_the_audit_log_covers_every_caller_and_keeps_names_as_text(cluster, api):

@@ -11,6 +11,7 @@ from cfs.cli.mounted import locate
 from cfs.cli.trash_entries import all_entries
 from tests.system import test_restores as unindexed
 from tests.system.cluster import LENIENT, cfs, until
+from tests.system.databases import check_databases, create_databases, delete_databases
 from tests.system.random_trees import describe, grow
 from tests.system.test_snapshots import admin
 
@@ -56,6 +57,17 @@ def test_a_tree_is_found_and_restored_without_a_scan(mount, monkeypatch):
     assert describe(top / "once", directory_times=False) == before
     cfs("trash", "empty", top)
     assert all_entries(mount) == []
+
+
+def test_databases_keep_their_commits(mount):
+    top = mount / "databases"
+    create_databases(top)
+    undelete.undelete_at(locate(top))
+    assert not (top / "wal-journal").exists()
+    delete_databases(top)
+    assert not undelete.undelete_at(locate(top)).failures
+    check_databases(top)
+    assert undelete.undelete_at(locate(top / "wal-journal")).restored
 
 
 @pytest.mark.acceptance

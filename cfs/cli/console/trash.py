@@ -14,6 +14,7 @@ from pathlib import Path
 
 import trio
 
+from cfs.cli import trash_journals
 from cfs.cli.trash_entries import Entry, parse_entry
 from cfs.cli.undelete import ONLY_BY_NAME
 from cfs.core.errors import FsError, NotFound, Refused
@@ -65,7 +66,7 @@ class DeletedTrees:
 
     async def restore(self, files: Files, path: str) -> int:
         """Restore a tree and return the number of its entries. Raises NotFound, Refused."""
-        tree = self._restorable(path)
+        tree = await _without_obsolete_journals(files, self._restorable(path))
         directories = [entry for entry in tree if entry.is_directory]
         new = {tree[0].parent: tree[0].parent}
         # A file's last name returns before its other hard links.
@@ -108,6 +109,20 @@ class DeletedTrees:
         if any(entry.had_quota or entry.file in outside for entry in tree):
             raise Refused(f"{path} had a quota, or hard links deleted elsewhere; use cfs undelete")
         return tree
+
+
+async def _without_obsolete_journals(files: Files, tree: list[Entry]) -> list[Entry]:
+    obsolete = set()
+    for journal in trash_journals.candidates(tree, tree[0].path):
+        attr = await files.lookup(TRASH, os.fsencode(journal.entry.trash_path))
+        handle = await files.open(attr.ino, os.O_RDONLY)
+        try:
+            header = bytes(await files.read(handle, 0, len(trash_journals.MAGIC)))
+        finally:
+            await files.release(handle)
+        if journal.is_obsolete(header, attr.mtime_ns):
+            obsolete.add(journal.entry)
+    return [entry for entry in tree if entry not in obsolete]
 
 
 async def _unpaced(_bytes: int) -> None:
