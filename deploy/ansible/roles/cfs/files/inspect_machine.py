@@ -17,6 +17,7 @@ machine = {
     "version": version if state == "installed" else "",
     "joined": list(joined),
     "disks": joined.get("storage", {}).get("storage", {}).get("disks", []),
+    "gateway_uid": files["gateway"].parent.stat().st_uid if "gateway" in joined else 0,
     "has_time_daemon": any(Path("/usr/lib/systemd/ntp-units.d").glob("*.list"))
     or Path("/usr/sbin/ntpd").exists(),
 }

@@ -24,6 +24,14 @@
     state: stopped
   when: "'gateway' in cfs_machine.joined"
 
+# The SMB gateway runs as root, so the user cfs must not be able to change its files. In the other
+# direction, cfs-gateway transfers the directory itself.
+- name: Transfer the gateway's directory to root
+  ansible.builtin.command:
+    argv: [chown, --recursive, "root:", /var/lib/cfs/gateway]
+  changed_when: true
+  when: cfs_serves_smb and cfs_machine.gateway_uid != 0
+
 - name: Start the existing metadata nodes
   ansible.builtin.systemd:
     name: cfs-meta
