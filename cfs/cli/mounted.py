@@ -7,11 +7,14 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
+from cfs.cli.calls import stored_path
+from cfs.core.api.snapshots import PATH_XATTR, ROOT_PREFIX
 from cfs.core.errors import Refused
 from cfs.fs.gateway.fuse.mount_table import KIND, mounts, resolved
 from cfs.fs.node.quantity import ConfigurationError
 
 SNAPSHOTS = ".snapshots"
+TRASH = Path(SNAPSHOTS, ".trash")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,7 +107,8 @@ def directory_of(path: Path) -> tuple[int, str]:
 def in_snapshot(place: MountedPath, name: str) -> Path:
     """Return where a file appears in a snapshot, even if it has since been deleted.
 
-    The snapshot is reached through the path's nearest existing ancestor.
+    The snapshot is reached through the path's nearest existing ancestor or, if its own directory
+    is gone, through the trash, which only root may enter.
 
     Raises Refused.
     """
@@ -117,7 +121,12 @@ def in_snapshot(place: MountedPath, name: str) -> Path:
                 if os.path.lexists(candidate):
                     return candidate
         if ancestor == place.root:
-            raise Refused(
-                f"the snapshot {name} does not contain {place.inside}; see 'cfs snapshot list'"
-            )
+            break
         ancestor = ancestor.parent
+    trash = place.root / TRASH
+    candidate = trash / f"{ROOT_PREFIX}{name}{place.inside}"
+    with contextlib.suppress(OSError):
+        top = os.getxattr(trash, PATH_XATTR + name).decode()
+        if Path(stored_path(place.inside)).is_relative_to(top) and os.path.lexists(candidate):
+            return candidate
+    raise Refused(f"the snapshot {name} does not contain {place.inside}; see 'cfs snapshot list'")

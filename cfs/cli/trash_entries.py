@@ -12,10 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from cfs.cli.mounted import SNAPSHOTS
+from cfs.cli.mounted import TRASH
 from cfs.core.errors import Refused
 
-TRASH = Path(SNAPSHOTS, ".trash")
 PURGE_BATCH = 2000
 """Trash entries purged per batch; their inode numbers must fit in one extended attribute."""
 

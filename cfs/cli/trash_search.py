@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from cfs.cli.mounted import MountedPath
-from cfs.cli.trash_entries import TRASH, Entry, parse_entry, scan
+from cfs.cli.mounted import TRASH, MountedPath
+from cfs.cli.trash_entries import Entry, parse_entry, scan
 from cfs.core.meta.keys import name_hash
 
 QUERY_COST = 8

@@ -204,6 +204,15 @@ def test_a_deleted_tree_returns_with_its_owners_links_and_attributes(cluster, ap
     delete_databases(databases)
     api.post("/trash/restore", path="/databases")
     check_databases(databases)
+
+    admin(cluster, "snapshot", "create", "of-tree", top)
+    shutil.rmtree(top)
+    cfs("sync", cluster.mount)
+    api.post("/snapshots/restore", name="of-tree", path="/databases", expect=404)
+    job = api.post("/snapshots/restore", name="of-tree", path="/tree")["id"]
+    admin(cluster, "admin", "job", "attach", job)
+    assert listing() == before
+    admin(cluster, "snapshot", "delete", "of-tree")
     cfs("trash", "empty", cluster.mount)
 
 

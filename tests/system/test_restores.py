@@ -14,7 +14,7 @@ import pytest
 from cfs.cli import undelete
 from cfs.cli.mounted import locate
 from cfs.core.ids import shard_of
-from tests.system.cluster import cfs, full, run
+from tests.system.cluster import cfs, full, make_accessible, run
 from tests.system.random_trees import damage, describe, grow
 from tests.system.test_snapshots import admin, take
 
@@ -201,3 +201,25 @@ def test_only_the_final_state_of_a_restore_has_to_fit_a_quota(cluster, mount):
 def test_a_plain_up_continues_the_cluster_as_it_is(cluster):
     cluster.up()
     assert (len(cluster.nodes("meta")), len(cluster.nodes("storage"))) == (1, 1)
+
+
+def test_root_restores_from_a_snapshot_whose_own_directory_is_gone(cluster, mount):
+    top, beside = mount / "above" / "top", mount / "above" / "top-beside"
+    top.parent.mkdir()
+    grow(top, random.Random(1), 8)
+    beside.touch()
+    before = describe(top)
+    cfs("snapshot", "create", "of-top", top, *admin(cluster))
+    shutil.rmtree(top.parent)
+    assert "does not contain" in cfs("snapshot", "restore", "of-top", beside, check=False).stderr
+    cfs("snapshot", "restore", "of-top", top)
+    assert describe(top) == before
+
+    (top / "later").touch()
+    assert "+ /later" in cfs("snapshot", "diff", top, "of-top").stdout
+    cfs("snapshot", "restore", "of-top", top)
+    assert describe(top) == before
+    make_accessible(mount)
+    hidden = mount / ".snapshots/.trash/@of-top"
+    assert hidden.is_dir()
+    assert "Permission denied" in run("ls", hidden, user=EVE, check=False).stderr

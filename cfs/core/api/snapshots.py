@@ -18,6 +18,13 @@ FAILBACK_PREFIX = "failback-"
 One of them has the path `/` and, as its scope, a copy of the other site's root directory:
 `/.snapshots/NAME` shows that copy.
 """
+ROOT_PREFIX = "@"
+"""`/.snapshots/.trash/@NAME`, which is not listed, is the root directory in the snapshot NAME.
+
+It lets root reach a snapshot whose own directory has been deleted.
+"""
+PATH_XATTR = "user.cfs.snapshot."
+"""With a snapshot's name appended, the xattr of the trash that holds the snapshot's path."""
 LOCAL = 1 << 31
 """The bit in a snapshot's epoch that marks it as site-local, that is, not replicated."""
 

@@ -98,6 +98,13 @@ class SnapshotView:
             raise FsError(errno.ESTALE, "the snapshot has been deleted")
         return self._epochs[slot]
 
+    async def of_subdirectory(self, name: bytes) -> Snapshot:
+        """Find a snapshot of a directory other than the root. Raises ENOENT."""
+        for entry, snapshot in await self._named_snapshots():
+            if entry.encode() == name and snapshot.path != "/":
+                return snapshot
+        raise FsError(errno.ENOENT)
+
     # --- names and attributes
 
     def snapdir_attr(self, directory: Attr) -> Attr:

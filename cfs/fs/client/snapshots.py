@@ -14,6 +14,7 @@ from typing import Protocol
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Caller
+from cfs.core.api.snapshots import PATH_XATTR, ROOT_PREFIX
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import access, link_notes
@@ -23,7 +24,7 @@ from cfs.fs.client import trash
 from cfs.fs.client.client import Client
 from cfs.fs.client.inodes.xattr_names import acl_xattr
 from cfs.fs.client.listing import Listed
-from cfs.fs.client.numbers import SNAPSHOT_BIT, slot_of, snapshot_ino
+from cfs.fs.client.numbers import SNAPSHOT_BIT, slot_of, slot_of_epoch, snapshot_ino
 from cfs.fs.client.snapshot_view import SnapshotView
 from cfs.fs.client.trash import TRASH, Trash
 
@@ -101,6 +102,9 @@ class Snapshots:
             return directory
         if name == b"..":
             return await self.names.getattr(directory.parent)
+        if parent == TRASH and name.startswith(ROOT_PREFIX.encode()):
+            snapshot = await self.snapshot_view.of_subdirectory(name[len(ROOT_PREFIX) :])
+            return await self.getattr(snapshot_ino(slot_of_epoch(snapshot.epoch), ROOT_INO))
         if parent == TRASH:
             return await self.trash.entry_attr(await self.trash.find(name))
         if parent == snapshot_ino(0, ROOT_INO) and name == trash.NAME:
@@ -121,6 +125,8 @@ class Snapshots:
         """Return an extended attribute of a snapshot inode or the trash directory."""
         attr = await self.getattr(ino)
         access.may_get_xattr(attr, name, caller)
+        if ino == TRASH and name.startswith(PATH_XATTR.encode()):
+            return (await self.snapshot_view.of_subdirectory(name[len(PATH_XATTR) :])).path.encode()
         if ino == TRASH:
             return await self.trash.getxattr(name)
         return (

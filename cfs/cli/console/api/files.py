@@ -7,6 +7,7 @@ import heapq
 import os
 import stat
 from contextlib import aclosing
+from pathlib import PurePath
 from typing import Annotated, Literal
 
 import msgspec
@@ -16,12 +17,13 @@ from cfs.cli.console.routing import Call, FilePath, Input, Name, Routes, duratio
 from cfs.cli.console.trash_reader import read_latest, read_tree
 from cfs.core.api import admin
 from cfs.core.api.meta import Attr
-from cfs.core.api.snapshots import GetSnapshots, is_local
+from cfs.core.api.snapshots import PATH_XATTR, ROOT_PREFIX, GetSnapshots, is_local
 from cfs.core.api.trees import CloneTree
 from cfs.core.errors import FsError, Malformed, NotFound, Refused
 from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
 from cfs.fs.client.trash import NAME as TRASH_NAME
+from cfs.fs.client.trash import TRASH
 
 routes = Routes()
 ROWS_MAX = 500
@@ -286,12 +288,16 @@ async def _walk(files: Files, names: list[bytes]) -> Attr | None:
 
 
 async def _in_snapshot(files: Files, snapshot: str, path: str) -> Attr:
-    """Find a path in a snapshot through its nearest existing ancestor, as `cfs` does."""
+    """Find a path in a snapshot as `cfs.cli.mounted.in_snapshot` does."""
     names, name = _components(path), os.fsencode(snapshot)
     if name not in {TRASH_NAME, b".", b"..", _SNAPSHOTS}:
         for depth in reversed(range(len(names) + 1)):
             if attr := await _walk(files, [*names[:depth], _SNAPSHOTS, name, *names[depth:]]):
                 return attr
+    if attr := await _walk(files, [_SNAPSHOTS, TRASH_NAME, ROOT_PREFIX.encode() + name, *names]):
+        top = await files.getxattr(TRASH, PATH_XATTR.encode() + name)
+        if PurePath("/", stored_path(path)).is_relative_to(top.decode()):
+            return attr
     raise NotFound(f"the snapshot {snapshot} does not contain {path}; see the list of snapshots")
 
 
