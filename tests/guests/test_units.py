@@ -248,3 +248,24 @@ def test_everything_returns_after_a_power_cut(guest):
     guest.boot()
     wait_for_data(guest, "/cfs")
     assert guest.output(f"systemctl is-active {UNITS}").split() == ["active"] * 4
+
+
+def test_shard_processes_stop_and_start_with_the_metadata_unit(guest, application):
+    guest.run("cfs admin upgrade finish; cfs node processes a 2")
+    wait_for_log(guest, "cfs admin shards list --json", '"leader": "a/2"')
+    child = "$(cut -d' ' -f1 /var/lib/cfs/meta/processes/*/run.pid | head -1)"
+    assert guest.output(f"cat /proc/{child}/cgroup").endswith("/cfs-meta.service")
+    guest.run(f"kill -KILL {child}; cp /root/data /cfs/killed; sync /cfs/killed")
+    guest.run("systemctl stop cfs-meta")
+    assert guest.show("cfs-meta", "Result") == "success"
+    assert guest.output("journalctl --boot -u cfs-meta").count("shard_process_failed") == 1
+    application("with-processes", "cfs-mount.service", "/cfs")
+    guest.run("systemctl start cfs-meta with-processes")
+    guest.reboot()
+    assert failures(guest.journal(-1)) == []
+    assert "shard_process_failed" not in guest.output("journalctl --boot -u cfs-meta")
+    assert guest.output("stat -c %s /cfs/with-processes-stopped") == "3000000"
+    guest.cut_power()
+    guest.boot()
+    wait_for_data(guest, "/cfs")
+    guest.run("cmp /root/data /cfs/killed; cfs admin fsck")

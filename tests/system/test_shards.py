@@ -154,7 +154,7 @@ def _use_a_spread_bucket(cluster, s3):
     assert all(f"p{number}/.s3-" in trash for number in range(10)), trash
 
 
-def _keep_busy(directory, done):
+def keep_busy(directory, done):
     while not done.is_set():
         run("sh", "-c", "mkdir $$ && cd $$ && seq 500 | xargs touch", cwd=directory, timeout=300)
 
@@ -183,7 +183,7 @@ def test_a_busy_tree_spreads_over_added_shards_and_nodes(tmp_path):
         admin(cluster, "trash", "keep", "1d")
         with ThreadPoolExecutor() as pool:
             users = [pool.submit(_unpack_repeatedly, homes[u], u, archive, done) for u in homes]
-            busy = pool.submit(_keep_busy, scratch, done)
+            busy = pool.submit(keep_busy, scratch, done)
             try:
                 leader = shards(cluster)[0]["leader"]
                 grow(cluster, 4, "--detach")

@@ -8,6 +8,7 @@ import pytest
 
 from cfs.fs.backup.format import manifest_checksum
 from tests.system.cluster import Cluster, cfs, until
+from tests.system.test_shards import directory_in, grow, shards
 from tests.system.test_sites import logged, until_same, until_seen
 
 pytestmark = pytest.mark.acceptance
@@ -113,3 +114,20 @@ def test_the_secondary_follows_a_restored_primary(sites, tmp_path):
     write(a, "new")
     catch_up(a, b)
     assert not (b.mount / "lost").exists()
+
+
+@pytest.mark.parametrize("restored", ["primary", "secondary"])
+def test_a_site_that_is_restored_with_fewer_shards_catches_up(sites, tmp_path, restored):
+    a, b = sites
+    site, added = a if restored == "primary" else b, len(shards(a))
+    back_up(site, tmp_path)
+    grow(a, added + 1)
+    (late := directory_in(added, a.mount) / "late").write_bytes(b"late" * 50_000)
+    write(a, restored)
+    catch_up(a, b)
+    restore(site, tmp_path)
+    catch_up(a, b)
+    assert late.exists() == (site is b)
+    for cluster in sites:
+        assert len(shards(cluster)) == added + 1
+        admin(cluster, "admin", "fsck")
