@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 
 import trio
@@ -78,7 +78,8 @@ class ClientNode:
         await nursery.start(process.pool.run)
         await nursery.start(process.view.run)
         nursery.start_soon(process.renew)
-        with process.pool.starting():
+        # A remount inherits open files, so it waits at a limit like any running client.
+        with nullcontext() if adopt else process.pool.starting():
             if wait_s:
                 await wait_for_cluster(self._reach_leader, wait_s)
             else:
