@@ -163,8 +163,11 @@ def test_file_data_does_not_travel_by_tcp(rig):
 
 
 def test_the_status_shows_what_each_link_uses(rig):
-    sys.stdout.write(rig.admin("admin", "links") + (status := rig.admin("status")))
-    assert re.search(r"RDMA: on 2 of 2 nodes; their connections: [1-9]\d* rdma", status)
+    summary = r"RDMA: on 2 of 2 nodes; their connections: [1-9]\d* rdma"
+    until(  # the nodes count every 5 s of the guest's slow clock
+        lambda: re.search(summary, rig.admin("status")), seconds=120, what="RDMA in the status"
+    )
+    sys.stdout.write(rig.admin("admin", "links"))
     links = rig.links(rig.client.address)
     assert set(links) == {("meta", "rdma"), ("storage", "rdma")}
     assert links["meta", "rdma"]["members"] == ["client"]
