@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 
 import trio
@@ -78,13 +78,15 @@ class ClientNode:
         await nursery.start(process.pool.run)
         await nursery.start(process.view.run)
         nursery.start_soon(process.renew)
-        if wait_s:
-            await wait_for_cluster(self._reach_leader, wait_s)
-        else:
-            await process.view.refresh()
-        return await connect(
-            process, nursery, self._register, adopt, exclusive=exclusive, disk=self._disk
-        )
+        # A remount inherits open files, so it waits at a limit like any running client.
+        with nullcontext() if adopt else process.pool.starting():
+            if wait_s:
+                await wait_for_cluster(self._reach_leader, wait_s)
+            else:
+                await process.view.refresh()
+            return await connect(
+                process, nursery, self._register, adopt, exclusive=exclusive, disk=self._disk
+            )
 
     async def _reach_leader(self) -> None:
         await self.process.view.refresh()
