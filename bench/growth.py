@@ -23,8 +23,6 @@ from bench.growth_jobs import JOBS, LAYOUTS
 GROWTH_MAX = 1.5
 RESOLUTION_S = 0.2
 """Smaller CPU times are mostly noise, and are rounded up to this before they are compared."""
-BUSY_CORES = 0.3
-"""A result is marked with † unless the rest of the machine is known to have used less."""
 FILES_MIN = 1000
 
 
@@ -106,8 +104,7 @@ def print_table(jobs, sizes, results):
 
 def cell(results, key):
     if cost := results.get(key):
-        quiet = cost.other_cores is not None and cost.other_cores < BUSY_CORES
-        return f"{cost.cpu_s:.1f} s, {cost.memory_mb:.0f} MB" + ("" if quiet else " †")
+        return f"{cost.cpu_s:.1f} s, {cost.memory_mb:.0f} MB"
     return "failed" if key in results else "not run"
 
 

@@ -34,7 +34,7 @@ class Cost(NamedTuple):
     written_mb: float
     """The bytes that the metadata node passed to write calls."""
     other_cores: float | None = None
-    """The load of the rest of the machine meanwhile, which inflates the job's CPU time."""
+    """The load of the rest of the machine meanwhile, which can inflate the job's CPU time."""
 
 
 class Cluster:
