@@ -68,6 +68,13 @@ def wait_for_leaders(cluster, *names):
     until(balanced, seconds=WAIT_S, what=lambda: seen)
 
 
+def wait_until_down(cluster, *names):
+    def down():
+        return {n.name for n in fetch(cluster.state / "admin").nodes if n.state == "down"}
+
+    until(lambda: down() == set(names), seconds=WAIT_S, what=down)
+
+
 def child_directory(cluster, name):
     (directory,) = (cluster.state / name / "processes").iterdir()
     return directory
@@ -185,6 +192,7 @@ def test_nothing_is_lost_when_a_process_or_a_node_dies_under_load(tmp_path):
             progress()
             kill_node(cluster, "meta1")
             progress()
+        wait_until_down(cluster, "meta1", "meta1/2")
         status = fetch(cluster.state / "admin")
         assert (status.health, status.meta_survives) == ("degraded", 0)
         assert not any("meta1/2" in problem for problem in status.problems)
@@ -200,11 +208,7 @@ def test_nothing_is_lost_when_a_process_or_a_node_dies_under_load(tmp_path):
             in admin(cluster, "admin", "drill", "node", "meta3", "--outage=20s", "--yes").stdout
         )
         admin(cluster, "node", "revoke", "--name", "meta2")
-
-        def down():
-            return {n.name for n in fetch(cluster.state / "admin").nodes if n.state == "down"}
-
-        until(lambda: down() == {"meta2", "meta2/2"}, seconds=WAIT_S, what=down)
+        wait_until_down(cluster, "meta2", "meta2/2")
 
 
 @pytest.mark.acceptance
