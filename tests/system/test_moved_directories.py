@@ -27,10 +27,11 @@ def views(cluster, other, request):
 @pytest.mark.parametrize("target", ["done", "todo"])
 def test_a_moved_directory_can_be_moved_again(views, target):
     here, there = views
-    (here / "todo/job/part").mkdir(parents=True)
-    (there / "todo/job").rename(there / "doing/job")
-    (here / "doing/job").rename(here / target / "finished")
-    assert (there / target / "finished/part").is_dir()
+    for finished in map(str, range(full(50, 2))):  # the kernel's retry races with the eviction
+        (here / "todo/job/part").mkdir(parents=True)
+        (there / "todo/job").rename(there / "doing/job")
+        (here / "doing/job").rename(here / target / finished)
+        assert (there / target / finished / "part").is_dir()
 
 
 def test_a_moved_directory_is_found_while_its_old_parent_is_busy(views):

@@ -8,6 +8,9 @@ the kernel has forgotten the inode.
 
 The wait is limited for two reasons. The invalidation needs the old parent's lock, which the caller
 may hold until its retry. And an open or working directory is not forgotten at all.
+
+The kernel's lock is not fair, so the retry can take it again before the invalidation runs. The
+caller's next LOOKUP, which walks the path without that lock, therefore waits too.
 """
 
 from __future__ import annotations
@@ -28,6 +31,10 @@ WAIT_S = 0.5
 """How long one LOOKUP waits for the kernel to forget a moved directory."""
 WAITS_MAX = 4
 """The number of LOOKUPs that wait: a call and its retry may each revalidate, then look up."""
+RETRY_WAIT_S = 0.1
+"""How long a retry waits for the invalidation that its first attempt has blocked."""
+RETRIES_MAX = 1024
+"""The most threads whose retry is expected; a thread may exit without one."""
 
 
 @dataclass(slots=True)
@@ -47,6 +54,7 @@ class Aliases:
         self._names: dict[int, Name] = {}
         self._inodes: dict[Name, int] = {}
         self._evictions: dict[int, _Eviction] = {}
+        self._retries: dict[int, _Eviction] = {}
         self._limiter = trio.CapacityLimiter(THREADS)
 
     def given(self, attr: Attr, parent: int, name: bytes) -> None:
@@ -75,7 +83,7 @@ class Aliases:
             return False
         return known[0] != parent or ino in self._evictions
 
-    async def evict(self, ino: int, parent: int) -> bool:
+    async def evict(self, ino: int, parent: int, thread: int) -> bool:
         """Make the kernel forget a directory that is now in `parent`; return whether it did."""
         old = self._names[ino]
         eviction = self._evictions.setdefault(ino, _Eviction(trio.Event()))
@@ -89,7 +97,21 @@ class Aliases:
             await eviction.forgotten.wait()
         if eviction.waits >= WAITS_MAX:
             self._evictions.pop(ino, None)
+        elif not eviction.forgotten.is_set():
+            self._retries[thread] = eviction
+            if len(self._retries) > RETRIES_MAX:
+                del self._retries[next(iter(self._retries))]
         return eviction.forgotten.is_set()
+
+    def expects_retry(self, thread: int) -> bool:
+        """Return whether a thread's last LOOKUP left an eviction unfinished."""
+        return thread in self._retries
+
+    async def before_retry(self, thread: int) -> None:
+        """Wait briefly for the eviction that a thread's last LOOKUP left unfinished, if any."""
+        if eviction := self._retries.pop(thread, None):
+            with trio.move_on_after(RETRY_WAIT_S):
+                await eviction.forgotten.wait()
 
     def _place(self, ino: int, name: Name) -> None:
         self._remove(ino)

@@ -33,6 +33,8 @@ class Names(Handlers):
         caller = self.caller(request)
         if self.reopening.expects(request.pid):
             return self._lookup(self._find_and_keep, parent, name, caller, request.pid)
+        if self.aliases.expects_retry(request.pid):
+            return self._lookup(self.files.lookup, parent, name, caller, request.pid)
         if caller is None and self.files.is_absent(parent, name):
             # fast path: a negative lookup precedes every file creation
             timeout_s = self.entries.grant_timeout(parent, name, self.attr_s(parent), raced=None)
@@ -67,13 +69,14 @@ class Names(Handlers):
         self, find: Callable[..., Awaitable[Attr]], parent: int, name: bytes,
         caller: Caller | None, thread: int,
     ) -> bytes:  # fmt: skip
+        await self.aliases.before_retry(thread)
         try:
             attr = await find(parent, name, caller=caller)
             for _ in range(LOOKUP_ATTEMPTS_MAX):
                 moved = attr.ino
                 if not self.aliases.has_moved(moved, parent, name):
                     break
-                if not await self.aliases.evict(moved, parent):
+                if not await self.aliases.evict(moved, parent, thread):
                     self.entries.retry_spent(thread)
                 attr = await find(parent, name, caller=caller)
                 if attr.ino == moved:
