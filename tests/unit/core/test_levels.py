@@ -161,3 +161,22 @@ def test_new_commands_and_fields_declare_their_level() -> None:
         if getattr(kind, "LEVEL", 1) == 1
     }
     assert sorted(first) == Path(__file__).with_name("first_level.txt").read_text().splitlines()
+
+
+def later_additions() -> list[str]:
+    """List the fields that each level after the first added to each replicated command."""
+    lines = []
+    for group, commands in (("root", root_commands.AnyCommand), ("shard", shard_commands.Command)):
+        for kind in levels.contained_structs(commands):
+            first = getattr(kind, "LEVEL", 1)
+            since = dict.fromkeys(kind.__struct_fields__, first) | levels.later_fields(kind)
+            for level in {first, *since.values()} - {1}:
+                fields = (name for name in since if since[name] == level)
+                lines.append(" ".join([str(level), group, kind.__name__, *fields]))
+    return sorted(lines)
+
+
+def test_released_levels_are_frozen() -> None:
+    """Only lines of an unreleased level may be added to the file, or changed in it."""
+    recorded = Path(__file__).with_name("later_levels.txt").read_text().splitlines()
+    assert later_additions() == recorded
