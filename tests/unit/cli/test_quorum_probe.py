@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
 
@@ -33,7 +34,7 @@ def ask(offline: set[int], *, voters: tuple[int, ...] = (1, 2, 3), answer_s: flo
 
     process: Any = SimpleNamespace(
         leader=SimpleNamespace(call=leader),
-        pool=SimpleNamespace(call=call),
+        pool=SimpleNamespace(call=call, starting=nullcontext),
         view=SimpleNamespace(
             epoch=1, name_of="m{}".format,
             map=SimpleNamespace(groups=(ShardPlacement(group=0, voters=voters),)),

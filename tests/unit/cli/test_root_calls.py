@@ -1,6 +1,7 @@
 """Tests that a failed cluster management RPC raises one plain error that callers can catch."""
 
 import signal
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -19,7 +20,9 @@ def call_fake_leader(monkeypatch, tmp_path, method, refuse):
         await trio.sleep_forever()
 
     process = SimpleNamespace(
-        pool=SimpleNamespace(run=run), leader=SimpleNamespace(call=refuse), view=None
+        pool=SimpleNamespace(run=run, starting=nullcontext),
+        leader=SimpleNamespace(call=refuse),
+        view=None,
     )
     monkeypatch.setattr("cfs.fs.node.process.Process", lambda _directory: process)
     calls.call_root(tmp_path, method, None)
