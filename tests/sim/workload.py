@@ -202,7 +202,7 @@ class World:
 def name_in(shard: int, shards: int, stem: bytes) -> bytes:
     """Return a name for a top-level directory that is placed in `shard`."""
     names = (b"%s.%d" % (stem, n) for n in range(1000))
-    return next(n for n in names if home_of_directory(ROOT, n, shards, spread=False) == shard)
+    return next(n for n in names if home_of_directory(ROOT, n, shards) == shard)
 
 
 class Worker:

@@ -56,7 +56,7 @@ def init(
     profile: Annotated[str, typer.Option(help="Erasure coding profile: DATA+PARITY.")] = "2+1",
     shards: Annotated[
         int,
-        typer.Option(help="Number of metadata shards at first. 1 keeps inode numbers below 2^32."),
+        typer.Option(help="Initial number of metadata shards. 1 keeps inode numbers below 2^32."),
     ] = SHARD_COUNT,
     groups: Annotated[
         int, typer.Option(help="Initial number of placement groups.")

@@ -98,7 +98,7 @@ def up(
         typer.Option(help="Erasure coding profile. Default: 2+1, or 4+2 from six storage nodes."),
     ] = "",
     shards: Annotated[
-        int | None, typer.Option(help=f"Metadata shards at first. Default: {SHARD_COUNT}.")
+        int | None, typer.Option(help=f"Initial metadata shards. Default: {SHARD_COUNT}.")
     ] = None,
     groups: Annotated[
         int | None, typer.Option(help=f"Initial placement groups. Default: {PLACEMENT_COUNT}.")

@@ -93,7 +93,7 @@ def collected(draft: Draft, command: Collected) -> Gone:
     _check_ids(command.segments)
     in_use = referenced_among(draft, command.segments)
     gone = sorted(set(command.segments) - in_use)
-    _add_deleted(draft, [run for run in _runs(gone) if not _covers(draft, *run)])
+    add_deleted(draft, [run for run in _runs(gone) if not _covers(draft, *run)])
     for segment in gone:
         if draft.get(keys.condemned(segment)) is not None:
             draft.delete(keys.condemned(segment))
@@ -131,12 +131,8 @@ def is_deleted(kv: Reader, segment: bytes) -> bool:
     return _covers(kv, session, sequence, sequence)
 
 
-def add_deleted_range(draft: Draft, session: int, first: int, last: int) -> None:
-    """Record a range of segments as deleted, merging it with the ranges that it touches."""
-    _add_deleted(draft, [(session, first, last)])
-
-
-def _add_deleted(draft: Draft, ranges: list[_Range]) -> None:
+def add_deleted(draft: Draft, ranges: Collection[_Range]) -> None:
+    """Record ranges of segments as deleted, merging them with the ranges that they touch."""
     touched: set[_Range] = set()
     for session, first, last in ranges:
         below = _range_at_or_below(draft, session, first)

@@ -80,8 +80,7 @@ def set_shard_count(draft: Draft, command: SetShardCount) -> Done:
 
 def add_deleted(draft: Draft, command: AddDeleted) -> Done:
     """Merge ranges of deleted segments into those of the shard."""
-    for session, first, last in command.ranges:
-        collection.add_deleted_range(draft, session, first, last)
+    collection.add_deleted(draft, command.ranges)
     return Done()
 
 

@@ -80,7 +80,7 @@ class Transactions:
     def _home(self, leader: ShardLeader, op: meta.Create) -> int:
         if not leader.spreader.spreads(op.parent):
             return leader.shard
-        return home_of_directory(op.parent, op.name, self._shard_count(), spread=True)
+        return home_of_directory(op.parent, op.name, self._shard_count())
 
     async def attempt(self, leader: ShardLeader, session: int, seq: int, op: Any) -> OpResult:
         """Make one attempt at a cross-shard operation.

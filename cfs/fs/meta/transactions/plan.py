@@ -64,14 +64,8 @@ class Plan:
         return position
 
 
-def home_of_directory(parent: int, name: bytes, shard_count: int, *, spread: bool) -> int:
-    """Choose the metadata shard of a new directory's inode.
-
-    Directories follow their parent; those at the top, and any with `spread`, are distributed
-    over all shards by a hash of parent and name.
-    """
-    if parent != ROOT_INO and not spread:
-        return shard_of(Ino(parent))
+def home_of_directory(parent: int, name: bytes, shard_count: int) -> int:
+    """Choose the metadata shard of a new directory that is spread, by a hash of parent and name."""
     digest = blake2b(parent.to_bytes(8, "big") + name, digest_size=8).digest()
     return int.from_bytes(digest, "big") % shard_count
 

@@ -69,9 +69,7 @@ class NodeCommands:
 
     async def _out(self, request: admin.NodeOut, _by: str) -> admin.NodeName:
         nodes = [record.node for record in self._replica.nodes() if not record.node.parent]
-        node = self._find(request.node).node
-        # The name of a node that is out can be reused.
-        node = next((n for n in reversed(nodes) if n.name == request.node), node)
+        node = self._find_newest(request.node)
         if node.state != NodeState.OUT:
             self._check_replaceable(node, nodes)
             # As after the grace period, the node is back in service if it returns.
@@ -99,10 +97,7 @@ class NodeCommands:
 
     async def _processes(self, request: admin.NodeProcesses, _by: str) -> admin.ProcessAddresses:
         levels.require(levels.META_PROCESSES, self._replica.require().level, "cfs node processes")
-        node = self._find(request.node).node
-        # The name of a node that is out can be reused.
-        newest_first = (record.node for record in reversed(self._replica.nodes()))
-        node = next((n for n in newest_first if n.name == request.node), node)
+        node = self._find_newest(request.node)
         self._check_processes(node, request)
         await self._replica.propose(
             commands.SetProcesses(
@@ -218,6 +213,12 @@ class NodeCommands:
     def _profile(self) -> admin.CurrentProfile:
         profile = self._replica.cluster().profile
         return admin.CurrentProfile(profile=f"{profile.data}+{profile.parity}")
+
+    def _find_newest(self, wanted: int | str) -> Node:
+        """Find the latest node with a name, because that of a node that is out can be reused."""
+        first = self._find(wanted).node
+        nodes = (record.node for record in reversed(self._replica.nodes()))
+        return next((n for n in nodes if n.name == wanted and not n.parent), first)
 
     def _find(self, wanted: int | str) -> NodeRecord:
         for record in self._replica.nodes():

@@ -261,7 +261,7 @@ def test_planning_a_move_waits_for_a_directory_being_created():
         count = len(world.groups)
         name = next(
             name for name in (b"new%d" % n for n in range(99))
-            if home_of_directory(1, name, count, spread=True) == 1
+            if home_of_directory(1, name, count) == 1
         )  # fmt: skip
         blocked, answer = hold_finishes(world)
         async with trio.open_nursery() as nursery:
