@@ -44,7 +44,7 @@ from cfs.fs.node import logs
 from cfs.fs.node.meta_node import MetaNode
 from cfs.fs.node.process import GC_THRESHOLDS
 from cfs.fs.root.bootstrap import Plan, create_cluster
-from cfs.fs.root.keys.vault import Vault
+from cfs.fs.root.runtime.vault import Vault
 from cfs.net.certificates import make_request, new_key
 from cfs.net.identity import Identity
 from cfs.net.pool import Pool

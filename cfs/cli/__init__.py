@@ -12,7 +12,7 @@ Reaching the cluster
     calls           sends one request to the root leader
     quorum_probe    fails a request early if the cluster has no quorum
     waiting         polls until a transient condition has passed
-    settling        waits until clients and gateways have a changed setting
+    propagation     waits until clients and gateways have a changed setting
 
 Mounts and files
     mount_options   mount options and their fstab syntax

@@ -11,11 +11,11 @@ from typing import Annotated
 
 import typer
 
-from cfs.fs.backup.directory import Directory
-from cfs.fs.backup.port import Objects
 from cfs.fs.bucket.port import Account
 from cfs.fs.node.configuration import ConfigurationError, S3Section
 from cfs.fs.node.saved_text import read_secret
+from cfs.fs.recovery.directory import Directory
+from cfs.fs.recovery.port import Objects
 
 _FOREIGN = re.compile(r"[A-Za-z][\w.+-]*:")
 """Matches a URL scheme or a `host:` prefix."""

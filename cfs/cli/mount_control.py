@@ -1,6 +1,6 @@
 """Sends control requests to a running mount daemon, whichever FUSE implementation it uses.
 
-`cfs.fs.gateway.fuse.orders` defines the requests.
+`cfs.fs.gateway.fuse.control_requests` defines the requests.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from cfs.core.errors import Refused
-from cfs.fs.gateway.fuse.orders import ATTRIBUTE, ControlRequest
+from cfs.fs.gateway.fuse.control_requests import ATTRIBUTE, ControlRequest
 
 
 class MountControl:

@@ -12,16 +12,16 @@ from cfs.cli.backup_store import check_directory, read_account, report_proxy
 from cfs.cli.calls import stored_path
 from cfs.cli.output.meter import Meter
 from cfs.core.api import backup as api
-from cfs.fs.backup.connection import cluster_of
+from cfs.fs.backup.directory import LocalObjects
+from cfs.fs.backup.manifest import Keyring, derive_key
+from cfs.fs.backup.store import Objects, Store
 from cfs.fs.bucket.port import Account, parse_url
 from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.process import configuration_of
 from cfs.fs.readiness.drill import open_admin
-from cfs.fs.repository.directory import LocalObjects
-from cfs.fs.repository.manifest import Keyring, derive_key
-from cfs.fs.repository.store import Objects, Store
-from cfs.fs.root.jobs.pace import Pace
-from cfs.fs.root.keys.master import fingerprint
+from cfs.fs.recovery.connection import cluster_of
+from cfs.fs.root.cluster.keys.master import fingerprint
+from cfs.fs.root.runtime.jobs.pace import Pace
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from cfs.cli.mount_control import open_control
 from cfs.cli.mounted import SNAPSHOTS
 from cfs.core.errors import Refused
 from cfs.fs.client.numbers import identity
-from cfs.fs.gateway.fuse.orders import ControlRequest, bit_of
+from cfs.fs.gateway.fuse.control_requests import ControlRequest, bit_of
 
 COMPARE_BYTES = 1 << 20
 WALKED_ENTRIES = 256

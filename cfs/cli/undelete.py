@@ -28,7 +28,7 @@ from cfs.cli.trash_entries import Entry, all_entries, oldest_first, purge, remov
 from cfs.cli.trash_search import Search
 from cfs.core.api.annex import TRASHED_PREFIX
 from cfs.core.errors import NotFound, Refused
-from cfs.fs.gateway.fuse.orders import ControlRequest
+from cfs.fs.gateway.fuse.control_requests import ControlRequest
 
 POLL_S = 0.1
 _SCRATCH = ".cfs-taking-over-"

@@ -14,7 +14,8 @@ Proposals to the root group pass `check`. A shard that is behind the cluster rai
 (`cfs.fs.meta.shard.leader`). A group raises its level with an entry in its own log
 (`EntryKind.LEVEL`), so all replicas switch at the same index; a replica that does not support the
 level stops there with an explicit error. `TABLE` lists the features of each level. See
-`cfs.fs.root.upgrade` for raising a cluster's level and `docs/design/formats.md` for adding a field.
+`cfs.fs.root.cluster.upgrade` for raising a cluster's level and `docs/design/formats.md` for adding
+a field.
 """
 
 from __future__ import annotations

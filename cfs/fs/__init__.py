@@ -7,7 +7,7 @@ membership  enrolment, heartbeats and the cluster map, for every process
 store       the storage node
 meta        the metadata node: Raft host and shard service
 data        uploads and downloads of segments
-repository  full backups in a bucket or directory
+backup      full backups in a bucket or directory
 client      `Files`, the VFS: sessions, leases, caches and write-back
 index       the file index: names and attributes in Parquet, queried with DuckDB
 root        the root group's service: placement, repair, jobs and site replication
@@ -15,7 +15,7 @@ gateway     protocol servers on top of `Files`
 metrics     Prometheus metrics and alert rules
 node        assembly and configuration of processes
 upgrade     the root-owned agent that carries out canary upgrades
-backup      metadata backups, and restores of both kinds of backup
+recovery    metadata backups, and restores of both kinds of backup
 api         the public Python API
 readiness   the production checklist, disaster drills and the benchmark
 """

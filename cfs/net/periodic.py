@@ -2,7 +2,7 @@
 
 A worker supplies a single step. This module supplies the pause between steps and the handling of
 failures, so that no worker swallows an error or floods the log with the same one. Long work that
-needs progress and must survive a leader change is a job instead (`cfs.fs.root.jobs`).
+needs progress and must survive a leader change is a job instead (`cfs.fs.root.runtime.jobs`).
 Protocol timers (Raft ticks, heartbeats, lease renewals) and event-driven tasks keep their own time.
 """
 

@@ -13,10 +13,10 @@ import pytest
 
 from cfs.cli.commands.up import free_port
 from cfs.core.errors import NotFound, Refused
-from cfs.fs.backup.directory import Directory
-from cfs.fs.backup.port import Objects
 from cfs.fs.bucket.client import S3Bucket
 from cfs.fs.bucket.port import Account
+from cfs.fs.recovery.directory import Directory
+from cfs.fs.recovery.port import Objects
 
 
 @pytest.fixture(scope="module")

@@ -56,9 +56,9 @@ from cfs.fs.meta.shard.freezer import Freezer
 from cfs.fs.meta.shard.read_barrier import ReadBarrier
 from cfs.fs.meta.state.state import State
 from cfs.fs.meta.transactions import plan
-from cfs.fs.root.segments.collector import Collector
-from cfs.fs.root.segments.compactor import Compactor
 from cfs.fs.root.sites.source import Source
+from cfs.fs.root.storage.segments.collector import Collector
+from cfs.fs.root.storage.segments.compactor import Compactor
 from cfs.fs.store.volume import VolumeLog
 from tests.sim import next_version
 

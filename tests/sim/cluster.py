@@ -23,8 +23,8 @@ from cfs.core.root import commands, records
 from cfs.core.root.sites import SECRET_FOLLOWS
 from cfs.fs.membership.directory import Membership
 from cfs.fs.root.bootstrap import map_after
-from cfs.fs.root.jobs.repair_scheduler import lacks_fragments
-from cfs.fs.root.keys.vault import Vault
+from cfs.fs.root.runtime.vault import Vault
+from cfs.fs.root.storage.placement.repair_scheduler import lacks_fragments
 from tests.sim.clocks import EPOCH_NS
 from tests.sim.engine import inside
 from tests.sim.loans import FakeEngine

@@ -251,7 +251,7 @@ def _admin(admin, _version):
     admin.BY_NAME["motto"] = admin.BY_REQUEST[Motto] = row
 
 
-@changes("cfs.fs.root.upgrade")
+@changes("cfs.fs.root.cluster.upgrade")
 def _upgrade(upgrade, _version):
     class Upgrade(upgrade.Upgrade):
         def __init__(self, *arguments):

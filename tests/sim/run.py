@@ -165,7 +165,7 @@ class Run:
         set_in_all_versions("cfs.fs.meta.shard.reaper", GATHER_S=0.0)
         for name, value in options.plan.items():
             setattr(self.plan, name, value)
-        set_in_all_versions("cfs.fs.root.segments.collector", GRACE_S=self.plan.grace_s)
+        set_in_all_versions("cfs.fs.root.storage.segments.collector", GRACE_S=self.plan.grace_s)
         self.speed_up_reclamation(random.Random(f"{seed}/space"))
         own_every = random.Random(f"{seed}/outcomes").choice((1, 2, 16))
         set_in_all_versions("cfs.fs.meta.replicas.applier", OWN_EVERY=own_every)
@@ -192,16 +192,18 @@ class Run:
     def speed_up_reclamation(rng: random.Random) -> None:
         """Shorten space reclamation delays to seconds; safety must not depend on them."""
         set_in_all_versions(
-            "cfs.fs.root.segments.compactor",
+            "cfs.fs.root.storage.segments.compactor",
             PERIOD_S=rng.choice((0.5, 2.0)),
             STILL_S=rng.choice((0.0, 1.0, 4.0)),
             BRIEF_S=rng.choice((0.0, 0.5)),
             THIN_BYTES=rng.choice((1, 100_000)),
         )
-        set_in_all_versions("cfs.fs.root.segments.sweep", AGE_MIN_S=rng.choice((1, 5)))
+        set_in_all_versions("cfs.fs.root.runtime.sweep", AGE_MIN_S=rng.choice((1, 5)))
         # Small windows make the few segments of a simulation span several of them.
-        set_in_all_versions("cfs.fs.root.placement.listing", MEMBER_ROWS_MAX=rng.choice((2, 512)))
-        set_in_all_versions("cfs.fs.root.segments.orphan_search", WINDOW_BLOCKS=2)
+        set_in_all_versions(
+            "cfs.fs.root.storage.placement.listing", MEMBER_ROWS_MAX=rng.choice((2, 512))
+        )
+        set_in_all_versions("cfs.fs.root.storage.segments.orphan_search", WINDOW_BLOCKS=2)
 
     async def run(self) -> None:
         cluster, report = self.cluster, self.report

@@ -29,7 +29,7 @@ from cfs.core.root import rounds
 from cfs.core.root.records import Phase
 from cfs.fs.client.names import RENAME_EXCHANGE
 from cfs.fs.gateway.s3.objects.routes import suppress_errno
-from cfs.fs.root.shard_growth import ShardGrowth
+from cfs.fs.root.namespace.shard_growth import ShardGrowth
 from tests.sim import checks, run
 from tests.sim.cluster import Cluster, Shape
 from tests.sim.engine import simulate

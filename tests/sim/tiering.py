@@ -13,7 +13,7 @@ import trio
 
 from cfs.core.errors import CfsError, Refused, Unavailable
 from cfs.core.ids import ROOT_INO
-from cfs.fs.root.health.detector import used_of
+from cfs.fs.root.cluster.health.detector import used_of
 from cfs.fs.store.tier import inventory, objects
 from tests.sim import buckets
 from tests.sim.cluster import Cluster, Shape

@@ -7,7 +7,7 @@ import signal
 import time
 from pathlib import Path
 
-from cfs.fs.root.health.status import TOTALS_AGE_S
+from cfs.fs.root.cluster.health.status import TOTALS_AGE_S
 from tests.system.cluster import LENIENT, cfs, full, until
 
 

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from cfs.fs.backup.format import manifest_checksum
+from cfs.fs.recovery.format import manifest_checksum
 from tests.system.cluster import Cluster, cfs, until
 from tests.system.test_shards import directory_in, grow, shards
 from tests.system.test_sites import logged, until_same, until_seen

@@ -8,7 +8,7 @@ import pytest
 from cfs.cli import trees
 from cfs.cli.mount_control import open_control
 from cfs.fs.gateway.fuse.comparisons import COMPARISONS_MAX
-from cfs.fs.gateway.fuse.orders import ControlRequest
+from cfs.fs.gateway.fuse.control_requests import ControlRequest
 from tests.system.random_trees import damage, grow
 from tests.system.test_full_backup import SMALL, command
 

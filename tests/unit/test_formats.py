@@ -38,14 +38,14 @@ from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.meta.log import log_owner
 from cfs.fs.meta.log.wal import Wal
 from cfs.fs.meta.log.wal_format import Kind, Record, encode_batch, segment_header
+from cfs.fs.root.access import s3 as s3_commands
+from cfs.fs.root.access import smb as smb_commands
+from cfs.fs.root.access.api_tokens import read_tokens
+from cfs.fs.root.access.gateways import read_registry
+from cfs.fs.root.access.nfs import read_exports
 from cfs.fs.root.backups.catalog import read_contents
-from cfs.fs.root.commands import s3 as s3_commands
-from cfs.fs.root.commands import smb as smb_commands
-from cfs.fs.root.commands.api_tokens import read_tokens
-from cfs.fs.root.commands.nfs import read_exports
-from cfs.fs.root.gateways import read_registry
-from cfs.fs.root.keys.vault import Vault
-from cfs.fs.root.tier import settings as tier_settings
+from cfs.fs.root.runtime.vault import Vault
+from cfs.fs.root.storage.tier import settings as tier_settings
 from cfs.fs.store import identity, index, ledger
 from cfs.fs.store.tier.objects import decode_owner
 from cfs.net import frame, hello, token, wrapping
@@ -70,7 +70,7 @@ LITERAL = re.compile(
 """Matches a version constant that a module defines as a literal."""
 ELSEWHERE = {
     "cfs.fs.meta.state.tracker": "test_recovery_point",
-    "cfs.fs.repository.manifest": "test_repository",
+    "cfs.fs.backup.manifest": "test_repository",
     "cfs.fs.gateway.fuse.kernel.handover": "test_relay",
     "cfs.fs.root.reports.stored": "test_reports",
     "cfs.fs.gateway.nfs.handles": "test_nfs_formats",
@@ -261,15 +261,15 @@ SPECIMENS = {
         lambda data: log_owner._expected_log_id(Memory("note", data)),
     ),
     "cfs.fs.meta.log.wal_format": (lambda: log(Record(9, 1, ["later"])), replay),
-    "cfs.fs.root.gateways": secret_table("gateways", read_registry),
-    "cfs.fs.root.commands.api_tokens": secret_table("api-tokens", read_tokens),
-    "cfs.fs.root.commands.nfs": secret_table("nfs", read_exports),
+    "cfs.fs.root.access.gateways": secret_table("gateways", read_registry),
+    "cfs.fs.root.access.api_tokens": secret_table("api-tokens", read_tokens),
+    "cfs.fs.root.access.nfs": secret_table("nfs", read_exports),
     "cfs.fs.root.backups.catalog": secret_table("backups", read_contents),
-    "cfs.fs.root.commands.s3": (
+    "cfs.fs.root.access.s3": (
         lambda: Vault(KEY, ENTROPY).wrap_named("s3", b"\x92\x02\xa5later"),
         s3_table,
     ),
-    "cfs.fs.root.commands.smb": (
+    "cfs.fs.root.access.smb": (
         lambda: Vault(KEY, ENTROPY).wrap_named("smb", b"\x92\x02\xa5later"),
         lambda blob: smb_commands.read_table(
             SimpleNamespace(
@@ -284,7 +284,7 @@ SPECIMENS = {
     ),
     "cfs.fs.store.index": (lambda: kept(b"\x03"), fragments),
     "cfs.core.segment.stub": (lambda: kept(b"\x02" + bytes(30)), stored(Stub.decode)),
-    "cfs.fs.root.tier.settings": secret_table(
+    "cfs.fs.root.storage.tier.settings": secret_table(
         "tier", lambda vault, _state: tier_settings.decode(vault.unwrap_named())
     ),
     "cfs.fs.store.tier.objects": (

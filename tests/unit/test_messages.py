@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from cfs.fs.root.health import conditions
-from cfs.fs.root.segments import relinker
+from cfs.fs.root.cluster.health import conditions
+from cfs.fs.root.storage.segments import relinker
 from cfs.fs.store import engine, stats
 
 TOP = Path(__file__).parents[2]

@@ -1,4 +1,4 @@
-"""`cfs admin backup`: back up the metadata to a directory or bucket; see `cfs.fs.backup`."""
+"""`cfs admin backup`: back up the metadata to a directory or bucket; see `cfs.fs.recovery`."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ from cfs.core.errors import (
     Corrupt,
     Refused,
 )
-from cfs.fs.backup.directory import Directory
-from cfs.fs.backup.format import (
+from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.node.process import Process, configuration_of
+from cfs.fs.node.quantity import parse_rate
+from cfs.fs.recovery.directory import Directory
+from cfs.fs.recovery.format import (
     MASTER_KEY,
     find_master_key,
     read_manifest,
     root_state,
     save_master_key,
 )
-from cfs.fs.backup.port import Objects
-from cfs.fs.backup.writer import Backup, require_external
-from cfs.fs.membership.directory import NodeDirectory
-from cfs.fs.node.process import Process, configuration_of
-from cfs.fs.node.quantity import parse_rate
-from cfs.fs.root.jobs.pace import Pace
+from cfs.fs.recovery.port import Objects
+from cfs.fs.recovery.writer import Backup, require_external
+from cfs.fs.root.runtime.jobs.pace import Pace
 from cfs.net.tasks import open_tasks
 
 

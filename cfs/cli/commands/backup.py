@@ -1,4 +1,4 @@
-"""`cfs backup`: full backups of the file system; see `cfs.fs.repository`.
+"""`cfs backup`: full backups of the file system; see `cfs.fs.backup`.
 
 The commands do the copying themselves, so a directory is one on this machine. Only scheduled
 backups run inside the cluster.
@@ -32,19 +32,19 @@ from cfs.core.api import admin
 from cfs.core.api.annex import ANNEX
 from cfs.core.api.backup import ReportBackup
 from cfs.core.errors import Corrupt, Malformed, NotFound, Refused
-from cfs.fs.backup.connection import cluster_of
-from cfs.fs.backup.writer import require_external
+from cfs.fs.backup import manifest, retention
+from cfs.fs.backup.contents import Contents, Restored
+from cfs.fs.backup.prune import Pruned
+from cfs.fs.backup.prune import prune as prune_repository
+from cfs.fs.backup.store import Damaged, Store, gather
+from cfs.fs.backup.verify import Verifier
+from cfs.fs.backup.writer import Options, Writer, incompleteness
 from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.quantity import parse_duration, parse_rate
 from cfs.fs.readiness.drill import open_admin
-from cfs.fs.repository import manifest, retention
-from cfs.fs.repository.contents import Contents, Restored
-from cfs.fs.repository.prune import Pruned
-from cfs.fs.repository.prune import prune as prune_repository
-from cfs.fs.repository.store import Damaged, Store, gather
-from cfs.fs.repository.verify import Verifier
-from cfs.fs.repository.writer import Options, Writer, incompleteness
-from cfs.fs.root.jobs.progress import amount
+from cfs.fs.recovery.connection import cluster_of
+from cfs.fs.recovery.writer import require_external
+from cfs.fs.root.runtime.jobs.progress import amount
 from cfs.net.clocks import format_duration, format_time
 
 app = typer.Typer(
@@ -397,11 +397,11 @@ async def _open(store: Store, keys: Keys, number: int | None) -> manifest.Manife
 async def _restore(directory: Path, contents: Contents, paths: tuple[str, str] | None) -> Restored:
     # These import the file system client, which is slow and which other commands do not need.
     if paths is None:
-        from cfs.fs.backup.whole_restore import WholeRestore  # noqa: PLC0415
+        from cfs.fs.recovery.full_restore import FullRestore  # noqa: PLC0415
 
         async with open_admin(directory) as process:
-            return await WholeRestore(process, contents).run()
-    from cfs.fs.backup.path_restore import restore_path  # noqa: PLC0415
+            return await FullRestore(process, contents).run()
+    from cfs.fs.recovery.path_restore import restore_path  # noqa: PLC0415
 
     return await restore_path(directory, contents, *paths)
 

@@ -28,9 +28,9 @@ from cfs.cli.output.screen import Console, one_line, quoted
 from cfs.core.api import admin
 from cfs.core.api.admin import Job
 from cfs.core.errors import DeadlineExceeded, Refused, Retryable
-from cfs.fs.gateway.fuse.orders import ControlRequest
+from cfs.fs.gateway.fuse.control_requests import ControlRequest
 from cfs.fs.node.quantity import parse_rate, rate_text
-from cfs.fs.root.jobs.progress import progress_text
+from cfs.fs.root.runtime.jobs.progress import progress_text
 
 POLL_S = 0.5
 WATCH_S = 1.0

@@ -27,7 +27,7 @@ from cfs.cli.commands.jobs import ADMIN, Detach, Directory, MaxRate, resume_or_s
 from cfs.cli.output.backups import old_keys
 from cfs.cli.output.report import Events, Json, report
 from cfs.cli.output.screen import one_line
-from cfs.cli.settling import wait_for_clients
+from cfs.cli.propagation import wait_for_clients
 from cfs.core.api import admin
 from cfs.core.errors import Malformed, Refused
 from cfs.fs.membership.directory import NodeDirectory

@@ -15,7 +15,7 @@ from cfs.cli.mounted import path_inside
 from cfs.cli.output.gateways import print_table
 from cfs.cli.output.report import Json, report
 from cfs.cli.output.screen import one_line
-from cfs.cli.settling import wait_for_exports
+from cfs.cli.propagation import wait_for_exports
 from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.gateways import GATEWAYS_LEVEL

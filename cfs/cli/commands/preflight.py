@@ -22,18 +22,18 @@ from cfs.cli.saved_key import SavedKey, read_saved_key
 from cfs.core.api import admin
 from cfs.core.errors import Refused
 from cfs.core.kv import Reader
-from cfs.fs.backup.directory import Directory as BackupDirectory
-from cfs.fs.backup.port import Objects
-from cfs.fs.backup.writer import export_root_state
+from cfs.fs.backup import manifest, store
+from cfs.fs.backup.directory import LocalObjects
+from cfs.fs.backup.tree import Tree
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.discovery import mount_of
 from cfs.fs.node.process import configuration_of
 from cfs.fs.node.quantity import parse_duration
 from cfs.fs.readiness.drill import open_admin
-from cfs.fs.repository import manifest, store
-from cfs.fs.repository.directory import LocalObjects
-from cfs.fs.repository.tree import Tree
+from cfs.fs.recovery.directory import Directory as BackupDirectory
+from cfs.fs.recovery.port import Objects
+from cfs.fs.recovery.writer import export_root_state
 
 if TYPE_CHECKING:
     from cfs.fs.readiness.checklist import Verdict

@@ -15,16 +15,16 @@ from cfs.cli.node_files import acting_as_owner
 from cfs.cli.output.meter import Meter
 from cfs.cli.output.report import Events, report
 from cfs.core.errors import NotFound, Refused
-from cfs.fs.backup.format import (
+from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.node import processes
+from cfs.fs.recovery.format import (
     find_master_key,
     read_manifest,
     root_state,
 )
-from cfs.fs.backup.newer_map import adopt_map
-from cfs.fs.backup.quorum import open_survivor, require_all_groups
-from cfs.fs.backup.restore import require_empty, restore_node
-from cfs.fs.membership.directory import NodeDirectory
-from cfs.fs.node import processes
+from cfs.fs.recovery.newer_map import adopt_map
+from cfs.fs.recovery.quorum import open_survivor, require_all_groups
+from cfs.fs.recovery.restore import require_empty, restore_node
 from cfs.net.wrapping import MASTER_KEY_BYTES
 
 

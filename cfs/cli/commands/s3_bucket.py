@@ -18,7 +18,7 @@ from cfs.cli.location import ADMIN, Administrator
 from cfs.cli.mounted import locate
 from cfs.cli.output.report import Json, report
 from cfs.cli.output.screen import Console, one_line
-from cfs.cli.settling import wait_for_gateways
+from cfs.cli.propagation import wait_for_gateways
 from cfs.core.api import admin
 from cfs.core.api.root import GetVolumeKeys
 from cfs.core.errors import FsError, Refused

@@ -76,7 +76,7 @@ def with_version_warning(cluster: Status) -> Status:
     """Add the mixed-versions warning to a status if the leader is too old to report it."""
     if len({node.heartbeat.version for node in cluster.nodes if node.heartbeat}) < 2:
         return cluster
-    from cfs.fs.root.health import conditions  # noqa: PLC0415 - only during an upgrade
+    from cfs.fs.root.cluster.health import conditions  # noqa: PLC0415 - only during an upgrade
 
     if any(line.startswith(conditions.MIXED) for line in cluster.problems):
         return cluster

@@ -17,7 +17,7 @@ from cfs.cli.output.screen import one_line
 from cfs.cli.waiting import poll_while
 from cfs.core.api import admin
 from cfs.fs.node.quantity import parse_duration
-from cfs.fs.root.jobs.progress import progress_text
+from cfs.fs.root.runtime.jobs.progress import progress_text
 
 app = typer.Typer(help="Start, check and finish a rolling upgrade.", no_args_is_help=True)
 

@@ -20,7 +20,7 @@ from cfs.cli.output.screen import one_line
 from cfs.cli.output.totals import size
 from cfs.core.errors import Refused
 from cfs.fs.data.cache_directory import LOW_WATERMARK
-from cfs.fs.gateway.fuse.orders import ControlRequest
+from cfs.fs.gateway.fuse.control_requests import ControlRequest
 from cfs.fs.gateway.fuse.warmup import PART_BYTES, PARTS_MAX, Part, WarmupReply
 from cfs.fs.node.discovery import mount_of
 

@@ -3,8 +3,8 @@
 To add a command:
 
 1. Add its request, reply and row here.
-2. Add its handler to a `table`, such as the one in `cfs.fs.root.commands.admin`. That module also
-   lists the commands that a secondary site refuses. `cfs.fs.root.server` merges all tables.
+2. Add its handler to a `table`, such as the one in `cfs.fs.root.runtime.dispatcher`. That module
+   also lists the commands that a secondary site refuses. `cfs.fs.root.server` merges all tables.
 3. If it changes the cluster, the handler proposes a command from `cfs.core.root.commands`. Add a
    new one to `AnyCommand` there and to `_APPLY` in `cfs.core.root.machine`, with a new `LEVEL` and
    its line in `cfs.core.levels.TABLE`.

@@ -25,9 +25,9 @@ from cfs.core.api.annex import SetExempt as SetExempt
 from cfs.core.api.attr import Attr as Attr
 from cfs.core.api.attr import Caller as Caller
 from cfs.core.api.attr import Entry as Entry
-from cfs.core.api.holding import Acquire as Acquire
-from cfs.core.api.holding import Release as Release
-from cfs.core.api.holding import ReserveInos as ReserveInos
+from cfs.core.api.lease_operations import Acquire as Acquire
+from cfs.core.api.lease_operations import Release as Release
+from cfs.core.api.lease_operations import ReserveInos as ReserveInos
 from cfs.core.api.locking import GetLock as GetLock
 from cfs.core.api.locking import GetLockReply as GetLockReply
 from cfs.core.api.locking import Lock as Lock

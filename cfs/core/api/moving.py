@@ -1,7 +1,7 @@
 """Messages that move fragments between storage nodes: list, fetch, fence and drop.
 
-The root leader directs the move (`cfs.fs.root.placement.mover`), and the data goes directly from
-node to node. Two fragments are identical if their digests match. A digest is a hash of the
+The root leader directs the move (`cfs.fs.root.storage.placement.mover`), and the data goes directly
+from node to node. Two fragments are identical if their digests match. A digest is a hash of the
 fragment's geometry and of every block checksum.
 """
 

@@ -1,7 +1,7 @@
 """Messages with which the root leader has storage nodes copy chunks into a new segment.
 
 The request determines every byte of the new segment, so a second node can verify the work of the
-first. See `cfs.fs.root.segments.dispatcher`.
+first. See `cfs.fs.root.storage.segments.dispatcher`.
 """
 
 from __future__ import annotations

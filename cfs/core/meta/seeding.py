@@ -2,7 +2,7 @@
 
 It has every snapshot, refuses deleted segments and retired keys, and has a share of zero in every
 quota. Code that visits all shards therefore needs no special case for added ones.
-`cfs.fs.root.shard_growth` sends the commands, each of which may arrive late or twice.
+`cfs.fs.root.namespace.shard_growth` sends the commands, each of which may arrive late or twice.
 """
 
 from __future__ import annotations

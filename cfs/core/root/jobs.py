@@ -5,7 +5,8 @@
 
 A job is *over* when done or cancelled: nothing changes it any more, and only the newest
 `OVER_KEPT` of those are remembered. Each kind of job is implemented elsewhere
-(`cfs.fs.root.jobs.jobs`): this module stores its spec, cursor and progress as opaque values.
+(`cfs.fs.root.runtime.jobs.jobs`): this module stores its spec, cursor and progress as opaque
+values.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@
 both places. `switch` lets the list name the target, at an epoch that storage nodes then require of
 writers. A list that is longer than the profile needs, since that was changed, is *cut*: its last
 member leaves by a switched move that has no target; reversing that makes it a member again.
-`cfs.fs.root.placement.mover` copies, fences, verifies and deletes the fragments.
+`cfs.fs.root.storage.placement.mover` copies, fences, verifies and deletes the fragments.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Each additional *shard process* has a node record of its own, with `Node.parent` set, because Raft
 and RPC address it like a node. A surplus one is only marked as draining here;
-`cfs.fs.root.placement.processes` moves its replicas and then removes it.
+`cfs.fs.root.storage.placement.processes` moves its replicas and then removes it.
 """
 
 from __future__ import annotations

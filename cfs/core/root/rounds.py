@@ -4,7 +4,7 @@
         └────────> WITHDRAWING ────────> closed     (DELETING closes when nothing is pending)
 
 Numbers are never reused, so a shard that hears of a closed round knows it is over. What a round
-means to a shard is `cfs.core.meta`; `cfs.fs.root.segments.collector` drives it.
+means to a shard is `cfs.core.meta`; `cfs.fs.root.storage.segments.collector` drives it.
 """
 
 from __future__ import annotations

@@ -1,16 +1,15 @@
-"""Metadata backup, restore and quorum recovery, and the restore of full backups.
+"""Full backups in a bucket or a directory (a *repository*); see docs/design/backup.md.
 
-format      the layout of a backup; reading and verifying it
-writer      takes a backup of a running cluster
-restore     creates a metadata node from a backup
-newer_map   updates a backup's data placement from a storage node's cluster map
-quorum      makes a surviving metadata node the only voter
-port        the interfaces of backup stores and progress displays
-directory   a backup store in a local directory
-
-Full backups (`cfs.fs.repository`):
-
-connection     connects a `cfs backup` command to its cluster
-whole_restore  restores the file system into an empty cluster
-path_restore   restores one file or tree into a running cluster
+store       the layout of a repository, and access to its objects
+directory   a local directory in place of a bucket
+manifest    the object that makes a backup exist, with its keys
+tree        a copy-on-write B-tree of encrypted records
+packs       objects of file data, and the records that track them
+cluster     the interface to the cluster that is backed up
+copier      copies the file data of a batch of records into packs
+writer      takes a backup
+contents    reads the files of a backup
+verify      reads backups and checks them
+retention   selects the backups to keep
+prune       deletes the others, and the objects that only they use
 """

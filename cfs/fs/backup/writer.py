@@ -1,332 +1,346 @@
-"""Writes an incremental metadata backup of a running cluster.
+"""Takes a full backup: applies a snapshot's records to the tree of the previous backup.
 
-The manifest is written last, durably, and only after the digest of the written records has matched
-the cluster's. A backup is therefore either complete or absent. An interrupted backup reuses the
-pieces that it has already written. Memory use is limited to `CONCURRENT_WRITES` pieces.
+While the previous backup's snapshot exists, only the differences are read. Otherwise all records
+are compared with the tree, which still writes only what has changed. Each batch ends with a
+checkpoint in the repository, from which any process can resume.
 
-Each Raft group is captured at one instant. The instants are milliseconds apart, however long the
-backup takes, so a cross-shard operation between them may be captured only in part. After a restore,
-`cfs admin fsck` reports that. If a node restarts, its groups are exported again at a later instant.
+A backup refers only to objects of the previous backup and to its own. `prune` relies on that.
 """
 
 from __future__ import annotations
 
-import contextlib
-import json
 import os
-import tempfile
-import time
-from collections.abc import Callable, Iterator
+from collections import Counter
 from contextlib import suppress
-from hashlib import blake2b
-from pathlib import Path
-from typing import Any, TypeVar
+from dataclasses import dataclass, field
 
 import trio
-import zstandard
+from msgspec.structs import replace
 
-from cfs.core.api import meta
-from cfs.core.api.insight import KEEP_OPEN, ExportState
-from cfs.core.errors import (
-    CfsError,
-    Corrupt,
-    DeadlineExceeded,
-    FsError,
-    NotFound,
-    Refused,
-    Retryable,
-    Unavailable,
-)
-from cfs.core.ids import ROOT_GROUP, Ino, group_of, shard_of
-from cfs.core.kv import MemoryStore
-from cfs.core.root.records import CLUSTER_KEY, ClusterRecord, decode
-from cfs.fs.backup.format import (
-    DIGEST_MASK,
-    Records,
-    ends_piece,
-    manifest_checksum,
-    piece_path,
-)
-from cfs.fs.backup.port import Objects, Progress
-from cfs.fs.client.numbers import SNAPSHOT_BIT
-from cfs.fs.meta.state.group_record import record_hash
-from cfs.fs.meta.state.snapshot import piece_of, read_header, records_of
-from cfs.fs.node.process import Process
-from cfs.fs.root.jobs.pace import Pace
+from cfs.core.api import backup as api
+from cfs.core.api.meta import Extent
+from cfs.core.errors import CfsError, FsError, Refused, Unavailable
+from cfs.core.ids import ShardId, group_of
+from cfs.core.meta import pages
+from cfs.fs.backup import manifest, packs
+from cfs.fs.backup.cluster import Cluster
+from cfs.fs.backup.copier import PACK_BYTES, Copier, drop_unused
+from cfs.fs.backup.manifest import Body, Header, Manifest
+from cfs.fs.backup.store import PROGRESS, Damaged, Store
+from cfs.fs.backup.tree import Tree
 from cfs.net.periodic import run_periodically
-from cfs.net.pool import Pool
-from cfs.net.tasks import open_tasks, run_all
+from cfs.net.tasks import open_tasks
 
-CALL_TIMEOUT_S = 30.0
-LEADER_TIMEOUT_S = 120.0
-"""How long to wait for a Raft group to elect a leader."""
-PAUSE_S = 0.25
-ATTEMPTS = 40
-EXPORTS_MAX = 10
-"""Maximum attempts to export one Raft group; each node restart uses up one."""
-KEEP_OPEN_S = 30.0
-"""Keep-alive interval of metadata export streams: a quarter of the node's idle timeout."""
-CONCURRENT_WRITES = 8
-"""Number of backup chunks written concurrently, to hide an object store's latency."""
-_T = TypeVar("_T")
+BATCH_RECORDS = 8192
+BATCH_METADATA_BYTES = 16 << 20
+BATCH_DATA_BYTES = 256 << 20
+CHECKPOINT_S = 10
+"""Under a rate limit, the seconds of transfer that an interruption may waste."""
+REREADS_MAX = 10
+"""How often a batch is read again because compaction has moved its data."""
+RENEW_S = api.LEASE_S / 5
+REPORT_S = 10.0
 
 
-class Backup:
-    """One run of a metadata backup."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Options:
+    """The options of one backup."""
 
-    def __init__(self, process: Process, objects: Objects, progress: Progress, pace: Pace) -> None:
-        self._process = process
-        self._objects = objects
-        self._progress = progress
-        self._pace = pace
-        self._writing = trio.CapacityLimiter(CONCURRENT_WRITES)
-        self._new = self._new_bytes = self._pieces = self._records = 0
-        self._shard_count = 0
-        """The number of shards according to the exported root group."""
-        self._later: set[int] = set()
-        """The Raft groups backed up later than the others because their export had to restart."""
+    full: bool = False
+    """Whether to write everything again, so that nothing is shared with earlier backups."""
+    full_every_s: int = 0
+    max_age_s: int = 0
+    rate: int = 0
+    create: bool = True
+    """Whether a missing repository is created."""
 
-    async def make(self) -> dict[str, Any]:
-        """Write the backup and return its statistics. Raises Corrupt on a digest mismatch."""
-        with suppress(Unavailable):  # the export waits for leaders
-            await self._process.view.refresh()
-        groups = await self._all_groups(self._process.view.map.shard_count)
-        while len(groups) <= self._shard_count:  # shards were added before the root was exported
-            self._pieces = self._records = 0
-            groups = await self._all_groups(self._shard_count)
-        return await self._write_manifest(groups)
 
-    async def _all_groups(self, shard_count: int) -> dict[str, Any]:
-        numbers = [*range(1, shard_count + 1), 0]  # root last: its counters only rise
-        streams = {n: await _open_stream(self._process, n) for n in numbers}
-        groups: dict[str, Any] = {}
-        async with open_tasks() as tasks:
-            tasks.start_soon(self._keep_open, streams)
-            for number in numbers:
-                if number == 0 and self._later:
-                    streams[0] = await _open_stream(self._process, 0)
-                groups[str(number)] = await self._group(number, streams)
-                del streams[number]
-            tasks.cancel_scope.cancel()
-        return groups
+@dataclass(slots=True)
+class _Batch:
+    """The snapshot's records up to the key `cursor`, and the tree's values that they replace."""
 
-    async def _write_manifest(self, groups: dict[str, Any]) -> dict[str, Any]:
-        cluster_map = self._process.view.map
-        name = time.strftime("%Y%m%dT%H%M%S", time.gmtime()) + f"-{time.time_ns() % 10**6:06d}"
-        manifest = {
-            "version": max(group["level"] for group in groups.values()),
-            "cluster": cluster_map.name,
-            "cluster_id": cluster_map.cluster_id.hex(),
-            "shards": len(groups) - 1,
-            "made_ms": time.time_ns() // 1_000_000,
-            "groups": groups,
-        }
-        data = json.dumps(manifest | {"check": manifest_checksum(manifest)}, indent=1).encode()
-        await self._threaded(self._objects.put, f"manifests/{name}.json", data)
-        return {
-            "name": name, "groups": len(groups), "records": self._records,
-            "pieces": self._pieces, "new": self._new, "new_bytes": self._new_bytes,
-            "later": sorted(self._later),
-        }  # fmt: skip
+    cursor: bytes
+    new: dict[bytes, bytes] = field(default_factory=dict)
+    old: dict[bytes, bytes] = field(default_factory=dict)
+    inline: dict[bytes, bytes] = field(default_factory=dict)
 
-    async def _keep_open(self, streams: dict[int, _Stream]) -> None:
-        """Send keep-alives on queued or throttled metadata export streams, until cancelled."""
-        await run_periodically(
-            lambda: run_all(_Stream.keep_open, list(streams.values())), KEEP_OPEN_S, wait_first=True
-        )
 
-    async def _group(self, number: int, streams: dict[int, _Stream]) -> dict[str, Any]:
-        """Back up one Raft group, restarting from the beginning if its export stream is lost."""
-        for _ in range(EXPORTS_MAX - 1):
-            done = self._progress.done
+class Writer:
+    """One run of a backup."""
+
+    def __init__(
+        self, cluster: Cluster, store: Store, target: api.Target, options: Options
+    ) -> None:
+        self._cluster = cluster
+        self._store = store
+        self._target = target
+        self._options = options
+        self._run = os.urandom(16)
+        self._keys: api.BackupKeys
+        self._checkpoints: list[str] = []
+
+    async def run(self) -> list[Header]:
+        """Complete an interrupted backup, if any, and take a new one. Reports to the cluster."""
+        report = api.ReportBackup(target=self._target, run=self._run)
+        await self._acquire()
+        try:
+            async with open_tasks() as tasks:
+                tasks.start_soon(run_periodically, self._lease, RENEW_S)
+                headers = await self._back_up()
+                tasks.cancel_scope.cancel()
+        except Damaged as error:
+            message = f"{error}; the next backup writes everything again"
+            report = replace(report, error=message, damaged=True)
+            raise Damaged(message) from error
+        except CfsError as error:
+            report = replace(report, error=str(error))
+            raise
+        finally:
+            with trio.move_on_after(REPORT_S, shield=True), suppress(CfsError):
+                await self._cluster.call_root("root.backup_report", report)
+        return headers
+
+    async def _acquire(self) -> None:
+        """Get the destination's lease, waiting for that of a killed process to expire."""
+        deadline = trio.current_time() + api.LEASE_S + RENEW_S
+        while True:
             try:
-                return await self._read(number, streams[number])
-            except _Lost as error:
-                self._progress.advance(
-                    done - self._progress.done, f"retrying group {number}: {error}"
-                )
-                streams[number] = await _open_stream(self._process, number)
-                self._later.add(number)
-        return await self._read(number, streams[number])
+                await self._lease()
+            except Refused as error:
+                if not error.detail.get("busy") or trio.current_time() > deadline:
+                    raise
+                await trio.sleep(1)
+            else:
+                return
 
-    async def _read(self, group: int, stream: _Stream) -> dict[str, Any]:
-        head = read_header(stream.header)
-        names: list[str] = []
-        pending: Records = []
-        size = total = count = 0
-        async with open_tasks() as tasks:
-            while piece := await stream.next():
-                await self._pace.spend(len(piece))
-                before = count
-                for key, value in records_of(piece):
-                    if group == ROOT_GROUP and key == CLUSTER_KEY:
-                        self._shard_count = decode(ClusterRecord, value).shard_count
-                    pending.append((key, value))
-                    size += len(key) + len(value) + 8
-                    total += record_hash(key, value)
-                    count += 1
-                    if ends_piece(key, size):
-                        names.append(await self._put(tasks, pending))
-                        pending, size = [], 0
-                self._progress.advance(count - before, f"group {group}")
-            if pending:
-                names.append(await self._put(tasks, pending))
-        digest = (total & DIGEST_MASK).to_bytes(16, "little")
-        if digest != head.digest:
-            raise Corrupt(
-                f"group {group}: the exported records do not match the cluster's "
-                "digest: run cfs admin scrub --deep, then back up again"
-            )
-        self._records += count
-        self._pieces += len(names)
-        return {
-            "index": head.meta.index, "term": head.meta.term, "level": head.level,
-            "digest": digest.hex(),
-            "records": count, "pieces": names,
-        }  # fmt: skip
+    async def _lease(self) -> api.TargetState:
+        request = api.LeaseTarget(target=self._target, run=self._run)
+        state: api.TargetState = await self._cluster.call_root("root.backup_lease", request)
+        return state
 
-    async def _put(self, tasks: trio.Nursery, records: Records) -> str:
-        """Start writing a backup chunk once the concurrency limit allows, and return its name."""
-        data = piece_of(records)
-        name = blake2b(data, digest_size=32).hexdigest()
-        slot = object()
-        await self._writing.acquire_on_behalf_of(slot)
+    async def _fetch_keys(self) -> None:
+        self._keys = await self._cluster.call_root("root.backup_keys", api.GetBackupKeys())
 
-        async def write() -> None:
-            try:
-                written = await self._threaded(self._write, name, data)
-            finally:
-                self._writing.release_on_behalf_of(slot)
-            self._new += bool(written)
-            self._new_bytes += written
+    async def _back_up(self) -> list[Header]:
+        store, options = self._store, self._options
+        await (store.claim if options.create else store.check_owner)(self._cluster.map().cluster_id)
+        await self._fetch_keys()
+        state = await self._lease()
+        number = max(await manifest.numbers(store), default=0) + 1
+        self._checkpoints = await store.names(PROGRESS, rf"{number:010d}-\d{{10}}")
+        parent = await self._open(number - 1) if number > 1 else None
+        partial = await self._open(number, self._checkpoints[-1]) if self._checkpoints else None
+        if parent is not None and (
+            options.full
+            or parent.header.full_ms <= state.damaged_ms
+            or 0 < options.full_every_s * 1000 <= state.now_ms - parent.header.full_ms
+        ):
+            parent = None
+        parents = ("", parent.body.snapshot) if parent else ("",)
+        if partial and (
+            partial.header.full_ms <= state.damaged_ms or partial.body.parent not in parents
+        ):
+            partial = None
+        headers = []
+        if partial is not None and _can_resume(partial.body, state):
+            headers.append(await self._complete(partial))
+            number, parent, partial = number + 1, partial, None
+        return [*headers, await self._complete(await self._begin(number, parent, partial))]
 
-        tasks.start_soon(write)
-        return name
+    async def _open(self, number: int, name: str = "") -> Manifest | None:
+        """Open a manifest to build on; one that is unusable must not prevent further backups."""
+        try:
+            return await manifest.read(self._store, number, self._keys.manifest_keys, name)
+        except Damaged:
+            return None
+        except Refused as error:
+            if error.detail.get("reason") != "key":
+                raise
+            return None
 
-    def _write(self, name: str, data: bytes) -> int:
-        """Write a backup chunk unless it already exists, and return the number of bytes written."""
-        at = piece_path(name)
-        if self._objects.has(at):
-            return 0
-        packed = zstandard.ZstdCompressor(level=3).compress(data)
-        self._objects.put(at, packed)
-        return len(packed)
-
-    async def _threaded(self, function: Callable[[str, bytes], _T], name: str, data: bytes) -> _T:
-        return await self._process.threads.run(function, name, data)
-
-
-async def export_root_state(process: Process) -> MemoryStore:
-    """Return the current records of the root group, as a backup would save them."""
-    stream, state = await _open_stream(process, ROOT_GROUP), MemoryStore()
-    while piece := await stream.next():
-        state.write(records_of(piece), sync=False)
-    return state
-
-
-async def require_external(process: Process, path: Path) -> None:
-    """Raise Refused if the backup directory is on the file system being backed up.
-
-    Symbolic links, bind mounts, other clients and re-exports can hide that. The check therefore
-    creates a file in the directory and looks it up in the cluster.
-    """
-    with _probe_file(path) as (parent, name):
-        is_inside = await _has_entry(process, parent, name)
-    if is_inside:
-        raise Refused(
-            f"{path} is on the file system that is backed up, and would be lost with "
-            "it: choose another disk, or a bucket"
+    async def _begin(
+        self, number: int, parent: Manifest | None, partial: Manifest | None
+    ) -> Manifest:
+        """Take a snapshot. `partial` is a checkpoint whose own snapshot no longer exists."""
+        base = partial.body.parent if partial else parent.body.snapshot if parent else ""
+        request = api.BeginBackup(target=self._target, run=self._run, base=base)
+        point: api.BackupPoint = await self._cluster.call_root("root.backup_begin", request)
+        incremental = (
+            parent is not None
+            and partial is None
+            and not parent.header.unreadable_extents
+            and parent.body.volume_keys.items() <= self._keys.volume_keys.items()  # none retired
+            and base in (await self._lease()).snapshots
         )
+        cluster_map = self._cluster.map()
+        header = Header(
+            number=number, cluster=cluster_map.name, cluster_id=cluster_map.cluster_id.hex(),
+            site=cluster_map.site, shards=point.shard_count or cluster_map.shard_count,
+            level=cluster_map.level, taken_ms=point.taken_ms, full_ms=point.taken_ms,
+        )  # fmt: skip
+        body = Body(
+            root=b"", volume_keys={}, settings=point.settings, snapshot=point.snapshot,
+            parent=base, incremental=incremental,
+        )  # fmt: skip
+        if previous := partial or parent:
+            body.root, header.full_ms = previous.body.root, previous.header.full_ms
+            header.inodes, header.data_bytes = previous.header.inodes, previous.header.data_bytes
+        return Manifest(header, body)
 
+    async def _complete(self, backup: Manifest) -> Header:
+        """Copy everything after the backup's cursor, and write its manifest."""
+        header, body = backup
+        store, tree = self._store, Tree(self._store, body.root)
+        epochs = (await self._lease()).snapshots
+        uncounted = store.written_bytes - header.added_bytes
+        body.volume_keys |= self._keys.volume_keys
+        while True:
+            await self._copy_batch(backup, tree, epochs)
+            if done := body.cursor >= packs.SHARDS_END:
+                header.data_bytes -= await drop_unused(tree, header.number)
+                await self._fetch_keys()  # the master key may have been replaced meanwhile
+            body.root, header.master_key = tree.root, self._keys.master
+            header.added_bytes = store.written_bytes - uncounted
+            data = manifest.encode(backup, self._keys.manifest_keys)
+            if done:
+                await self._commit(backup, data)
+                return header
+            step = int(self._checkpoints[-1][-10:]) + 1 if self._checkpoints else 0
+            name = f"{PROGRESS}/{header.number:010d}-{step:010d}"
+            await store.put(name, data)
+            await self._replace_checkpoints([name])
 
-@contextlib.contextmanager
-def _probe_file(path: Path) -> Iterator[tuple[int, bytes]]:
-    """Create a temporary file that reveals which file system a backup destination is on.
+    async def _commit(self, backup: Manifest, data: bytes) -> None:
+        header, store = backup.header, self._store
+        await self._lease()
+        newest = max(await manifest.numbers(store), default=0)
+        name = manifest.manifest_name(header.number)
+        if newest != header.number - 1 or not await store.create(name, data):
+            raise Refused(f"the backups in {store.location} have changed meanwhile: try again")
+        completed = api.Completed(
+            number=header.number, snapshot=backup.body.snapshot, taken_ms=header.taken_ms,
+            master=header.master_key,
+        )  # fmt: skip
+        report = api.ReportBackup(
+            target=self._target, completed=completed, error=incompleteness(header),
+            max_age_s=self._options.max_age_s,
+        )  # fmt: skip
+        await self._cluster.call_root("root.backup_report", report)
+        await self._replace_checkpoints([])
 
-    It is created in the nearest existing directory. Yields its parent inode and name.
-    """
-    existing = path.absolute()
-    while not existing.is_dir():
-        existing = existing.parent
-    try:
-        mark = tempfile.NamedTemporaryFile(dir=existing, prefix=".cfs-backup-")  # noqa: SIM115 - below
-        os.fsync(mark.fileno())
-    except OSError as error:
-        raise Unavailable(
-            f"{existing} cannot be written ({error.strerror}); choose another destination"
-        ) from error
-    with mark:
-        yield existing.stat().st_ino, os.fsencode(Path(mark.name).name)
+    async def _replace_checkpoints(self, names: list[str]) -> None:
+        for obsolete in self._checkpoints[-1:]:  # `prune` deletes any others
+            await self._store.delete(obsolete)
+        self._checkpoints = names
 
-
-async def _has_entry(process: Process, parent: int, name: bytes) -> bool:
-    """Return whether the cluster has the entry `name` in the directory with inode `parent`."""
-    shard = shard_of(Ino(parent))
-    if not 0 < parent < SNAPSHOT_BIT or shard >= process.view.map.shard_count:
-        return False
-    request = meta.Lookup(shard=shard, session=0, parent=parent, name=name, lease=False)
-    try:
-        _, reply = await process.leader.begin(
-            group_of(shard),
-            "meta.lookup",
-            request,
-            timeout_s=LEADER_TIMEOUT_S,
-            attempt_s=CALL_TIMEOUT_S,
-        )
-    except FsError:
-        return False  # the cluster has no such directory
-    return reply.entry is not None
-
-
-async def _open_stream(process: Process, group: int) -> _Stream:
-    """Open an export stream at a Raft group's leader."""
-    node, reply = await process.leader.begin(
-        group,
-        "meta.export",
-        ExportState(group=group),
-        timeout_s=LEADER_TIMEOUT_S,
-        attempt_s=CALL_TIMEOUT_S,
-    )
-    return _Stream(process.pool, group, node, reply.token, reply.header)
-
-
-class _Lost(Unavailable):
-    """An export stream was lost because its node restarted or did not respond."""
-
-
-class _Stream:
-    """The client side of a Raft group's state export (`cfs.fs.meta.state.exporter`)."""
-
-    def __init__(self, pool: Pool, group: int, node: int, token: int, header: bytes) -> None:
-        self.header = header
-        self._pool = pool
-        self._group = group
-        self._node = node
-        self._token = token
-        self._sequence = 0
-
-    async def next(self) -> bytes:
-        """Return the next batch of exported metadata records, empty at the end. Raises `_Lost`."""
-        error: CfsError | None = None
-        for _ in range(ATTEMPTS):
-            try:
-                _, piece = await self._call(self._sequence)
-            except NotFound as gone:
-                error = gone
+    async def _copy_batch(self, backup: Manifest, tree: Tree, epochs: dict[str, int]) -> None:
+        header, body = backup
+        cipher = packs.cipher_of(body.volume_keys)
+        copier = Copier(self._store, tree, self._cluster.fragments, cipher, header.number)
+        unreadable: set[bytes] = set()
+        for _ in range(REREADS_MAX):
+            batch = await self._read_batch(backup, epochs)
+            await _add_old_values(batch, body, tree)
+            new, old = await trio.to_thread.run_sync(_decode_pages, batch)
+            extents = [extent for page in new.values() for extent in page]
+            if any(e.key_version and not cipher.knows(e.key_version) for e in extents):
+                await self._fetch_keys()
+                body.volume_keys |= self._keys.volume_keys
+                cipher.learn(body.volume_keys)
+            failed = await copier.copy(extents, batch.inline, old)
+            if failed <= unreadable:  # the shard still refers to them, so they have not moved
                 break
-            except (Retryable, DeadlineExceeded) as transient:
-                error = transient
-                await trio.sleep(PAUSE_S)
-                continue
-            self._sequence += 1
-            return bytes(piece)
-        raise _Lost(str(error))
+            unreadable |= failed
+        else:
+            raise Unavailable("data keeps moving while it is backed up: try again")
+        references = await trio.to_thread.run_sync(_relocate_pages, batch, new, copier)
+        header.unreadable_extents += references.pop(packs.LOST, 0)
+        references.subtract(extent.segment for extent in old if packs.has_data(extent))
+        changes = {
+            key: value for key, value in batch.new.items() if value != batch.old.get(key, b"")
+        }
+        header.inodes += sum(
+            bool(value) - (key in batch.old) for key, value in changes.items() if key[2:3] == b"i"
+        )
+        header.changed_records += len(changes)
+        header.data_bytes += sum(pack.size for pack in copier.written.values())
+        await tree.update(changes | await copier.records(references), header.number)
+        body.cursor = batch.cursor
 
-    async def keep_open(self) -> None:
-        """Send a keep-alive for the metadata export stream; failures surface at the next read."""
-        with contextlib.suppress(CfsError):
-            await self._call(KEEP_OPEN)
+    async def _read_batch(self, backup: Manifest, epochs: dict[str, int]) -> _Batch:
+        header, body = backup
+        batch, size = _Batch(body.cursor), 0
+        budget = self._options.rate * CHECKPOINT_S or BATCH_DATA_BYTES
+        budget = min(max(budget, PACK_BYTES), BATCH_DATA_BYTES)
+        while budget > 0 and size < BATCH_METADATA_BYTES and len(batch.new) < BATCH_RECORDS:
+            prefix = batch.cursor[:2]
+            shard = ShardId(int.from_bytes(prefix, "big"))
+            if shard >= header.shards:
+                break
+            try:
+                request = api.ReadRecords(
+                    shard=shard, snapshot=epochs[body.snapshot], after=batch.cursor[2:],
+                    base=epochs[body.parent] if body.incremental else 0, data_bytes=budget,
+                )  # fmt: skip
+                page: api.RecordPage = await self._cluster.call(
+                    group_of(shard), "meta.records", request
+                )
+            except (KeyError, FsError) as error:
+                raise Refused("a snapshot of this backup was deleted: back up again") from error
+            batch.new |= {prefix + key: value for key, value in page.records}
+            batch.inline |= page.inline
+            budget -= page.data_bytes
+            size += sum(len(value) for _, value in (*page.records, *page.inline.items()))
+            batch.cursor = (
+                prefix + page.records[-1][0] if page.more else packs.shard_prefix(shard + 1)
+            )
+        if batch.cursor >= packs.shard_prefix(header.shards):
+            # After a metadata restore, the tree may have more shards than the cluster.
+            batch.cursor = packs.SHARDS_END
+        return batch
 
-    async def _call(self, sequence: int) -> tuple[Any, Any]:
-        request = ExportState(group=self._group, token=self._token, sequence=sequence)
-        return await self._pool.call(self._node, "meta.export", request, timeout_s=CALL_TIMEOUT_S)
+
+def incompleteness(header: Header) -> str:
+    """Describe the data that a backup lacks; empty if it is complete."""
+    if not header.unreadable_extents:
+        return ""
+    return (
+        f"backup {header.number} lacks {header.unreadable_extents} extents that the cluster could "
+        "not read; cfs admin scrub --deep names the files"
+    )
+
+
+def _can_resume(body: Body, state: api.TargetState) -> bool:
+    has_base = not body.incremental or body.parent in state.snapshots
+    return has_base and body.snapshot in state.snapshots
+
+
+async def _add_old_values(batch: _Batch, body: Body, tree: Tree) -> None:
+    """Look up the records that a batch replaces. In a full scan, those it omits are deleted."""
+    if body.incremental:
+        batch.old = await tree.get(batch.new)
+        return
+    limit = len(batch.new) + BATCH_RECORDS
+    batch.old = dict(await tree.page(body.cursor + b"\0", batch.cursor + b"\0", limit))
+    if len(batch.old) == limit:
+        batch.cursor = max(batch.old)
+        batch.new = {key: value for key, value in batch.new.items() if key <= batch.cursor}
+    batch.new |= dict.fromkeys(batch.old.keys() - batch.new.keys(), b"")
+
+
+def _decode_pages(batch: _Batch) -> tuple[dict[bytes, list[Extent]], list[Extent]]:
+    """Return a batch's new extents by the key of their page, and its old extents."""
+    new = {k: packs.extents_of(k, v) for k, v in batch.new.items() if v and k[2:3] == b"e"}
+    return new, [extent for record in batch.old.items() for extent in packs.extents_of(*record)]
+
+
+def _relocate_pages(
+    batch: _Batch, extents: dict[bytes, list[Extent]], copier: Copier
+) -> Counter[bytes]:
+    """Point a batch's pages at packs; return the number of references to each pack."""
+    references: Counter[bytes] = Counter()
+    for key, page in extents.items():
+        relocated = [copier.relocated(extent) for extent in page]
+        batch.new[key] = pages.encode(relocated, 0)
+        references.update(extent.segment for extent in relocated if extent.segment)
+    return references

@@ -9,7 +9,7 @@
     map                       the last known cluster map: one version byte, then msgpack; later
                               versions end with the CRC-32C of all preceding bytes
     master.key                metadata nodes: 32 bytes that wrap the root group's secrets, 0600
-    master.next               the new master key during a rotation; see `cfs.fs.root.keys.master`
+    master.next               the new master key during a rotation; see `root.cluster.keys.master`
     session.key               after a rotation: 32 bytes from which session numbers derive, 0600
     genesis                   first metadata node: the command that creates the cluster, until it is
                               applied

@@ -20,8 +20,8 @@ from cfs.core.root.records import JobState
 from cfs.core.root.sites import SiteRole
 from cfs.fs.metrics import reports, table
 from cfs.fs.metrics.page import Page
-from cfs.fs.root.health.kinds import KINDS, Problem
-from cfs.fs.root.health.replication_lag import Replication
+from cfs.fs.root.cluster.health.kinds import KINDS, Problem
+from cfs.fs.root.cluster.health.replication_lag import Replication
 from cfs.fs.root.server import RootServer
 from cfs.net.periodic import run_periodically
 

@@ -51,11 +51,11 @@ from cfs.fs.node.site_link import SiteLinks
 from cfs.fs.node.version import VERSION
 from cfs.fs.node.volume_keys import VolumeKeys
 from cfs.fs.root import bootstrap
-from cfs.fs.root.health.skew import MedianCappedClock
-from cfs.fs.root.segments.dispatcher import Dispatcher
-from cfs.fs.root.segments.rewriter import DataPath
+from cfs.fs.root.cluster.health.skew import MedianCappedClock
+from cfs.fs.root.cluster.upgrade import MOUNTS_MAX
 from cfs.fs.root.server import RootServer
-from cfs.fs.root.upgrade import MOUNTS_MAX
+from cfs.fs.root.storage.segments.dispatcher import Dispatcher
+from cfs.fs.root.storage.segments.rewriter import DataPath
 from cfs.net.handlers import Handler
 from cfs.net.peer import Peer
 

@@ -2,7 +2,7 @@
 
 The main process starts them as its children, restarts them when they exit, and deletes the
 directory of one that has left the map. The root leader removes a process from the map only after
-its replicas have moved (`cfs.fs.root.placement.processes`).
+its replicas have moved (`cfs.fs.root.storage.placement.processes`).
 """
 
 from __future__ import annotations

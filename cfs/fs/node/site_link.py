@@ -41,8 +41,8 @@ from cfs.fs.node.client_node import connect
 from cfs.fs.node.configuration import Configuration, NodeSection, write_configuration
 from cfs.fs.node.process import Process
 from cfs.fs.root.bootstrap import PrimarySite
-from cfs.fs.root.keys.vault import VOLUME_KEY_BYTES, Vault
-from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.vault import VOLUME_KEY_BYTES, Vault
 from cfs.net.certificates import subject_of
 from cfs.net.handlers import Handler
 from cfs.net.identity import Identity

@@ -23,14 +23,14 @@ from cfs.core.root.machine import read_secret, read_volume_keys
 from cfs.core.root.map import read_map
 from cfs.core.root.nodes import read_settings
 from cfs.core.root.sites import SiteRole
-from cfs.fs.backup.format import find_master_key, read_manifest, root_state
-from cfs.fs.backup.port import Objects
-from cfs.fs.repository.manifest import Header
-from cfs.fs.repository.writer import incompleteness
-from cfs.fs.root.health import conditions, skew, survival
-from cfs.fs.root.health.detector import used_of
-from cfs.fs.root.keys.master import fingerprint
-from cfs.fs.root.keys.vault import Vault
+from cfs.fs.backup.manifest import Header
+from cfs.fs.backup.writer import incompleteness
+from cfs.fs.recovery.format import find_master_key, read_manifest, root_state
+from cfs.fs.recovery.port import Objects
+from cfs.fs.root.cluster.health import conditions, skew, survival
+from cfs.fs.root.cluster.health.detector import used_of
+from cfs.fs.root.cluster.keys.master import fingerprint
+from cfs.fs.root.runtime.vault import Vault
 from cfs.net.clocks import format_duration
 
 

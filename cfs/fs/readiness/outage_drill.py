@@ -27,7 +27,7 @@ from cfs.fs.node.process import Process
 from cfs.fs.readiness import drill
 from cfs.fs.readiness.drill import Announce, Outcome
 from cfs.fs.readiness.probe import PAUSE_S, Probe, is_intact, open_probe
-from cfs.fs.root.health import survival
+from cfs.fs.root.cluster.health import survival
 from cfs.net.tasks import open_tasks, run_all
 
 OUTAGE_S_MIN = 10

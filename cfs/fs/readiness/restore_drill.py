@@ -4,8 +4,9 @@ The restored node is never started, because it would take the storage nodes over
 cluster. Data is decrypted with the keys in the backup, and the cluster is only read.
 
 Compaction moves chunks after a backup, and a real restore finds them again by their ids
-(`cfs.fs.root.segments.relinker`). The drill looks such a chunk up in the live file instead. A chunk
-that is gone because its file has since been changed or deleted is counted, but is no failure.
+(`cfs.fs.root.storage.segments.relinker`). The drill looks such a chunk up in the live file instead.
+A chunk that is gone because its file has since been changed or deleted is counted, but is no
+failure.
 """
 
 from __future__ import annotations
@@ -35,17 +36,17 @@ from cfs.core.meta import keys, pages
 from cfs.core.meta.records import INLINE, INODE
 from cfs.core.root import records
 from cfs.core.root.machine import read_secret
-from cfs.fs.backup.format import find_master_key, read_manifest, root_state
-from cfs.fs.backup.port import Objects, Progress
-from cfs.fs.backup.restore import restore_node
-from cfs.fs.backup.writer import export_root_state
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.meta.state.state import State
 from cfs.fs.node.process import Process
 from cfs.fs.readiness.checklist import backup_obstacle
 from cfs.fs.readiness.drill import CALL_TIMEOUT_S, Announce, Outcome
-from cfs.fs.root.keys.vault import Vault
+from cfs.fs.recovery.format import find_master_key, read_manifest, root_state
+from cfs.fs.recovery.port import Objects, Progress
+from cfs.fs.recovery.restore import restore_node
+from cfs.fs.recovery.writer import export_root_state
+from cfs.fs.root.runtime.vault import Vault
 from cfs.net.tasks import open_tasks
 
 CONCURRENT_READS = 8

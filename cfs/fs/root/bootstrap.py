@@ -23,9 +23,9 @@ from cfs.core.root.machine import RootMachine
 from cfs.core.root.map import read_map
 from cfs.core.root.sites import SECRET_FOLLOWS, SECRET_LINK
 from cfs.fs.membership.directory import Membership, NodeDirectory
-from cfs.fs.root.commands.s3 import SECRET_PRIVATE, wrap_private
-from cfs.fs.root.keys.vault import SECRET_CUTS, Vault
-from cfs.fs.root.ports import Host
+from cfs.fs.root.access.s3 import SECRET_PRIVATE, wrap_private
+from cfs.fs.root.runtime.ports import Host
+from cfs.fs.root.runtime.vault import SECRET_CUTS, Vault
 from cfs.net.certificates import Authority, make_request, new_key
 from cfs.net.identity import Identity
 from cfs.net.ports import Entropy, WallClock

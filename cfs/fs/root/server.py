@@ -18,78 +18,79 @@ from cfs.core.api.root import WorkerStatus
 from cfs.core.root.nodes import read_settings
 from cfs.fs.membership.directory import Membership, NodeDirectory
 from cfs.fs.membership.view import ClusterView
-from cfs.fs.root.all_shards import AllShards
-from cfs.fs.root.audit import AuditLog
+from cfs.fs.root.access.api_tokens import ApiTokenCommands
+from cfs.fs.root.access.gateways import Gateways
+from cfs.fs.root.access.nfs import NfsCommands
+from cfs.fs.root.access.s3 import S3Commands
+from cfs.fs.root.access.smb import SmbCommands
 from cfs.fs.root.backups.catalog import Catalog as BackupCatalog
 from cfs.fs.root.backups.catalog import backup_problems
 from cfs.fs.root.backups.restores import Restores
 from cfs.fs.root.backups.scheduler import BackupScheduler
 from cfs.fs.root.backups.service import BackupService
-from cfs.fs.root.checks.comparer import Comparer
-from cfs.fs.root.checks.fsck import FsckJob
-from cfs.fs.root.checks.replicas import Replicas
-from cfs.fs.root.checks.scrub import ScrubJob
-from cfs.fs.root.checks.stripes import Stripes
-from cfs.fs.root.commands.admin import AdminCommands
-from cfs.fs.root.commands.api_tokens import ApiTokenCommands
-from cfs.fs.root.commands.explain import Explainer
-from cfs.fs.root.commands.insight import Insight
-from cfs.fs.root.commands.jobs import JobCommands
-from cfs.fs.root.commands.nfs import NfsCommands
-from cfs.fs.root.commands.nodes import NodeCommands
-from cfs.fs.root.commands.quotas import QuotaCommands
-from cfs.fs.root.commands.s3 import S3Commands
-from cfs.fs.root.commands.shards import ShardCommands
-from cfs.fs.root.commands.smb import SmbCommands
-from cfs.fs.root.commands.snapshots import SnapshotCommands
-from cfs.fs.root.commands.usage import ClusterUsage
-from cfs.fs.root.gateways import Gateways
-from cfs.fs.root.health import detector, status
-from cfs.fs.root.health.detector import Detector
-from cfs.fs.root.health.status import StatusBuilder
-from cfs.fs.root.jobs.quota import QuotaJob
-from cfs.fs.root.jobs.repair_scheduler import RepairScheduler
-from cfs.fs.root.jobs.runner import Jobs
-from cfs.fs.root.jobs.trees import Connect, TreeJobs
-from cfs.fs.root.keys.master import MasterKey
-from cfs.fs.root.keys.vault import Vault
-from cfs.fs.root.leadership import RootLeadership
-from cfs.fs.root.members import Members
-from cfs.fs.root.paths import Paths
-from cfs.fs.root.placement.balancer import Balancer
-from cfs.fs.root.placement.fragments import Fragments
-from cfs.fs.root.placement.mover import Mover
-from cfs.fs.root.placement.placer import Placer
-from cfs.fs.root.placement.plans import Plans
-from cfs.fs.root.placement.processes import ProcessPlacer
-from cfs.fs.root.placement.redundancy import Redundancy
-from cfs.fs.root.placement.shortener import Shortener
-from cfs.fs.root.placement.splitter import Splitter
-from cfs.fs.root.placement.throttle import Throttle
-from cfs.fs.root.ports import Host
-from cfs.fs.root.quotas import Quotas
-from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.cluster.audit import AuditLog
+from cfs.fs.root.cluster.health import detector, status
+from cfs.fs.root.cluster.health.detector import Detector
+from cfs.fs.root.cluster.health.status import StatusBuilder
+from cfs.fs.root.cluster.keys.master import MasterKey
+from cfs.fs.root.cluster.members import Members
+from cfs.fs.root.cluster.rollout.service import Rollouts
+from cfs.fs.root.cluster.upgrade import Upgrade
+from cfs.fs.root.namespace.quota_commands import QuotaCommands
+from cfs.fs.root.namespace.quota_job import QuotaJob
+from cfs.fs.root.namespace.quotas import Quotas
+from cfs.fs.root.namespace.shard_commands import ShardCommands
+from cfs.fs.root.namespace.shard_growth import ShardGrowth
+from cfs.fs.root.namespace.snapshot_commands import SnapshotCommands
+from cfs.fs.root.namespace.snapshots import Snapshots
+from cfs.fs.root.namespace.tree_jobs import Connect, TreeJobs
+from cfs.fs.root.reports.explain import Explainer
+from cfs.fs.root.reports.insight import Insight
 from cfs.fs.root.reports.service import Reports
-from cfs.fs.root.rollout.service import Rollouts
-from cfs.fs.root.segments import relinker, sweep
-from cfs.fs.root.segments.collector import Collector
-from cfs.fs.root.segments.compactor import Compactor
-from cfs.fs.root.segments.orphan_search import OrphanSearch
-from cfs.fs.root.segments.rechunker import Rechunker
-from cfs.fs.root.segments.reencryptor import Reencryptor
-from cfs.fs.root.segments.relinker import Relinker
-from cfs.fs.root.segments.relocator import Relocator
-from cfs.fs.root.segments.rewriter import DataPath, Rewriter
-from cfs.fs.root.segments.survey import SegmentUsage, Survey
-from cfs.fs.root.segments.sweep import Sweep
+from cfs.fs.root.reports.usage import ClusterUsage
+from cfs.fs.root.runtime import sweep
+from cfs.fs.root.runtime.all_shards import AllShards
+from cfs.fs.root.runtime.dispatcher import AdminCommands
+from cfs.fs.root.runtime.jobs.commands import JobCommands
+from cfs.fs.root.runtime.jobs.runner import Jobs
+from cfs.fs.root.runtime.leadership import RootLeadership
+from cfs.fs.root.runtime.paths import Paths
+from cfs.fs.root.runtime.ports import Host
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.sweep import Sweep
+from cfs.fs.root.runtime.vault import Vault
+from cfs.fs.root.runtime.workers import Worker
 from cfs.fs.root.service import Number, RootService, plain_session_number
-from cfs.fs.root.shard_growth import ShardGrowth
 from cfs.fs.root.sites.link import Links
 from cfs.fs.root.sites.replication import SiteReplication
-from cfs.fs.root.snapshots import Snapshots
-from cfs.fs.root.tier.service import Tiering
-from cfs.fs.root.upgrade import Upgrade
-from cfs.fs.root.workers import Worker
+from cfs.fs.root.storage.checks.comparer import Comparer
+from cfs.fs.root.storage.checks.fsck import FsckJob
+from cfs.fs.root.storage.checks.replicas import Replicas
+from cfs.fs.root.storage.checks.scrub import ScrubJob
+from cfs.fs.root.storage.checks.stripes import Stripes
+from cfs.fs.root.storage.node_commands import NodeCommands
+from cfs.fs.root.storage.placement.balancer import Balancer
+from cfs.fs.root.storage.placement.fragments import Fragments
+from cfs.fs.root.storage.placement.mover import Mover
+from cfs.fs.root.storage.placement.placer import Placer
+from cfs.fs.root.storage.placement.plans import Plans
+from cfs.fs.root.storage.placement.processes import ProcessPlacer
+from cfs.fs.root.storage.placement.redundancy import Redundancy
+from cfs.fs.root.storage.placement.repair_scheduler import RepairScheduler
+from cfs.fs.root.storage.placement.shortener import Shortener
+from cfs.fs.root.storage.placement.splitter import Splitter
+from cfs.fs.root.storage.placement.throttle import Throttle
+from cfs.fs.root.storage.segments import relinker
+from cfs.fs.root.storage.segments.collector import Collector
+from cfs.fs.root.storage.segments.compactor import Compactor
+from cfs.fs.root.storage.segments.orphan_search import OrphanSearch
+from cfs.fs.root.storage.segments.rechunker import Rechunker
+from cfs.fs.root.storage.segments.reencryptor import Reencryptor
+from cfs.fs.root.storage.segments.relinker import Relinker
+from cfs.fs.root.storage.segments.relocator import Relocator
+from cfs.fs.root.storage.segments.rewriter import DataPath, Rewriter
+from cfs.fs.root.storage.segments.survey import SegmentUsage, Survey
+from cfs.fs.root.storage.tier.service import Tiering
 from cfs.net.ports import Calls, Entropy, Threads, WallClock
 from cfs.net.rpc import Handler
 
@@ -149,7 +150,7 @@ class RootServer:
         sweep_of_shards = Sweep(view=view, shards=shards, calls=calls)
         self.collector = self._collector(view, calls, shards, sweep_of_shards)
         self.jobs = self._build_jobs(name, clock)
-        """The runner of background jobs (`cfs.fs.root.jobs.jobs`); register job kinds first."""
+        """The runner of background jobs (`root.runtime.jobs.jobs`); register job kinds first."""
         insight = self._build_checks(view, calls, shards, clock, scrub_days)
         fragments = self._build_fragments(view, calls, sweep_of_shards)
         mover = Mover(replica=self.replica, fragments=fragments)

@@ -30,17 +30,17 @@ from cfs.core.root.machine import check_token
 from cfs.core.root.records import TokenRecord
 from cfs.fs.membership.map_delta import MapHistory
 from cfs.fs.membership.view import ClusterView
-from cfs.fs.root.commands.admin import AdminCommands
-from cfs.fs.root.commands.nfs import read_exports
-from cfs.fs.root.commands.s3 import read_access
-from cfs.fs.root.commands.smb import read_table
-from cfs.fs.root.gateways import read_registry
-from cfs.fs.root.health import skew
-from cfs.fs.root.health.detector import Detector
-from cfs.fs.root.health.status import StatusBuilder
-from cfs.fs.root.keys import admission, web_names
-from cfs.fs.root.keys.vault import Vault
-from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.access.gateways import read_registry
+from cfs.fs.root.access.nfs import read_exports
+from cfs.fs.root.access.s3 import read_access
+from cfs.fs.root.access.smb import read_table
+from cfs.fs.root.cluster.health import skew
+from cfs.fs.root.cluster.health.detector import Detector
+from cfs.fs.root.cluster.health.status import StatusBuilder
+from cfs.fs.root.cluster.keys import admission, web_names
+from cfs.fs.root.runtime.dispatcher import AdminCommands
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.vault import Vault
 from cfs.net.certificates import LEAF_VALID_S, WEB_NAMES_MAX, WEB_VALID_S, Subject, subject_of
 from cfs.net.clocks import format_time
 from cfs.net.ports import WallClock

@@ -1,6 +1,6 @@
 """A storage node's part in placement group moves: list, fetch, fence and drop.
 
-The root leader drives a move (`cfs.fs.root.placement.mover`) in this order:
+The root leader drives a move (`cfs.fs.root.storage.placement.mover`) in this order:
 
     target   fetch     copy from a holder, or reconstruct -> store -> read back -> digest
     members  seal      fence: the map that names the target is durable, older writes are done

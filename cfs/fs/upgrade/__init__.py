@@ -1,4 +1,4 @@
-"""The upgrade agent, which runs as root on each machine; `cfs.fs.root.rollout` directs it.
+"""The upgrade agent, which runs as root on each machine; `cfs.fs.root.cluster.rollout` directs it.
 
 The cluster chooses when a machine upgrades, but not what root runs: the agent only activates a
 package that the key in `/etc/cfs/release.pub` has signed, and never an older one.

@@ -17,7 +17,7 @@ from cfs.cli.output.overview import ROWS_MAX, UNBOUNDED, Overview
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role
 from cfs.core.api.root import Heartbeat, NodeStatus, Status, WorkerStatus
 from cfs.core.api.store import StoreStat
-from cfs.fs.root.health import conditions
+from cfs.fs.root.cluster.health import conditions
 
 LONG = "storage-of-the-second-rack-in-the-basement.example.org"
 MARKUP = "[bold]not markup[/] [/] :smile:"

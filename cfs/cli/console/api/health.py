@@ -13,7 +13,7 @@ from cfs.cli.output.totals import totals, with_domains
 from cfs.core.api import admin, root
 from cfs.core.api.gateways import AddressStatus, GatewayStatus
 from cfs.core.api.tier import TierSummary
-from cfs.fs.root.health import kinds
+from cfs.fs.root.cluster.health import kinds
 
 routes = Routes()
 _KINDS = {kind.name: kind for kind in kinds.KINDS}

@@ -1,4 +1,4 @@
-"""The root leader's part in full backups; `cfs.fs.repository` does the copying.
+"""The root leader's part in full backups; `cfs.fs.backup` does the copying.
 
 catalog    the stored destinations, schedules and keys, and the problems that they imply
 service    hands out keys, leases and snapshots, and records outcomes

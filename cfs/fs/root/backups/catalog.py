@@ -17,10 +17,10 @@ from cfs.core.formats import Format
 from cfs.core.kv import Reader
 from cfs.core.root import commands
 from cfs.fs.bucket.port import Account
-from cfs.fs.root.health import kinds
-from cfs.fs.root.health.kinds import DAY_S, Problem
-from cfs.fs.root.keys.vault import Vault
-from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.cluster.health.kinds import DAY_S, Problem
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.vault import Vault
 from cfs.net.clocks import format_duration
 
 SECRET = "backups"  # noqa: S105 - a name

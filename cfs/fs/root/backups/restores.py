@@ -19,13 +19,13 @@ from cfs.core.kv import Reader
 from cfs.core.meta.mirror_commands import BeginLoad, EndLoad
 from cfs.core.root import commands, quotas, records, sites
 from cfs.core.root.quotas import QuotaPhase, QuotaRecord
-from cfs.fs.root.all_shards import AllShards
+from cfs.fs.root.access import nfs, s3, smb
 from cfs.fs.root.backups.catalog import Catalog
-from cfs.fs.root.commands import nfs, s3, smb
-from cfs.fs.root.jobs.runner import Jobs
-from cfs.fs.root.keys.vault import SECRET_CUTS, Vault
-from cfs.fs.root.quotas import Quotas
-from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.namespace.quotas import Quotas
+from cfs.fs.root.runtime.all_shards import AllShards
+from cfs.fs.root.runtime.jobs.runner import Jobs
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.vault import SECRET_CUTS, Vault
 
 COMMAND_S = 15.0
 SECRETS = (s3.SECRET, nfs.SECRET, smb.SECRET, SECRET_CUTS)

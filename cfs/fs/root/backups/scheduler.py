@@ -20,21 +20,21 @@ from cfs.core.api import backup as api
 from cfs.core.errors import CfsError, Malformed, NotFound, Refused
 from cfs.core.ids import ROOT_GROUP
 from cfs.core.root.records import JobState
+from cfs.fs.backup import retention
+from cfs.fs.backup.cluster import CALL_TIMEOUT_S, Cluster
+from cfs.fs.backup.directory import LocalObjects
+from cfs.fs.backup.prune import prune
+from cfs.fs.backup.store import Objects, Store
+from cfs.fs.backup.writer import Options, Writer
 from cfs.fs.bucket.port import Account, parse_url
 from cfs.fs.membership.view import ClusterView
-from cfs.fs.repository import retention
-from cfs.fs.repository.cluster import CALL_TIMEOUT_S, Cluster
-from cfs.fs.repository.directory import LocalObjects
-from cfs.fs.repository.prune import prune
-from cfs.fs.repository.store import Objects, Store
-from cfs.fs.repository.writer import Options, Writer
 from cfs.fs.root.backups.catalog import MAX_AGE_S, Catalog, Destination, Schedule
 from cfs.fs.root.backups.service import BackupService
-from cfs.fs.root.commands.admin import Table
-from cfs.fs.root.health.status import Shards
-from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
-from cfs.fs.root.jobs.runner import Jobs
-from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.cluster.health.status import Shards
+from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
+from cfs.fs.root.runtime.jobs.runner import Jobs
+from cfs.fs.root.runtime.replica import RootReplica
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import Calls
 

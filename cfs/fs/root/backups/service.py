@@ -21,14 +21,14 @@ from cfs.core.errors import NotFound, Refused
 from cfs.core.ids import ROOT_INO
 from cfs.core.root import snapshots
 from cfs.core.root.jobs import TEXT_MAX
-from cfs.fs.repository.manifest import derive_key
+from cfs.fs.backup.manifest import derive_key
 from cfs.fs.root.backups.catalog import Catalog, Contents, Destination
 from cfs.fs.root.backups.restores import Restores, read_settings
-from cfs.fs.root.commands.admin import Table
-from cfs.fs.root.keys.master import fingerprint
-from cfs.fs.root.keys.vault import Vault
-from cfs.fs.root.replica import RootReplica
-from cfs.fs.root.snapshots import Snapshots
+from cfs.fs.root.cluster.keys.master import fingerprint
+from cfs.fs.root.namespace.snapshots import Snapshots
+from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.vault import Vault
 from cfs.net.handlers import Handler
 
 DESTINATIONS_MAX = 16

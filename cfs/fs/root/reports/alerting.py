@@ -19,12 +19,12 @@ from msgspec.structs import replace
 from cfs.core.api import admin
 from cfs.core.api.reports import WebhookState
 from cfs.core.errors import NotFound
-from cfs.fs.root.commands.admin import Table
-from cfs.fs.root.health import kinds
-from cfs.fs.root.health.kinds import Kind, Problem, Severity
-from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.cluster.health.kinds import Kind, Problem, Severity
 from cfs.fs.root.reports import webhook
 from cfs.fs.root.reports.stored import Notified, Settings, Stored
+from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.replica import RootReplica
 from cfs.net.periodic import run_periodically
 
 POLL_S = 5.0

@@ -23,11 +23,11 @@ from cfs.core.api.root import Status
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.index.service import Index
 from cfs.fs.index.tasks import Ranking
-from cfs.fs.root.commands.admin import Table
-from cfs.fs.root.health import kinds
-from cfs.fs.root.health.kinds import Problem
+from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.cluster.health.kinds import Problem
 from cfs.fs.root.reports import pricing, space
 from cfs.fs.root.reports.stored import Settings, Stored
+from cfs.fs.root.runtime.dispatcher import Table
 from cfs.net.periodic import run_periodically
 
 CHECK_S = 60.0

@@ -22,10 +22,10 @@ from cfs.core.errors import Refused
 from cfs.core.ids import ShardId, group_of
 from cfs.fs.index import tasks
 from cfs.fs.index.service import Index
-from cfs.fs.root.commands.admin import Table
-from cfs.fs.root.health.status import Shards
-from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.cluster.health.status import Shards
 from cfs.fs.root.reports.stored import Settings, Stored
+from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.replica import RootReplica
 
 FETCH_S = 20.0
 

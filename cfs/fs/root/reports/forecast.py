@@ -16,12 +16,12 @@ from msgspec.structs import replace
 from cfs.core.api import admin
 from cfs.core.api.reports import REPORTS_LEVEL, ForecastReport, Sample
 from cfs.core.errors import Refused
-from cfs.fs.root.commands.admin import Table
-from cfs.fs.root.health import kinds
-from cfs.fs.root.health.kinds import Problem
-from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.cluster.health.kinds import Problem
 from cfs.fs.root.reports.space import Space
 from cfs.fs.root.reports.stored import History, Stored
+from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.replica import RootReplica
 from cfs.net.periodic import run_periodically
 
 HOUR_MS = 3_600_000

@@ -10,18 +10,18 @@ import trio
 
 from cfs.core.api.root import WorkerStatus
 from cfs.core.errors import CfsError
-from cfs.fs.root.commands.admin import Table
-from cfs.fs.root.health import kinds
-from cfs.fs.root.health.kinds import Kind, Problem
-from cfs.fs.root.health.status import Shards, StatusBuilder
-from cfs.fs.root.keys.vault import Vault
-from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.cluster.health.kinds import Kind, Problem
+from cfs.fs.root.cluster.health.status import Shards, StatusBuilder
 from cfs.fs.root.reports import space
 from cfs.fs.root.reports.alerting import Alerter
 from cfs.fs.root.reports.cost import Costs
 from cfs.fs.root.reports.files import FileCommands
 from cfs.fs.root.reports.forecast import Forecaster
 from cfs.fs.root.reports.stored import History, Notified, Settings, Stored
+from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.vault import Vault
 from cfs.net.periodic import run_periodically
 
 INDEX_DIRECTORY = "file-index"

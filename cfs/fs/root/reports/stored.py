@@ -16,8 +16,8 @@ from cfs.core.api.reports import REPORTS_LEVEL, IndexMode, Prices, Sample, Sever
 from cfs.core.errors import NotFound
 from cfs.core.formats import Format
 from cfs.core.root import commands
-from cfs.fs.root.keys.vault import Vault
-from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.vault import Vault
 
 _FORMAT = Format(
     "the state of reports and alerts", "reports and the webhook fail", levels=(REPORTS_LEVEL,)

@@ -16,8 +16,8 @@ from cfs.core.meta.records import CHECKPOINT, Checkpoint
 from cfs.core.meta.results import Scanned
 from cfs.core.root.records import get_counters
 from cfs.core.root.sites import SiteRecord
-from cfs.fs.root.replica import RootReplica
-from cfs.fs.root.segments.sweep import Shards
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.sweep import Shards
 
 COMMAND_S = 30.0
 LACKING_MAX = 4096

@@ -22,7 +22,7 @@ from cfs.core.meta import keys, pages
 from cfs.core.meta.records import since_of
 from cfs.fs.data.fragments import Segment
 from cfs.fs.data.segment_reader import Reader
-from cfs.fs.root.segments.relocator import Packs, Relocator
+from cfs.fs.root.storage.segments.relocator import Packs, Relocator
 
 BATCH_BYTES = 16 << 20
 """Maximum bytes of ciphertext in flight."""

@@ -19,8 +19,8 @@ from cfs.core.root import commands
 from cfs.core.root.machine import read_secret
 from cfs.core.root.sites import SECRET_CONFLICTS
 from cfs.fs.client.files import Files
-from cfs.fs.root.commands.admin import Table
-from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.sites.differences import spelled
 from cfs.fs.root.sites.merge_plan import AREA
 from cfs.fs.root.sites.set_aside import Entry, SetAside

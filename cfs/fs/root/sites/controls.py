@@ -9,9 +9,9 @@ from cfs.core.api import admin
 from cfs.core.errors import Malformed, Refused
 from cfs.core.root import commands
 from cfs.core.root.sites import read_site
-from cfs.fs.root.commands.admin import Table
-from cfs.fs.root.jobs.progress import amount
-from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.jobs.progress import amount
+from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.sites.follower import Follower
 
 RATE_MIN = 16 << 10

@@ -36,10 +36,11 @@ from cfs.core.root.machine import read_secret
 from cfs.core.root.records import JobState
 from cfs.core.root.sites import SECRET_FOLLOWS, SiteRecord, SiteRole
 from cfs.fs.client.numbers import SLOTS
-from cfs.fs.root.commands.admin import Table
-from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
-from cfs.fs.root.jobs.runner import Jobs
-from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.namespace.snapshots import Snapshots
+from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
+from cfs.fs.root.runtime.jobs.runner import Jobs
+from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.sites.conflicts import KEPT_BYTES_MAX, Client, Conflicts, bounded
 from cfs.fs.root.sites.differences import spelled
 from cfs.fs.root.sites.link import Connect, Link
@@ -48,7 +49,6 @@ from cfs.fs.root.sites.merging import Merging, SnapshotAccess, worth_listing
 from cfs.fs.root.sites.set_aside import SETTING, SetAside, mark_of, snapshot_names
 from cfs.fs.root.sites.settings import Outcome, Settings
 from cfs.fs.root.sites.state import SiteState
-from cfs.fs.root.snapshots import Snapshots
 from cfs.net.handlers import Context, Handler
 from cfs.net.tasks import open_tasks
 

@@ -27,9 +27,9 @@ from cfs.core.api.site import (
 )
 from cfs.core.errors import CfsError, NotFound, Refused
 from cfs.core.root.sites import SiteRecord, SiteRole, read_site
-from cfs.fs.root.commands.admin import Table
-from cfs.fs.root.health import replication_lag
-from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.cluster.health import replication_lag
+from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.sites.conflicts import Conflict, Conflicts
 from cfs.fs.root.sites.follower import Follower
 from cfs.fs.root.sites.link import Connect, Link

@@ -52,22 +52,22 @@ from cfs.core.root.replication import read_replication
 from cfs.core.root.sites import SECRET_FOLLOWS, SiteRecord, SiteRole, is_new, read_site
 from cfs.fs.meta.state.recovery_point import DELETED
 from cfs.fs.meta.state.snapshot import records_of
-from cfs.fs.root.all_shards import AllShards, repeat
-from cfs.fs.root.commands import nfs, s3, smb
-from cfs.fs.root.health.replication_lag import rate_limit
-from cfs.fs.root.jobs.pace import Pace
-from cfs.fs.root.jobs.progress import amount
-from cfs.fs.root.keys.vault import Vault
-from cfs.fs.root.replica import RootReplica
-from cfs.fs.root.segments.relocator import Relocator
-from cfs.fs.root.segments.rewriter import DataPath
-from cfs.fs.root.segments.sweep import Shards
+from cfs.fs.root.access import nfs, s3, smb
+from cfs.fs.root.cluster.health.replication_lag import rate_limit
+from cfs.fs.root.runtime.all_shards import AllShards, repeat
+from cfs.fs.root.runtime.jobs.pace import Pace
+from cfs.fs.root.runtime.jobs.progress import amount
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.sweep import Shards
+from cfs.fs.root.runtime.vault import Vault
+from cfs.fs.root.runtime.workers import Worker
 from cfs.fs.root.sites import space
 from cfs.fs.root.sites.checkpoints import Checkpoints
 from cfs.fs.root.sites.chunks import Chunks, Metered, Records, batches
 from cfs.fs.root.sites.link import Connect, Incoming, Link
 from cfs.fs.root.sites.state import SiteState
-from cfs.fs.root.workers import Worker
+from cfs.fs.root.storage.segments.relocator import Relocator
+from cfs.fs.root.storage.segments.rewriter import DataPath
 from cfs.net.periodic import run_periodically
 from cfs.net.tasks import open_tasks
 

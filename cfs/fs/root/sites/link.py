@@ -12,7 +12,7 @@ from cfs.core.api.cluster import ClusterMap
 from cfs.core.kv import Reader
 from cfs.fs.client.files import Files
 from cfs.fs.data import segment_reader
-from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.runtime.replica import RootReplica
 
 
 class Incoming(Protocol):

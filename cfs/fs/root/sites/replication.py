@@ -8,15 +8,16 @@ from contextlib import AbstractAsyncContextManager
 from cfs.core.api.admin import A, Request, SiteStatus, TokenCreate, UpgradeFinish
 from cfs.core.api.cluster import Role
 from cfs.core.root.commands import NoteEvent
-from cfs.fs.root.all_shards import AllShards
-from cfs.fs.root.commands.admin import AdminCommands, Table
-from cfs.fs.root.health.replication_lag import Observed
-from cfs.fs.root.jobs.runner import Jobs
-from cfs.fs.root.keys.vault import Vault
-from cfs.fs.root.replica import RootReplica
-from cfs.fs.root.segments.rewriter import DataPath
-from cfs.fs.root.segments.sweep import Shards
-from cfs.fs.root.shard_growth import ShardGrowth
+from cfs.fs.root.cluster.health.replication_lag import Observed
+from cfs.fs.root.namespace.shard_growth import ShardGrowth
+from cfs.fs.root.namespace.snapshots import Snapshots
+from cfs.fs.root.runtime.all_shards import AllShards
+from cfs.fs.root.runtime.dispatcher import AdminCommands, Table
+from cfs.fs.root.runtime.jobs.runner import Jobs
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.sweep import Shards
+from cfs.fs.root.runtime.vault import Vault
+from cfs.fs.root.runtime.workers import Worker
 from cfs.fs.root.sites.conflicts import Client, Conflicts
 from cfs.fs.root.sites.controls import Controls
 from cfs.fs.root.sites.failback import Failback
@@ -27,8 +28,7 @@ from cfs.fs.root.sites.resolving import Resolving
 from cfs.fs.root.sites.settings import Settings
 from cfs.fs.root.sites.source import Source
 from cfs.fs.root.sites.state import SiteState
-from cfs.fs.root.snapshots import Snapshots
-from cfs.fs.root.workers import Worker
+from cfs.fs.root.storage.segments.rewriter import DataPath
 from cfs.net.handlers import Handler
 
 

@@ -20,10 +20,11 @@ from cfs.core.root import sites, snapshots
 from cfs.core.root.records import JobState
 from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import SLOTS, snapshot_ino
-from cfs.fs.root.commands.admin import Table
-from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
-from cfs.fs.root.jobs.runner import Jobs
-from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.namespace.snapshots import Snapshots
+from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
+from cfs.fs.root.runtime.jobs.runner import Jobs
+from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.sites import copying
 from cfs.fs.root.sites.conflicts import Client
 from cfs.fs.root.sites.differences import (
@@ -41,7 +42,6 @@ from cfs.fs.root.sites.differences import (
 from cfs.fs.root.sites.install import Installer, Watched
 from cfs.fs.root.sites.merge_plan import AREA
 from cfs.fs.root.sites.set_aside import SETTING, Entry, KeptTree, SetAside, snapshot_names
-from cfs.fs.root.snapshots import Snapshots
 
 KIND = "resolve"
 

@@ -23,9 +23,9 @@ from cfs.core.api.site import GetSettings, Site, SiteSettings
 from cfs.core.errors import NotFound
 from cfs.core.kv import MemoryStore
 from cfs.core.root import commands, quotas, sites, snapshots
-from cfs.fs.root.commands import s3
-from cfs.fs.root.keys.vault import Vault
-from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.access import s3
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.vault import Vault
 from cfs.fs.root.sites.link import Link
 from cfs.fs.root.sites.set_aside import SETTING, Entry
 from cfs.net.handlers import Context, Handler

@@ -18,11 +18,11 @@ from cfs.core.root import sites
 from cfs.core.root.records import get_counters
 from cfs.core.root.replication import is_paused, read_replication
 from cfs.core.root.sites import SiteRecord, SiteRole, read_site
-from cfs.fs.root.all_shards import AllShards
-from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.namespace.snapshots import Snapshots
+from cfs.fs.root.runtime.all_shards import AllShards
+from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.sites.link import Connect, Link
 from cfs.fs.root.sites.state import SiteState
-from cfs.fs.root.snapshots import Snapshots
 from cfs.net.handlers import Context, Handler
 from cfs.net.periodic import run_periodically
 

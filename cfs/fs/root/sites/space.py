@@ -22,9 +22,9 @@ from cfs.core.meta import pages
 from cfs.core.root import snapshots
 from cfs.fs.meta.state.recovery_point import DELETED
 from cfs.fs.meta.state.snapshot import records_of
-from cfs.fs.root.all_shards import AllShards
-from cfs.fs.root.replica import RootReplica
-from cfs.fs.root.segments.sweep import Shards
+from cfs.fs.root.runtime.all_shards import AllShards
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.sweep import Shards
 from cfs.fs.root.sites.chunks import Records, batches
 from cfs.fs.root.sites.link import Link
 

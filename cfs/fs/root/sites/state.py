@@ -26,10 +26,10 @@ from cfs.core.ids import ROOT_INO
 from cfs.core.meta import commands as shard_commands
 from cfs.core.root import commands, snapshots
 from cfs.core.root.sites import ABSENT, SITE_KEY, PromotionPhase, SiteRecord, SiteRole, read_site
-from cfs.fs.root.all_shards import AllShards
-from cfs.fs.root.health import replication_lag
-from cfs.fs.root.replica import RootReplica
-from cfs.fs.root.snapshots import Snapshots
+from cfs.fs.root.cluster.health import replication_lag
+from cfs.fs.root.namespace.snapshots import Snapshots
+from cfs.fs.root.runtime.all_shards import AllShards
+from cfs.fs.root.runtime.replica import RootReplica
 
 _LOG = structlog.get_logger()
 

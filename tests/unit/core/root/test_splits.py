@@ -11,8 +11,8 @@ from cfs.core.place.group import placement_group_of
 from cfs.core.root import commands as c
 from cfs.core.root import records, splits
 from cfs.core.root.map import read_map
-from cfs.fs.backup.newer_map import adopt_map
 from cfs.fs.membership.map_delta import MapHistory, apply_delta
+from cfs.fs.recovery.newer_map import adopt_map
 from tests.unit.core.root.test_moves import admit, placed
 
 

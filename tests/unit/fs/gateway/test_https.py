@@ -13,7 +13,7 @@ import trio.testing
 from cfs.core.api.root import MakeWebCertificate, WebCertificate
 from cfs.core.errors import Malformed, Refused, Unavailable
 from cfs.fs.gateway.https import RENEW_S, ClusterCertificate, FileCertificate
-from cfs.fs.root.keys import web_names
+from cfs.fs.root.cluster.keys import web_names
 from cfs.net.certificates import Authority, make_request, new_key, subject_of
 
 NOW_S = 1_800_000_000

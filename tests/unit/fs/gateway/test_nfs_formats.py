@@ -15,8 +15,8 @@ from cfs.core.errors import FsError
 from cfs.core.lock_hosts import host_id
 from cfs.core.meta.attributes import check_values
 from cfs.fs.gateway.nfs import encoding, handles
-from cfs.fs.root.commands.nfs import read_exports
-from cfs.fs.root.gateways import Registry, read_registry
+from cfs.fs.root.access.gateways import Registry, read_registry
+from cfs.fs.root.access.nfs import read_exports
 from cfs.net.oncrpc.message import Origin, decode_call
 from cfs.net.oncrpc.xdr import FALSE, TRUE, Decoder, XdrError
 from tests.system.nfs_wire import NFS, REMOVE, message, pack

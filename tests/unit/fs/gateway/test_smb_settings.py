@@ -12,7 +12,7 @@ from cfs.core.root.smb_lease import SmbLease
 from cfs.fs.gateway.smb.configuration import Configuration
 from cfs.fs.gateway.smb.passwords import md4, nt_hash
 from cfs.fs.gateway.smb.previous_versions import names_by_time
-from cfs.fs.root.commands.smb import encode, with_share, with_user
+from cfs.fs.root.access.smb import encode, with_share, with_user
 
 ANN = User(name="ann", uid=1, gid=2, groups=(3,), nt_hash=bytes(16))
 

@@ -9,8 +9,8 @@ import pytest
 from cfs.fs.metrics import alerts, manual
 from cfs.fs.metrics.alerts import rules, span
 from cfs.fs.metrics.table import TABLE
-from cfs.fs.root.health import kinds
-from cfs.fs.root.health.kinds import DAY_S, HOUR_S, KINDS, MINUTE_S
+from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.cluster.health.kinds import DAY_S, HOUR_S, KINDS, MINUTE_S
 from tests.unit.fs.metrics.promtool import TOP, promtool
 
 LASTS_S = DAY_S + 2 * HOUR_S

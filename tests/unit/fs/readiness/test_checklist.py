@@ -15,7 +15,7 @@ from cfs.core.kv import MemoryStore
 from cfs.core.root import records
 from cfs.fs.readiness.checklist import Facts, evaluate
 from cfs.fs.readiness.outage_drill import select_nodes
-from cfs.fs.root.health.survival import tolerates
+from cfs.fs.root.cluster.health.survival import tolerates
 
 NOW_MS = 10**12
 SITE = SiteStatusReply(name="a", role="writes", peer="b", behind_ms=9000, summary="")

@@ -24,7 +24,7 @@ from cfs.fs.meta.replicas.host import Host
 from cfs.fs.meta.replicas.peers import PoolSender
 from cfs.fs.meta.state.state import State
 from cfs.fs.root import bootstrap
-from cfs.fs.root.health.detector import Limits
+from cfs.fs.root.cluster.health.detector import Limits
 from cfs.fs.root.server import RootServer
 from cfs.net.counters import Counters
 from cfs.net.pool import Pool

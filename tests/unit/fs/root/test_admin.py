@@ -12,8 +12,8 @@ from msgspec import inspect
 
 from cfs.core.api import admin, root
 from cfs.core.errors import Malformed
-from cfs.fs.root.commands.admin import read_request
-from cfs.fs.root.segments.relocator import DataPath
+from cfs.fs.root.runtime.dispatcher import read_request
+from cfs.fs.root.storage.segments.relocator import DataPath
 from tests.unit.fs.root.processes import Process
 from tests.unit.fs.root.test_join import make_first
 

@@ -22,8 +22,8 @@ from cfs.core.kv import MemoryStore
 from cfs.core.root import audit as log
 from cfs.core.root import commands, records
 from cfs.fs.membership import audit as reporting
-from cfs.fs.root.audit import AuditLog, is_audited
-from cfs.fs.root.commands.api_tokens import StoredToken
+from cfs.fs.root.access.api_tokens import StoredToken
+from cfs.fs.root.cluster.audit import AuditLog, is_audited
 
 ACTION = Action(
     name="set", outcome="ok", identity="admin", actor=Actor(user="zoë", via="cli", address="a")

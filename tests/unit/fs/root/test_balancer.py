@@ -15,8 +15,8 @@ from cfs.core.kv import MemoryStore
 from cfs.core.root import records
 from cfs.core.root.rates import Rate
 from cfs.core.root.records import NodeRecord
-from cfs.fs.root.placement.balancer import SETTLED_S, Balancer
-from cfs.fs.root.placement.plans import Plans
+from cfs.fs.root.storage.placement.balancer import SETTLED_S, Balancer
+from cfs.fs.root.storage.placement.plans import Plans
 
 LISTS = [(1, 2, 3)] * 40
 RATE = 5 << 20

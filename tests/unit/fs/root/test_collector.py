@@ -22,10 +22,16 @@ from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import keys, queries, results
 from cfs.core.root import commands, rounds
 from cfs.core.root.records import Phase
-from cfs.fs.root.segments.collector import GRACE_S, HURRY_S, PERIOD_S, SWEEP_EVERY, Collector
-from cfs.fs.root.segments.orphan_search import OrphanSearch
-from cfs.fs.root.segments.sweep import Sweep
-from cfs.fs.root.workers import Worker
+from cfs.fs.root.runtime.sweep import Sweep
+from cfs.fs.root.runtime.workers import Worker
+from cfs.fs.root.storage.segments.collector import (
+    GRACE_S,
+    HURRY_S,
+    PERIOD_S,
+    SWEEP_EVERY,
+    Collector,
+)
+from cfs.fs.root.storage.segments.orphan_search import OrphanSearch
 from tests.unit.fs.root.test_service import Cluster
 
 
@@ -478,7 +484,7 @@ def test_one_pass_frees_a_backlog_unless_a_node_is_down(tmp_path: Path, *, down:
 
 
 def test_at_level_5_a_down_node_neither_slows_nor_stops_collection(tmp_path, monkeypatch):
-    monkeypatch.setattr("cfs.fs.root.segments.collector.OWED_MAX", 1024)
+    monkeypatch.setattr("cfs.fs.root.storage.segments.collector.OWED_MAX", 1024)
 
     async def scenario(b: Bench) -> None:
         await b.raise_level()

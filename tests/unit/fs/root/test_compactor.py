@@ -22,10 +22,10 @@ from cfs.core.ids import ChunkId
 from cfs.core.meta import queries, read
 from cfs.core.meta.commands import TakeSnapshot
 from cfs.core.segment import container
-from cfs.fs.root.segments.compactor import BRIEF_S, PERIOD_S, STILL_S, Compactor
-from cfs.fs.root.segments.rechunker import ranges
-from cfs.fs.root.segments.relocator import DataPath, Relocator
-from cfs.fs.root.workers import Worker
+from cfs.fs.root.runtime.workers import Worker
+from cfs.fs.root.storage.segments.compactor import BRIEF_S, PERIOD_S, STILL_S, Compactor
+from cfs.fs.root.storage.segments.rechunker import ranges
+from cfs.fs.root.storage.segments.relocator import DataPath, Relocator
 from tests.model.shard_world import World, check
 from tests.unit.core.meta.test_meta_files import commit, file, layout, segment
 from tests.unit.core.meta.test_meta_transactions import remote_directory

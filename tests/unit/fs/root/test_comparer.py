@@ -11,9 +11,9 @@ import trio.testing
 from cfs.core.api.cluster import ShardPlacement
 from cfs.core.api.scrub import Finding
 from cfs.core.errors import Unavailable
-from cfs.fs.root.checks.comparer import DAY_S, Comparer
-from cfs.fs.root.checks.replicas import Comparison
-from cfs.fs.root.workers import Worker
+from cfs.fs.root.runtime.workers import Worker
+from cfs.fs.root.storage.checks.comparer import DAY_S, Comparer
+from cfs.fs.root.storage.checks.replicas import Comparison
 
 GROUPS = tuple(ShardPlacement(group=n, voters=(1, 2, 3)) for n in range(9))
 

@@ -6,7 +6,7 @@ from cfs.core.api.cluster import Node, NodeState, Role
 from cfs.core.api.root import Heartbeat
 from cfs.core.root.commands import StateChange
 from cfs.core.root.records import NodeRecord
-from cfs.fs.root.health.detector import Detector
+from cfs.fs.root.cluster.health.detector import Detector
 
 
 def _record(

@@ -16,8 +16,8 @@ from cfs.core.segment.container import ROW_BYTES
 from cfs.fs.data.fragment_client import FragmentClient
 from cfs.fs.data.fragments import Fragments, ReadCounters, Segment
 from cfs.fs.data.repacker import Repacker
-from cfs.fs.root.placement.throttle import Throttle
-from cfs.fs.root.segments.dispatcher import Dispatcher
+from cfs.fs.root.storage.placement.throttle import Throttle
+from cfs.fs.root.storage.segments.dispatcher import Dispatcher
 from cfs.net.tasks import run_until_error
 from tests.unit.fs.data.storage_twin import Cluster
 

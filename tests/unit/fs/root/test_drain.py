@@ -14,11 +14,11 @@ from cfs.core.api.cluster import Node, NodeState, Profile, Role
 from cfs.core.errors import Refused
 from cfs.core.root import commands
 from cfs.core.root.records import NodeRecord
-from cfs.fs.root.jobs.jobs import JobContext
-from cfs.fs.root.placement.batches import BATCH_GROUPS
-from cfs.fs.root.placement.plans import Plans
-from cfs.fs.root.placement.redundancy import DOWN_WAIT_S, Redundancy
-from cfs.fs.root.placement.throttle import Throttle
+from cfs.fs.root.runtime.jobs.jobs import JobContext
+from cfs.fs.root.storage.placement.batches import BATCH_GROUPS
+from cfs.fs.root.storage.placement.plans import Plans
+from cfs.fs.root.storage.placement.redundancy import DOWN_WAIT_S, Redundancy
+from cfs.fs.root.storage.placement.throttle import Throttle
 
 
 class Cluster:

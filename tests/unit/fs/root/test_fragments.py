@@ -10,7 +10,7 @@ import trio
 
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.store import FragmentInfo, ListFragmentsReply
-from cfs.fs.root.placement.fragments import Fragments
+from cfs.fs.root.storage.placement.fragments import Fragments
 
 SEGMENT = b"s" * 16
 

@@ -18,12 +18,12 @@ from cfs.core.ids import ROOT_INO
 from cfs.core.meta import keys, queries
 from cfs.core.meta.records import INODE
 from cfs.core.root.records import JobRecord, JobState
-from cfs.fs.root.checks import fsck, tallies
-from cfs.fs.root.checks.fsck import FsckJob
-from cfs.fs.root.checks.tallies import Links, Tallies
-from cfs.fs.root.jobs.jobs import JobContext
-from cfs.fs.root.jobs.pace import Pace
-from cfs.fs.root.paths import Paths
+from cfs.fs.root.runtime.jobs.jobs import JobContext
+from cfs.fs.root.runtime.jobs.pace import Pace
+from cfs.fs.root.runtime.paths import Paths
+from cfs.fs.root.storage.checks import fsck, tallies
+from cfs.fs.root.storage.checks.fsck import FsckJob
+from cfs.fs.root.storage.checks.tallies import Links, Tallies
 from tests.unit.fs.client.world import World, run
 from tests.unit.fs.root.fakes import FixedClock
 

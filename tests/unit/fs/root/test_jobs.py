@@ -14,11 +14,11 @@ from cfs.core.api import admin
 from cfs.core.errors import NotFound, Refused, Unavailable
 from cfs.core.root import jobs as machine
 from cfs.fs.membership.view import ClusterView
-from cfs.fs.root.commands.jobs import JobCommands
-from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
-from cfs.fs.root.jobs.progress import progress_text
-from cfs.fs.root.jobs.runner import Jobs
-from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.runtime.jobs.commands import JobCommands
+from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
+from cfs.fs.root.runtime.jobs.progress import progress_text
+from cfs.fs.root.runtime.jobs.runner import Jobs
+from cfs.fs.root.runtime.replica import RootReplica
 from tests.unit.core.root.test_root_machine import CREATE
 from tests.unit.fs.root.fakes import FakeHost, FixedClock
 

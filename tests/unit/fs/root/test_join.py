@@ -17,8 +17,8 @@ from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.fs.membership import renewal
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.membership.join import join
-from cfs.fs.root import members
 from cfs.fs.root.bootstrap import Plan, create_cluster
+from cfs.fs.root.cluster import members
 from cfs.net.system import SystemClock, SystemEntropy
 from tests.unit.fs.root.processes import Process
 

@@ -19,10 +19,10 @@ from cfs.core.root import commands, records
 from cfs.core.root.machine import RootMachine, volume_key_name
 from cfs.core.root.sites import SECRET_CONFLICTS, SECRET_FOLLOWS, SECRET_LINK
 from cfs.fs.membership.directory import NodeDirectory
-from cfs.fs.root.jobs.jobs import JobContext
-from cfs.fs.root.jobs.pace import Pace
-from cfs.fs.root.keys.master import MasterKey, fingerprint
-from cfs.fs.root.keys.vault import Vault
+from cfs.fs.root.cluster.keys.master import MasterKey, fingerprint
+from cfs.fs.root.runtime.jobs.jobs import JobContext
+from cfs.fs.root.runtime.jobs.pace import Pace
+from cfs.fs.root.runtime.vault import Vault
 from cfs.net.certificates import Authority
 from tests.unit.fs.root.fakes import FakeCalls, InlineThreads, SeededEntropy
 

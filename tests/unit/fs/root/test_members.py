@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from cfs.core.api.cluster import ShardPlacement
 from cfs.core.raft.message import Config
-from cfs.fs.root.members import Step, next_step
+from cfs.fs.root.cluster.members import Step, next_step
 
 
 def _next(me: int, config: Config, wanted: tuple[int, ...], caught_up: set[int]) -> Step | None:

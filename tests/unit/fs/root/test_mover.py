@@ -11,8 +11,8 @@ from cfs.core.api.cluster import NodeState, Profile
 from cfs.core.api.moving import Held
 from cfs.core.place.repair import Copies
 from cfs.core.root import commands, records
-from cfs.fs.root.placement.fragments import Fragments
-from cfs.fs.root.placement.mover import Mover
+from cfs.fs.root.storage.placement.fragments import Fragments
+from cfs.fs.root.storage.placement.mover import Mover
 from tests.unit.core.root.test_moves import placed
 
 SEGMENT = b"s" * 16

@@ -14,8 +14,8 @@ from cfs.core.errors import Unavailable
 from cfs.core.ids import make_segment_id
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import keys, queries, referenced
-from cfs.fs.root.segments import orphan_search
-from cfs.fs.root.workers import Worker
+from cfs.fs.root.runtime.workers import Worker
+from cfs.fs.root.storage.segments import orphan_search
 from cfs.fs.store import orphans
 from cfs.fs.store.entry import Entry
 from cfs.fs.store.index import FragmentIndex

@@ -6,7 +6,7 @@ Afterwards the placer only grows member lists and moves replicas.
 from __future__ import annotations
 
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role, ShardPlacement
-from cfs.fs.root.placement.placer import plan_groups, plan_lists
+from cfs.fs.root.storage.placement.placer import plan_groups, plan_lists
 
 
 def _node(node_id: int, role: Role, state: NodeState = NodeState.IN) -> Node:

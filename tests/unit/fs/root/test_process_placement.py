@@ -20,17 +20,17 @@ from cfs.core.place.processes import Observed, plan
 from cfs.core.raft.message import Config
 from cfs.core.root import commands
 from cfs.core.root.records import NodeRecord
-from cfs.fs.backup.quorum import open_survivor
 from cfs.fs.membership.process_directory import ProcessDirectory
 from cfs.fs.node.shard_supervisor import _delete
-from cfs.fs.root.commands.nodes import NodeCommands
-from cfs.fs.root.health.detector import Detector
-from cfs.fs.root.jobs.runner import Jobs
-from cfs.fs.root.members import Members, next_step
-from cfs.fs.root.placement.placer import plan_groups
-from cfs.fs.root.placement.processes import ProcessPlacer
-from cfs.fs.root.rollout.plan import plan_waves
-from cfs.fs.root.rollout.progress import Spec
+from cfs.fs.recovery.quorum import open_survivor
+from cfs.fs.root.cluster.health.detector import Detector
+from cfs.fs.root.cluster.members import Members, next_step
+from cfs.fs.root.cluster.rollout.plan import plan_waves
+from cfs.fs.root.cluster.rollout.progress import Spec
+from cfs.fs.root.runtime.jobs.runner import Jobs
+from cfs.fs.root.storage.node_commands import NodeCommands
+from cfs.fs.root.storage.placement.placer import plan_groups
+from cfs.fs.root.storage.placement.processes import ProcessPlacer
 from tests.unit.fs.root.fakes import FakeHost, peer
 from tests.unit.fs.root.test_placer import _map, _node
 from tests.unit.fs.root.test_service import Cluster

@@ -20,8 +20,8 @@ from cfs.core.meta.commands import MakeInode, TxnFinish, TxnPrepare
 from cfs.core.meta.results import Failed
 from cfs.core.root import quotas
 from cfs.core.root.quotas import QuotaPhase, QuotaRecord
-from cfs.fs.root.quotas import POLL_S, Quotas
-from cfs.fs.root.workers import Worker
+from cfs.fs.root.namespace.quotas import POLL_S, Quotas
+from cfs.fs.root.runtime.workers import Worker
 from tests.model.shard_world import DIR, REG, World, check
 
 SHARDS = 4

@@ -15,17 +15,17 @@ from cfs.core.errors import Refused, Unavailable
 from cfs.core.root import commands
 from cfs.core.root.rates import Rate
 from cfs.core.root.records import JobRecord, JobState
-from cfs.fs.root.commands.nodes import NodeCommands
-from cfs.fs.root.jobs.jobs import JobContext
-from cfs.fs.root.jobs.pace import ClusterPace
-from cfs.fs.root.jobs.runner import Jobs
-from cfs.fs.root.placement import listing
-from cfs.fs.root.placement.batches import next_batch, targets_for
-from cfs.fs.root.placement.fragments import Fragments
-from cfs.fs.root.placement.mover import Mover
-from cfs.fs.root.placement.plans import Plans
-from cfs.fs.root.placement.redundancy import Redundancy
-from cfs.fs.root.placement.throttle import READERS_MAX, Throttle
+from cfs.fs.root.runtime.jobs.jobs import JobContext
+from cfs.fs.root.runtime.jobs.pace import ClusterPace
+from cfs.fs.root.runtime.jobs.runner import Jobs
+from cfs.fs.root.storage.node_commands import NodeCommands
+from cfs.fs.root.storage.placement import listing
+from cfs.fs.root.storage.placement.batches import next_batch, targets_for
+from cfs.fs.root.storage.placement.fragments import Fragments
+from cfs.fs.root.storage.placement.mover import Mover
+from cfs.fs.root.storage.placement.plans import Plans
+from cfs.fs.root.storage.placement.redundancy import Redundancy
+from cfs.fs.root.storage.placement.throttle import READERS_MAX, Throttle
 from cfs.net.system import SystemClock
 from tests.unit.fs.root.fakes import InlineThreads
 from tests.unit.fs.root.test_service import run

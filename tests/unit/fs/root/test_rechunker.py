@@ -16,8 +16,8 @@ from cfs.core.api.meta import ExtentKind
 from cfs.core.meta import read
 from cfs.fs.client.files import Files
 from cfs.fs.data.fragments import Segment
-from cfs.fs.root.segments.rechunker import Rechunker
-from cfs.fs.root.segments.survey import SegmentUsage
+from cfs.fs.root.storage.segments.rechunker import Rechunker
+from cfs.fs.root.storage.segments.survey import SegmentUsage
 from tests.unit.fs.client.world import Peer, World, run
 
 SIZE = 40_000

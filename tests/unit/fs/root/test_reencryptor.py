@@ -23,11 +23,11 @@ from cfs.fs.data.fragment_client import FragmentClient
 from cfs.fs.data.fragments import Fragments, ReadCounters
 from cfs.fs.data.nodes import Nodes
 from cfs.fs.data.uploader import Run
-from cfs.fs.root.jobs.jobs import JobContext
-from cfs.fs.root.jobs.pace import Pace
-from cfs.fs.root.keys.vault import Vault
-from cfs.fs.root.segments.reencryptor import Reencryptor
-from cfs.fs.root.segments.relocator import DataPath
+from cfs.fs.root.runtime.jobs.jobs import JobContext
+from cfs.fs.root.runtime.jobs.pace import Pace
+from cfs.fs.root.runtime.vault import Vault
+from cfs.fs.root.storage.segments.reencryptor import Reencryptor
+from cfs.fs.root.storage.segments.relocator import DataPath
 from tests.model.shard_world import World
 from tests.unit.core.meta.test_meta_files import commit, file
 from tests.unit.fs.data import storage_twin

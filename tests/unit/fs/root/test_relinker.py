@@ -20,11 +20,11 @@ from cfs.core.meta.commands import Condemn, TakeSnapshot
 from cfs.core.root import jobs, records, rounds
 from cfs.core.root.records import JobRecord, JobState, Phase, RoundRecord
 from cfs.core.segment import container
-from cfs.fs.root.jobs.jobs import JobContext
-from cfs.fs.root.segments import relinker
-from cfs.fs.root.segments.compactor import BRIEF_S, PERIOD_S, STILL_S
-from cfs.fs.root.segments.relinker import Relinker
-from cfs.fs.root.segments.relocator import DataPath
+from cfs.fs.root.runtime.jobs.jobs import JobContext
+from cfs.fs.root.storage.segments import relinker
+from cfs.fs.root.storage.segments.compactor import BRIEF_S, PERIOD_S, STILL_S
+from cfs.fs.root.storage.segments.relinker import Relinker
+from cfs.fs.root.storage.segments.relocator import DataPath
 from tests.model.shard_world import check
 from tests.unit.core.meta.test_meta_files import commit, file, layout
 from tests.unit.fs.root import test_compactor

@@ -10,7 +10,7 @@ import trio
 
 from cfs.core.root import commands, records
 from cfs.core.root.records import JobRecord, JobState
-from cfs.fs.root.jobs.repair_scheduler import RETRY_S, RepairScheduler
+from cfs.fs.root.storage.placement.repair_scheduler import RETRY_S, RepairScheduler
 from tests.unit.core.root.test_moves import placed
 from tests.unit.fs.root.fakes import FixedClock
 

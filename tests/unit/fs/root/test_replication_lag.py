@@ -11,8 +11,8 @@ from cfs.core.root.replication import SetReplication, set_replication
 from cfs.core.root.sites import SITE_KEY, SiteRecord, SiteRole
 from cfs.fs.metrics.cluster import show_replication
 from cfs.fs.metrics.page import Page
-from cfs.fs.root.health import kinds, replication_lag
-from cfs.fs.root.health.replication_lag import Observed
+from cfs.fs.root.cluster.health import kinds, replication_lag
+from cfs.fs.root.cluster.health.replication_lag import Observed
 
 MINUTE_MS = 60_000
 PERIOD_S = 60.0

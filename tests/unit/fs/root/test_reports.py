@@ -14,8 +14,8 @@ from trio.testing import MockClock
 from cfs.core.api.reports import Budget, Consumer, Prices, Sample
 from cfs.core.errors import Malformed, Refused
 from cfs.core.levels import Newer
-from cfs.fs.root.health import kinds
-from cfs.fs.root.health.kinds import Problem
+from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.cluster.health.kinds import Problem
 from cfs.fs.root.reports import files, forecast, pricing, stored, webhook
 from cfs.fs.root.reports.alerting import Alerter
 from cfs.fs.root.reports.forecast import DAY_MS, HOUR_MS

@@ -15,8 +15,8 @@ from cfs.core.api.cluster import Profile
 from cfs.core.errors import Refused
 from cfs.fs.disk.memory import MemoryDirectory
 from cfs.fs.membership.join import join
-from cfs.fs.root import members
 from cfs.fs.root.bootstrap import Plan, create_cluster
+from cfs.fs.root.cluster import members
 from cfs.net.system import SystemEntropy
 from tests.unit.fs.root.fakes import NOW_NS
 from tests.unit.fs.root.processes import Process

@@ -20,7 +20,7 @@ from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import results
 from cfs.core.place.repair import Copies
 from cfs.core.segment import container
-from cfs.fs.root.segments.rewriter import DataPath, Rewriter
+from cfs.fs.root.storage.segments.rewriter import DataPath, Rewriter
 
 OLD, NEW = b"o" * 16, b"n" * 16
 GROUP = 40

@@ -11,12 +11,12 @@ from cfs.core.api.root import GroupLoad, Heartbeat, NodeStatus, RequestTotals, S
 from cfs.core.errors import CfsError, Refused
 from cfs.core.raft.message import Config
 from cfs.core.root.records import JobRecord, JobState
-from cfs.fs.root.jobs.jobs import JobContext
-from cfs.fs.root.members import Step, next_step
-from cfs.fs.root.rollout import checks
-from cfs.fs.root.rollout.job import Rollout
-from cfs.fs.root.rollout.plan import plan_waves
-from cfs.fs.root.rollout.progress import Progress, order_for, read_progress, read_spec
+from cfs.fs.root.cluster.members import Step, next_step
+from cfs.fs.root.cluster.rollout import checks
+from cfs.fs.root.cluster.rollout.job import Rollout
+from cfs.fs.root.cluster.rollout.plan import plan_waves
+from cfs.fs.root.cluster.rollout.progress import Progress, order_for, read_progress, read_spec
+from cfs.fs.root.runtime.jobs.jobs import JobContext
 
 OLD, NEW = "1.9.0", "1.10.0"
 OPTIONS = {

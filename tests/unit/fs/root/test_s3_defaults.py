@@ -11,8 +11,8 @@ import trio
 from cfs.core.api.s3 import Access, Bucket
 from cfs.core.kv import MemoryStore
 from cfs.core.root import commands, records
-from cfs.fs.root.commands.s3 import SECRET, read_access, write_access
-from cfs.fs.root.keys.vault import Vault
+from cfs.fs.root.access.s3 import SECRET, read_access, write_access
+from cfs.fs.root.runtime.vault import Vault
 from tests.unit.fs.root.fakes import SeededEntropy
 from tests.unit.fs.root.test_join import first_node
 

@@ -17,11 +17,11 @@ from cfs.core.ids import SegmentId
 from cfs.core.place.group import placement_group_of
 from cfs.core.root import commands
 from cfs.core.root.records import JobRecord, JobState
-from cfs.fs.root.checks.scrub import ScrubJob
-from cfs.fs.root.checks.stripes import Step
-from cfs.fs.root.jobs.jobs import JobContext
-from cfs.fs.root.jobs.pace import Pace
-from cfs.fs.root.placement import gaps
+from cfs.fs.root.runtime.jobs.jobs import JobContext
+from cfs.fs.root.runtime.jobs.pace import Pace
+from cfs.fs.root.storage.checks.scrub import ScrubJob
+from cfs.fs.root.storage.checks.stripes import Step
+from cfs.fs.root.storage.placement import gaps
 from tests.unit.fs.root.fakes import NOW_NS, FixedClock
 
 NODES = (1, 2, 3, 4)
@@ -218,7 +218,7 @@ def test_an_older_leader_can_read_the_scrub_cursor() -> None:
         group: int = 0
         skipped: list[str] = []
 
-    from cfs.fs.root.checks import scrub as now  # noqa: PLC0415 - shadowed by the function above
+    from cfs.fs.root.storage.checks import scrub as now  # noqa: PLC0415 - shadowed by the function above
 
     written = msgspec.msgpack.encode(now.ScrubCursor(stage="gaps", after=b"a", repaired=3))
     assert msgspec.msgpack.decode(written, type=Place).after == b"a"

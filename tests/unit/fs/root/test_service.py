@@ -25,15 +25,15 @@ from cfs.fs.membership.leader import RootLeader
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root import bootstrap
 from cfs.fs.root.bootstrap import Plan, create_cluster
-from cfs.fs.root.commands.admin import AdminCommands
-from cfs.fs.root.health.conditions import watermarks
-from cfs.fs.root.health.detector import Detector
-from cfs.fs.root.health.status import StatusBuilder
-from cfs.fs.root.keys.vault import Vault
-from cfs.fs.root.placement.placer import Placer
-from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.cluster.health.conditions import watermarks
+from cfs.fs.root.cluster.health.detector import Detector
+from cfs.fs.root.cluster.health.status import StatusBuilder
+from cfs.fs.root.runtime.dispatcher import AdminCommands
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.vault import Vault
+from cfs.fs.root.runtime.workers import Worker
 from cfs.fs.root.service import INTERIM_S, RootService
-from cfs.fs.root.workers import Worker
+from cfs.fs.root.storage.placement.placer import Placer
 from cfs.net.certificates import make_request, new_key, subject_of
 from cfs.net.clocks import format_time
 from cfs.net.token import decode_token

@@ -1,8 +1,8 @@
 """Tests that the cluster status reports node clock skew, and that skew expires nothing early."""
 
 from cfs.core.api.root import Heartbeat, NodeStatus
-from cfs.fs.root.health.detector import Beat
-from cfs.fs.root.health.skew import SKEW_MS_MAX, MedianCappedClock, MedianClock, skews
+from cfs.fs.root.cluster.health.detector import Beat
+from cfs.fs.root.cluster.health.skew import SKEW_MS_MAX, MedianCappedClock, MedianClock, skews
 
 NOW_MS = 1_790_000_000_000
 HOUR_MS = 3_600_000

@@ -9,10 +9,10 @@ from cfs.core.api import admin
 from cfs.core.errors import Refused
 from cfs.core.root import commands, sites
 from cfs.core.root.records import JobState
-from cfs.fs.root.jobs.jobs import JobKind
-from cfs.fs.root.jobs.runner import Jobs
-from cfs.fs.root.keys import admission
-from cfs.fs.root.placement.splitter import Splitter
+from cfs.fs.root.cluster.keys import admission
+from cfs.fs.root.runtime.jobs.jobs import JobKind
+from cfs.fs.root.runtime.jobs.runner import Jobs
+from cfs.fs.root.storage.placement.splitter import Splitter
 from tests.unit.fs.root.test_rebuild import FIRST, Rig
 from tests.unit.fs.root.test_service import run
 

@@ -39,10 +39,10 @@ from cfs.core.root.records import (
     TrashRecord,
 )
 from cfs.fs.membership.view import ClusterView
-from cfs.fs.root.commands.explain import Explainer
-from cfs.fs.root.health.detector import Detector
-from cfs.fs.root.health.status import StatusBuilder
-from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.cluster.health.detector import Detector
+from cfs.fs.root.cluster.health.status import StatusBuilder
+from cfs.fs.root.reports.explain import Explainer
+from cfs.fs.root.runtime.replica import RootReplica
 from tests.unit.fs.root.fakes import NOW_NS, FakeHost
 
 METAS = {1: "m1", 2: "m2", 3: "m3"}

@@ -14,7 +14,7 @@ from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.scrub import Chunk, Stripe, VerifyStripesReply
 from cfs.core.api.store import FragmentInfo, ListFragmentsReply
 from cfs.core.meta import queries
-from cfs.fs.root.checks.stripes import Step, Stripes
+from cfs.fs.root.storage.checks.stripes import Step, Stripes
 
 SEGMENT = b"s" * 16
 CHUNK = Chunk(chunk_id=b"c" * 32, at=0, stored=5, raw=5, key_version=1)
@@ -150,7 +150,7 @@ class LargeCluster:
 
 @pytest.mark.parametrize("page", [30, 500])
 def test_all_nodes_verify_in_parallel_and_every_segment_once(monkeypatch, page: int) -> None:
-    monkeypatch.setattr("cfs.fs.root.checks.stripes.PAGE", page)
+    monkeypatch.setattr("cfs.fs.root.storage.checks.stripes.PAGE", page)
     cluster = cast("Any", LargeCluster())
     paced = []
 

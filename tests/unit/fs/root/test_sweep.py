@@ -14,7 +14,7 @@ from cfs.core.api.methods import InternalReply
 from cfs.core.api.store import FragmentInfo, ListFragments, ListFragmentsReply
 from cfs.core.errors import Unavailable
 from cfs.core.meta import queries
-from cfs.fs.root.segments.sweep import LISTED_MAX, Sweep
+from cfs.fs.root.runtime.sweep import LISTED_MAX, Sweep
 
 LIMIT = 512
 SEGMENTS = 12_000

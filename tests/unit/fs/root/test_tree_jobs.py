@@ -11,8 +11,8 @@ import pytest
 from cfs.core.errors import Refused
 from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.fs.client.trash import TRASH
-from cfs.fs.root.jobs.jobs import JobKind
-from cfs.fs.root.jobs.trees import TreeJobs, TreeSpec
+from cfs.fs.root.namespace.tree_jobs import TreeJobs, TreeSpec
+from cfs.fs.root.runtime.jobs.jobs import JobKind
 
 
 @pytest.mark.parametrize(("source", "parent", "message"), [

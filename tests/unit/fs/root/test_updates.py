@@ -13,9 +13,9 @@ from cfs.core.place.capacity import Capacity
 from cfs.core.root import commands
 from cfs.fs.membership.map_delta import STEPS_MAX, apply_delta
 from cfs.fs.membership.view import ClusterView
-from cfs.fs.root.health.detector import Beat
-from cfs.fs.root.health.skew import MedianClock
-from cfs.fs.root.health.status import SPACE_AGE_S
+from cfs.fs.root.cluster.health.detector import Beat
+from cfs.fs.root.cluster.health.skew import MedianClock
+from cfs.fs.root.cluster.health.status import SPACE_AGE_S
 from tests.unit.fs.root.test_rebuild import FIRST, Rig
 from tests.unit.fs.root.test_service import run
 

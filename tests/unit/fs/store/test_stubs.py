@@ -11,7 +11,7 @@ from cfs.core.code import erasure
 from cfs.core.errors import NoSpace, Refused, Tiered
 from cfs.core.formats import with_check
 from cfs.core.segment.stub import Stub
-from cfs.fs.root.tier import settings
+from cfs.fs.root.storage.tier import settings
 from cfs.fs.store.jobs import Delete, swap_of
 from cfs.fs.store.tier.objects import decode_owner
 from cfs.fs.store.transfer import digest_of

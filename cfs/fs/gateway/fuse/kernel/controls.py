@@ -4,8 +4,8 @@
     ORDER  _IOWR(0xCF, 2, 8192)  a control request from a `cfs` command, on a directory
 
 In both directions, ORDER's buffer holds a length (u32) and that many bytes, which
-`cfs.fs.gateway.fuse.orders` defines. The ioctls of lsattr and chattr are in `file_flags`. All
-others fail with ENOTTY.
+`cfs.fs.gateway.fuse.control_requests` defines. The ioctls of lsattr and chattr are in `file_flags`.
+All others fail with ENOTTY.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from cfs.core.api.meta import Caller
 from cfs.core.errors import FsError, Malformed, Refused
 from cfs.core.ids import ROOT_INO
 from cfs.fs.gateway.fuse.callers import Capability
+from cfs.fs.gateway.fuse.control_requests import ORDER_BYTES_MAX, execute
 from cfs.fs.gateway.fuse.kernel import file_flags
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.replies import HandlerResult, Handlers
-from cfs.fs.gateway.fuse.orders import ORDER_BYTES_MAX, execute
 
 _LOG = structlog.get_logger()
 

@@ -3,6 +3,6 @@
 mount      mounting and shutdown
 handlers   the request handlers
 read_only  the handlers of a read-only mount
-orders     control requests from `cfs` commands
+control_requests control requests from `cfs` commands
 listing    buffered entries of open directories
 """

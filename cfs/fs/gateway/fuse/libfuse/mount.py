@@ -24,7 +24,7 @@ from cfs.fs.gateway.fuse.attachment import (
     device_of,
     raise_readahead,
 )
-from cfs.fs.gateway.fuse.libfuse.orders import ControlHandlers
+from cfs.fs.gateway.fuse.libfuse.control_requests import ControlHandlers
 from cfs.fs.gateway.fuse.libfuse.read_only import ReadOnlyHandlers
 
 __all__ = ["MountOptions", "serve_mount"]

@@ -21,7 +21,7 @@ from cfs.core.root.replication import SetReplication, set_replication
 from cfs.fs.meta.state.exporter import IDLE_S
 from cfs.fs.meta.state.recovery_point import DELETED, PRESENT
 from cfs.fs.meta.state.snapshot import piece_of
-from cfs.fs.root.health.replication_lag import Observed
+from cfs.fs.root.cluster.health.replication_lag import Observed
 from cfs.fs.root.sites import follower as module
 from cfs.fs.root.sites.follower import Follower, Paused
 

@@ -1,0 +1,16 @@
+"""Metadata backup, restore and quorum recovery, and the restore of full backups.
+
+format      the layout of a backup; reading and verifying it
+writer      takes a backup of a running cluster
+restore     creates a metadata node from a backup
+newer_map   updates a backup's data placement from a storage node's cluster map
+quorum      makes a surviving metadata node the only voter
+port        the interfaces of backup stores and progress displays
+directory   a backup store in a local directory
+
+Full backups (`cfs.fs.backup`):
+
+connection     connects a `cfs backup` command to its cluster
+full_restore   restores the file system into an empty cluster
+path_restore   restores one file or tree into a running cluster
+"""

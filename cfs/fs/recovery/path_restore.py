@@ -1,0 +1,177 @@
+"""Restores one file or directory tree from a full backup into a running cluster.
+
+The data is decrypted with the backup's keys and written as by any client, so it gets the cluster's
+current key, and quotas apply. The tree is built in a staging directory that only root can enter,
+and is renamed into place when it is complete. Nothing is ever overwritten.
+"""
+
+from __future__ import annotations
+
+import os
+import posixpath
+import stat
+from hashlib import blake2b
+from pathlib import Path
+
+from cfs.core.api.annex import ANNEX
+from cfs.core.api.meta import Extent
+from cfs.core.api.protection import Protection
+from cfs.core.errors import CfsError, FsError, NotFound, Refused
+from cfs.core.meta.records import Inode
+from cfs.fs.backup.contents import Contents, Restored
+from cfs.fs.backup.store import gather
+from cfs.fs.client.annexes import S3_METADATA_XATTR, rebind_etag
+from cfs.fs.client.files import Files
+from cfs.fs.client.names import RENAME_NOREPLACE
+from cfs.fs.node.client_node import open_files
+from cfs.fs.root.sites import copying
+from cfs.fs.root.sites.differences import ANNEX_PART, Permissions, Tree, is_directory, opened
+
+STAGING = b".cfs-restore-"
+TREE = b"tree"
+DISCARDED = b"discarded"
+MARK = b"trusted.cfs.restore"
+"""The attribute of a staging directory. Only root can set it."""
+
+
+async def restore_path(
+    directory: Path, contents: Contents, source: str, destination: str
+) -> Restored:
+    """Restore a path as the client in `directory`, which gives up its leases after errors too."""
+    async with open_files(directory) as files:
+        try:
+            outcome: Restored | CfsError = await PathRestore(files, contents).run(
+                source, destination
+            )
+        except CfsError as error:
+            outcome = error
+    if isinstance(outcome, CfsError):
+        raise outcome
+    return outcome
+
+
+class PathRestore:
+    """One run of the restore of a path."""
+
+    def __init__(self, files: Files, contents: Contents) -> None:
+        self._files = files
+        self._live = Tree(files)
+        self._contents = contents
+        self._links: dict[int, int] = {}
+        self._protected: list[tuple[int, Protection]] = []
+        self._directories: list[tuple[str, int, Inode, int]] = []
+        """The directories to fill: path, number and inode in the backup, and the copy's number."""
+        self._result = Restored()
+
+    async def run(self, source: str, destination: str) -> Restored:
+        """Restore `source` to `destination`, whose parent must exist. Durable on return."""
+        files = self._files
+        ino, inode = await self._contents.resolve(source)
+        above, name = posixpath.split(os.fsencode(destination))
+        parent = await self._live.find(above.rstrip(b"/"))
+        if parent is None or not is_directory(parent):
+            raise NotFound(f"{os.fsdecode(above)} is not a directory: create it, or use --to")
+        if not name or await self._live.child(parent, name) is not None:
+            raise Refused(f"{destination} exists: move it away, or choose a new name with --to")
+        temporary = STAGING + blake2b(name, digest_size=8).hexdigest().encode()
+        staging = await self._staging(parent.ino, temporary)
+        await self._restore(source, ino, inode, staging, TREE)
+        while self._directories:
+            await self._fill(*self._directories.pop())
+        await files.sync()
+        if source not in self._result.left_out:
+            await files.rename(staging, TREE, parent.ino, name, flags=RENAME_NOREPLACE)
+        await files.rmdir(parent.ino, temporary)
+        for copy, protection in self._protected:  # earlier, it would have prevented the rename
+            await copying.protect(files, copy, protection)
+        await files.sync()
+        return self._result
+
+    async def _staging(self, parent: int, name: bytes) -> int:
+        """Create the staging directory, replacing that of an interrupted or concurrent run."""
+        files = self._files
+        old = await self._live.child(await files.getattr(parent), name)
+        if old is not None:
+            if old.uid or MARK not in await files.listxattr(old.ino):  # a user has put it there
+                raise Refused(f"{name.decode()} is in the way beside the destination: remove it")
+            # Renaming the tree first keeps a concurrent run from publishing half of it.
+            if await self._live.child(old, TREE) is not None:
+                await files.rename(old.ino, TREE, old.ino, DISCARDED)
+            # By inode, because the parent's owner may have given `name` to another tree by now.
+            await copying.remove(files, old.ino, DISCARDED)
+            await files.rmdir(parent, name)
+        created = await files.mkdir(parent, name, 0o700)
+        await copying.set_permissions(files, created.ino, Permissions(0o700, 0, 0, {MARK: b""}))
+        return created.ino
+
+    async def _fill(self, path: str, ino: int, inode: Inode, copy: int) -> None:
+        async def restore_names(names: list[tuple[bytes, int, Inode]]) -> None:
+            for name, child, attributes in names:
+                below = posixpath.join(path, os.fsdecode(name).lstrip("/"))
+                await self._restore(below, child, attributes, copy, name)
+
+        async for entries in self._contents.entries(ino):
+            by_inode: dict[int, list[tuple[bytes, int, Inode]]] = {}
+            for entry in entries:  # the names of one inode must not race to create it
+                by_inode.setdefault(entry[1], []).append(entry)
+            await gather(restore_names, by_inode.values())
+        await self._finish(ino, inode, copy)
+
+    async def _restore(self, path: str, ino: int, inode: Inode, parent: int, name: bytes) -> None:
+        files = self._files
+        try:
+            if ino in self._links:
+                await files.link(self._links[ino], parent, name)
+                return
+            part = ANNEX_PART if name == ANNEX else name
+            copy = await copying.create_like(files, inode.attr(ino), parent, part)
+            if stat.S_ISDIR(inode.mode):
+                self._directories.append((path, ino, inode, copy))
+            elif stat.S_ISREG(inode.mode) and not await self._write(ino, inode, copy):
+                self._result.left_out.append(path)
+                await files.unlink(parent, name)
+            else:
+                await self._finish(ino, inode, copy)
+                if inode.nlink > 1:
+                    self._links[ino] = copy
+        except FsError as error:
+            raise FsError(error.errno, f"{path}: {os.strerror(error.errno)} ({error})") from error
+
+    async def _write(self, ino: int, inode: Inode, copy: int) -> bool:
+        """Write a file's data, leaving its holes; return whether all of it was in the backup."""
+        files, contents, end = self._files, self._contents, 0
+
+        def decrypt(extent: Extent, blob: memoryview) -> bytes:
+            return contents.cipher.decrypt(extent.chunk_id, extent.key_version, extent.raw, blob)
+
+        async with opened(files, copy, os.O_WRONLY) as handle:
+            async for extents in contents.extents(ino, inode):
+                chunks = await contents.chunks(extents, decrypt)
+                if lost := sum(extent.chunk_id not in chunks for extent in extents):
+                    self._result.lost_extents += lost
+                    return False
+                for extent in extents:
+                    data = chunks[extent.chunk_id][extent.skip : extent.skip + extent.length]
+                    end = extent.offset
+                    while data:  # a write is short at the limit of a quota
+                        count = await files.write(handle, end, data)
+                        data, end = data[count:], end + count
+                    self._result.bytes += extent.length
+            await files.flush(handle)
+        if end != inode.size:
+            await files.setattr(copy, size=inode.size)
+        return True
+
+    async def _finish(self, ino: int, inode: Inode, copy: int) -> None:
+        files = self._files
+        xattrs = await self._contents.xattrs(ino, inode)
+        if (metadata := xattrs.get(S3_METADATA_XATTR)) is not None:
+            await files.client.commit(copy)
+            copied = await files.getattr(copy)
+            xattrs[S3_METADATA_XATTR] = rebind_etag(metadata, inode.attr(ino), copied)
+        permissions = Permissions(stat.S_IMODE(inode.mode), inode.uid, inode.gid, xattrs)
+        await copying.set_permissions(files, copy, permissions)
+        await files.setattr(copy, atime_ns=inode.atime_ns, mtime_ns=inode.mtime_ns)
+        if inode.protection is not None:
+            self._protected.append((copy, inode.protection))
+        self._result.inodes += 1

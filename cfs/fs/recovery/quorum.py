@@ -1,0 +1,168 @@
+"""Recovers from a lost quorum by making one surviving metadata node the only voter.
+
+The node continues from its own log and state. Changes that only the lost nodes had are lost. If it
+has several processes, each group continues in the one with the most recent replica.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager
+
+import msgspec
+
+from cfs.core.api.cluster import Node
+from cfs.core.errors import NotFound, Refused
+from cfs.core.ids import ROOT_GROUP, ShardId, group_of
+from cfs.core.kv import MemoryStore
+from cfs.core.raft.membership import encode_config
+from cfs.core.raft.message import Config, Entry, EntryKind
+from cfs.core.root import records
+from cfs.core.root.records import NodeRecord
+from cfs.fs.disk.real import RealDirectory
+from cfs.fs.kv.lmdb_store import LmdbStore
+from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.membership.process_directory import process_directories
+from cfs.fs.meta.log.wal import Replayed, Wal
+from cfs.fs.meta.log.wal_format import Kind, Record
+from cfs.fs.meta.state.group_record import (
+    GroupRecord,
+    encode_group,
+    meta_key,
+    pack_slot,
+    record_hash,
+)
+from cfs.fs.meta.state.state import GroupState, State
+from cfs.fs.meta.state.tracker import HEADER_KEY
+from cfs.fs.node.processes import require_stopped
+from cfs.fs.recovery.format import (
+    DIGEST_MASK,
+)
+from cfs.fs.recovery.restore import rewrite_root
+
+
+def require_all_groups(name: str, held: Collection[int], shard_count: int) -> None:
+    """Raise Refused unless the surviving node has a replica of the root group and every shard."""
+    groups = (ROOT_GROUP, *(group_of(ShardId(shard)) for shard in range(shard_count)))
+    if missing := ", ".join(str(group) for group in groups if group not in held):
+        raise Refused(
+            f"{name} has no replica of group {missing}, so it cannot recover the whole file "
+            "system; try another surviving node, or restore a backup with 'cfs admin restore'"
+        )
+
+
+class Survivor:
+    """The logs and states of a stopped metadata node, by process id."""
+
+    def __init__(
+        self, opened: Mapping[int, tuple[Wal, State]], shard_processes: Mapping[int, Node]
+    ) -> None:
+        self._opened = opened
+        self._shard_processes = shard_processes
+        found = sorted(
+            (_recency(replayed), group, process)
+            for process, (log, _) in opened.items()
+            for group, replayed in log.replayed.items()
+        )
+        self._holders = {group: process for _, group, process in found}
+        self.replicas = {g: opened[process][0].replayed[g] for g, process in self._holders.items()}
+        """The most recent log of each Raft group. An interrupted move leaves two."""
+
+    def make_sole_voter(self) -> None:
+        """Rewrite the logs and states so that each Raft group has only one voter, on this node."""
+        nodes = self._shard_processes
+        moved = {g: nodes[process] for g, process in self._holders.items() if process in nodes}
+        for process, (log, state) in self._opened.items():
+            for group in [g for g in log.replayed if self._holders[g] != process]:
+                log.write([Record(Kind.REMOVE, group, None)])
+                del log.replayed[group]
+            _make_sole_voter(log, state, process, moved)
+
+
+@contextmanager
+def open_survivor(home: NodeDirectory) -> Iterator[Survivor]:
+    """Open the metadata of all processes of a stopped node. Raises Refused, Corrupt."""
+    paths = {home.membership().node_id: home.path}
+    nodes: dict[int, Node] = {}
+    for process in process_directories(home.path):
+        if process.load_map() is None and (process.path / "wal").exists():
+            raise Refused(f"{process.path} has a log but no map: copy {home.path}/map there")
+        try:
+            nodes[process.node_id] = process.node()
+        except NotFound:
+            continue  # removed from the cluster, but not deleted yet
+        require_stopped(process.path, nodes[process.node_id].name)
+        paths[process.node_id] = process.path
+    with ExitStack() as stack:
+        opened = {
+            node_id: (
+                stack.enter_context(closing(Wal(RealDirectory(path / "wal")))),
+                State(stack.enter_context(closing(LmdbStore(path / "state")))),
+            )
+            for node_id, path in paths.items()
+        }
+        yield Survivor(opened, nodes)
+
+
+def _recency(replayed: Replayed) -> tuple[int, int, int]:
+    last = replayed.entries[-1] if replayed.entries else replayed.snapshot
+    return last.term, last.index, len(replayed.journals)
+
+
+def _make_sole_voter(log: Wal, state: State, node_id: int, moved: Mapping[int, Node]) -> None:
+    """Make one process the only voter of its groups; `moved` is as for `rewrite_root`."""
+    config = Config(voters=(node_id,))
+    writes: list[tuple[bytes, bytes | None]] = []
+    for number, replayed in log.replayed.items():
+        entries = tuple(_rewritten(entry, config) for entry in replayed.entries)
+        snapshot = msgspec.structs.replace(replayed.snapshot, config=config)
+        batch = [Record(Kind.RESET, number, snapshot), Record(Kind.STATE, number, replayed.state)]
+        if entries:
+            batch.append(Record(Kind.ENTRIES, number, entries))
+        log.write([*batch, Record(Kind.DOUBT, number, False)])
+        held = state.groups.get(number)
+        if held is not None:
+            kept = msgspec.structs.replace(held.record(), config=config)
+            if number == ROOT_GROUP:
+                kept = _remove_other_nodes(held, kept, node_id, moved, writes)
+            writes.append((meta_key(number), encode_group(kept)))
+            writes.append((pack_slot(held.slot) + HEADER_KEY, None))  # forget the stored marks
+    state.store.write(writes, sync=True)
+
+
+def _rewritten(entry: Entry, config: Config) -> Entry:
+    if entry.kind is EntryKind.CONFIG:
+        return msgspec.structs.replace(entry, data=encode_config(config))
+    if entry.kind is EntryKind.MARK:  # a lost entry may have moved this recovery point
+        return msgspec.structs.replace(entry, kind=EntryKind.EMPTY, data=b"")
+    return entry
+
+
+def _remove_other_nodes(
+    group: GroupState,
+    record: GroupRecord,
+    node_id: int,
+    moved: Mapping[int, Node],
+    writes: list[tuple[bytes, bytes | None]],
+) -> GroupRecord:
+    """Remove the other metadata nodes from the cluster state.
+
+    Return the updated Raft group record.
+    """
+    before = dict(group.scan(b"\0", b"\xff"))
+    after = MemoryStore()
+    after.write(before.items(), sync=False)
+    node_record = records.get(after, NodeRecord, records.number_key(records.NODE_PREFIX, node_id))
+    if node_record is None:
+        return record  # the root group has not been flushed yet, so its log holds everything
+    rewrite_root(after, node_record.node, None, moved)
+    total = int.from_bytes(record.digest, "little")
+    for key in [k for k in before if after.get(k) is None]:
+        total -= record_hash(key, before[key])
+        writes.append((pack_slot(group.slot) + key, None))
+    for key, value in after.scan(b"\0", b"\xff"):
+        old = before.get(key)
+        if old != value:
+            total += record_hash(key, value) - (0 if old is None else record_hash(key, old))
+            writes.append((pack_slot(group.slot) + key, value))
+    return msgspec.structs.replace(record, digest=(total & DIGEST_MASK).to_bytes(16, "little"))

@@ -1,0 +1,261 @@
+"""Creates a metadata node from a backup, after all metadata nodes have been lost.
+
+The node takes the name, id and address of a lost one, so that storage nodes and clients find it. It
+is the only voter of every Raft group. The other metadata nodes are removed, and new ones join as
+usual. The epoch, and the ids that must never be reused (sessions, nodes, rounds, inodes), skip far
+beyond their values in the backup. Changes made after the backup are lost.
+"""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from cfs.core import levels
+from cfs.core.api.cluster import Node, NodeState, Role, ShardPlacement
+from cfs.core.errors import Corrupt, NotFound, Refused
+from cfs.core.kv import MemoryStore
+from cfs.core.meta import keys
+from cfs.core.meta.records import STATE, since_of
+from cfs.core.raft.message import Config, HardState, SnapshotMeta
+from cfs.core.root import records
+from cfs.core.root.map import read_map
+from cfs.core.root.records import CertificateRecord, NodeRecord
+from cfs.core.root.sites import require_full_copy
+from cfs.fs.disk.real import RealDirectory
+from cfs.fs.kv.lmdb_store import LmdbStore
+from cfs.fs.membership.directory import Membership, NodeDirectory
+from cfs.fs.meta.log.wal import Wal
+from cfs.fs.meta.log.wal_format import Kind, Record
+from cfs.fs.meta.state.group_record import (
+    GroupRecord,
+    encode_group,
+    meta_key,
+    pack_slot,
+    record_hash,
+)
+from cfs.fs.node.configuration import Configuration, LogSection, NodeSection, write_configuration
+from cfs.fs.recovery.format import (
+    DIGEST_MASK,
+    Records,
+    read_records,
+)
+from cfs.fs.recovery.port import Objects, Progress
+from cfs.fs.root.runtime.vault import Vault
+from cfs.fs.root.storage.segments import relinker
+from cfs.fs.root.storage.tier.settings import mark_restored
+from cfs.net.certificates import make_request, new_key
+from cfs.net.identity import Identity
+from cfs.net.system import SystemEntropy
+
+COUNTER_SKIP = 1 << 20
+"""How far id counters skip ahead in a restore: more than is allocated between two backups."""
+ID_SKIP = 1000
+_DATA_DIRECTORIES = ("state", "wal")
+
+
+def require_empty(directory: Path) -> None:
+    """Raise Refused if a directory holds a node or the remains of an interrupted restore."""
+    NodeDirectory(directory).require_empty()
+    if any((directory / name).exists() for name in _DATA_DIRECTORIES):
+        raise Refused(f"{directory} contains files from an interrupted restore: empty it first")
+
+
+def restore_node(
+    directory: Path,
+    objects: Objects,
+    manifest: dict[str, Any],
+    state: MemoryStore,
+    master: bytes,
+    *,
+    node: str,
+    log_file: str,
+    show_progress: Callable[[], AbstractContextManager[Progress]],
+) -> Node:
+    """Create a metadata node from a backup, and return the lost node that it replaces.
+
+    `directory` must have passed `require_empty`. `state` is the backup's root state, and is
+    modified. An empty `node` selects the first metadata node. Raises NotFound, Corrupt.
+    """
+    replaced = _node_to_replace(state, node)
+    identity = _issue_identity(state, master, replaced)
+    rewrite_root(state, replaced, identity, {})
+    mark_restored(state, Vault(master, SystemEntropy()), int(time.time() * 1000))
+    config = Config(voters=(replaced.node_id,))
+    store = LmdbStore(directory / "state")
+    log = Wal(RealDirectory(directory / "wal"))
+    complete = False
+    try:
+        with show_progress() as progress:
+            for number, group in sorted(manifest["groups"].items(), key=lambda g: int(g[0])):
+                pages = _counted(
+                    read_records(objects, group["pieces"]), progress, f"group {number}"
+                )
+                _restore_group(store, log, int(number), pages, group, config, state)
+        complete = True
+    finally:
+        log.close()
+        store.close()
+        for name in () if complete else _DATA_DIRECTORIES:  # partial metadata is useless
+            shutil.rmtree(directory / name, ignore_errors=True)
+    _write_node_directory(NodeDirectory(directory), state, replaced, identity, master)
+    write_configuration(
+        directory,
+        Configuration(
+            node=NodeSection(
+                name=replaced.name,
+                role="meta",
+                host=replaced.host,
+                port=replaced.port,
+                domain=replaced.domain,
+            ),
+            log=LogSection(file=log_file),
+        ),
+    )
+    return replaced
+
+
+def rewrite_root(
+    state: MemoryStore, replaced: Node, identity: Identity | None, moved: Mapping[int, Node]
+) -> None:
+    """Rewrite the cluster state to have a single metadata node, and advance its id counters.
+
+    `moved` has the shard process of each Raft group that is not in the node's main process.
+    """
+    subject = None if identity is None else identity.subject
+    for record in records.get_all(state, NodeRecord, records.NODE_PREFIX):
+        node = record.node
+        if node.node_id == replaced.node_id:
+            serial = node.serial if subject is None else subject.serial
+            node = msgspec.structs.replace(node, state=NodeState.IN, serial=serial)
+        elif node.role == Role.META:
+            state.delete(records.number_key(records.NODE_PREFIX, node.node_id))
+            continue
+        resting = record.resting if node.role != Role.META else node.state
+        records.put_node(state, msgspec.structs.replace(record, node=node, resting=resting))
+    kept = replaced.serial if subject is None else subject.serial
+    for certificate in records.get_all(state, CertificateRecord, records.CERTIFICATE_PREFIX):
+        if certificate.role == Role.META and certificate.serial != kept:
+            revoked = msgspec.structs.replace(certificate, revoked=True)
+            records.put_certificate(state, revoked)
+    for group in records.get_all(state, ShardPlacement, records.GROUP_PREFIX):
+        holder = moved.get(group.group, replaced)
+        records.put_group(state, ShardPlacement(group=group.group, voters=(holder.node_id,)))
+    for process in moved.values():
+        serving = msgspec.structs.replace(process, state=NodeState.IN)
+        records.put_node(state, NodeRecord(node=serving, resting=NodeState.IN))
+    cluster = records.get(state, records.ClusterRecord, records.CLUSTER_KEY)
+    assert cluster is not None
+    if subject is not None:
+        records.put_certificate(
+            state,
+            CertificateRecord(
+                serial=subject.serial, role=Role.META.value, name=replaced.name,
+                node_id=replaced.node_id, expires_ms=subject.not_after_s * 1000,
+                authority=cluster.authority,
+            ),
+        )  # fmt: skip
+    counters = records.get_counters(state)
+    epoch = counters.epoch + COUNTER_SKIP
+    records.put_counters(
+        state,
+        msgspec.structs.replace(
+            counters,
+            epoch=epoch,
+            placement_epoch=epoch,
+            next_node=counters.next_node + ID_SKIP,
+            next_session=counters.next_session + COUNTER_SKIP,
+            next_round=counters.next_round + COUNTER_SKIP,
+            next_job=counters.next_job + ID_SKIP,
+        ),
+    )
+    require_full_copy(state)
+    relinker.begin(state, int(time.time() * 1000))
+
+
+def _counted(pages: Iterator[Records], progress: Progress, label: str) -> Iterator[Records]:
+    for page in pages:
+        yield page
+        progress.advance(len(page), label)
+
+
+def _node_to_replace(state: MemoryStore, name: str) -> Node:
+    nodes = [r.node for r in records.get_all(state, NodeRecord, records.NODE_PREFIX)]
+    metas = [n for n in nodes if n.is_meta_node and (n.name == name if name else True)]
+    if not metas:
+        raise NotFound(f"the backup has no metadata node {name}")
+    return metas[0]
+
+
+def _issue_identity(state: MemoryStore, master: bytes, node: Node) -> Identity:
+    authority = Vault(master, SystemEntropy()).authority(state)
+    key = new_key()
+    certificate = authority.issue(
+        make_request(key), role=Role.META.value, name=node.name, now_s=int(time.time())
+    )
+    return Identity(key, certificate, authority.bundle)
+
+
+def _restore_group(
+    store: LmdbStore, log: Wal, number: int, pages: Iterator[Records], group: dict[str, Any],
+    config: Config, root_state: MemoryStore,
+) -> None:  # fmt: skip
+    prefix = pack_slot(number)
+    total = arrived = 0
+    for page in pages:
+        arrived += sum(record_hash(key, value) for key, value in page)
+        kept = page if number else []
+        total += _write(store, prefix, [(k, _advance_counters(k, v)) for k, v in kept])
+    if (arrived & DIGEST_MASK).to_bytes(16, "little").hex() != group["digest"]:
+        raise Corrupt(f"group {number}: the pieces do not match the digest of the backup")
+    if not number:
+        total = _write(store, prefix, list(root_state.scan(b"\0", b"\xff")))
+    digest = (total & DIGEST_MASK).to_bytes(16, "little")
+    level = group.get("level", levels.OLDEST)
+    record = GroupRecord(level, number, group["index"], group["term"], config, digest)
+    store.write([(meta_key(number), encode_group(record))], sync=True)
+    meta = SnapshotMeta(index=group["index"], term=group["term"], config=config)
+    hard = HardState(term=group["term"], vote=0, commit=group["index"])
+    log.write([Record(Kind.RESET, number, meta), Record(Kind.STATE, number, hard)])
+
+
+def _write(store: LmdbStore, prefix: bytes, page: list[tuple[bytes, bytes]]) -> int:
+    store.write([(prefix + key, value) for key, value in page], sync=False)
+    return sum(record_hash(key, value) for key, value in page)
+
+
+def _advance_counters(key: bytes, value: bytes) -> bytes:
+    """Advance a restored shard's inode counter and clock past values used since the backup.
+
+    Records other than the shard's state record are returned unchanged.
+    """
+    if key != keys.STATE:
+        return value
+    state = STATE.decode(value)
+    state.serial += COUNTER_SKIP
+    state.hlc = max(state.hlc, time.time_ns())
+    return STATE.encode(state, since_of(value))
+
+
+def _write_node_directory(
+    home: NodeDirectory, state: MemoryStore, replaced: Node, identity: Identity, master: bytes
+) -> None:
+    cluster_map = read_map(state)
+    cluster = records.get(state, records.ClusterRecord, records.CLUSTER_KEY)
+    assert cluster_map is not None
+    assert cluster is not None
+    home.write_master_key(master)
+    # A new session key rejects earlier mounts, which may encrypt with keys newer than the backup.
+    home.write_session_key(SystemEntropy().random_bytes(32))
+    home.save_map(cluster_map)
+    member = Membership(
+        node_id=replaced.node_id, name=replaced.name, role=Role.META, cluster_id=cluster.cluster_id,
+        host=replaced.host, port=replaced.port, domain=replaced.domain,
+    )  # fmt: skip
+    home.write_identity(member, identity)

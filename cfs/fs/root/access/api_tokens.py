@@ -1,0 +1,177 @@
+"""Creates, checks and revokes the bearer tokens of the admin API and the console.
+
+A token is `cfs_ID_SECRET`, and only its SHA-256 is stored. The table is one secret of the root
+group, wrapped under the master key: a msgpack array [1, [`StoredToken`, ...]]. Earlier releases
+keep a secret that they do not know, so tokens work at every feature level. Each site has its own.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import re
+
+import msgspec
+
+from cfs.core.api import admin
+from cfs.core.errors import Malformed, NotFound, Refused
+from cfs.core.formats import Format
+from cfs.core.kv import Reader
+from cfs.core.root import commands
+from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.vault import Vault
+from cfs.net.ports import Entropy
+
+SECRET = "api-tokens"  # noqa: S105 - a name
+TOKENS_MAX = 500
+"""The most tokens in the table, which is decrypted for every request."""
+VALID_S_MAX = 366 * 86_400
+LINK_MS = 600_000
+"""How long a sign-in link can be used."""
+KEPT_MS = 7 * 86_400_000
+"""How long an ended token stays known, so that the audit log can name it when it is refused."""
+_NAME = re.compile(r"\w[\w.@+\- ]{0,63}")
+_FORMAT = Format("the table of API tokens", "every token is refused")
+
+
+class StoredToken(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """An API token without its secret."""
+
+    token_id: str
+    name: str
+    role: admin.ApiRole
+    digest: bytes
+    created_ms: int
+    expires_ms: int
+    link: bool = False
+    """Whether the secret is that of a sign-in link, which can only be exchanged for a new one."""
+    revoked_ms: int = 0
+
+    @property
+    def ends_ms(self) -> int:
+        """The time at which the token stops, or stopped, being accepted."""
+        link_ms = self.created_ms + LINK_MS if self.link else self.expires_ms
+        return self.revoked_ms or min(self.expires_ms, link_ms)
+
+    def state(self, now_ms: int) -> str:
+        """Return `valid`, `expired` or `revoked`."""
+        if self.revoked_ms:
+            return "revoked"
+        return "valid" if now_ms < self.ends_ms else "expired"
+
+
+class ApiTokenCommands:
+    """Handles the commands for API tokens on the root leader."""
+
+    def __init__(self, replica: RootReplica, vault: Vault, entropy: Entropy) -> None:
+        self._replica = replica
+        self._vault = vault
+        self._entropy = entropy
+        self.table: Table = {
+            admin.ApiTokenCreate: self._create,
+            admin.ApiTokenRevoke: self._revoke,
+            admin.ApiTokenList: self._list,
+            admin.ApiTokenCheck: self._check,
+            admin.SignIn: self._sign_in,
+        }
+
+    async def _create(self, request: admin.ApiTokenCreate, _by: str) -> admin.ApiSecret:
+        if not _NAME.fullmatch(request.name):
+            raise Malformed(
+                f"{request.name!r} cannot name a token: use up to 64 letters, digits, spaces and "
+                ". @ + - _, starting with a letter or digit"
+            )
+        if not 0 < request.valid_s <= VALID_S_MAX:
+            raise Malformed("an API token is valid for 1 second to 366 days: choose such a time")
+        async with self._vault.changing:
+            tokens, now_ms = await self._read_for_update(), self._replica.now_ms()
+            if sum(token.state(now_ms) == "valid" for token in tokens) >= TOKENS_MAX:
+                raise Refused(f"the limit of {TOKENS_MAX} API tokens is reached; revoke some")
+            token_id = self._entropy.random_bytes(8).hex()
+            secret = self._new_secret(token_id)
+            token = StoredToken(
+                token_id=token_id, name=request.name, role=request.role, digest=_digest(secret),
+                created_ms=now_ms, expires_ms=now_ms + request.valid_s * 1000, link=request.link,
+            )  # fmt: skip
+            await self._store(tokens, token)
+        return admin.ApiSecret(token=self._row(token), secret=secret)
+
+    async def _revoke(self, request: admin.ApiTokenRevoke, _by: str) -> admin.ApiToken:
+        async with self._vault.changing:
+            tokens = await self._read_for_update()
+            token = next((t for t in tokens if t.token_id == request.token_id), None)
+            if token is None:
+                raise NotFound("there is no API token with that id; see cfs admin token list")
+            token = msgspec.structs.replace(token, revoked_ms=self._replica.now_ms())
+            await self._store(tokens, token)
+        return self._row(token)
+
+    async def _list(self, _request: admin.ApiTokenList, _by: str) -> admin.ApiTokens:
+        tokens = sorted(self._read(), key=lambda token: token.created_ms)
+        return admin.ApiTokens(tokens=tuple(map(self._row, tokens)))
+
+    async def _check(self, request: admin.ApiTokenCheck, _by: str) -> admin.ApiToken:
+        return self._row(self._valid(self._read(), request.secret))
+
+    async def _sign_in(self, request: admin.SignIn, _by: str) -> admin.ApiSecret:
+        async with self._vault.changing:
+            tokens, secret = await self._read_for_update(), request.secret
+            token = self._valid(tokens, secret)
+            if token.link:
+                secret = self._new_secret(token.token_id)
+                token = msgspec.structs.replace(token, digest=_digest(secret), link=False)
+                await self._store(tokens, token)
+        return admin.ApiSecret(token=self._row(token), secret=secret)
+
+    def _valid(self, tokens: list[StoredToken], secret: str) -> StoredToken:
+        """Find the token with this secret. Raises Refused, with the token's name as `user`."""
+        digest = _digest(secret)
+        token = next((t for t in tokens if hmac.compare_digest(t.digest, digest)), None)
+        if token is None:
+            raise Refused("the token is unknown, or the link was used already", user="")
+        if (state := token.state(self._replica.now_ms())) != "valid":
+            raise Refused(f"the token is {state}", user=token.name)
+        return token
+
+    def _new_secret(self, token_id: str) -> str:
+        return f"cfs_{token_id}_{self._entropy.random_bytes(20).hex()}"
+
+    def _row(self, token: StoredToken) -> admin.ApiToken:
+        return admin.ApiToken(
+            token_id=token.token_id, name=token.name, role=token.role, link=token.link,
+            created_ms=token.created_ms, expires_ms=token.expires_ms,
+            state=token.state(self._replica.now_ms()),
+        )  # fmt: skip
+
+    def _read(self) -> list[StoredToken]:
+        return read_tokens(self._vault, self._replica.state)
+
+    async def _read_for_update(self) -> list[StoredToken]:
+        await self._replica.settle()  # a cancelled revocation may still be on its way to the log
+        return self._read()
+
+    async def _store(self, tokens: list[StoredToken], changed: StoredToken) -> None:
+        """Write the table with one token added or replaced, dropping those that ended first."""
+        horizon_ms = self._replica.now_ms() - KEPT_MS
+        others = [t for t in tokens if t.token_id != changed.token_id and t.ends_ms > horizon_ms]
+        others.sort(key=lambda token: -token.ends_ms)
+        table = msgspec.msgpack.encode([_FORMAT.version, [changed, *others][:TOKENS_MAX]])
+        blob = self._vault.wrap_named(SECRET, table)
+        await self._replica.propose(commands.PutSecret(name=SECRET, blob=blob))
+
+
+def read_tokens(vault: Vault, state: Reader) -> list[StoredToken]:
+    """Read and decrypt the token table. Raises Corrupt, Newer."""
+    try:
+        blob = vault.unwrap_named(state, SECRET)
+    except NotFound:
+        return []
+    version, tokens, *_ = msgspec.msgpack.decode(blob)
+    if version != _FORMAT.version:
+        raise _FORMAT.later(version)
+    return msgspec.convert(tokens, list[StoredToken])
+
+
+def _digest(secret: str) -> bytes:
+    return hashlib.sha256(secret.encode()).digest()

@@ -1,0 +1,194 @@
+"""Tracks gateways on the root Raft leader, and leases floating IP addresses to them.
+
+The site's service addresses and the names of the gateways that should be running are one secret of
+the root group: a msgpack array [1, `Registry`]. A gateway is registered by its first heartbeat and
+removed by a planned stop, so that a later leader also reports one that has died.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from ipaddress import IPv4Address
+from typing import Annotated, Any
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from cfs.core import levels
+from cfs.core.address_leases import AddressLeases
+from cfs.core.api import admin
+from cfs.core.api.gateways import (
+    GATEWAYS_LEVEL,
+    AddressStatus,
+    GatewayHeartbeat,
+    GatewayOrders,
+    GatewayStatus,
+)
+from cfs.core.errors import Malformed, NotFound, Refused
+from cfs.core.formats import Format
+from cfs.core.kv import Reader
+from cfs.core.root import commands
+from cfs.fs.root.cluster.keys import web_names
+from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.vault import Vault
+from cfs.net.handlers import Context, Handler
+
+SECRET = "gateways"  # noqa: S105 - a name
+ADDRESSES_MAX = 64
+GATEWAYS_MAX = 256
+DOMAINS_MAX = 256
+_FORMAT = Format(
+    "the list of gateways and service addresses", "service addresses are not served",
+    levels=(GATEWAYS_LEVEL,),
+)  # fmt: skip
+
+
+class Registry(msgspec.Struct, frozen=True, array_like=True):
+    """A site's floating IP addresses and the names of its gateways."""
+
+    addresses: tuple[str, ...] = ()
+    names: tuple[str, ...] = ()
+    domains: Annotated[tuple[str, ...], levels.Since(levels.GATEWAY_DOMAINS)] = ()
+    """The limit on the names in gateways' HTTPS certificates; see `web_names`."""
+
+
+class Gateways:
+    """Handles gateway heartbeats and the `cfs gateway` commands."""
+
+    def __init__(self, replica: RootReplica, vault: Vault) -> None:
+        self._replica = replica
+        self._vault = vault
+        self._term = -1
+        self._term_leases = AddressLeases(0.0)
+        self.handlers: Mapping[str, Handler] = {"root.gateway": self._heartbeat}
+        self.table: Table = {
+            admin.GatewayAddressAdd: self._add_address,
+            admin.GatewayAddressRemove: self._remove_address,
+            admin.GatewayDomainsGet: self._get_domains,
+            admin.GatewayDomainsSet: self._set_domains,
+            admin.GatewayForget: self._forget,
+        }
+
+    def status(self) -> tuple[tuple[GatewayStatus, ...], tuple[AddressStatus, ...]]:
+        """Return the state of every registered gateway and floating IP address."""
+        registry, leases, now = self._registry(), self._leases(), trio.current_time()
+
+        def gateway(name: str) -> GatewayStatus:
+            if not leases.is_up(now, name):
+                state = "unknown" if now < leases.settled_at else "down"
+                return GatewayStatus(name=name, state=state)
+            last = leases.gateways[name].heartbeat
+            return GatewayStatus(
+                name=name, state="up", version=last.version, services=last.services,
+                error=last.error,
+            )  # fmt: skip
+
+        return tuple(map(gateway, registry.names)), tuple(
+            AddressStatus(address=a, gateway=leases.server_of(now, a)) for a in registry.addresses
+        )
+
+    async def _heartbeat(
+        self, context: Context, request: GatewayHeartbeat, _payload: Any
+    ) -> GatewayOrders:
+        await self._replica.read()  # a deposed leader must not renew leases
+        name = context.peer.name
+        if request.leaving:
+            await self._change(lambda r: replace(r, names=_without(r.names, name)))
+        elif name not in self._registry().names:
+            await self._change(lambda r: replace(r, names=_with(r.names, name, GATEWAYS_MAX)))
+        addresses = self._registry().addresses
+        return self._leases().heartbeat(trio.current_time(), name, request, addresses)
+
+    async def _add_address(self, request: admin.GatewayAddressAdd, _by: str) -> admin.Done:
+        address = _unicast(request.address)
+        if any(record.node.host == address for record in self._replica.nodes()):
+            raise Refused(f"{address} is the address of a node: choose an unused address")
+        await self._change(
+            lambda r: replace(r, addresses=_with(r.addresses, address, ADDRESSES_MAX))
+        )
+        return admin.Done()
+
+    async def _remove_address(self, request: admin.GatewayAddressRemove, _by: str) -> admin.Done:
+        address = request.address
+        if address not in self._registry().addresses:
+            raise NotFound(f"{address} is not a service address; see 'cfs gateway address list'")
+        await self._change(lambda r: replace(r, addresses=_without(r.addresses, address)))
+        return admin.Done()
+
+    async def _get_domains(
+        self, _request: admin.GatewayDomainsGet, _by: str
+    ) -> admin.GatewayDomains:
+        return admin.GatewayDomains(domains=self._registry().domains)
+
+    async def _set_domains(
+        self, request: admin.GatewayDomainsSet, _by: str
+    ) -> admin.GatewayDomains:
+        levels.require(levels.GATEWAY_DOMAINS, self._replica.require().level, "cfs gateway domains")
+        domains = tuple(sorted(set(map(web_names.canonical, request.domains))))
+        if len(domains) > DOMAINS_MAX:
+            raise Refused(f"the limit is {DOMAINS_MAX} domains and networks; name wider ones")
+        await self._change(lambda r: replace(r, domains=domains))
+        return admin.GatewayDomains(domains=domains)
+
+    async def _forget(self, request: admin.GatewayForget, _by: str) -> admin.Done:
+        name = request.name
+        if name not in self._registry().names:
+            raise NotFound(f"there is no gateway {name}; see 'cfs gateway list'")
+        if self._leases().is_up(trio.current_time(), name):
+            raise Refused(
+                f"gateway {name} is running: stop it, which also removes it from the list"
+            )
+        await self._change(lambda r: replace(r, names=_without(r.names, name)))
+        self._leases().gateways.pop(name, None)
+        return admin.Done()
+
+    def _leases(self) -> AddressLeases:
+        term = self._replica.require().term
+        if term != self._term:
+            self._term, self._term_leases = term, AddressLeases(trio.current_time())
+        return self._term_leases
+
+    def _registry(self) -> Registry:
+        return read_registry(self._vault, self._replica.state)
+
+    async def _change(self, change: Callable[[Registry], Registry]) -> None:
+        levels.require(GATEWAYS_LEVEL, self._replica.require().level, "gateway failover")
+        async with self._vault.changing:
+            await self._replica.read()
+            registry = levels.plain(change(self._registry()))
+            packed = msgspec.msgpack.encode([_FORMAT.version, registry])
+            blob = self._vault.wrap_named(SECRET, packed)
+            await self._replica.propose(commands.PutSecret(name=SECRET, blob=blob))
+
+
+def read_registry(vault: Vault, state: Reader) -> Registry:
+    """Read the site's floating IP addresses and gateway names. Raises Corrupt, Newer."""
+    try:
+        version, registry, *_ = msgspec.msgpack.decode(vault.unwrap_named(state, SECRET))
+    except NotFound:
+        return Registry()
+    if version != _FORMAT.version:
+        raise _FORMAT.later(version)
+    return msgspec.convert(registry, Registry)
+
+
+def _with(items: tuple[str, ...], item: str, limit: int) -> tuple[str, ...]:
+    if item not in items and len(items) >= limit:
+        raise Refused(f"{item} would exceed the limit of {limit}; remove one with cfs gateway")
+    return tuple(sorted({*items, item}))
+
+
+def _without(items: tuple[str, ...], item: str) -> tuple[str, ...]:
+    return tuple(other for other in items if other != item)
+
+
+def _unicast(text: str) -> str:
+    try:
+        address = IPv4Address(text)
+    except ValueError:
+        address = IPv4Address(0)
+    if address.is_unspecified or address.is_multicast or address.is_reserved:
+        raise Malformed(f"{text!r} is not an IPv4 unicast address; write one such as 192.0.2.10")
+    return str(address)

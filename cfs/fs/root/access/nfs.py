@@ -1,0 +1,132 @@
+"""Administrative commands for NFS exports.
+
+The table is one secret of the root group, wrapped under the master key: a msgpack array
+[1, `Exports`]. A secondary site copies it, so that file handles stay valid after a site failover.
+"""
+
+from __future__ import annotations
+
+from ipaddress import ip_network
+
+import msgspec
+from msgspec.structs import replace
+
+from cfs.core import levels
+from cfs.core.api import admin
+from cfs.core.api.gateways import GATEWAYS_LEVEL, Export, Exports
+from cfs.core.errors import Malformed, NotFound, Refused
+from cfs.core.formats import Format
+from cfs.core.kv import Reader
+from cfs.core.root import commands
+from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.paths import Paths, is_directory
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.vault import Vault
+from cfs.net.ports import Entropy
+
+SECRET = "nfs"  # noqa: S105 - a name
+EXPORTS_MAX = 1000
+"""Maximum pairs of directory and network. Gateways fetch the table in one message."""
+PATH_BYTES_MAX = 1024
+"""The longest path in the MOUNT protocol."""
+HANDLE_KEY_BYTES = 32
+_FORMAT = Format(
+    "the table of NFS exports", "running gateways keep their copy", levels=(GATEWAYS_LEVEL,)
+)
+
+
+class NfsCommands:
+    """Handles the export commands on the root Raft leader."""
+
+    def __init__(
+        self, *, replica: RootReplica, vault: Vault, paths: Paths, entropy: Entropy
+    ) -> None:
+        self._replica = replica
+        self._vault = vault
+        self._paths = paths
+        self._entropy = entropy
+        self.table: Table = {
+            admin.NfsExportAdd: self._add,
+            admin.NfsExportRemove: self._remove,
+            admin.NfsExportList: self._list,
+        }
+
+    async def _add(self, request: admin.NfsExportAdd, _by: str) -> admin.NfsExports:
+        levels.require(GATEWAYS_LEVEL, self._replica.require().level, "NFS")
+        path, networks = _normal_path(request.path), _normal_networks(request.networks)
+        if not networks:
+            raise Malformed("an export needs a client network, such as 192.0.2.0/24")
+        ino = await self._paths.resolve(path)
+        if not is_directory(await self._paths.attributes(ino)):
+            raise Refused(f"{path} is not a directory: export the directory that contains it")
+        added = tuple(
+            Export(
+                path=path, ino=ino, network=network, read_only=request.read_only,
+                squash=request.squash, insecure_ports=request.insecure_ports,
+            )
+            for network in networks
+        )  # fmt: skip
+        async with self._vault.changing:
+            table = read_exports(self._vault, await self._replica.read())
+            if any(e.path == path and e.ino != ino for e in table.exports):
+                raise Refused(
+                    f"{path} is the export of a directory that was since moved or removed: "
+                    "run cfs nfs export remove first"
+                )
+            if set(added) <= set(table.exports):
+                return admin.NfsExports(exports=added)
+            kept = tuple(e for e in table.exports if e.ino != ino or e.network not in networks)
+            if len(kept) + len(added) > EXPORTS_MAX:
+                raise Refused(f"the limit of {EXPORTS_MAX} exports is reached; remove some")
+            key = table.handle_key or self._entropy.random_bytes(HANDLE_KEY_BYTES)
+            table = Exports(handle_key=key, exports=kept + added)
+            await write_exports(self._vault, self._replica, table)
+        return admin.NfsExports(exports=added, changed=True)
+
+    async def _remove(self, request: admin.NfsExportRemove, _by: str) -> admin.NfsExports:
+        path, networks = _normal_path(request.path), _normal_networks(request.networks)
+        async with self._vault.changing:
+            table = read_exports(self._vault, await self._replica.read())
+            of_path = {e.network: e for e in table.exports if e.path == path}
+            missing = [network for network in networks if network not in of_path]
+            if missing or not of_path:
+                to = f" to {missing[0]}" if missing else ""
+                raise NotFound(f"{path} is not exported{to}; see 'cfs nfs export list'")
+            removed = tuple(of_path[network] for network in networks or of_path)
+            kept = tuple(e for e in table.exports if e not in removed)
+            await write_exports(self._vault, self._replica, replace(table, exports=kept))
+        return admin.NfsExports(exports=removed, changed=True)
+
+    async def _list(self, _request: admin.NfsExportList, _by: str) -> admin.NfsExports:
+        exports = read_exports(self._vault, await self._replica.read()).exports
+        return admin.NfsExports(exports=tuple(sorted(exports, key=lambda e: (e.path, e.network))))
+
+
+def read_exports(vault: Vault, state: Reader) -> Exports:
+    """Read and decrypt the export table. Raises Corrupt, Newer."""
+    try:
+        version, table, *_ = msgspec.msgpack.decode(vault.unwrap_named(state, SECRET))
+    except NotFound:
+        return Exports()
+    if version != _FORMAT.version:
+        raise _FORMAT.later(version)
+    return msgspec.convert(table, Exports)
+
+
+async def write_exports(vault: Vault, replica: RootReplica, table: Exports) -> None:
+    """Store the export table; durable on return."""
+    blob = vault.wrap_named(SECRET, msgspec.msgpack.encode([_FORMAT.version, table]))
+    await replica.propose(commands.PutSecret(name=SECRET, blob=blob))
+
+
+def _normal_path(path: str) -> str:
+    if not path.startswith("/") or len(path.encode()) > PATH_BYTES_MAX:
+        raise Malformed(f"an export path starts with / and has at most {PATH_BYTES_MAX} bytes")
+    return "/" + "/".join(name for name in path.split("/") if name not in {"", "."})
+
+
+def _normal_networks(networks: tuple[str, ...]) -> list[str]:
+    try:
+        return list(dict.fromkeys(str(ip_network(network)) for network in networks))
+    except ValueError as error:
+        raise Malformed(f"{error}; write an address or a network such as 192.0.2.0/24") from None

@@ -1,0 +1,226 @@
+"""Administrative commands for S3 keys and bucket settings (`cfs.core.api.admin`).
+
+The table (`cfs.core.api.s3.Access`) is one secret of the root group, wrapped under the master key:
+a msgpack array [1, keys, buckets]. Only the leader changes it, one change at a time.
+
+`Access.private` is a secret of its own, one byte, so that a leader of an older release keeps it
+when it rewrites the table. New clusters are created with it; without it buckets are not private.
+"""
+
+from __future__ import annotations
+
+import re
+import string
+from collections.abc import Callable
+
+import msgspec
+import trio
+
+from cfs.core.api import admin
+from cfs.core.api.s3 import READ, WRITE, Access, Bucket, Key
+from cfs.core.errors import Malformed, NotFound, Refused
+from cfs.core.formats import Format
+from cfs.core.kv import Reader
+from cfs.core.root import commands
+from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.vault import Vault
+from cfs.net.ports import Entropy, WallClock
+
+SECRET = "s3"  # noqa: S105 - a name
+SECRET_PRIVATE = "s3-private"  # noqa: S105 - a name
+KEYS_MAX = 1000
+"""Maximum number of S3 keys. The table is sent in one message, at about 200 bytes per key."""
+BUCKETS_MAX = 1000
+_FORMAT = Format("the table of S3 access", "gateways that run keep the one they have")
+FORMAT = _FORMAT.version
+_ACCESS_CHARACTERS = string.ascii_uppercase + "234567"
+_SECRET_CHARACTERS = string.ascii_letters + string.digits
+_BUCKET = re.compile(r"[A-Za-z0-9._-]{1,255}")
+
+
+class S3Commands:
+    """Handles the S3 access commands on the root Raft leader."""
+
+    def __init__(
+        self, *, replica: RootReplica, vault: Vault, clock: WallClock, entropy: Entropy
+    ) -> None:
+        self._replica = replica
+        self._vault = vault
+        self._clock = clock
+        self._entropy = entropy
+        self._changing = trio.Lock()
+        self.table: Table = {
+            admin.S3KeyCreate: self._create_key,
+            admin.S3KeyRemove: self._remove_key,
+            admin.S3KeyList: self._list_keys,
+            admin.S3BucketSet: self._set_bucket,
+            admin.S3BucketRemove: self._remove_bucket,
+            admin.S3BucketList: self._list_buckets,
+            admin.S3DefaultsShow: self._show_defaults,
+            admin.S3DefaultsSet: self._set_defaults,
+        }
+
+    async def _create_key(self, request: admin.S3KeyCreate, _by: str) -> admin.S3Secret:
+        key = Key(
+            access=self._random_string(20, _ACCESS_CHARACTERS),
+            secret=self._random_string(40, _SECRET_CHARACTERS),
+            user=request.user,
+            uid=request.uid,
+            gid=request.gid,
+            groups=request.groups,
+            grants=request.grants,
+            created_ms=self._clock.time_ns() // 1_000_000,
+        )
+        for name, grant in key.grants.items():
+            check_bucket_name(name)
+            if grant not in {READ, WRITE}:
+                raise Malformed(f"a key is granted {READ} or {WRITE} on a bucket, not {grant!r}")
+
+        def add(access: Access) -> Access:
+            if len(access.keys) >= KEYS_MAX:
+                raise Refused(f"the limit of {KEYS_MAX} keys is reached; remove some")
+            return msgspec.structs.replace(access, keys=(*access.keys, key))
+
+        await self._change(add)
+        return admin.S3Secret(access=key.access, secret=key.secret)
+
+    async def _remove_key(self, request: admin.S3KeyRemove, _by: str) -> admin.Done:
+        name = request.access
+
+        def remove(access: Access) -> Access:
+            kept = tuple(key for key in access.keys if key.access != name)
+            return msgspec.structs.replace(access, keys=kept)
+
+        await self._change(remove, missing=f"there is no key {name}; see 'cfs s3 key list'")
+        return admin.Done()
+
+    async def _list_keys(self, _request: admin.S3KeyList, _by: str) -> admin.S3Keys:
+        keys = read_access(self._vault, await self._replica.read()).keys
+        return admin.S3Keys(
+            keys=tuple(
+                admin.S3KeyRow(
+                    access=key.access,
+                    secret="",
+                    user=key.user,
+                    uid=key.uid,
+                    gid=key.gid,
+                    groups=key.groups,
+                    grants=key.grants,
+                    created_ms=key.created_ms,
+                )
+                for key in keys
+            )
+        )
+
+    async def _set_bucket(self, request: admin.S3BucketSet, _by: str) -> admin.Done:
+        name = check_bucket_name(request.name)
+
+        def put(access: Access) -> Access:
+            buckets = {bucket.name: bucket for bucket in access.buckets}
+            before = buckets.get(name, Bucket(name=name))
+            buckets[name] = Bucket(
+                name=name,
+                path=before.path if request.path is None else request.path,
+                public=before.public if request.public is None else request.public,
+            )
+            if len(buckets) > BUCKETS_MAX:
+                raise Refused(f"the limit of {BUCKETS_MAX} buckets with settings is reached")
+            return msgspec.structs.replace(access, buckets=tuple(buckets.values()))
+
+        await self._change(put)
+        return admin.Done()
+
+    async def _remove_bucket(self, request: admin.S3BucketRemove, _by: str) -> admin.Done:
+        name = request.name
+
+        def remove(access: Access) -> Access:
+            kept = tuple(bucket for bucket in access.buckets if bucket.name != name)
+            return msgspec.structs.replace(access, buckets=kept)
+
+        await self._change(
+            remove, missing=f"bucket {name} has no settings; see 'cfs s3 bucket list'"
+        )
+        return admin.Done()
+
+    async def _list_buckets(self, _request: admin.S3BucketList, _by: str) -> admin.S3Buckets:
+        buckets = read_access(self._vault, await self._replica.read()).buckets
+        return admin.S3Buckets(
+            buckets=tuple(
+                admin.S3BucketRow(name=bucket.name, path=bucket.path, public=bucket.public)
+                for bucket in buckets
+            )
+        )
+
+    async def _show_defaults(self, _request: admin.S3DefaultsShow, _by: str) -> admin.S3Defaults:
+        return admin.S3Defaults(private=_is_private(self._vault, await self._replica.read()))
+
+    async def _set_defaults(self, request: admin.S3DefaultsSet, _by: str) -> admin.S3Defaults:
+        await self._change(lambda access: msgspec.structs.replace(access, private=request.private))
+        return admin.S3Defaults(private=request.private)
+
+    async def _change(self, change: Callable[[Access], Access], *, missing: str = "") -> None:
+        """Update the cluster's table of S3 access keys and bucket definitions.
+
+        Raises NotFound with `missing` if nothing changes.
+        """
+        async with self._changing, self._vault.changing:
+            before = read_access(self._vault, await self._replica.read())
+            after = change(before)
+            if missing and after == before:
+                raise NotFound(missing)
+            await write_access(self._vault, self._replica, after)
+
+    def _random_string(self, length: int, characters: str) -> str:
+        """Return a string of uniformly random characters."""
+        word = ""
+        usable = 256 - 256 % len(characters)
+        while len(word) < length:
+            word += "".join(
+                characters[byte % len(characters)]
+                for byte in self._entropy.random_bytes(length)
+                if byte < usable
+            )
+        return word[:length]
+
+
+async def write_access(vault: Vault, replica: RootReplica, access: Access) -> None:
+    """Store the S3 access table; durable on return."""
+    packed = msgspec.msgpack.encode([FORMAT, access.keys, access.buckets])
+    await replica.propose(commands.PutSecret(name=SECRET, blob=vault.wrap_named(SECRET, packed)))
+    if access.private != _is_private(vault, replica.state):
+        blob = wrap_private(vault, private=access.private)
+        await replica.propose(commands.PutSecret(name=SECRET_PRIVATE, blob=blob))
+
+
+def wrap_private(vault: Vault, *, private: bool) -> bytes:
+    """Encrypt, for storage, the setting that makes new S3 buckets private."""
+    return vault.wrap_named(SECRET_PRIVATE, bytes([private]))
+
+
+def _is_private(vault: Vault, state: Reader) -> bool:
+    try:
+        return vault.unwrap_named(state, SECRET_PRIVATE) != b"\0"
+    except NotFound:
+        return False
+
+
+def read_access(vault: Vault, state: Reader) -> Access:
+    """Read and decrypt the S3 access table. Raises Corrupt, Newer."""
+    try:
+        packed = vault.unwrap_named(state, SECRET)
+    except NotFound:
+        return Access(private=_is_private(vault, state))
+    version, *fields = msgspec.msgpack.decode(packed)
+    if version != FORMAT:
+        raise _FORMAT.later(version)
+    return msgspec.convert([*fields[:2], _is_private(vault, state)], Access)
+
+
+def check_bucket_name(name: str) -> str:
+    """Return a bucket name unchanged. Raises Malformed if no S3 client could request it."""
+    if not _BUCKET.fullmatch(name) or name in {".", ".."}:
+        raise Malformed(
+            f"{name!r} is not a valid bucket name: use letters, digits, '.', '-' and '_'"
+        )
+    return name

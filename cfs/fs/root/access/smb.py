@@ -1,0 +1,161 @@
+"""Administrative commands for SMB shares and users, and the poll of SMB gateways.
+
+The table (`cfs.core.api.smb.Table`) is one secret of the root group, wrapped under the master key:
+a msgpack array [1, shares, users]. Only the leader changes it, one change at a time.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import msgspec
+import trio
+from msgspec.structs import asdict, replace
+
+from cfs.core import levels
+from cfs.core.api import admin, smb
+from cfs.core.errors import NotFound, Refused
+from cfs.core.formats import Format
+from cfs.core.kv import Reader
+from cfs.core.root import commands
+from cfs.core.root.smb_lease import SmbLease
+from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.vault import Vault
+from cfs.net.handlers import Context, Handler
+
+SECRET = "smb"  # noqa: S105 - a name
+TABLE_BYTES_MAX = 256 << 10
+"""The size limit of the encoded table of SMB shares and users.
+
+The table is one log entry and one message. This is room for about 5,000 users.
+"""
+_FORMAT = Format(
+    "the table of SMB shares and users", "running gateways keep their table", levels=(smb.LEVEL,)
+)
+FORMAT = _FORMAT.version
+
+
+class SmbCommands:
+    """Handles the SMB commands and polls on the root Raft leader."""
+
+    def __init__(self, replica: RootReplica, vault: Vault) -> None:
+        self._replica = replica
+        self._vault = vault
+        self._lease = SmbLease()
+        self.table: Table = {
+            admin.SmbShareAdd: self._add_share,
+            admin.SmbShareRemove: self._remove_share,
+            admin.SmbShareList: self._list_shares,
+            admin.SmbUserAdd: self._add_user,
+            admin.SmbUserRemove: self._remove_user,
+            admin.SmbUserList: self._list_users,
+        }
+        self.handlers: Mapping[str, Handler] = {"root.smb": self._poll}
+
+    async def _poll(self, context: Context, request: smb.Poll, _payload: Any) -> smb.PollReply:
+        table = await self._read()
+        digest = hashlib.sha256(encode(table)).digest()
+        leased = self._lease.poll(
+            context.peer.name, request, term=self._replica.require().term, now=trio.current_time()
+        )
+        changed = None if digest == request.digest else table
+        return smb.PollReply(digest=digest, table=changed, leased=leased)
+
+    async def _add_share(self, request: admin.SmbShareAdd, _by: str) -> admin.SmbChange:
+        return await self._change(lambda table: with_share(table, smb.Share(**asdict(request))))
+
+    async def _remove_share(self, request: admin.SmbShareRemove, _by: str) -> admin.Done:
+        if not (await self._change(lambda table: _without_share(table, request.name))).changed:
+            raise NotFound(f"there is no share {request.name}; see 'cfs smb share list'")
+        return admin.Done()
+
+    async def _list_shares(self, _request: admin.SmbShareList, _by: str) -> admin.SmbShares:
+        shares = (await self._read()).shares
+        return admin.SmbShares(shares=tuple(admin.SmbShareRow(**asdict(one)) for one in shares))
+
+    async def _add_user(self, request: admin.SmbUserAdd, _by: str) -> admin.SmbChange:
+        user = smb.User(
+            name=request.name, uid=request.uid, gid=request.gid, groups=request.groups,
+            nt_hash=request.secret,
+        )  # fmt: skip
+        return await self._change(lambda table: with_user(table, user))
+
+    async def _remove_user(self, request: admin.SmbUserRemove, _by: str) -> admin.Done:
+        if not (await self._change(lambda table: _without_user(table, request.name))).changed:
+            raise NotFound(f"there is no SMB user {request.name}; see 'cfs smb user list'")
+        return admin.Done()
+
+    async def _list_users(self, _request: admin.SmbUserList, _by: str) -> admin.SmbUsers:
+        rows = [
+            admin.SmbUserRow(name=user.name, uid=user.uid, gid=user.gid, groups=user.groups)
+            for user in (await self._read()).users
+        ]
+        return admin.SmbUsers(users=tuple(rows))
+
+    async def _read(self) -> smb.Table:
+        return read_table(self._vault, await self._replica.read())
+
+    async def _change(self, change: Callable[[smb.Table], smb.Table]) -> admin.SmbChange:
+        levels.require(smb.LEVEL, self._replica.require().level, "SMB")
+        async with self._vault.changing:
+            before = await self._read()
+            after = change(before)
+            if len(encode(after)) > TABLE_BYTES_MAX:
+                raise Refused("the table of SMB shares and users is full; remove some")
+            if after != before:
+                await write_table(self._vault, self._replica, after)
+        return admin.SmbChange(changed=after != before)
+
+
+def with_share(table: smb.Table, share: smb.Share) -> smb.Table:
+    """Add a share or replace the one of that name. Raises Malformed."""
+    smb.check_share(share)
+    shares = (*_without_share(table, share.name).shares, share)
+    return replace(table, shares=tuple(sorted(shares, key=lambda one: one.name)))
+
+
+def with_user(table: smb.Table, user: smb.User) -> smb.Table:
+    """Add a user or replace the one of that name. Raises Malformed, Refused."""
+    smb.check_user(user)
+    others = _without_user(table, user.name).users
+    for other in others:
+        if other.uid == user.uid:  # Samba derives the security identifier from the uid
+            raise Refused(
+                f"uid {user.uid} already belongs to SMB user {other.name}; choose another --user"
+            )
+    return replace(table, users=tuple(sorted((*others, user), key=lambda one: one.name)))
+
+
+def encode(table: smb.Table) -> bytes:
+    """Serialize the table of SMB shares and users for storage, before encryption."""
+    return msgspec.msgpack.encode([FORMAT, table.shares, table.users])
+
+
+async def write_table(vault: Vault, replica: RootReplica, table: smb.Table) -> None:
+    """Store the SMB table; durable on return."""
+    blob = vault.wrap_named(SECRET, encode(table))
+    await replica.propose(commands.PutSecret(name=SECRET, blob=blob))
+
+
+def read_table(vault: Vault, state: Reader) -> smb.Table:
+    """Read and decrypt the SMB table. Raises Corrupt, Newer."""
+    try:
+        packed = vault.unwrap_named(state, SECRET)
+    except NotFound:
+        return smb.Table()
+    version, *fields = msgspec.msgpack.decode(packed)
+    if version != FORMAT:
+        raise _FORMAT.later(version)
+    return msgspec.convert(fields, smb.Table)
+
+
+def _without_share(table: smb.Table, name: str) -> smb.Table:
+    key = smb.share_key(name)
+    return replace(table, shares=tuple(s for s in table.shares if smb.share_key(s.name) != key))
+
+
+def _without_user(table: smb.Table, name: str) -> smb.Table:
+    return replace(table, users=tuple(user for user in table.users if user.name != name))

@@ -1,0 +1,1 @@
+"""Members, health, keys, the audit log and upgrades."""

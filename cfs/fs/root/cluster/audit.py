@@ -1,0 +1,115 @@
+"""Writes and lists the audit log on the root leader.
+
+An administrative command gets two entries. `started` is replicated before the command runs, so no
+command takes effect unrecorded. Its outcome follows, unless the leader fails or the caller gives up
+first. Entries also go to the leader's own log, which is their only place below feature level 4.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Mapping
+from typing import Any, cast
+
+import trio
+from msgspec.structs import replace
+
+from cfs.core import levels
+from cfs.core.api import admin, audit, root
+from cfs.core.api.audit import AUDIT_LEVEL, Action
+from cfs.core.api.cluster import Role
+from cfs.core.errors import CfsError
+from cfs.core.root.audit import Audit, read_entries, read_head
+from cfs.fs.membership.audit import log_action
+from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.net.handlers import Context, Handler
+
+PAGE_MAX = 200
+"""The most entries in one reply, which must fit a frame even if all have the largest size."""
+OUTCOME_S = 5.0
+"""How long the reply to a finished command may wait for its outcome to be recorded."""
+_QUERIES = frozenset(
+    {"settings", "findings", "events", "top", "explain", "resolve", "site_conflicts"}
+)
+"""The read-only commands that `audit.is_read_only` does not recognise."""
+
+
+def is_audited(message: root.Admin) -> bool:
+    """Return whether an administrative command belongs in the audit log."""
+    command = admin.BY_NAME.get(message.command)
+    if command is None or command.name in _QUERIES:
+        return False
+    if command.request is admin.TrashKeep:
+        return message.arguments.get("keep_s") is not None
+    return not audit.is_read_only(command.name, command.request)
+
+
+class AuditLog:
+    """The audit log, as the root leader serves it."""
+
+    def __init__(self, replica: RootReplica) -> None:
+        self._replica = replica
+        self.table: Table = {admin.AuditList: self._list, admin.AuditNote: self._note}
+
+    def handlers(self, run_command: Handler) -> Mapping[str, Handler]:
+        """Return the handlers of `root.audit`, and of `root.admin` around `run_command`."""
+
+        async def audited(context: Context, message: root.Admin, payload: Any) -> Any:
+            started = await self._begin(context, message) if is_audited(message) else None
+            try:
+                reply = await cast("Awaitable[Any]", run_command(context, message, payload))
+            except Exception as error:
+                if started is not None:
+                    await self._end(audit.failed(started, error, message.arguments))
+                raise
+            if started is not None:
+                await self._end(replace(started, outcome=audit.OK))
+            return reply
+
+        return {"root.admin": audited, "root.audit": self._reported}
+
+    async def _begin(self, context: Context, message: root.Admin) -> Action:
+        name, arguments = message.command, message.arguments
+        if admin.BY_NAME[name].request is admin.AuditNote:
+            name, arguments = str(arguments.get("action")), arguments.get("arguments", {})
+        action = Action(
+            name=name, outcome=audit.STARTED, identity=context.peer.name,
+            actor=message.actor or audit.Actor(), arguments=audit.describe(arguments),
+        )  # fmt: skip
+        return replace(action, request=await self._append(action))
+
+    async def _end(self, action: Action) -> None:
+        """Record an outcome. This never raises, or the caller would repeat a finished command."""
+        try:
+            with trio.fail_after(OUTCOME_S):
+                await self._append(action)
+        except (CfsError, trio.TooSlowError):
+            log_action("audit_not_stored", action)
+
+    async def _reported(self, context: Context, action: Action, _payload: Any) -> audit.Recorded:
+        """Record what another process did or saw. Only metadata nodes may name another member."""
+        if context.peer.role != Role.META or not action.identity:
+            action = replace(action, identity=context.peer.name)
+        return audit.Recorded(number=await self._append(action))
+
+    async def _append(self, action: Action) -> int:
+        action = audit.bounded(action)
+        number = 0
+        if self._replica.require().level >= AUDIT_LEVEL:
+            number = await self._replica.propose(Audit(action=action))
+        stored = read_entries(self._replica.state, number - 1, 1) if number else ()
+        log_action("audit", action, anchor="".join(f"{e.number}:{e.digest}" for e in stored))
+        return number
+
+    async def _list(self, request: admin.AuditList, _by: str) -> admin.AuditPage:
+        levels.require(AUDIT_LEVEL, self._replica.require().level, "the audit log")
+        head = read_head(self._replica.state)
+        limit = min(max(request.limit, 0), PAGE_MAX)
+        after = head.last - limit if request.after is None else min(request.after, head.last)
+        return admin.AuditPage(
+            entries=read_entries(self._replica.state, max(after, 0), limit),
+            first=head.first, last=head.last, digest=head.digest.hex(),
+        )  # fmt: skip
+
+    async def _note(self, _request: admin.AuditNote, _by: str) -> admin.Done:
+        return admin.Done()

@@ -1,0 +1,545 @@
+"""Detects cluster problems and describes each in one sentence that an operator can act on.
+
+Every sentence names the object, the fact and the next action. The functions are pure: they read the
+map, the heartbeats and the root group's records. A problem that lowers redundancy, reachability or
+safety is a *trouble* and makes the cluster `degraded`; the others are *notes*. `status` classifies
+them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from cfs.core.api.cluster import ClusterMap, NodeState, Role
+from cfs.core.api.root import Heartbeat, NodeStatus, WorkerStatus
+from cfs.core.api.store import StoreStat
+from cfs.core.kv import Reader
+from cfs.core.place.replicas import REPLICAS, size_of
+from cfs.core.root import findings, records, sites, snapshots
+from cfs.core.root.findings import FindingState
+from cfs.core.root.records import (
+    CertificateRecord,
+    JobRecord,
+    JobState,
+    NodeRecord,
+    SettingsRecord,
+)
+from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.cluster.health.detector import used_of
+from cfs.fs.root.cluster.health.kinds import Problem
+from cfs.fs.root.cluster.health.lag import Lag
+from cfs.fs.root.storage.placement.repair_scheduler import lacks_fragments
+
+NAMES_MAX = 5
+REPAIR = "repair"
+RELINK = "relink"
+HEARTBEAT_AGE_MS_MAX = 3000
+REPORTS = 2
+"""A node counts as unavailable once this many other nodes cannot reach it."""
+DAY_MS = 86_400_000
+CERTIFICATE_MS = 5 * DAY_MS
+"""Remaining certificate lifetime below which renewal, due at half-life, must be failing."""
+_OFFLINE = (NodeState.DOWN, NodeState.OUT)
+_EXPECTED = (NodeState.IN, NodeState.DRAINING)
+MIXED = "most nodes run"
+"""The prefix of the status line which reports that nodes run different software versions.
+
+`cfs status` adds the line if an older leader omits it.
+"""
+
+
+def join_names(names: Iterable[str]) -> str:
+    """Join the first few names with commas, and add how many more there are."""
+    all_names = list(names)
+    more = len(all_names) - NAMES_MAX
+    return ", ".join(all_names[:NAMES_MAX]) + (f" and {more} more" if more > 0 else "")
+
+
+def problems(
+    cluster_map: ClusterMap, nodes: Sequence[NodeStatus], silent_shards: Iterable[int],
+    outgrown: Mapping[tuple[str, str], str],
+) -> tuple[Problem, ...]:  # fmt: skip
+    """Return the problems that the cluster map and the node states show, most severe first.
+
+    `outgrown` holds, by role and name, the versions of nodes that were refused as too old.
+    """
+    result = [
+        Problem(kinds.SHARD_SILENT, f"shard {s} has no leader: bring its metadata nodes back")
+        for s in silent_shards
+    ]
+    state_of = {n.node_id: n.state for n in cluster_map.nodes}
+    for group in cluster_map.groups:
+        total, down = len(group.voters), sum(state_of.get(v) in _OFFLINE for v in group.voters)
+        if total and 2 * down >= total:
+            message = (
+                f"{group_name(group.group)} has no quorum: {down} of {total} replicas "
+                "are down; start their metadata nodes"
+            )
+            result.append(Problem(kinds.QUORUM_LOST, message))
+    processes = {n.node_id for n in cluster_map.nodes if n.parent}
+    result += _offline_nodes(
+        cluster_map, [n for n in nodes if n.node_id not in processes], outgrown
+    )
+    result += _stopped_processes(cluster_map)
+    unheard = [n.name for n in nodes if n.seen_ms_ago is None and n.state in _EXPECTED]
+    if unheard:
+        message = (
+            f"{len(unheard)} nodes have sent no heartbeat to the new root leader "
+            f"({join_names(unheard)}): wait a few seconds"
+        )
+        result.append(Problem(kinds.NODE_UNHEARD, message))
+    result += [
+        Problem(
+            kinds.NODE_NOT_STARTED,
+            (
+                f"{n.role} node {n.name} has joined but has sent no heartbeat yet: start it "
+                f"at {n.address}"
+            ),
+        )
+        for n in nodes
+        if n.state == NodeState.JOINING and n.node_id not in processes
+    ]
+    result += _replica_problems(cluster_map, nodes)
+    result += _storage_problems(cluster_map, nodes)
+    return tuple(result)
+
+
+def _stopped_processes(cluster_map: ClusterMap) -> list[Problem]:
+    """Report the shard processes that do not run although their node does."""
+    running = {n.node_id for n in cluster_map.nodes if n.state in _EXPECTED}
+    return [
+        Problem(
+            kinds.NODE_NOT_STARTED if n.state == NodeState.JOINING else kinds.NODE_DOWN,
+            f"process {n.name} ({n.host}:{n.port}) is not running: if {n.member_name} does not "
+            "start it within a minute, look for shard_process_failed in that node's log",
+        )
+        for n in cluster_map.nodes
+        if n.parent in running and n.state not in _EXPECTED
+    ]
+
+
+def _offline_nodes(
+    cluster_map: ClusterMap, nodes: Iterable[NodeStatus], outgrown: Mapping[tuple[str, str], str]
+) -> list[Problem]:
+    """Report nodes that are down, or marked out but still needed; individually if they are few."""
+    held = {node_id for members in cluster_map.placement for node_id in members}
+    held |= {node_id for group in cluster_map.groups for node_id in group.voters}
+    held |= {n.main_id for n in cluster_map.nodes if n.node_id in held}
+    grouped: dict[tuple[str, str, bool], list[NodeStatus]] = {}
+    result: list[Problem] = []
+    for node in nodes:
+        needed = node.node_id in held
+        if node.state != NodeState.DOWN and not (node.state == NodeState.OUT and needed):
+            continue
+        if software := outgrown.get((node.role, node.name)):
+            kind = kinds.NODE_DOWN if node.state == NodeState.DOWN else kinds.NODE_OUT
+            message = _refused(software, cluster_map.level)
+            result.append(Problem(kind, f"{node.role} node {node.name} ({node.address}) {message}"))
+        else:
+            grouped.setdefault((node.role, node.state, needed), []).append(node)
+    for (role, state, needed), affected in grouped.items():
+        kind = kinds.NODE_DOWN if state == NodeState.DOWN else kinds.NODE_OUT
+        remedy = "replace {}" if needed else "remove {} (cfs admin node remove)"
+        if len(affected) > NAMES_MAX:
+            named = join_names(n.name for n in affected)
+            message = f"{len(affected)} {role} nodes are {state} ({named}): start them or "
+            result.append(Problem(kind, message + remedy.format("them")))
+        else:
+            advice = f"is {state}: start it or {remedy.format('it')}"
+            result += [
+                Problem(kind, f"{role} node {n.name} ({n.address}) {advice}") for n in affected
+            ]
+    return result
+
+
+def _refused(software: str, level: int) -> str:
+    return (
+        f"is refused, as cfs {software} is too old for feature level {level}: install "
+        "the release that the other nodes run"
+    )
+
+
+def probe_errors(nodes: Iterable[NodeStatus]) -> dict[int, dict[int, str]]:
+    """Return the probe errors for running but unreachable nodes, by target and prober."""
+    alive = {
+        n.node_id: n.heartbeat
+        for n in nodes
+        if n.heartbeat is not None
+        and n.seen_ms_ago is not None
+        and n.seen_ms_ago < HEARTBEAT_AGE_MS_MAX
+    }
+    errors: dict[int, dict[int, str]] = {}
+    for node_id, heartbeat in alive.items():
+        for other, error in heartbeat.unreached.items():
+            if other in alive:
+                errors.setdefault(other, {})[node_id] = error
+    return errors
+
+
+def unreachable_ids(errors: Mapping[int, Mapping[int, str]]) -> set[int]:
+    """Return the nodes that enough other nodes have reported as unreachable.
+
+    The threshold is `REPORTS`.
+    """
+    return {node_id for node_id, by in errors.items() if len(by) >= REPORTS}
+
+
+def unreachable(
+    nodes: Iterable[NodeStatus], errors: Mapping[int, Mapping[int, str]]
+) -> tuple[Problem, ...]:
+    """Report unreachable nodes, grouped by the set of nodes that failed to reach them."""
+    by_id = {n.node_id: n for n in nodes}
+    grouped: dict[tuple[int, ...], list[int]] = {}
+    for node_id, by in sorted(errors.items()):
+        grouped.setdefault(tuple(sorted(by)), []).append(node_id)
+    return tuple(
+        Problem(
+            kinds.NODE_UNREACHABLE,
+            f"{join_names(by_id[c].name for c in callers)} cannot reach "
+            f"{join_names(f'{by_id[n].name} at {by_id[n].address}' for n in others)}, which is up: "
+            "check that it listens on an address that others can use (ss -ltn, /etc/hosts), "
+            f"and check the firewall ({errors[others[0]][callers[0]]})",
+        )
+        for callers, others in grouped.items()
+    )
+
+
+def lagging(name: str, heartbeat: Heartbeat, lag: Lag) -> tuple[Problem, ...]:
+    """Report the replicas of a metadata node that lag, are recovering or cannot commit."""
+    recovering = sum(g.role == "doubtful" for g in heartbeat.groups)
+    result = [
+        Problem(
+            kinds.GROUP_STUCK,
+            (
+                f"{group_name(group)} does not commit, although metadata node {name} is its "
+                "leader: check that its other replicas are running and connected, and "
+                "check their disks"
+            ),
+        )
+        for group in lag.stuck
+    ]
+    if recovering:
+        message = (
+            f"metadata node {name} is recovering in {recovering} groups, where it may "
+            "have lost the end of its log and its vote counts only in a unanimous "
+            "election: keep the other metadata nodes running until it has caught up"
+        )
+        result.append(Problem(kinds.REPLICA_DOUBTFUL, message))
+    if lag.late:
+        message = (
+            f"metadata node {name} is behind in {len(lag.late)} groups, by up to "
+            f"{max(lag.late.values())} entries: if this persists, check its load, disk "
+            "and log"
+        )
+        result.append(Problem(kinds.REPLICA_LATE, message))
+    return tuple(result)
+
+
+def open_findings(kv: Reader) -> tuple[Problem, ...]:
+    """Report unrepaired findings of scrub and fsck."""
+    open_kinds = [f.kind for f in findings.read_findings(kv) if f.state == FindingState.OPEN]
+    if not open_kinds:
+        return ()
+    counts = ", ".join(f"{open_kinds.count(k)} {k}" for k in sorted(set(open_kinds)))
+    if more := findings.overflow(kv):
+        counts += f"; {more} more were not recorded"
+    message = f"{len(open_kinds)} faults are open ({counts}): see cfs admin findings --files"
+    return (Problem(kinds.DAMAGE_OPEN, message),)
+
+
+def checksum_errors(nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
+    """Report nodes whose disks returned corrupt data, whether repaired or not."""
+    stores = [(n.name, n.heartbeat.store) for n in nodes if n.heartbeat is not None]
+    return tuple(
+        Problem(
+            kinds.READS_REFUSED,
+            (
+                f"storage node {name} had {stat.corrupt_reads} checksum errors on reads, "
+                f"and {stat.scrub_repaired} fragments were repaired: check its disks"
+            ),
+        )
+        for name, stat in stores
+        if stat is not None and stat.corrupt_reads
+    )
+
+
+def watermarks(nodes: Iterable[NodeStatus], settings: SettingsRecord) -> tuple[Problem, ...]:
+    """Report disks above the warning or critical watermark, fullest first."""
+    result: list[tuple[float, Problem]] = []
+    for node in nodes:
+        stat = node.heartbeat.store if node.heartbeat is not None else None
+        for disk in stat.disks if stat is not None else ():
+            used = used_of(disk)
+            message = f"disk {disk.name} of {node.name} is {100 * used:.0f} % full: "
+            if used >= settings.critical_share:
+                message += "delete data or add storage NOW"
+                result.append((used, Problem(kinds.DISK_CRITICAL, message)))
+            elif used >= settings.warn_share:
+                message += "add storage before it is full"
+                result.append((used, Problem(kinds.DISK_FILLING, message)))
+    return tuple(text for _, text in sorted(result, reverse=True))
+
+
+def repairs(cluster_map: ClusterMap) -> tuple[Problem, ...]:
+    """Report how many placement groups have a member that is out."""
+    out = {n.node_id for n in cluster_map.nodes if n.state == NodeState.OUT}
+    broken = sum(not out.isdisjoint(members) for members in cluster_map.placement)
+    if not broken:
+        return ()
+    message = (
+        f"{broken} placement groups have a member that is out: follow the repair with cfs "
+        "admin jobs"
+    )
+    return (Problem(kinds.GROUPS_INCOMPLETE, message),)
+
+
+def held_repairs(jobs: Iterable[JobRecord]) -> tuple[Problem, ...]:
+    """Report failed or paused repair jobs, which keep new repairs from starting."""
+    return tuple(
+        Problem(
+            kinds.REPAIR_HELD,
+            f"job {j.number} (repair) {'failed' if j.state == JobState.FAILED else 'is paused'}"
+            + (f" ({j.last_error})" if j.last_error else "")
+            + f", so lost fragments are not being rebuilt: run cfs admin job resume {j.number}",
+        )
+        for j in jobs
+        if j.kind == REPAIR and j.state in (JobState.FAILED, JobState.PAUSED)
+    )
+
+
+def stopped_jobs(jobs: Iterable[JobRecord]) -> tuple[Problem, ...]:
+    """Report failed background jobs, except data repair and post-restore relinking."""
+    return tuple(
+        Problem(
+            kinds.JOB_FAILED,
+            f"job {j.number} ({j.kind}) failed: {j.last_error}; cfs admin job resume {j.number}, "
+            f"or cancel {j.number}",
+        )
+        for j in jobs
+        if j.state == JobState.FAILED and j.kind not in (REPAIR, RELINK)
+    )
+
+
+def worker_failures(
+    kv: Reader, workers: Iterable[WorkerStatus], now_ms: int
+) -> tuple[Problem, ...]:
+    """Report failures of snapshot schedules, trash retention and soft quota monitoring."""
+    errors = {w.name: w.last_error for w in workers if w.last_error}
+    result = []
+    if error := errors.get("snapshots"):
+        due = snapshots.due(kv, now_ms, local=True)
+        due += [] if sites.follows(kv) else snapshots.due(kv, now_ms)
+        if late := sorted({schedule.path or "/" for schedule, _ in due}):
+            message = f"scheduled snapshots of {join_names(late)} are failing: {error}"
+            result.append(Problem(kinds.SNAPSHOTS_LATE, message))
+        if not snapshots.trash(kv).told and not sites.follows(kv):
+            message = f"the trash retention period has not reached every shard: {error}"
+            result.append(Problem(kinds.TRASH_UNTOLD, message))
+    if error := errors.get("quotas"):
+        message = f"soft quota limits are not being monitored: {error}"
+        result.append(Problem(kinds.QUOTAS_UNWATCHED, message))
+    return tuple(result)
+
+
+def expiring(kv: Reader, nodes: Iterable[NodeStatus], now_ms: int) -> tuple[Problem, ...]:
+    """Report running nodes whose certificate expires soon and has not been renewed."""
+    alive = {n.node_id for n in nodes if n.heartbeat is not None and n.state in _EXPECTED}
+    result: list[Problem] = []
+    for record in records.get_all(kv, NodeRecord, records.NODE_PREFIX):
+        node = record.node
+        key = records.long_key(records.CERTIFICATE_PREFIX, node.serial)
+        certificate = records.get(kv, CertificateRecord, key) if node.node_id in alive else None
+        if certificate is not None and certificate.expires_ms - now_ms < CERTIFICATE_MS:
+            days = max(0, certificate.expires_ms - now_ms) // DAY_MS
+            message = (
+                f"the certificate of {node.role} node {node.name} expires in {days} "
+                "days and was not renewed: check the node's log and restart it"
+            )
+            result.append(Problem(kinds.CERTIFICATE_ENDING, message))
+    return tuple(result)
+
+
+def versions(nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
+    """Report nodes whose version differs from the majority's, as in an unfinished upgrade."""
+    running: dict[str, list[str]] = {}
+    for node in nodes:
+        if node.heartbeat is not None and node.state in _EXPECTED:
+            running.setdefault(node.heartbeat.version, []).append(node.name)
+    if len(running) < 2:
+        return ()
+    majority = max(sorted(running), key=lambda version: len(running[version]))
+    others = [
+        f"{v} on {join_names(names)}" for v, names in sorted(running.items()) if v != majority
+    ]
+    message = f"most nodes run version {majority}, but {'; '.join(others)}: finish the upgrade"
+    return (Problem(kinds.VERSIONS_DIFFER, message),)
+
+
+def reencoding_pending(cluster_map: ClusterMap) -> Problem:
+    """Report that some data may not be encoded with the current erasure profile."""
+    return Problem(
+        kinds.PROFILE_UNFINISHED,
+        (
+            "some data may not use the erasure profile "
+            f"{cluster_map.profile.data}+{cluster_map.profile.parity} yet and may survive fewer "
+            "failures: it is re-encoded once all nodes are up (cfs admin jobs)"
+        ),
+    )
+
+
+def notices(
+    cluster_map: ClusterMap, outgrown: Mapping[tuple[str, str], str]
+) -> tuple[Problem, ...]:
+    """Report limits of the cluster's layout, which do not lower its health."""
+    return _few_metas(cluster_map) + _empty_nodes(cluster_map, outgrown)
+
+
+def _empty_nodes(
+    cluster_map: ClusterMap, outgrown: Mapping[tuple[str, str], str]
+) -> tuple[Problem, ...]:
+    """Report storage nodes without data: new, drained or lost nodes."""
+    held = {node_id for members in cluster_map.placement for node_id in members}
+    messages = {
+        NodeState.IN: "holds no data yet: run cfs admin rebalance",
+        NodeState.DRAINING: "is drained: run cfs admin node remove",
+        NodeState.OUT: "is out and its data was rebuilt: start it, or run cfs admin node remove",
+    }
+    empty = [n for n in cluster_map.nodes if n.role == Role.STORAGE and n.node_id not in held]
+    result = []
+    for node in empty if held else ():
+        software = outgrown.get((node.role, node.name)) if node.state == NodeState.OUT else None
+        if software or node.state in messages:
+            message = _refused(software, cluster_map.level) if software else messages[node.state]
+            result.append(Problem(kinds.NODE_EMPTY, f"storage node {node.name} {message}"))
+    return tuple(result)
+
+
+def _few_metas(cluster_map: ClusterMap) -> tuple[Problem, ...]:
+    metas = sum(n.is_meta_node and n.state != NodeState.OUT for n in cluster_map.nodes)
+    if metas >= REPLICAS:
+        return ()
+    message = (
+        f"the cluster has only {metas} of the 3 metadata nodes needed to survive a failure: "
+        "add metadata nodes"
+    )
+    return (Problem(kinds.METAS_FEW, message),)
+
+
+def _replica_problems(cluster_map: ClusterMap, nodes: Iterable[NodeStatus]) -> list[Problem]:
+    """Report full metadata disks, replicas being built and Raft groups with too few replicas."""
+    metas = sum(n.is_meta_node and n.state == NodeState.IN for n in cluster_map.nodes)
+    short = sum(len(g.voters) < size_of(g.group, metas) for g in cluster_map.groups)
+    voting = {
+        n.node_id: {g.group for g in n.heartbeat.groups if g.role != "learner"}
+        for n in nodes
+        if n.heartbeat is not None and n.state == NodeState.IN
+    }
+    building = sum(
+        voter in voting and group.group not in voting[voter]
+        for group in cluster_map.groups
+        for voter in group.voters
+    )
+    result = [
+        Problem(
+            kinds.META_DISK_FULL,
+            (
+                f"the disk of metadata node {n.name} is full ({n.heartbeat.full}): free "
+                "some space on it; until then the node stores no changes and other nodes "
+                "lead its groups"
+            ),
+        )
+        for n in nodes
+        if n.heartbeat is not None and n.heartbeat.full and n.state in _EXPECTED
+    ]
+    if short:
+        message = f"{short} Raft groups have too few replicas: wait while more are added"
+        result.append(Problem(kinds.REPLICAS_FEW, message))
+    if building:
+        message = f"{building} metadata replicas are being built: wait until they have caught up"
+        result.append(Problem(kinds.REPLICAS_BUILDING, message))
+    return result
+
+
+def _storage_problems(cluster_map: ClusterMap, nodes: Iterable[NodeStatus]) -> list[Problem]:
+    result: list[Problem] = []
+    alive = {
+        n.domain
+        for n in cluster_map.nodes
+        if n.role == Role.STORAGE and n.state in (NodeState.IN, NodeState.DRAINING)
+    }
+    profile = cluster_map.profile
+    if len(alive) <= profile.parity:
+        message = (
+            f"{len(alive)} storage failure domains are available and writes need "
+            f"{profile.parity + 1}: writes are blocked until you add or start storage "
+            "nodes"
+        )
+        result.append(Problem(kinds.WRITES_WAIT, message))
+    elif len(alive) < profile.total:
+        message = (
+            f"{len(alive)} storage failure domains are available and the profile "
+            f"{profile.data}+{profile.parity} needs {profile.total}: new data is "
+            f"replicated {profile.parity + 1} times until you add or start storage nodes"
+        )
+        result.append(Problem(kinds.PROFILE_UNFILLED, message))
+    for node in nodes:
+        stat = node.heartbeat.store if node.heartbeat is not None else None
+        if stat is None:
+            continue
+        if stat.full:
+            message = f"storage node {node.name} is full: add capacity or delete data"
+            result.append(Problem(kinds.STORAGE_FULL, message))
+        result += [
+            Problem(kinds.DISK_COMPLAINT, f"storage node {node.name}: {warning}")
+            for warning in stat.warnings
+        ]
+    return result
+
+
+def disks_lacking(record: NodeRecord, stats: StoreStat) -> int:
+    """Count a node's data disks that are missing or have failed."""
+    usable = stats.usable_disks
+    return sum(disk not in usable for disk in record.disks)
+
+
+def missing_disks(
+    node_records: Iterable[NodeRecord], nodes: Iterable[NodeStatus], settings: SettingsRecord
+) -> tuple[Problem, ...]:
+    """Report storage nodes that are running without some of their data disks."""
+    stores = {n.node_id: n.heartbeat.store for n in nodes if n.heartbeat is not None}
+    return tuple(
+        Problem(
+            kinds.DISK_MISSING,
+            (
+                f"storage node {r.node.name} lacks {count} of {len(r.disks)} disks with its "
+                "data: mount them, or replace them (cfs node replace-disk); their data is "
+                f"rebuilt from other nodes {settings.grace_s:.0f} s after they went missing "
+                "(cfs admin jobs)"
+            ),
+        )
+        for r in node_records
+        if r.node.state in _EXPECTED
+        and (stats := stores.get(r.node.node_id)) is not None
+        and (count := disks_lacking(r, stats))
+    )
+
+
+def losses(records: Iterable[NodeRecord], nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
+    """Report storage nodes that have lost fragments which are not rebuilt yet."""
+    stores = {n.node_id: n.heartbeat.store for n in nodes if n.heartbeat is not None}
+    return tuple(
+        Problem(
+            kinds.FRAGMENTS_LOST,
+            (
+                f"storage node {r.node.name} lost fragments to disk corruption: they are "
+                "being rebuilt from other nodes (cfs admin jobs); check the disk's health"
+            ),
+        )
+        for r in records
+        if (stats := stores.get(r.node.node_id)) is not None and lacks_fragments(r, stats)
+    )
+
+
+def group_name(group: int) -> str:
+    """Return the display name of a Raft group."""
+    return "the root group" if group == 0 else f"shard {group - 1}"

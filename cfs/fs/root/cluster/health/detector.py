@@ -1,0 +1,185 @@
+"""The failure detector: decides from heartbeats which nodes are down, back or out.
+
+Time is the root leader's monotonic clock, counted from the start of its term, so a new leader waits
+a full timeout before it marks any node down. Time during which the leader itself was stalled
+(stopped or starved) does not count against any node.
+
+A node that is DOWN becomes OUT after the grace period, unless
+
+* that would leave fewer failure domains (storage) or nodes (metadata) than the cluster needs, or
+* more than `share_max` of its role is missing, which suggests a network fault.
+
+A shard process does not count as a node here, and becomes OUT only after its node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from cfs.core.api.cluster import NodeState, Role
+from cfs.core.api.root import Heartbeat
+from cfs.core.api.store import DiskStat
+from cfs.core.place.replicas import REPLICAS
+from cfs.core.root.commands import StateChange
+from cfs.core.root.records import NodeRecord
+from cfs.fs.root.cluster.health.lag import Progress
+
+QUEUE_BYTES_BUSY = 4 << 20
+"""Queued bytes (about one data segment) above which a node's disks are slowing clients down."""
+
+
+class Limits(msgspec.Struct, frozen=True, kw_only=True):
+    """The timeouts and thresholds of the failure detector."""
+
+    silence_s: float = 3.0
+    """Time without a heartbeat after which a node is down: three to six missed heartbeats."""
+    grace_s: float = 600.0
+    share_max: float = 0.34
+    stall_s: float = 1.0
+    """The gap between failure detector runs above which this process counts as having stalled."""
+
+
+class Beat(msgspec.Struct):
+    """The last heartbeat of a node and when it came (monotonic seconds)."""
+
+    at: float
+    heartbeat: Heartbeat
+
+
+def used_of(disk: DiskStat) -> float:
+    """Return the used fraction of a disk's usable capacity."""
+    capacity = disk.size - disk.reserve
+    return 1.0 - disk.free / capacity if capacity > 0 else 1.0
+
+
+class Detector:
+    """The failure detector: tracks node heartbeats and derives node state changes from them."""
+
+    def __init__(self, limits: Limits | None = None) -> None:
+        self._limits = limits or Limits()
+        self._since = 0.0
+        self._polled_at = 0.0
+        self._missing: dict[int, float] = {}
+        self.beats: dict[int, Beat] = {}
+        self.progress = Progress()
+
+    def configure(self, *, grace_s: float, share_max: float) -> None:
+        """Set after how long, and up to what share, down nodes are taken out of data placement."""
+        self._limits = msgspec.structs.replace(self._limits, grace_s=grace_s, share_max=share_max)
+
+    def clients_queue(self) -> bool:
+        """Return whether clients waited for any node's disks in the last half second."""
+        return any(map(self.clients_queue_at, self.beats))
+
+    def clients_queue_at(self, node_id: int) -> bool:
+        """Return whether clients wait for a node's disks; a dead node's last report is ignored."""
+        beat = self.beats.get(node_id)
+        return (
+            beat is not None
+            and beat.heartbeat.store is not None
+            and beat.heartbeat.store.queued_bytes > QUEUE_BYTES_BUSY
+            and self._polled_at - beat.at < self._limits.silence_s
+        )
+
+    def fullest(self) -> float:
+        """Return the used fraction of the fullest disk, according to the last heartbeats."""
+        stores = [beat.heartbeat.store for beat in self.beats.values()]
+        return max((used_of(disk) for s in stores if s for disk in s.disks), default=0.0)
+
+    def free_bytes(self, node_ids: Iterable[int]) -> int | None:
+        """Return the total free bytes of these storage nodes; None until all have reported."""
+        beats = [self.beats.get(node_id) for node_id in node_ids]
+        stores = [beat.heartbeat.store for beat in beats if beat is not None]
+        free = [store.free for store in stores if store is not None]
+        return sum(free) if free and len(free) == len(beats) else None
+
+    def sealed_bytes(self, node_ids: Iterable[int]) -> int:
+        """Return the total bytes of data that these storage nodes hold."""
+        beats = [self.beats[node_id] for node_id in node_ids if node_id in self.beats]
+        stores = [beat.heartbeat.store for beat in beats]
+        return sum(store.sealed_bytes for store in stores if store is not None)
+
+    def begin(self, now: float) -> None:
+        """Reset the node failure detector when this node becomes the root Raft leader."""
+        self._since = self._polled_at = now
+        self._missing.clear()
+        self.beats.clear()
+        self.progress.clear()
+
+    def beat(self, now: float, heartbeat: Heartbeat) -> None:
+        """Record a heartbeat."""
+        self.beats[heartbeat.node_id] = Beat(at=now, heartbeat=heartbeat)
+        self.progress.note(now, heartbeat.groups)
+
+    def silent_s(self, now: float, node_id: int) -> float:
+        """Return the seconds since a node's last heartbeat or, if later, the term's start."""
+        beat = self.beats.get(node_id)
+        return now - max(self._since, beat.at if beat is not None else 0.0)
+
+    def poll(
+        self, now: float, nodes: list[NodeRecord], domains_needed: int
+    ) -> tuple[StateChange, ...]:
+        """Return the node state changes due at `now`. Call this about twice a second."""
+        stalled_s = now - self._polled_at - self._limits.stall_s
+        if stalled_s > 0:
+            self._discount_stall(stalled_s)
+        self._polled_at = now
+        changes = [c for r in nodes if (c := self._change_of(now, r)) is not None]
+        return (*changes, *self._outs(now, nodes, domains_needed))
+
+    def _discount_stall(self, seconds: float) -> None:
+        self._since += seconds
+        for beat in self.beats.values():
+            beat.at += seconds
+        for node_id in self._missing:
+            self._missing[node_id] += seconds
+
+    def _change_of(self, now: float, record: NodeRecord) -> StateChange | None:
+        node = record.node
+        heard = node.node_id in self.beats
+        silent = self.silent_s(now, node.node_id) >= self._limits.silence_s
+        match node.state:
+            case NodeState.JOINING if heard and not silent:
+                return StateChange(node.node_id, node.state, NodeState.IN)
+            case NodeState.IN | NodeState.DRAINING if silent:
+                return StateChange(node.node_id, node.state, NodeState.DOWN, False)
+            case NodeState.DOWN | NodeState.OUT if heard and not silent:
+                settled = record.resting
+                back = NodeState.IN if settled == NodeState.JOINING else settled
+                if back not in (node.state, NodeState.DOWN):
+                    return StateChange(node.node_id, node.state, back)
+            case _:
+                pass
+        return None
+
+    def _outs(self, now: float, nodes: list[NodeRecord], domains_needed: int) -> list[StateChange]:
+        outs: list[StateChange] = []
+        down = {r.node.node_id for r in nodes if r.node.state == NodeState.DOWN}
+        self._missing = {n: self._missing.get(n, now) for n in sorted(down)}
+        for role in (Role.META, Role.STORAGE):
+            members = [r.node for r in nodes if r.node.role == role and not r.node.parent]
+            members = [n for n in members if n.state not in (NodeState.OUT, NodeState.JOINING)]
+            missing = [n for n in members if n.state == NodeState.DOWN]
+            alive = [n for n in members if n.state != NodeState.DOWN]
+            if len(missing) > max(1, int(self._limits.share_max * len(members))):
+                continue
+            if role == Role.STORAGE and len({n.domain for n in alive}) < domains_needed:
+                continue
+            if role == Role.META and len(alive) < REPLICAS:
+                continue
+            outs += [
+                StateChange(n.node_id, NodeState.DOWN, NodeState.OUT, False)
+                for n in missing
+                if now - self._missing[n.node_id] >= self._limits.grace_s
+                and self.silent_s(now, n.node_id) >= self._limits.grace_s
+            ]
+        out = {r.node.node_id for r in nodes if r.node.state == NodeState.OUT}
+        return outs + [
+            StateChange(r.node.node_id, r.node.state, NodeState.OUT, False)
+            for r in nodes
+            if r.node.parent in out
+            and r.node.state in (NodeState.DOWN, NodeState.JOINING)
+            and self.silent_s(now, r.node.node_id) >= self._limits.silence_s
+        ]

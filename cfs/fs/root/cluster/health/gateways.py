@@ -1,0 +1,35 @@
+"""Describes the problems of gateways and floating IP addresses for the cluster status."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from cfs.core.api.gateways import AddressStatus, GatewayStatus
+from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.cluster.health.kinds import Problem
+
+
+def unserved(addresses: Sequence[AddressStatus]) -> tuple[Problem, ...]:
+    """Report the floating IP addresses that clients cannot reach."""
+    return tuple(
+        Problem(
+            kinds.ADDRESS_UNSERVED,
+            f"no gateway serves the address {a.address}: start an NFS or SMB gateway in its subnet",
+        )
+        for a in addresses
+        if not a.gateway
+    )
+
+
+def failures(gateways: Sequence[GatewayStatus]) -> tuple[Problem, ...]:
+    """Report the gateways that are down or cannot do all of their work."""
+    problems = []
+    for gateway in gateways:
+        name = gateway.name
+        if gateway.state == "down":
+            message = f"gateway {name} sends no heartbeat: start it, or run cfs gateway forget"
+            problems.append(Problem(kinds.GATEWAY_DOWN, message))
+        for error in filter(None, (gateway.error, *(s.error for s in gateway.services))):
+            message = f"gateway {name} reports a failure ({error}): see its log"
+            problems.append(Problem(kinds.GATEWAY_FAILING, message))
+    return tuple(problems)

@@ -1,0 +1,263 @@
+"""Builds the cluster status: totals, health and a list of problems.
+
+Totals are fetched from the shard leaders at most once a second. A shard that does not respond keeps
+its last totals and is reported as a problem. `conditions` and `survival` describe the problems;
+this module decides which lower the health (`troubles`) and which do not (`notes`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from types import MappingProxyType
+from typing import Any, Protocol
+
+import msgspec
+import trio
+
+from cfs.core.api import meta, root
+from cfs.core.api.cluster import ClusterMap, Node, NodeState, Role
+from cfs.core.api.gateways import AddressStatus, GatewayStatus
+from cfs.core.api.root import NodeStatus, WorkerStatus
+from cfs.core.api.tier import TierSummary
+from cfs.core.errors import CfsError
+from cfs.core.ids import ShardId, group_of
+from cfs.core.place.capacity import Capacity
+from cfs.core.root import records
+from cfs.core.root.jobs import read_jobs
+from cfs.core.root.nodes import read_settings
+from cfs.fs.membership.view import ClusterView
+from cfs.fs.root.cluster import upgrade
+from cfs.fs.root.cluster.health import conditions, replication_lag, survival
+from cfs.fs.root.cluster.health.detector import Detector
+from cfs.fs.root.cluster.health.gateways import failures, unserved
+from cfs.fs.root.cluster.health.kinds import Problem
+from cfs.fs.root.cluster.health.skew import skews
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.storage.segments import relinker
+from cfs.net.tasks import open_tasks
+
+TOTALS_AGE_S = 1.0
+SPACE_AGE_S = 0.1
+"""How long the free space is cached, so that its cost does not grow with the number of clients."""
+SPACE_AGE_PER_NODE_S = 0.002
+"""The same for each node of a large cluster, where computing it takes longer."""
+CALL_TIMEOUT_S = 1.5
+CONCURRENT_CALLS = 16
+GatewayStates = tuple[tuple[GatewayStatus, ...], tuple[AddressStatus, ...]]
+
+
+class Shards(Protocol):
+    """The interface for sending RPCs to the leaders of metadata shards.
+
+    `cfs.fs.meta.transactions.leaders.Leaders` implements it.
+    """
+
+    async def call(self, group: int, method: str, request: Any, *, timeout_s: float) -> Any:
+        """Call the leader of a Raft group; raises DeadlineExceeded when there is none."""
+        ...
+
+
+class StatusBuilder:
+    """Builds the cluster status report (`root.Status`) on the root Raft leader."""
+
+    def __init__(
+        self,
+        *,
+        node_id: int,
+        replica: RootReplica,
+        view: ClusterView,
+        detector: Detector,
+        shards: Shards,
+        workers: Callable[[], Iterable[WorkerStatus]],
+        outgrown: Mapping[tuple[str, str], str] = MappingProxyType({}),
+        backups: Callable[[], tuple[Problem, ...]] = tuple,
+        gateways: Callable[[], GatewayStates] = lambda: ((), ()),
+    ) -> None:
+        self._gateways = gateways
+        self._node_id = node_id
+        self._replica = replica
+        self._view = view
+        self._detector = detector
+        self._backups = backups
+        self._shards = shards
+        self._workers = workers
+        self._outgrown = outgrown
+        self.tier: Callable[[], TierSummary | None] = lambda: None
+        self.tier_problems: Callable[[], tuple[Problem, ...]] = tuple
+        self._totals: dict[int, meta.StatFsReply] = {}
+        self._silent: tuple[int, ...] = ()
+        self._fetched_at = -TOTALS_AGE_S
+        self._capacity = Capacity()
+        self._space: tuple[float, root.FreeSpace] | None = None
+        self.problems: tuple[Problem, ...] = ()
+        """The problems in the most recent status."""
+        self.note_sources: list[Callable[[], Iterable[Problem]]] = []
+        """Further sources of problems that do not lower the health."""
+        self.observed = replication_lag.Observed()
+        """The in-memory replication state, which the site's workers update."""
+
+    async def build(self) -> root.Status:
+        """Build the cluster status, waiting at most `CALL_TIMEOUT_S` for a shard leader."""
+        await self._fetch_totals()
+        cluster_map, state, now_ms = self._view.map, self._replica.state, self._replica.now_ms()
+        nodes = self.nodes()
+        workers = tuple(self._workers())
+        jobs, settings = read_jobs(state), read_settings(state)
+        node_records = self._replica.nodes()
+        unreached = conditions.probe_errors(nodes)
+        absent = survival.absences(node_records, nodes, conditions.unreachable_ids(unreached))
+        troubles = conditions.problems(cluster_map, nodes, self._silent, self._outgrown)
+        troubles += survival.endangered(cluster_map, absent) + survival.quorum_at_risk(
+            cluster_map, nodes
+        )
+        troubles += conditions.unreachable(nodes, unreached) + self._lagging(nodes)
+        troubles += conditions.open_findings(state) + self.tier_problems()
+        troubles += conditions.missing_disks(node_records, nodes, settings)
+        troubles += conditions.losses(node_records, nodes) + conditions.repairs(cluster_map)
+        troubles += conditions.held_repairs(jobs)
+        troubles += conditions.worker_failures(state, workers, now_ms)
+        troubles += conditions.expiring(state, nodes, now_ms)
+        relinking, missing = relinker.status_problems(jobs, now_ms)
+        troubles += relinking
+        notes = (
+            conditions.notices(cluster_map, self._outgrown)
+            + conditions.versions(nodes)
+            + skews(nodes)
+        )
+        age_ms = now_ms - self._replica.cluster().created_ms
+        notes += upgrade.unfinished_steps(
+            upgrade.upgrade_status(cluster_map.level, nodes), age_ms=age_ms
+        )
+        replication = self.replication()
+        troubles += replication_lag.troubles(replication)
+        notes += replication_lag.notes(replication, settings.site_period_s)
+        notes += conditions.checksum_errors(nodes) + conditions.watermarks(nodes, settings)
+        notes += conditions.stopped_jobs(jobs) + missing + self._backups()
+        notes += tuple(problem for source in self.note_sources for problem in source())
+        if self._replica.degraded():
+            notes += (conditions.reencoding_pending(cluster_map),)
+        gateways, addresses = self._gateways()
+        troubles += unserved(addresses)
+        notes += failures(gateways)
+        self.problems = troubles + notes
+        totals = self._totals.values()
+        return root.Status(
+            map=cluster_map,
+            leader=self._node_id,
+            nodes=nodes,
+            logical_bytes=sum(t.logical_bytes for t in totals),
+            inodes=sum(t.inodes for t in totals),
+            inline_bytes=sum(t.inline_bytes for t in totals),
+            health=health(cluster_map, self._silent, troubles, absent),
+            problems=tuple(map(str, self.problems)),
+            problem_kinds=tuple(problem.kind.name for problem in self.problems),
+            workers=workers,
+            tier=self.tier(),
+            sessions=records.get_counters(state).next_session - 1,
+            survives=survival.data_survives(cluster_map, absent),
+            meta_survives=min(survival.voters_left(cluster_map, nodes).values(), default=None),
+            site=replication_lag.summarise(replication),
+            gateways=gateways,
+            addresses=addresses,
+        )
+
+    def cached_space(self) -> root.FreeSpace | None:
+        """Return the cluster's free space if it was computed recently."""
+        if self._space is None:
+            return None
+        computed_at, space = self._space
+        age_s = trio.current_time() - computed_at
+        if age_s >= max(SPACE_AGE_S, SPACE_AGE_PER_NODE_S * len(self._view.map.nodes)):
+            return None
+        return msgspec.structs.replace(space, age_ms=space.age_ms + round(1000 * age_s))
+
+    async def space(self) -> root.FreeSpace:
+        """Compute and cache the cluster's free space. Raises NotLeader, Unavailable."""
+        await self._replica.read()
+        await self._fetch_totals()
+        space = self.cached_space()  # a concurrent request may have computed it
+        if space is None:
+            inodes = sum(totals.inodes for totals in self._totals.values())
+            space = self._capacity.measure(self._view.map, self.nodes(), inodes)
+            self._space = trio.current_time(), space
+        return space
+
+    def replication(self) -> replication_lag.Replication | None:
+        """Return the state of replication; None if there is no other site."""
+        replica = self._replica
+        return replication_lag.assess(
+            replica.state, self._view.map.name, replica.now_ms(), self.observed
+        )
+
+    def nodes(self) -> tuple[NodeStatus, ...]:
+        """Return every node in the cluster map with its last heartbeat."""
+        now = trio.current_time()
+        return tuple(self._node_status(now, n) for n in self._view.map.nodes)
+
+    def _node_status(self, now: float, node: Node) -> NodeStatus:
+        beat = self._detector.beats.get(node.node_id)
+        return NodeStatus(
+            node_id=node.node_id,
+            name=node.name,
+            role=node.role.value,
+            address=f"{node.host}:{node.port}",
+            state=node.state.value,
+            seen_ms_ago=None if beat is None else int((now - beat.at) * 1000),
+            heartbeat=None if beat is None else beat.heartbeat,
+        )
+
+    def _lagging(self, nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
+        """Report lagging metadata replicas on the nodes that send heartbeats."""
+        detector = self._detector
+        names = {n.node_id: n.name for n in nodes if n.state in (NodeState.IN, NodeState.DRAINING)}
+        problems: list[Problem] = []
+        for node_id, beat in sorted(detector.beats.items()):
+            if node_id in names:
+                lag = detector.progress.lag(beat.at, beat.heartbeat)
+                problems += conditions.lagging(names[node_id], beat.heartbeat, lag)
+        return tuple(problems)
+
+    async def _fetch_totals(self) -> None:
+        if trio.current_time() - self._fetched_at < TOTALS_AGE_S:
+            return
+        self._fetched_at = trio.current_time()
+        silent: list[int] = []
+        limiter = trio.CapacityLimiter(CONCURRENT_CALLS)
+
+        async def fetch(shard: int) -> None:
+            async with limiter:
+                try:
+                    self._totals[shard] = await self._shards.call(
+                        group_of(ShardId(shard)),
+                        "meta.statfs",
+                        meta.StatFs(shard=shard),
+                        timeout_s=CALL_TIMEOUT_S,
+                    )
+                except CfsError:
+                    silent.append(shard)
+
+        async with open_tasks() as nursery:
+            for shard in range(self._view.map.shard_count):
+                nursery.start_soon(fetch, shard)
+        self._silent = tuple(sorted(silent))
+
+
+def health(
+    cluster_map: ClusterMap,
+    silent_shards: Iterable[int],
+    troubles: tuple[str, ...],
+    absent: Mapping[int, survival.Absence],
+) -> str:
+    """Return the cluster's overall health: `ok`, `degraded` or `down`.
+
+    It is `down` if something is unavailable, and `degraded` if there is any other trouble.
+    """
+    writable = sum(
+        n.role == Role.STORAGE and n.state in (NodeState.IN, NodeState.DRAINING)
+        for n in cluster_map.nodes
+    )
+    left = survival.data_survives(cluster_map, [n for n, absence in absent.items() if absence.gone])
+    unreadable = left is not None and left < 0
+    if tuple(silent_shards) or writable <= cluster_map.profile.parity or unreadable:
+        return "down"
+    return "degraded" if troubles else "ok"

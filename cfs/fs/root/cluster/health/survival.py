@@ -1,0 +1,177 @@
+"""Computes how many more node failures the stored data and metadata can survive.
+
+The result depends only on the map and the heartbeats, so it is known as soon as a node is missing,
+long before any rebuild. It is the worst case: a placement group counts a member as lost if the
+member is down, lacks a disk, has lost fragments or is unreachable, regardless of how much of the
+group's data it held. So `cfs explain`, which lists the actual fragments, finds no file with less
+redundancy. The exception is data still encoded with an earlier profile, which has that profile's
+redundancy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+
+import msgspec
+
+from cfs.core.api.cluster import ClusterMap, NodeState, Role
+from cfs.core.api.root import NodeStatus
+from cfs.core.place.replicas import REPLICAS
+from cfs.core.root.records import NodeRecord
+from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.cluster.health.conditions import disks_lacking, join_names
+from cfs.fs.root.cluster.health.kinds import Problem
+from cfs.fs.root.storage.placement.repair_scheduler import lacks_fragments
+
+_OFFLINE = (NodeState.DOWN, NodeState.OUT)
+_VOTING = ("leader", "follower", "candidate")
+
+
+class Absence(msgspec.Struct, frozen=True, kw_only=True):
+    """A storage node whose data may be unavailable, with advice for the operator."""
+
+    name: str
+    advice: str
+    """The remedy shown to operators, with `{}` for the names of the nodes it applies to."""
+    gone: bool = False
+    """True if all of a storage node's data is unavailable; False if only some may be missing."""
+
+
+def absences(
+    records: Iterable[NodeRecord], nodes: Iterable[NodeStatus], unreached: Iterable[int]
+) -> dict[int, Absence]:
+    """Return the storage nodes that may lack fragments or cannot serve them."""
+    stores = {n.node_id: n.heartbeat.store for n in nodes if n.heartbeat is not None}
+    unreachable = frozenset(unreached)
+    absent: dict[int, Absence] = {}
+    for record in records:
+        node, stats = record.node, stores.get(record.node.node_id)
+        if node.role != Role.STORAGE:
+            continue
+        if node.state == NodeState.DOWN:
+            advice, gone = "start {}", True
+        elif node.state == NodeState.OUT:
+            advice, gone = (
+                "the data of {} is being rebuilt elsewhere: see cfs admin jobs, or start it",
+                True,
+            )
+        elif stats is not None and disks_lacking(record, stats):
+            advice, gone = "bring back the disks of {}", not stats.usable_disks
+        elif stats is not None and lacks_fragments(record, stats):
+            advice, gone = "the fragments that {} lost are being rebuilt: see cfs admin jobs", False
+        elif node.node_id in unreachable:
+            advice, gone = "make {} reachable from the other nodes", False
+        else:
+            continue
+        absent[node.node_id] = Absence(name=node.name, advice=advice, gone=gone)
+    return absent
+
+
+def spares(cluster_map: ClusterMap, absent: Iterable[int]) -> list[int]:
+    """Return how many more members each placement group can lose; negative if it lost too many.
+
+    Erasure-coded and replicated segments both survive as many failures as the profile has parity.
+    """
+    lost = frozenset(absent)
+    return [
+        min(cluster_map.profile.parity, len(members) - 1) - len(lost.intersection(members))
+        for members in cluster_map.placement
+        if members
+    ]
+
+
+def data_survives(cluster_map: ClusterMap, absent: Iterable[int]) -> int | None:
+    """Return how many more storage nodes can fail, in the worst case, with all data readable.
+
+    Returns None if there are no placement groups.
+    """
+    return min(spares(cluster_map, absent), default=None)
+
+
+def tolerates(cluster_map: ClusterMap, failed: Collection[int]) -> bool:
+    """Return whether a healthy cluster stays readable and writable if these nodes fail."""
+    has_quorum = all(
+        2 * sum(voter not in failed for voter in group.voters) > len(group.voters)
+        for group in cluster_map.groups
+    )
+    writable = {
+        node.domain
+        for node in cluster_map.nodes
+        if node.role == Role.STORAGE and node.state != NodeState.OUT and node.node_id not in failed
+    }
+    readable = min(spares(cluster_map, failed), default=0) >= 0
+    return has_quorum and readable and len(writable) > cluster_map.profile.parity
+
+
+def endangered(cluster_map: ClusterMap, absent: Mapping[int, Absence]) -> tuple[Problem, ...]:
+    """Report how many placement groups have reduced redundancy, and the remedy."""
+    held = {node_id for members in cluster_map.placement for node_id in members}
+    missing = [absence for node_id, absence in sorted(absent.items()) if node_id in held]
+    if not missing:
+        return ()
+    margins = spares(cluster_map, absent)
+    advice = _join_advice(missing)
+    problems = []
+    if lost := sum(spare < 0 for spare in margins):
+        message = (
+            f"{_groups(lost, margins)} have lost too many members, and some data may be "
+            f"unreadable: {advice}"
+        )
+        problems.append(Problem(kinds.DATA_UNREADABLE, message))
+    if at_risk := margins.count(0):
+        message = f"{_groups(at_risk, margins)} cannot survive another failure: {advice}"
+        problems.append(Problem(kinds.DATA_BARE, message))
+    if not problems:
+        fewest = min(margins)
+        message = (
+            f"{_groups(margins.count(fewest), margins)} can lose only {fewest} more of their "
+            f"members: {advice}"
+        )
+        problems.append(Problem(kinds.DATA_THINNER, message))
+    return tuple(problems)
+
+
+def voters_left(cluster_map: ClusterMap, nodes: Sequence[NodeStatus]) -> dict[int, int]:
+    """Return how many more metadata nodes each Raft group can lose and keep a quorum.
+
+    A node that has not yet reported to this leader counts as present. A replica counts as lost
+    while it is being built, or while it recovers a lost log tail, since its vote then does not
+    count toward a majority.
+    """
+    serving = {n.node_id: n.heartbeat for n in nodes if n.state not in _OFFLINE}
+    voting = {
+        node_id: None if beat is None else {g.group for g in beat.groups if g.role in _VOTING}
+        for node_id, beat in serving.items()
+    }
+    left: dict[int, int] = {}
+    for group in cluster_map.groups:
+        present = [voting[v] for v in group.voters if v in voting]
+        votes = sum(groups is None or group.group in groups for groups in present)
+        left[group.group] = max(0, votes - (len(group.voters) // 2 + 1))
+    return left
+
+
+def quorum_at_risk(cluster_map: ClusterMap, nodes: Sequence[NodeStatus]) -> tuple[Problem, ...]:
+    """Report how many Raft groups cannot lose another metadata node, and the remedy."""
+    left = voters_left(cluster_map, nodes)
+    at_risk = [g for g in cluster_map.groups if len(g.voters) >= REPLICAS and not left[g.group]]
+    if not at_risk:
+        return ()
+    offline = {n.node_id: n.name for n in nodes if n.state in _OFFLINE}
+    offline |= {n.node_id: n.member_name for n in cluster_map.nodes if n.parent in offline}
+    names = sorted({offline[v] for group in at_risk for v in group.voters if v in offline})
+    advice = f"start {join_names(names)}" if names else "their replicas are catching up"
+    count = f"{len(at_risk)} of {len(cluster_map.groups)} metadata groups"
+    message = f"{count} cannot survive another metadata node failure: {advice}"
+    return (Problem(kinds.METADATA_BARE, message),)
+
+
+def _join_advice(missing: Iterable[Absence]) -> str:
+    names: dict[str, list[str]] = {}
+    for absence in missing:
+        names.setdefault(absence.advice, []).append(absence.name)
+    return "; ".join(advice.replace("{}", join_names(nodes)) for advice, nodes in names.items())
+
+
+def _groups(count: int, margins: Sequence[int]) -> str:
+    return f"{count} of {len(margins)} placement groups"

@@ -1,0 +1,1 @@
+"""Snapshots, quotas, clones and shards."""

@@ -1,0 +1,311 @@
+"""The `clone` and `restore` jobs, which copy a live or snapshot tree by reference.
+
+    spec    source, parent, name, path, restore, remove, caller (uid, gid, groups; none: root)
+    cursor  `cfs.fs.client.tree_copy.Cursor`
+    result  files, bytes, directories, removed, unchanged
+
+The root leader does the work as a client of its own cluster, with the permissions of the requesting
+user. Any user can start such a job through a mount (`cfs.fs.gateway.fuse.kernel.controls`) and
+inspect their own jobs. The client exists only while a job runs. It closes its sessions when the job
+is interrupted, so that other clients do not wait for its leases.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager
+from typing import Any, Protocol
+
+import msgspec
+import structlog
+import trio
+
+from cfs.core.api import admin, root
+from cfs.core.api.cluster import Role
+from cfs.core.api.meta import Caller
+from cfs.core.api.trees import CloneTree, ControlJob, GetJob
+from cfs.core.errors import CfsError, FsError, Malformed, NotFound, Refused, Unavailable
+from cfs.core.root.records import JobRecord
+from cfs.fs.client.files import Files
+from cfs.fs.client.numbers import SNAPSHOT_BIT, slot_of, slot_of_epoch
+from cfs.fs.client.trash import TRASH
+from cfs.fs.client.tree_copy import TreeCopy, count
+from cfs.fs.root.runtime.jobs.commands import control
+from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
+from cfs.fs.root.runtime.jobs.runner import Jobs
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.net.handlers import Context, Handler
+from cfs.net.tasks import open_tasks
+
+_LOG = structlog.get_logger()
+
+KINDS = ("clone", "restore")
+RATE = 8 << 20
+"""The default rate limit of clone and restore jobs, in bytes of metadata per second.
+
+That is about 2,000 files, more than a client creates.
+"""
+CHECKPOINT_S = 1.0
+"""Interval at which a clone or restore job syncs its copy and saves its resume point."""
+CLOSE_TIMEOUT_S = 10.0
+
+Connect = Callable[[trio.Nursery], Awaitable[Files]]
+"""Callback that creates a file system client whose tasks run in a given trio nursery.
+
+`cfs.fs.node.client_node.connect` implements it.
+"""
+
+
+class FormerQuotas(Protocol):
+    """The interface for transferring the quotas of deleted directories to restored ones.
+
+    `cfs.fs.root.namespace.quota_commands` implements it.
+    """
+
+    async def restore(self, former: int, directory: int, *, anywhere: bool) -> None: ...
+
+    async def restore_above(self, directory: int) -> None: ...
+
+
+class TreeSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """The source, destination and options of a clone or restore job."""
+
+    source: int
+    parent: int
+    name: bytes
+    path: str
+    restore: bool
+    remove: bool
+    caller: tuple[int, int, tuple[int, ...]] | None
+
+
+class TreeJobs:
+    """Starts and runs clone and restore jobs on behalf of clients."""
+
+    def __init__(
+        self,
+        *,
+        replica: RootReplica,
+        jobs: Jobs,
+        connect: Connect,
+        quotas: FormerQuotas | None = None,
+    ) -> None:
+        self._quotas = quotas
+        self._replica = replica
+        self._jobs = jobs
+        self._connect = connect
+        self._nursery: trio.Nursery | None = None
+        for name in KINDS:
+            jobs.register(
+                JobKind(name=name, run=self.run, unit="entries", rate=RATE, key=_key, check=_check)
+            )
+        self.handlers: Mapping[str, Handler] = {
+            "root.take": self._take, "root.job": self._job, "root.job_control": self._control,
+        }  # fmt: skip
+
+    def begin(self, nursery: trio.Nursery) -> None:
+        """Set the nursery for internal clients, which must outlive a cancelled job."""
+        self._nursery = nursery
+
+    def reads(self, epoch: int) -> int:
+        """Return the number of a background job that is reading a snapshot, or 0."""
+        active = [job for kind in KINDS for job in self._jobs.active(kind)]
+        return next(
+            (
+                job.number
+                for job in active
+                if job.spec["source"] >= SNAPSHOT_BIT
+                and slot_of(job.spec["source"]) == slot_of_epoch(epoch)
+            ),
+            0,
+        )
+
+    def _is_active(self, number: int) -> bool:
+        return any(job.number == number for kind in KINDS for job in self._jobs.active(kind))
+
+    # --- running
+
+    async def run(self, job: Job, context: JobContext) -> dict[str, Any]:
+        """Run a clone or restore job, adding its path to file system errors."""
+        spec = _spec(job.spec)
+        try:
+            return await self._run(job, spec, context)
+        except FsError as error:
+            message = f"{spec.path}: {os.strerror(error.errno)} ({error})"
+            raise FsError(error.errno, message) from error
+
+    async def _run(self, job: Job, spec: TreeSpec, context: JobContext) -> dict[str, Any]:
+        caller = Caller(*spec.caller) if spec.caller is not None else None
+        async with self.client() as files, open_tasks() as tasks:
+            context.message = spec.path
+            quotas = self._quotas if spec.restore else None
+
+            async def restore_quota(former: int, directory: int) -> None:
+                if quotas is not None:
+                    await files.sync()
+                    await quotas.restore(former, directory, anywhere=caller is None)
+
+            copy = TreeCopy(
+                files, restore=spec.restore, remove=spec.remove, caller=caller,
+                mark=b"%d-%d" % (job.number, files.client.session.id), pace=context.pace,
+                working=lambda number: number != job.number and self._is_active(number),
+                never_in_place=files.beside_exclusive, restore_quota=restore_quota,
+            )  # fmt: skip
+
+            async def count_entries() -> None:
+                context.total = await count(files, spec.source, caller)
+
+            tasks.start_soon(count_entries)
+            if context.cursor:
+                await copy.resume(context.cursor)
+            else:
+                source = await files.getattr(spec.source)
+                if quotas is not None and source.project and source.nlink:
+                    await quotas.restore_above(spec.parent)
+                await copy.begin(spec.source, spec.parent, spec.name)
+            checkpoint_at = trio.current_time()
+            while await copy.step():
+                if trio.current_time() - checkpoint_at >= CHECKPOINT_S:
+                    await self._checkpoint(files, copy, context)
+                    checkpoint_at = trio.current_time()
+            await self._checkpoint(files, copy, context)
+            tasks.cancel_scope.cancel()
+        done = copy.cursor.done
+        context.total = context.done
+        return {
+            "files": done.files, "bytes": done.size, "directories": done.directories,
+            "removed": done.removed, "unchanged": done.unchanged,
+        }  # fmt: skip
+
+    @staticmethod
+    async def _checkpoint(files: Files, copy: TreeCopy, context: JobContext) -> None:
+        cursor = msgspec.msgpack.encode(copy.cursor)
+        entries = copy.cursor.done.entries
+        await files.sync()
+        context.advance(max(0, entries - context.done), cursor=cursor)
+
+    @asynccontextmanager
+    async def client(self) -> AsyncIterator[Files]:
+        """Open an internal client, which closes in the background even after cancellation."""
+        assert self._nursery is not None
+        finished, lost = trio.Event(), trio.CancelScope()
+        files: Files | CfsError = await self._nursery.start(self._run_client, finished, lost)
+        if isinstance(files, CfsError):
+            raise files
+        try:
+            with lost:
+                yield files
+        finally:
+            finished.set()
+        if lost.cancelled_caught:
+            raise Unavailable("the connection of the job to its own cluster was lost")
+
+    async def _run_client(
+        self, finished: trio.Event, lost: trio.CancelScope,
+        *, task_status: trio.TaskStatus[Files | CfsError],
+    ) -> None:  # fmt: skip
+        started = False
+        try:
+            async with open_tasks() as nursery:
+                files = await self._connect(nursery)
+                task_status.started(files)
+                started = True
+                await finished.wait()
+                with trio.move_on_after(CLOSE_TIMEOUT_S):
+                    await files.close()
+                nursery.cancel_scope.cancel()
+        except CfsError as error:
+            _LOG.info("job_client_lost", error=str(error))
+            if not started:
+                task_status.started(error)
+            lost.cancel()
+        finally:
+            assert self._nursery is not None
+            self._nursery.start_soon(_free_client)
+
+    # --- for clients
+
+    async def _take(self, context: Context, request: CloneTree, _payload: Any) -> root.AdminReply:
+        self._replica.require()
+        caller = request.caller
+        spec = TreeSpec(
+            source=request.source, parent=request.parent, name=request.name, path=request.path,
+            restore=request.restore, remove=request.remove,
+            caller=(caller.uid, caller.gid, caller.groups) if caller is not None else None,
+        )  # fmt: skip
+        for job in self._jobs.active(_kind(spec)):
+            if _spec(job.spec) == spec:  # a retry after a lost reply, or a request to reattach
+                return root.AdminReply(value={"id": job.number})
+        by = context.peer.name + (f", user {caller.uid}" if caller is not None else "")
+        if request.started_by and context.peer.role == Role.ADMIN:
+            by = request.started_by
+        plain = msgspec.to_builtins(spec, builtin_types=(bytes,))
+        number = await self._jobs.start(_kind(spec), plain, started_by=by, rate=request.rate)
+        return root.AdminReply(value={"id": number})
+
+    async def _job(self, _context: Context, request: GetJob, _payload: Any) -> root.AdminReply:
+        self._replica.require()
+        self._check_own(request.number, request.caller)
+        return self._describe(request.number)
+
+    async def _control(
+        self, _context: Context, request: ControlJob, _payload: Any
+    ) -> root.AdminReply:
+        self._replica.require()
+        self._check_own(request.number, request.caller)
+        await control(self._jobs, request.number, request.action, request.rate)
+        return self._describe(request.number)
+
+    def _check_own(self, number: int, caller: Caller | None) -> None:
+        """Raise NotFound unless the job is a clone or restore that the caller may access.
+
+        The caller must be its owner or root.
+        """
+        job = self._jobs.find(number)
+        if job.kind not in KINDS or not _is_owned_by(job, caller):
+            raise NotFound(
+                f"there is no job {number} of yours; an administrator sees all: cfs admin jobs"
+            )
+
+    def _describe(self, number: int) -> root.AdminReply:
+        job = next(j for j in self._jobs.describe() if j.id == number)
+        return root.AdminReply(value=admin.plain(msgspec.structs.replace(job, spec=None)))
+
+
+async def _free_client() -> None:
+    """Garbage-collect a closed client, whose reference cycles hold megabytes of caches.
+
+    This is a separate task, so that it runs after the client's task has dropped its reference.
+    """
+    await trio.lowlevel.checkpoint()
+    gc.collect()
+
+
+def _is_owned_by(job: JobRecord, caller: Caller | None) -> bool:
+    owner = _spec(job.spec).caller
+    return caller is None or (owner is not None and owner[0] == caller.uid)
+
+
+def _kind(spec: TreeSpec) -> str:
+    return "restore" if spec.restore else "clone"
+
+
+def _key(spec: dict[str, Any]) -> str:
+    return f"tree {spec['parent']} {spec['name'].hex()}"
+
+
+def _spec(spec: dict[str, Any]) -> TreeSpec:
+    try:
+        return msgspec.convert(spec, TreeSpec)
+    except msgspec.ValidationError as error:
+        raise Malformed(f"invalid clone or restore request: {error}") from error
+
+
+def _check(spec: dict[str, Any]) -> None:
+    parsed = _spec(spec)
+    if parsed.parent >= SNAPSHOT_BIT:
+        raise Refused("snapshots are read-only")
+    if parsed.source == TRASH:  # which only clients may list
+        raise Refused("the trash cannot be copied as a tree: restore files with cfs undelete")

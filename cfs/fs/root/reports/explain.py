@@ -1,0 +1,187 @@
+"""Reports a file's data locations, redundancy and causes of delay (`cfs explain`).
+
+Queries the shard leader for extents and lease holders, and every storage node for the fragments of
+each segment. Slow and unresponsive nodes are named. At most `SEGMENTS_MAX` segments are examined;
+the rest are only counted.
+"""
+
+from __future__ import annotations
+
+import stat
+from collections import Counter
+
+import msgspec
+import trio
+
+from cfs.core.api import insight, meta, store
+from cfs.core.api.admin import Explained, Holder, SegmentRow
+from cfs.core.api.cluster import NodeState, Role
+from cfs.core.errors import CfsError
+from cfs.core.ids import Ino, SegmentId, group_of, shard_of
+from cfs.core.place.group import placement_group_of
+from cfs.fs.membership.view import ClusterView
+from cfs.fs.root.runtime.paths import Paths
+from cfs.fs.root.runtime.sweep import Shards
+from cfs.net.ports import Calls
+from cfs.net.tasks import open_tasks
+
+SEGMENTS_MAX = 200
+LAYOUT_BYTES = 64 << 20
+CALL_TIMEOUT_S = 5.0
+STORE_S = 2.0
+SLOW_MS = 500
+_KINDS = {
+    stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: "link", stat.S_IFIFO: "pipe",
+    stat.S_IFSOCK: "socket", stat.S_IFCHR: "device", stat.S_IFBLK: "device",
+}  # fmt: skip
+
+
+class _Segment(msgspec.Struct, kw_only=True):
+    data: int
+    parity: int
+    length: int
+    bytes_here: int = 0
+    extents: int = 0
+    stubs: int = 0
+    held: dict[int, list[int]] = {}
+    """The storage nodes that hold each fragment of a data segment, by fragment index."""
+
+
+class Explainer:
+    """Collects the information for `cfs explain`."""
+
+    def __init__(self, *, view: ClusterView, calls: Calls, shards: Shards, paths: Paths) -> None:
+        self._view = view
+        self._calls = calls
+        self._shards = shards
+        self._paths = paths
+
+    async def explain(self, ino: int, snapshot: int = 0) -> Explained:
+        """Report where a live or snapshot file's data and metadata are stored (`cfs explain`)."""
+        shard = shard_of(Ino(ino))
+        attr = await self._paths.attributes(ino, snapshot)
+        group = next(g for g in self._view.map.groups if g.group == group_of(shard))
+        held = insight.GetHoldersReply(holders=())
+        if not snapshot:
+            held = await self._shards.call(
+                group_of(shard), "meta.holders", insight.GetHolders(shard=shard, ino=ino),
+                timeout_s=CALL_TIMEOUT_S,
+            )  # fmt: skip
+        report = Explained(
+            ino=ino,
+            kind=_KINDS[stat.S_IFMT(attr.mode)],
+            target=attr.target.decode(errors="backslashreplace"),
+            size=attr.size,
+            allocated=attr.allocated,
+            links=attr.nlink,
+            shard=int(shard),
+            replicas=tuple(self._described(v) for v in group.voters),
+            holders=tuple(
+                Holder(session=h.session, name=h.name, holds=h.holds, silent_s=h.silent_s)
+                for h in held.holders
+            ),
+            waits=held.waits,
+        )
+        return await self._contents(report, snapshot) if stat.S_ISREG(attr.mode) else report
+
+    async def _contents(self, report: Explained, snapshot: int) -> Explained:
+        """Add the data locations of a regular file to a report."""
+        segments, kinds = await self._segments(report.ino, report.size, snapshot)
+        chosen = dict(list(segments.items())[:SEGMENTS_MAX])
+        latencies = await self._fragments(chosen)
+        rows = tuple(self._row(segment, state) for segment, state in chosen.items())
+        return msgspec.structs.replace(
+            report,
+            bytes={kind.name.lower(): count for kind, count in kinds.items()},
+            segments=rows,
+            segments_not_shown=len(segments) - len(chosen),
+            survives=min((row.survives for row in rows), default=None),
+            nodes={self._name(n): ms for n, ms in latencies.items()},
+            slow={self._name(n): ms for n, ms in latencies.items() if ms is None or ms > SLOW_MS},
+        )
+
+    async def _segments(
+        self, ino: int, size: int, snapshot: int
+    ) -> tuple[dict[bytes, _Segment], Counter[meta.ExtentKind]]:
+        shard = shard_of(Ino(ino))
+        segments: dict[bytes, _Segment] = {}
+        kinds: Counter[meta.ExtentKind] = Counter()
+        at = 0
+        while at < size:
+            request = meta.Layout(
+                shard=shard, session=0, ino=ino, offset=at, length=LAYOUT_BYTES, snapshot=snapshot
+            )
+            reply = await self._shards.call(
+                group_of(shard), "meta.layout", request, timeout_s=CALL_TIMEOUT_S
+            )
+            for extent in reply.extents:
+                kinds[extent.kind] += extent.length
+                if extent.kind is meta.ExtentKind.CHUNK:
+                    state = segments.setdefault(
+                        extent.segment,
+                        _Segment(data=extent.data, parity=extent.parity,
+                                 length=extent.segment_length),
+                    )  # fmt: skip
+                    state.bytes_here += extent.length
+                    state.extents += 1
+            at = reply.end
+        return segments, kinds
+
+    async def _fragments(self, chosen: dict[bytes, _Segment]) -> dict[int, float | None]:
+        """List the segments' fragments on every node; return each node's worst latency in ms."""
+        latencies: dict[int, float | None] = {}
+
+        async def list_node(node: int) -> None:
+            slowest = 0.0
+            for segment, state in chosen.items():
+                before = (int.from_bytes(segment, "big") - 1).to_bytes(16, "big")
+                request = store.ListFragments(after=before, after_index=65535, limit=16)
+                began = trio.current_time()
+                try:
+                    reply, _ = await self._calls.call(
+                        node, "store.list", request, timeout_s=STORE_S
+                    )
+                except CfsError:
+                    latencies[node] = None
+                    return
+                slowest = max(slowest, 1000 * (trio.current_time() - began))
+                for info in reply.fragments:
+                    if info.segment == segment:
+                        state.held.setdefault(info.index, []).append(node)
+                        state.stubs += info.tiered
+            latencies[node] = round(slowest, 1)
+
+        async with open_tasks() as nursery:
+            for node in self._view.map.nodes:
+                if node.role == Role.STORAGE and node.state != NodeState.OUT:
+                    nursery.start_soon(list_node, node.node_id)
+        return latencies
+
+    def _row(self, segment: bytes, state: _Segment) -> SegmentRow:
+        copies = state.data == 1
+        available = sum(map(len, state.held.values())) if copies else len(state.held)
+        placement = self._view.map.placement
+        members = placement[placement_group_of(SegmentId(segment), len(placement))]
+        total = state.data + state.parity
+        return SegmentRow(
+            segment=segment.hex(),
+            form=f"{total} copies" if copies else f"{state.data}+{state.parity}",
+            bytes=state.bytes_here,
+            extents=state.extents,
+            fragments={
+                str(i): tuple(self._name(n) for n in state.held.get(i, ())) for i in range(total)
+            },
+            belongs_on=tuple(self._name(n) for n in members),
+            survives=max(available - state.data, state.stubs - 1)
+            if state.stubs
+            else available - state.data,
+            tiered=bool(state.stubs),
+        )
+
+    def _described(self, node: int) -> str:
+        member = self._view.node(node)
+        return f"{self._name(node)} ({member.state.value if member else 'unknown'})"
+
+    def _name(self, node: int) -> str:
+        member = self._view.node(node)
+        return member.name if member is not None else f"node {node}"

@@ -1,0 +1,125 @@
+"""Read-only administrative queries: findings, events, top, explain and path resolution."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from cfs.core.api import admin
+from cfs.core.errors import CfsError, NotFound
+from cfs.core.meta.entries import SNAPSHOTS
+from cfs.core.root import events, findings
+from cfs.core.root.findings import FindingRecord, FindingState
+from cfs.core.root.snapshots import read_snapshots
+from cfs.fs.root.reports.explain import Explainer
+from cfs.fs.root.reports.usage import ClusterUsage
+from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.paths import Paths, is_directory
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.net.tasks import run_all
+
+SNAPSHOTS_DIR = SNAPSHOTS.decode()
+EVENTS_MAX = 1000
+FILES_PER_SEGMENT = 20
+SEGMENTS_AT_ONCE = 16
+"""Number of data segments whose files are looked up concurrently."""
+
+
+class Insight:
+    """Handles read-only administrative queries on the root Raft leader."""
+
+    def __init__(
+        self, *, replica: RootReplica, paths: Paths, explainer: Explainer, usage: ClusterUsage
+    ) -> None:
+        self._explainer = explainer
+        self._usage = usage
+        self._replica = replica
+        self._paths = paths
+        self.table: Table = {
+            admin.FindingList: self._findings,
+            admin.EventList: self._events,
+            admin.Top: self._top,
+            admin.Explain: self._explain,
+            admin.Resolve: self._resolve,
+        }
+
+    async def _findings(self, request: admin.FindingList, _by: str) -> admin.Findings:
+        state = self._replica.state
+        selected = [
+            finding
+            for finding in sorted(findings.read_findings(state), key=lambda f: f.since_ms)
+            if finding.state == FindingState.OPEN or request.all
+        ]
+        at_risk = await self._at_risk(selected) if request.files else {}
+        rows = tuple(
+            admin.FindingRow(
+                what=finding.key,
+                kind=finding.kind,
+                where=finding.where,
+                detail=finding.detail,
+                state=finding.state.value,
+                since_ms=finding.since_ms,
+                seen_ms=finding.seen_ms,
+                count=finding.count,
+                files=at_risk.get(finding.segment, ()) if request.files else None,
+            )
+            for finding in selected
+        )
+        return admin.Findings(findings=rows, overflow=findings.overflow(state))
+
+    async def _events(self, request: admin.EventList, _by: str) -> admin.Events:
+        state = self._replica.state
+        last = events.last_number(state)
+        limit = min(request.limit, EVENTS_MAX)
+        after = max(0, last - limit) if request.after is None else request.after
+        records = events.read_events(state, after, limit)
+        return admin.Events(
+            events=tuple(
+                admin.EventRow(number=e.number, at_ms=e.at_ms, kind=e.kind, text=e.text)
+                for e in records
+            ),
+            last=last,
+        )
+
+    async def _top(self, _request: admin.Top, _by: str) -> admin.Usage:
+        return await self._usage.gather()
+
+    async def _explain(self, request: admin.Explain, _by: str) -> admin.Explained:
+        before, separator, after = request.path.partition(f"/{SNAPSHOTS_DIR}/")
+        if not separator:
+            return await self._explainer.explain(await self._paths.resolve(request.path))
+        name, _, inside = after.partition("/")
+        for snapshot in (r.snapshot for r in read_snapshots(self._replica.state)):
+            if snapshot.name == name:
+                top, epoch = await self._paths.resolve(before), snapshot.epoch
+                ino = await self._paths.resolve(inside, top=top, snapshot=epoch)
+                return await self._explainer.explain(ino, epoch)
+        raise NotFound(f"there is no snapshot '{name}'; see cfs snapshot list")
+
+    async def _resolve(self, request: admin.Resolve, _by: str) -> admin.Resolved:
+        ino = await self._paths.resolve(request.path)
+        directory = is_directory(await self._paths.attributes(ino))
+        return admin.Resolved(ino=ino, directory=directory)
+
+    async def _at_risk(self, selected: list[FindingRecord]) -> dict[bytes, tuple[str, ...]]:
+        """Return the paths of the files that have data in each damaged segment."""
+        referrers: dict[bytes, list[int | str]] = {}
+
+        async def look_up(segment: bytes) -> None:
+            try:
+                referrers[segment] = list(await self._paths.at_risk(segment, FILES_PER_SEGMENT))
+            except CfsError as error:
+                referrers[segment] = [f"currently unknown: {error}"]
+
+        segments = {item.segment for item in selected if item.segment}
+        await run_all(look_up, sorted(segments), at_once=SEGMENTS_AT_ONCE)
+        inos = {item for files in referrers.values() for item in files if isinstance(item, int)}
+        names: dict[int, str] = {}
+        if inos:
+            with suppress(CfsError):
+                names = await self._paths.names(inos)
+        return {
+            segment: tuple(
+                names.get(item, str(item)) if isinstance(item, int) else item for item in files
+            )
+            for segment, files in referrers.items()
+        }

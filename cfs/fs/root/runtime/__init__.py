@@ -1,0 +1,1 @@
+"""The machinery that runs the root group's features."""

@@ -1,0 +1,1 @@
+"""Placement, maintenance, checks and tiering of stored data."""

@@ -1,0 +1,385 @@
+"""The `scrub` job: verifies stored fragments and, if *deep*, cross-checks stripes and replicas.
+
+    spec    nodes (ids, empty: all), deep, repair, ino (of PATH, 0: everything)
+    cursor  msgpack `ScrubCursor`: the stage, each node's position, the last verified segment
+
+Stages: `rest` moves a cursor over each node's fragments (`store.verify`). `gaps` finds segments
+with missing fragments from listings alone, and verifies those. A deep scrub runs `stripes` instead,
+which walks all segment ids once and merges the storage nodes' fragments, their dedupe entries and
+the shards' extents. `replicas` compares metadata replicas. A stage resumes at its cursor and may
+repeat some work.
+
+At the end, open findings that this scrub covered and did not find again are closed. Nodes that had
+lost disks or fragments count as intact again if every finding was repaired. The result reports how
+many faults were found, how many were repaired, and where they were.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+import structlog
+import trio
+
+from cfs.core.api.cluster import NodeState, Role
+from cfs.core.api.scrub import Finding, VerifyFragments
+from cfs.core.errors import DeadlineExceeded, Malformed, Retryable
+from cfs.core.root import commands, findings
+from cfs.core.root.rates import growth, scale
+from cfs.fs.membership.view import ClusterView
+from cfs.fs.root.cluster.health.conditions import disks_lacking
+from cfs.fs.root.cluster.health.detector import Detector
+from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
+from cfs.fs.root.runtime.jobs.pace import NodePace
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.storage.checks.replicas import Replicas
+from cfs.fs.root.storage.checks.stripes import Stripes
+from cfs.fs.root.storage.placement.gaps import WRITTEN_S, Gaps
+from cfs.fs.root.storage.placement.repair_scheduler import lacks_fragments
+from cfs.net.ports import Calls, WallClock
+from cfs.net.tasks import run_all
+
+_LOG = structlog.get_logger()
+
+RATE = 100 << 20
+"""The default scrub rate limit in bytes per second, which grows with the cluster."""
+STEP_BYTES = 16 << 20
+VERIFY_S = 60.0
+ATTEMPTS = 5
+PAUSE_S = 0.5
+LOCATIONS_MAX = 10
+"""The maximum number of nodes named in a scrub's summary; its findings list all of them."""
+_ON_A_NODE = ("fragment", "replica", "log")
+_SERVING = (NodeState.IN, NodeState.DRAINING)
+
+
+class ScrubCursor(msgspec.Struct, array_like=True, kw_only=True):
+    """The saved progress of a scrub."""
+
+    stage: str = "rest"
+    nodes: dict[int, tuple[bytes, int, bool]] = {}
+    """Scrub progress by storage node: the last verified fragment, and whether it is finished."""
+    after: bytes = b""
+    group: int = 0
+    skipped: list[str] = []
+    repaired: int = 0
+    where: dict[str, int] = {}
+    """Number of findings by node, or by kind for findings that belong to no node."""
+    disks: dict[int, tuple[int, tuple[bytes, ...]]] = {}
+    """The disk state of each node that lacked disks or fragments when the scrub started.
+
+    Each value is the node's `lost_ms` and its usable disks.
+    """
+
+
+class ScrubSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """The scope and options of a scrub."""
+
+    nodes: tuple[int, ...] = ()
+    deep: bool = False
+    repair: bool = True
+    ino: int = 0
+    path: str = ""
+
+
+class ScrubJob:
+    """Runs scrubs on the root Raft leader."""
+
+    def __init__(
+        self,
+        *,
+        replica: RootReplica,
+        view: ClusterView,
+        calls: Calls,
+        detector: Detector,
+        clock: WallClock,
+        stripes: Stripes,
+        replicas: Replicas,
+    ) -> None:
+        self._replica = replica
+        self._view = view
+        self._calls = calls
+        self._detector = detector
+        self._clock = clock
+        self._stripes = stripes
+        self._replicas = replicas
+        self._gaps = Gaps(view=view, calls=calls)
+        self.kind = JobKind(
+            name="scrub",
+            run=self.run,
+            unit="bytes",
+            rate=lambda: scale(RATE, growth(replica.state)),
+            check=_check,
+            key=_key,
+        )
+
+    async def run(self, job: Job, context: JobContext) -> dict[str, Any]:
+        """Run the scrub job, resuming from its last checkpoint.
+
+        See `JobKind.run`.
+        """
+        spec = _spec(job.spec)
+        progress = (
+            msgspec.msgpack.decode(job.cursor, type=ScrubCursor) if job.cursor else ScrubCursor()
+        )
+        storage = self._storage(spec)
+        if not context.total:
+            context.total = self._stored(storage) * (2 if spec.deep else 1)
+        if spec.ino:
+            await self._verify_path(spec, progress, context)
+            return _result(progress, context)
+        if progress.stage == "rest":
+            if not progress.nodes:
+                progress.disks = self._lacking(storage)
+            await self._at_rest(spec, storage, progress, context)
+            progress.stage = "stripes" if spec.deep else "gaps"
+        if progress.stage == "gaps":
+            await self._fill(job, spec, progress, context)
+            progress.stage = "end"
+        if spec.deep and progress.stage == "stripes":
+            await self._verify_all(spec, progress, context)
+            progress.stage = "replicas"
+        if spec.deep and not spec.nodes and progress.stage == "replicas":
+            await self._compare(spec, progress, context)
+            progress.stage = "end"
+        if progress.skipped:
+            context.last_error = f"not checked: {', '.join(progress.skipped)}"
+        else:
+            await self._close(job, spec, storage)
+            await self._mark_intact(spec, progress, context)
+        return _result(progress, context)
+
+    # --- at rest
+
+    async def _at_rest(
+        self, spec: ScrubSpec, storage: list[int], progress: ScrubCursor, context: JobContext
+    ) -> None:
+        context.message = f"verifying fragments on {len(storage)} nodes"
+
+        async def scrub(node: int) -> None:
+            await self._node(spec, node, progress, context)
+
+        await run_all(scrub, storage)
+
+    async def _node(
+        self, spec: ScrubSpec, node: int, progress: ScrubCursor, context: JobContext
+    ) -> None:
+        after, index, finished = progress.nodes.get(node, (b"", 0, False))
+        attempts = 0
+        while not finished:
+            await _pace(context)(node, STEP_BYTES)
+            request = VerifyFragments(
+                after=after, after_index=index, bytes_max=STEP_BYTES, repair=spec.repair
+            )
+            try:
+                reply, _ = await self._calls.call(node, "store.verify", request, timeout_s=VERIFY_S)
+            except (Retryable, DeadlineExceeded) as error:
+                attempts += 1
+                member = self._view.node(node)
+                if attempts > ATTEMPTS and (member is None or member.state not in _SERVING):
+                    name = member.name if member is not None else f"node {node}"
+                    progress.skipped.append(f"{name} ({error})")
+                    break
+                if attempts > 4 * ATTEMPTS:
+                    raise
+                await trio.sleep(PAUSE_S)
+                continue
+            attempts = 0
+            after, index, finished = reply.last, reply.last_index, reply.end
+            progress.nodes[node] = (after, index, finished)
+            _count(reply.findings, progress, context)
+            context.advance(reply.bytes_read, cursor=_cursor(progress))
+
+    # --- missing fragments
+
+    async def _fill(
+        self, job: Job, spec: ScrubSpec, progress: ScrubCursor, context: JobContext
+    ) -> None:
+        """Verify segments with missing fragments and, with `repair`, rebuild those."""
+        if progress.disks:  # wait until data written before the scrub is old enough to check
+            past_s = (self._now_ms() - job.started_ms) / 1000
+            await trio.sleep(min(WRITTEN_S, max(0.0, WRITTEN_S - past_s)))
+        context.message = "looking for fragments that are missing"
+        end = False
+        while not end:
+            listed = await self._gaps.step(progress.after, spec.nodes)
+            end = listed.end
+            for segment in listed.gaps:
+                if segment <= progress.after:
+                    continue  # the step for an earlier gap already covered this segment
+                before = (int.from_bytes(segment, "big") - 1).to_bytes(len(segment), "big")
+                step = await self._stripes.step(before, repair=spec.repair, pace=_pace(context))
+                await self._note(step.findings, progress, context)
+                progress.after = max(segment, step.after)
+                context.advance(step.bytes_read, cursor=_cursor(progress))
+            progress.after = max(progress.after, listed.after)
+            context.advance(0, cursor=_cursor(progress))
+
+    # --- deep
+
+    async def _verify_all(
+        self, spec: ScrubSpec, progress: ScrubCursor, context: JobContext
+    ) -> None:
+        context.message = "verifying stripes, extents and dedupe entries"
+        missing = [n.name for n in self._view.map.nodes
+                   if n.role == Role.STORAGE and n.state not in _SERVING]  # fmt: skip
+        progress.skipped += [
+            n for n in missing if not any(s.startswith(n) for s in progress.skipped)
+        ]
+        while True:
+            step = await self._stripes.step(progress.after, repair=spec.repair, pace=_pace(context))
+            await self._note(step.findings, progress, context)
+            progress.after = step.after
+            context.advance(step.bytes_read, cursor=_cursor(progress))
+            if step.end:
+                return
+
+    async def _compare(self, spec: ScrubSpec, progress: ScrubCursor, context: JobContext) -> None:
+        logs: set[int] = set()
+        for group in self._view.map.groups:
+            if group.group < progress.group:
+                continue
+            name = "the root group" if group.group == 0 else f"shard {group.group - 1}"
+            context.message = f"comparing the replicas of {name}"
+            verdict = await self._replicas.compare(
+                group, recount=True, log=not logs.issuperset(group.voters), repair=spec.repair
+            )
+            logs.update(group.voters)
+            await self._note(verdict.findings, progress, context)
+            for node in verdict.silent:
+                member = self._view.node(node)
+                name = member.name if member is not None else f"node {node}"
+                if name not in progress.skipped:
+                    progress.skipped.append(name)
+            progress.group = group.group + 1
+            context.advance(0, cursor=_cursor(progress))
+
+    async def _verify_path(
+        self, spec: ScrubSpec, progress: ScrubCursor, context: JobContext
+    ) -> None:
+        context.message = f"verifying the segments of {spec.path or spec.ino}"
+        context.total = 0
+        async for step in self._stripes.of_tree(spec.ino, repair=spec.repair, pace=_pace(context)):
+            await self._note(step.findings, progress, context)
+            context.advance(step.bytes_read)
+
+    async def _note(
+        self, new_findings: list[Finding], progress: ScrubCursor, context: JobContext
+    ) -> None:
+        """Count the problems that a scrub found, and store them in the root Raft group."""
+        _count(new_findings, progress, context)
+        for at in range(0, len(new_findings), findings.BATCH_MAX):
+            batch = tuple(new_findings[at : at + findings.BATCH_MAX])
+            await self._replica.propose(
+                commands.NoteFindings(findings=batch, now_ms=self._now_ms())
+            )
+
+    # --- bookkeeping
+
+    async def _close(self, job: Job, spec: ScrubSpec, storage: list[int]) -> None:
+        named = [self._view.node(n) for n in storage] if spec.nodes else []
+        kinds: tuple[str, ...] = ("fragment",)
+        if spec.deep:
+            kinds = ("fragment", "stripe", "extent", "dedupe")
+            kinds += () if spec.nodes else ("replica", "log")
+        await self._replica.propose(
+            commands.CloseFindings(
+                kinds=kinds,
+                before_ms=job.started_ms,
+                where=tuple(n.name for n in named if n is not None),
+            )
+        )
+
+    def _lacking(self, storage: list[int]) -> dict[int, tuple[int, tuple[bytes, ...]]]:
+        """Return the disk state of running nodes that lack disks or fragments.
+
+        Each value is the node's `lost_ms` and its usable disks.
+        """
+        lacking: dict[int, tuple[int, tuple[bytes, ...]]] = {}
+        for record in self._replica.nodes():
+            node_id = record.node.node_id
+            beat = self._detector.beats.get(node_id)
+            stats = beat.heartbeat.store if beat is not None and node_id in storage else None
+            if stats is None or not stats.usable_disks:
+                continue
+            if disks_lacking(record, stats) or lacks_fragments(record, stats):
+                lacking[node_id] = (stats.lost_ms, stats.usable_disks)
+        return lacking
+
+    async def _mark_intact(
+        self, spec: ScrubSpec, progress: ScrubCursor, context: JobContext
+    ) -> None:
+        """Clear the data-loss mark of storage nodes that a scrub has fully repaired.
+
+        Nodes that lost more data during the scrub keep it.
+        """
+        if not spec.repair or progress.repaired != context.findings:
+            return
+        now = self._lacking(list(progress.disks))
+        for node_id, (lost_ms, disks) in progress.disks.items():
+            if now.get(node_id) == (lost_ms, disks):
+                await self._replica.propose(
+                    commands.SetDisks(node_id=node_id, disks=disks, mended_ms=lost_ms)
+                )
+
+    def _storage(self, spec: ScrubSpec) -> list[int]:
+        return [
+            n.node_id
+            for n in self._view.map.nodes
+            if n.role == Role.STORAGE and (not spec.nodes or n.node_id in spec.nodes)
+        ]
+
+    def _stored(self, storage: list[int]) -> int:
+        beats = (self._detector.beats.get(n) for n in storage)
+        stores = (b.heartbeat.store for b in beats if b is not None)
+        return sum(s.stored for s in stores if s is not None)
+
+    def _now_ms(self) -> int:
+        return self._clock.time_ns() // 1_000_000
+
+
+def _pace(context: JobContext) -> NodePace:
+    async def pace(node: int, count: int) -> None:
+        await context.pace_node(node, count)
+        await context.pace(count)
+
+    return pace
+
+
+def _count(new_findings: Sequence[Finding], progress: ScrubCursor, context: JobContext) -> None:
+    context.findings += len(new_findings)
+    progress.repaired += sum(finding.repaired for finding in new_findings)
+    for finding in new_findings:
+        where = finding.where.split(" ")[0] if finding.kind in _ON_A_NODE else finding.kind
+        progress.where[where] = progress.where.get(where, 0) + 1
+
+
+def _result(progress: ScrubCursor, context: JobContext) -> dict[str, Any]:
+    most = sorted(progress.where.items(), key=lambda row: (-row[1], row[0]))
+    return {
+        "findings": context.findings,
+        "mended": progress.repaired,
+        "where": [f"{where} ({count})" for where, count in most[:LOCATIONS_MAX]],
+        "skipped": progress.skipped,
+    }
+
+
+def _cursor(progress: ScrubCursor) -> bytes:
+    return msgspec.msgpack.encode(progress)
+
+
+def _spec(spec: dict[str, Any]) -> ScrubSpec:
+    try:
+        return msgspec.convert(spec, ScrubSpec)
+    except msgspec.ValidationError as error:
+        raise Malformed(f"scrub: {error}") from error
+
+
+def _check(spec: dict[str, Any]) -> None:
+    _spec(spec)
+
+
+def _key(spec: dict[str, Any]) -> str:
+    return "" if spec.get("ino") else "scrub"

@@ -1,0 +1,67 @@
+"""Chooses the placement group moves that run together.
+
+No group of a batch is safe before the batch ends, and the plan is revised only between batches. So
+a batch keeps as many nodes busy as the rate limit can feed, but gives each of them little work: one
+large group, or a few small ones.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+
+from cfs.core.place.planner import Moves
+from cfs.fs.root.storage.placement.throttle import READERS_MAX
+
+BATCH_BYTES = 256 << 20
+"""The amount of data that one node receives in a batch, unless a single group is larger."""
+BATCH_GROUPS = 128
+"""Maximum placement groups moved or repaired per batch, to limit work redone after a failure."""
+TARGET_RATE = 25 << 20
+"""The bytes per second that even a slow node is expected to receive."""
+
+
+def targets_for(job_rate: int, node_rate: int) -> int:
+    """Return how many nodes must receive data at once to use up a job's rate; 0 is unlimited."""
+    if not job_rate:
+        return BATCH_GROUPS
+    return math.ceil(job_rate / min(node_rate or TARGET_RATE, TARGET_RATE))
+
+
+def most_endangered(moves: Moves, risks: Sequence[int]) -> tuple[int, Moves, Moves]:
+    """Return the highest risk among the moves' groups, the moves with that risk, and the others."""
+    risk = max(risks[group] for group, _, _ in moves)
+    return risk, [m for m in moves if risks[m[0]] == risk], [m for m in moves if risks[m[0]] < risk]
+
+
+def next_batch(
+    moves: Moves, group_bytes: Mapping[int, int], lost: Collection[int], targets: int
+) -> tuple[Moves, Moves]:
+    """Split moves, most urgent first, into the next batch and the remainder.
+
+    `group_bytes` is the size of a group on each source. A source that is `lost` is no bottleneck,
+    because its data is rebuilt from all other nodes.
+    """
+    batch: Moves = []
+    rest: Moves = []
+    received: Counter[int] = Counter()
+    sent: Counter[int] = Counter()
+    total = 0
+    for move in moves:
+        _, source, target = move
+        size = group_bytes[source]
+        share = max(size, BATCH_BYTES)
+        if (
+            len(batch) < BATCH_GROUPS
+            and total + size <= targets * share
+            and received[target] + size <= share
+            and (source in lost or sent[source] + size <= READERS_MAX * share)
+        ):
+            batch.append(move)
+            total += size
+            received[target] += size
+            sent[source] += size
+        else:
+            rest.append(move)
+    return batch, rest

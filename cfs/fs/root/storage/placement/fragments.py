@@ -1,0 +1,317 @@
+"""Lists, fetches, verifies and drops the fragments of placement groups, for the root Raft leader.
+
+This module calls storage nodes and makes no placement decisions. Fragments are listed in windows of
+bounded size (`listing`), and all receiving nodes work in parallel (`throttle`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+
+import structlog
+
+from cfs.core.api.cluster import NodeState, Profile, Role
+from cfs.core.api.moving import (
+    DropFragments,
+    Encoding,
+    FenceAt,
+    Fetch,
+    Fetched,
+    FetchFragments,
+    Held,
+    ListHeld,
+    ListHeldReply,
+    Proof,
+)
+from cfs.core.api.store import ListFragments
+from cfs.core.code.erasure import fragment_length
+from cfs.core.errors import CfsError, Unavailable
+from cfs.core.place import repair
+from cfs.core.place.repair import owner_of
+from cfs.core.segment.record import ALIGNMENT
+from cfs.fs.membership.view import ClusterView
+from cfs.fs.root.runtime.jobs.jobs import JobContext
+from cfs.fs.root.storage.placement.listing import Listing, Window, list_window
+from cfs.fs.root.storage.placement.throttle import READERS_MAX, Throttle
+from cfs.net.ports import Calls
+from cfs.net.tasks import open_tasks, run_all
+
+_LOG = structlog.get_logger()
+
+LIST_S = 30.0
+FETCH_S = 120.0
+SEAL_S = 15.0
+DROP_S = 30.0
+CALL_FRAGMENTS = 128
+CALL_BYTES = 16 << 20
+"""Maximum bytes per request, which is the unit of rate limiting and of retries."""
+FAST_CALL_BYTES = 64 << 20
+"""The limit instead for a fast job, whose many requests would load the leader."""
+CALLS_PER_S = 32
+SEGMENTS_PER_QUERY = 4096
+
+Wanted = tuple[int, Fetch]
+"""A placement group and one of its fragments that a node must fetch."""
+
+
+class Fragments:
+    """Calls storage nodes to operate on entire placement groups."""
+
+    def __init__(
+        self,
+        *,
+        view: ClusterView,
+        calls: Calls,
+        unreferred: Callable[[list[bytes]], Awaitable[list[bytes]]],
+        throttle: Throttle | None = None,
+    ) -> None:
+        self.throttle = throttle or Throttle()
+        self._view = view
+        self._calls = calls
+        self._unreferred = unreferred
+
+    def is_up(self, node_id: int) -> bool:
+        """Return whether a storage node is expected to respond."""
+        node = self._view.node(node_id)
+        return (
+            node is not None
+            and node.role == Role.STORAGE
+            and node.state in (NodeState.IN, NodeState.DRAINING)
+        )
+
+    def name_of(self, node_id: int) -> str:
+        """Return a node's display name."""
+        return self._view.name_of(node_id) or f"node {node_id}"
+
+    async def window(
+        self, parties: Mapping[int, Iterable[int]], after: bytes, omit: Encoding | None = None
+    ) -> Window:
+        """List the fragments of some placement groups in the next window of segment ids.
+
+        `parties` gives the nodes for each group, and `after` is empty at first. Nodes that are not
+        expected to respond are skipped. Raises Unavailable if another node fails.
+        """
+        groups_of: dict[int, list[int]] = {}
+        for group, nodes in parties.items():
+            for node in set(nodes):
+                groups_of.setdefault(node, []).append(group)
+        serving = {node: groups for node, groups in groups_of.items() if self.is_up(node)}
+        count = len(self._view.map.placement)
+        return await list_window(self._list_node, serving, count, after, omit)
+
+    async def occupied(self, node: int, groups: Iterable[int]) -> set[int]:
+        """Return those of the placement groups of which a node holds a fragment."""
+        wanted, found = set(groups), set[int]()
+        count = len(self._view.map.placement)
+        after: bytes | None = b""
+        while after is not None and (left := sorted(wanted - found)):
+            listing, after = await list_window(self._list_node, {node: left}, count, after, None)
+            found.update(listing)
+        return found
+
+    async def _list_node(self, node: int, request: ListHeld) -> ListHeldReply:
+        try:
+            reply, _ = await self._calls.call(node, "store.held", request, timeout_s=LIST_S)
+        except CfsError as error:
+            raise Unavailable(f"{self.name_of(node)} cannot be listed: {error}") from error
+        assert isinstance(reply, ListHeldReply)
+        return reply
+
+    async def fetch(
+        self, context: JobContext, wanted: Mapping[int, Sequence[Wanted]]
+    ) -> dict[int, str]:
+        """Make storage nodes fetch missing fragments; return the errors by placement group.
+
+        A segment with too few fragments left to rebuild does not fail its group. It becomes a
+        finding of the job, unless it is unreferenced.
+        """
+        failed: dict[int, str] = {}
+        lost: list[bytes] = []
+        per_second = min(self.throttle.rate() or FAST_CALL_BYTES, FAST_CALL_BYTES)
+        if context.rate:
+            per_second = min(per_second, context.rate // CALLS_PER_S)
+        call_bytes = max(CALL_BYTES, per_second)
+
+        async def serve(node: int, rows: Sequence[Wanted]) -> None:
+            for page in pages(rows, call_bytes):
+                left = [row for row in page if row[0] not in failed]
+                answers = await self._fetch_page(context, node, left)
+                for (group, fetch), done in zip(left, answers, strict=True):
+                    context.moved(done.copied)
+                    if done.lost:
+                        lost.append(fetch.segment)
+                    elif done.error:
+                        failed[group] = f"{self.name_of(node)}: {done.error}"
+
+        async with open_tasks() as nursery:
+            for node, rows in wanted.items():
+                nursery.start_soon(serve, node, rows)
+        await self.note_lost(context, lost)
+        return failed
+
+    async def _fetch_page(
+        self, context: JobContext, node: int, page: Sequence[Wanted]
+    ) -> Sequence[Fetched]:
+        if not page:
+            return ()
+        request = FetchFragments(fragments=tuple(fetch for _, fetch in page))
+        size = sum(map(bytes_of, request.fragments))
+        await self.throttle.receive(node, size)
+        await context.pace_node(node, size)
+        await context.pace(size)
+        source, _index = request.fragments[0].holders[0]  # a page rarely has another
+        try:
+            async with self.throttle.readers(source):
+                reply, _ = await self._calls.call(node, "store.fetch", request, timeout_s=FETCH_S)
+        except CfsError as error:
+            return [Fetched(error=str(error))] * len(page)
+        done: Sequence[Fetched] = reply.fragments
+        return done
+
+    async def note_lost(self, context: JobContext, segments: Sequence[bytes]) -> None:
+        """Report data loss for the segments that are in use and have too few fragments left.
+
+        A segment that was being written during the listing is complete by the time it is
+        referenced.
+        """
+        for start in range(0, len(segments), SEGMENTS_PER_QUERY):
+            batch = list(dict.fromkeys(segments[start : start + SEGMENTS_PER_QUERY]))
+            garbage = set(await self._unreferred(batch))
+            for segment in batch:
+                if segment not in garbage and await self._is_lost(segment):
+                    context.findings += 1
+                    context.last_error = f"segment {segment.hex()} has too few fragments left"
+                    _LOG.error("segment_lost", segment=segment.hex())
+
+    async def _is_lost(self, segment: bytes) -> bool:
+        """Return whether too few fragments of a data segment remain on all running nodes."""
+        before = (int.from_bytes(segment, "big") - 1).to_bytes(len(segment), "big")
+        request = ListFragments(after=before, after_index=65535, limit=16)
+        held: set[int] = set()
+        data = 1
+        for node in self._view.map.nodes:
+            if self.is_up(node.node_id):
+                reply, _ = await self._calls.call(
+                    node.node_id, "store.list", request, timeout_s=LIST_S
+                )
+                infos = [info for info in reply.fragments if info.segment == segment]
+                if any(info.tiered for info in infos):
+                    return False
+                held.update(info.index for info in infos)
+                data = max([data, *(info.data for info in infos)])
+        return len(held) < data
+
+    async def garbage(self, segments: list[bytes]) -> set[bytes]:
+        """Return the unreferenced segments among the given ones."""
+        unreferenced: set[bytes] = set()
+        for start in range(0, len(segments), SEGMENTS_PER_QUERY):
+            unreferenced.update(
+                await self._unreferred(segments[start : start + SEGMENTS_PER_QUERY])
+            )
+        return unreferenced
+
+    async def fence(self, nodes: Iterable[int], epoch: int) -> None:
+        """Fence nodes against writes that use a map older than `epoch`. Raises Unavailable."""
+
+        async def call_node(node: int) -> None:
+            try:
+                await self._calls.call(node, "store.seal", FenceAt(epoch=epoch), timeout_s=SEAL_S)
+            except CfsError as error:
+                if self.is_up(node):
+                    message = f"{self.name_of(node)} could not be fenced: {error}"
+                    raise Unavailable(message) from error
+
+        await run_all(call_node, (node for node in sorted(set(nodes)) if self.is_up(node)))
+
+    async def evict(
+        self, context: JobContext, node: int, lists: Mapping[int, Sequence[int]]
+    ) -> int:
+        """Delete a node's misplaced fragments once verified elsewhere; return how many remain.
+
+        `lists` holds the members of each group.
+        """
+        parties = {group: (*members, node) for group, members in lists.items()}
+        remaining = 0
+        after: bytes | None = b""
+        while after is not None:
+            if after and not self.is_up(node):  # its fragments would be missing from the listing
+                raise Unavailable(f"{self.name_of(node)} went down: start it")
+            listing, after = await self.window(parties, after)
+            remaining += await self._evict_listed(context, node, lists, listing)
+        return remaining
+
+    async def _evict_listed(
+        self, context: JobContext, node: int, lists: Mapping[int, Sequence[int]], listing: Listing
+    ) -> int:
+        owed: dict[int, list[tuple[Wanted, Held]]] = {}
+        remaining = 0
+        for group, segments in listing.items():
+            for copies in segments.values():
+                for row in [r for holder, r in copies.held if holder == node]:
+                    owner, index = owner_of(copies, row.index, lists[group], node)
+                    if owner == 0 or not self.is_up(owner):
+                        remaining += 1
+                        continue
+                    wanted = (group, repair.fetch_of(copies, index))
+                    owed.setdefault(owner, []).append((wanted, row))
+        kept: list[int] = []
+
+        async def verify(owner: int) -> None:
+            for start in range(0, len(owed[owner]), CALL_FRAGMENTS):
+                rows = owed[owner][start : start + CALL_FRAGMENTS]
+                kept.append(await self._verify_and_drop(context, node, owner, rows))
+
+        await run_all(verify, owed, at_once=READERS_MAX)
+        return remaining + sum(kept)
+
+    async def _verify_and_drop(
+        self, context: JobContext, node: int, owner: int, rows: Sequence[tuple[Wanted, Held]]
+    ) -> int:
+        """Delete a node's misplaced fragments after verifying the copies on their proper node.
+
+        That node is `owner`. Returns how many remain.
+        """
+        answers = await self._fetch_page(context, owner, [wanted for wanted, _ in rows])
+        proofs = []
+        for (_, row), done in zip(rows, answers, strict=True):
+            context.moved(done.copied)
+            if done.digest and done.digest == row.digest:
+                proofs.append(Proof(segment=row.segment, index=row.index, digest=done.digest))
+            elif done.error:
+                context.last_error = f"{self.name_of(owner)}: {done.error}"
+            else:
+                context.last_error = (
+                    f"fragment {row.segment.hex()}.{row.index} differs between "
+                    f"{self.name_of(node)} and {self.name_of(owner)}: run cfs admin scrub --deep"
+                )
+        if not proofs:
+            return len(rows)
+        request = DropFragments(proofs=tuple(proofs))
+        reply, _ = await self._calls.call(node, "store.drop", request, timeout_s=DROP_S)
+        return len(rows) - int(reply.dropped)
+
+
+def bytes_of(fetch: Fetch) -> int:
+    """Return the size of a fragment, or of its stub, in bytes."""
+    if fetch.tiered:
+        return ALIGNMENT
+    return fragment_length(fetch.segment_length, Profile(fetch.data, fetch.parity))
+
+
+def pages(rows: Sequence[Wanted], call_bytes: int) -> list[list[Wanted]]:
+    """Split the fragments to fetch into batches that each fit in one request."""
+    result: list[list[Wanted]] = []
+    size = 0
+    for row in rows:
+        size += bytes_of(row[1])
+        if not result or size > call_bytes or len(result[-1]) >= CALL_FRAGMENTS:
+            result.append([])
+            size = bytes_of(row[1])
+        result[-1].append(row)
+    return result
+
+
+def batched(groups: Iterable[int], size: int) -> list[list[int]]:
+    """Split placement group numbers into batches of `size`."""
+    numbers = list(groups)
+    return [numbers[at : at + size] for at in range(0, len(numbers), size)]

@@ -1,0 +1,411 @@
+"""Replaces members of placement groups in batches; `cfs.core.root.moves` defines the states.
+
+    copying    list all members' fragments; the target copies or rebuilds those that it lacks
+    switch     the member list names the target; storage nodes require the new map's epoch
+    fence      every responding member has that map on disk and has finished older writes
+    final      list again; the target fetches the fragments written meanwhile
+    verify     the target reads back every fragment of the source, which drops those that match
+    end
+
+A list that is too long loses its last member in the same way, without a target. `switch` comes
+first, because the other members may already hold all that the group needs; they fetch the rest
+during verification. If a fragment cannot be verified, the node becomes a member again. If the node
+is out, the move finishes without it.
+
+Every state is stored in the root group, so another leader can resume at any point, and each step is
+idempotent. One batch is in progress at a time. If a target goes down before the switch, the move is
+abandoned. After the switch, the move waits, and is reversed once that node is out; the source drops
+no fragment before it is verified elsewhere. If the source does not respond, its fragments are
+rebuilt from the other members, and it is tidied when it returns.
+
+The *risk* of a group is the number of its members that do not respond. Copying is suspended between
+two windows when a batch of higher risk waits, or when another node goes out. Its moves stay open,
+and keep what was copied.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from typing import NamedTuple
+
+import structlog
+import trio
+
+from cfs.core.api.cluster import NodeState
+from cfs.core.errors import Unavailable
+from cfs.core.place import repair
+from cfs.core.root import commands, records
+from cfs.core.root.commands import Replacement
+from cfs.core.root.records import MoveRecord, PlacementRecord
+from cfs.fs.root.runtime.jobs.jobs import JobContext
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.storage.placement.fragments import Fragments, Wanted
+from cfs.fs.root.storage.placement.listing import Listing
+from cfs.net.tasks import run_all
+
+_LOG = structlog.get_logger()
+
+SOURCES_AT_ONCE = 16
+"""The number of nodes whose moved fragments are verified at once, each with its own listing."""
+
+_Moves = dict[int, MoveRecord]
+_Preempted = Callable[[], bool] | None
+
+
+class _Slot(NamedTuple):
+    """A position in a placement group whose node must receive the fragments that it lacks."""
+
+    members: tuple[int, ...]
+    position: int
+    source: int = 0
+    """The node that had the position before, or 0."""
+
+
+class Mover:
+    """Executes the moves of placement group members."""
+
+    def __init__(self, *, replica: RootReplica, fragments: Fragments) -> None:
+        self._replica = replica
+        self._fragments = fragments
+        self._lock = trio.Lock()
+        self._risks: list[int] = []
+        """The risk of each batch that holds the lock or waits for it."""
+        self._lists: tuple[int, list[PlacementRecord]] = (-1, [])
+
+    def lists(self) -> list[PlacementRecord]:
+        """Return a copy of the member lists of all placement groups.
+
+        They are cached until placement changes, because reading 1024 records takes milliseconds.
+        """
+        state = self._replica.state
+        epoch = records.get_counters(state).placement_epoch
+        if self._lists[0] != epoch:
+            placements = records.get_all(state, PlacementRecord, records.PLACEMENT_PREFIX)
+            self._lists = epoch, placements
+        return list(self._lists[1])
+
+    def open_moves(self) -> _Moves:
+        """Return the moves in progress, by placement group."""
+        lists = enumerate(self.lists())
+        return {number: r.move for number, r in lists if r.move is not None}
+
+    def risks(self) -> list[int]:
+        """Return the number of unresponsive members of each placement group."""
+        nodes = (record.node.node_id for record in self._replica.nodes())
+        silent = {node for node in nodes if not self._fragments.is_up(node)}
+        return [len(silent.intersection(record.members)) for record in self.lists()]
+
+    async def move(
+        self,
+        context: JobContext,
+        wanted: Sequence[Replacement],
+        planned: Sequence[PlacementRecord],
+        risk: int = 0,
+    ) -> int:
+        """Start placement group moves, advance all unfinished ones, and return how many started.
+
+        A group is skipped if another job has changed its members since `planned` was read. Groups
+        below `risk` are not copied. Raises Unavailable when it yields to more endangered data.
+        """
+        async with self._turn(risk):
+            placements = self.lists()
+            fresh = [w for w in wanted if placements[w.group].members == planned[w.group].members]
+            if fresh:
+                await self._replica.propose(commands.BeginMoves(moves=tuple(fresh)))
+            await self._advance(context, risk)
+        return len(fresh)
+
+    async def cut(self, context: JobContext, groups: Sequence[int]) -> int:
+        """Remove the last member of each placement group that has too many; return the count."""
+        async with self._lock:
+            before = self.lists()
+            await self._replica.propose(commands.CutLists(groups=tuple(groups)))
+            await self._advance(context)
+            after = self.lists()
+        return sum(len(after[g].members) < len(before[g].members) for g in groups)
+
+    async def settle(self, context: JobContext, risk: int = 0) -> None:
+        """Advance all unfinished placement group moves as far as possible."""
+        await self.move(context, (), (), risk)
+
+    async def complete(
+        self, context: JobContext, node: int, groups: Iterable[int]
+    ) -> dict[int, str]:
+        """Rebuild the fragments that a storage node is missing in the given placement groups.
+
+        Returns errors by group.
+        """
+        async with self._turn(1):
+            return await self._complete(context, node, groups, self._preemption(1))
+
+    @asynccontextmanager
+    async def _turn(self, risk: int) -> AsyncIterator[None]:
+        self._risks.append(risk)
+        try:
+            async with self._lock:
+                yield
+        finally:
+            self._risks.remove(risk)
+
+    def _preemption(self, risk: int) -> Callable[[], bool]:
+        """Return a test of whether copying that starts now should yield to more urgent work."""
+
+        def out() -> set[int]:
+            return {r.node.node_id for r in self._replica.nodes() if r.node.state == NodeState.OUT}
+
+        before = out()
+        return lambda: max(self._risks, default=0) > risk or not out() <= before
+
+    async def _complete(
+        self, context: JobContext, node: int, groups: Iterable[int], preempted: _Preempted = None
+    ) -> dict[int, str]:
+        placements = self.lists()
+        lists = {g: placements[g].members for g in groups if node in placements[g].members}
+        slots = {g: _Slot(members, members.index(node)) for g, members in lists.items()}
+        return await self._fill(context, slots, preempted=preempted)
+
+    # --- one round over all open moves
+
+    async def _advance(self, context: JobContext, risk: int = 0) -> None:
+        await self._settle_targets()
+        copying = {g: m for g, m in self.open_moves().items() if not m.switched}
+        if copying and risk:
+            risks = self.risks()
+            copying = {g: m for g, m in copying.items() if risks[g] >= risk}
+        if copying:
+            context.message = f"copying {len(copying)} groups"
+            failed = await self._copy(
+                context, copying, self._replica.now_ms(), self._preemption(risk)
+            )
+            for group, reason in failed.items():
+                context.last_error = f"placement group {group}: {reason}"
+            if failed:
+                await self._replica.propose(commands.EndMoves(groups=tuple(failed)))
+            ready = tuple(g for g in copying if g not in failed)
+            if ready:
+                await self._replica.propose(commands.SwitchMoves(groups=ready))
+        switched = {
+            g: m
+            for g, m in self.open_moves().items()
+            if m.switched and self._fragments.is_up(m.target)
+        }
+        if switched:
+            await self._finish(context, switched)
+        leaving = {g: m for g, m in self.open_moves().items() if not m.target}
+        if leaving:
+            await self._finish_leaving(context, leaving)
+
+    async def _settle_targets(self) -> None:
+        """Abandon or reverse the placement group moves whose target node is unavailable."""
+        abandoned: list[int] = []
+        reverted: list[int] = []
+        for group, move in self.open_moves().items():
+            if not move.target or self._fragments.is_up(move.target):
+                continue
+            if not move.switched:
+                abandoned.append(group)
+            elif self._is_out(move.target) and self._fragments.is_up(move.source):
+                reverted.append(group)
+            elif self._is_out(move.target):
+                abandoned.append(group)  # both nodes are unavailable: the repair starts over
+        if abandoned:
+            _LOG.info("moves_given_up", groups=len(abandoned))
+            groups = tuple(abandoned)
+            await self._replica.propose(commands.EndMoves(groups=groups, unproven=groups))
+        if reverted:
+            _LOG.info("moves_turned", groups=len(reverted))
+            await self._replica.propose(commands.TurnMoves(groups=tuple(reverted)))
+
+    async def _finish(self, context: JobContext, switched: _Moves) -> None:
+        lists = self.lists()
+        epoch = max(lists[g].epoch for g in switched)
+        context.message = f"fencing {len(switched)} groups"
+        parties = {n for g, m in switched.items() for n in (*lists[g].members, m.source)}
+        await self._fragments.fence(parties, epoch)
+        context.message = f"verifying {len(switched)} groups"
+        failed = await self._copy(context, switched)
+        by_source: dict[int, list[int]] = {}
+        for group, move in switched.items():
+            if group not in failed:
+                by_source.setdefault(move.source, []).append(group)
+        done: list[int] = []
+        unproven: list[int] = []
+
+        async def evict(source: int) -> None:
+            members = {g: lists[g].members for g in by_source[source]}
+            if await self._evict_source(context, source, members):
+                unproven.extend(members)
+            done.extend(members)
+
+        await run_all(evict, by_source, at_once=SOURCES_AT_ONCE)
+        if done:
+            await self._replica.propose(
+                commands.EndMoves(groups=tuple(done), unproven=tuple(unproven))
+            )
+        require_complete(failed)
+
+    async def _finish_leaving(self, context: JobContext, leaving: _Moves) -> None:
+        """Finish removing placement group members that have no replacement.
+
+        The leaving members drop the fragments that are verified elsewhere.
+        """
+        lists = self.lists()
+        out = {g: m for g, m in leaving.items() if self._is_out(m.source)}
+        if out:
+            await self._finish_without_source(context, out)
+            leaving = {g: m for g, m in leaving.items() if g not in out}
+        if not leaving:
+            return
+        silent = {m.source for m in leaving.values() if not self._fragments.is_up(m.source)}
+        if silent:
+            names = ", ".join(self._fragments.name_of(n) for n in sorted(silent))
+            raise Unavailable(f"{names} is leaving placement groups but does not respond: start it")
+        context.message = f"verifying the fragments of members that leave {len(leaving)} groups"
+        parties = {n for g, m in leaving.items() for n in (*lists[g].members, m.source)}
+        await self._fragments.fence(parties, max(lists[g].epoch for g in leaving))
+        needed: list[int] = []
+        for source in sorted({m.source for m in leaving.values()}):
+            members = {g: lists[g].members for g, m in leaving.items() if m.source == source}
+            if await self._fragments.evict(context, source, members):
+                needed += sorted(await self._fragments.occupied(source, members))
+        if needed:
+            _LOG.info("members_needed", groups=len(needed))
+            await self._replica.propose(commands.TurnMoves(groups=tuple(needed)))
+        done = tuple(g for g in leaving if g not in needed)
+        if done:
+            await self._replica.propose(commands.EndMoves(groups=done))
+
+    async def _finish_without_source(self, context: JobContext, leaving: _Moves) -> None:
+        """Rebuild missing fragments on the remaining members of placement groups that lost a node.
+
+        The lost node is tidied if it returns.
+        """
+        lists = self.lists()
+        context.message = f"completing {len(leaving)} groups that a lost node leaves"
+        staying = {n for g in leaving for n in lists[g].members if self._fragments.is_up(n)}
+        await self._fragments.fence(staying, max(lists[g].epoch for g in leaving))
+        failed: dict[int, str] = {}
+        for node in sorted(staying):
+            failed |= await self._complete(context, node, leaving)
+        done = tuple(g for g in leaving if g not in failed)
+        if done:
+            await self._replica.propose(commands.EndMoves(groups=done, unproven=done))
+        require_complete(failed)
+
+    async def _evict_source(
+        self, context: JobContext, source: int, members: dict[int, tuple[int, ...]]
+    ) -> bool:
+        """Delete moved fragments from their old node once they are verified elsewhere.
+
+        Returns whether any may remain.
+        """
+        if not self._fragments.is_up(source):
+            return True
+        return bool(await self._fragments.evict(context, source, members))
+
+    async def _copy(
+        self, context: JobContext, moves: _Moves, until_ms: int = 0, preempted: _Preempted = None
+    ) -> dict[int, str]:
+        """Copy missing fragments to each move's target node; return errors by placement group."""
+        placements = self.lists()
+        slots: dict[int, _Slot] = {}
+        for group, move in moves.items():
+            members = list(placements[group].members)
+            members[move.position] = move.target
+            slots[group] = _Slot(tuple(members), move.position, move.source)
+        return await self._fill(context, slots, until_ms, preempted)
+
+    async def _fill(
+        self,
+        context: JobContext,
+        slots: Mapping[int, _Slot],
+        until_ms: int = 0,
+        preempted: _Preempted = None,
+    ) -> dict[int, str]:
+        """Make nodes fetch the fragments that they lack; return errors by placement group.
+
+        Segments written after a nonzero `until_ms` may be left to the pass after the switch.
+        Otherwise, clients that write faster than the job copies would keep it from ending.
+        """
+        failed: dict[int, str] = {}
+        after: bytes | None = b""
+        while after is not None:
+            parties = {g: (*s.members, s.source) for g, s in slots.items() if g not in failed}
+            listed = {n for nodes in parties.values() for n in nodes if self._fragments.is_up(n)}
+            skips_new = bool(after and until_ms)
+            listing, after = await self._fragments.window(parties, after)
+            wanted: dict[int, list[Wanted]] = {}
+            for group in filter(listing.__contains__, parties):
+                await trio.lowlevel.checkpoint()  # Raft shares this event loop
+                if skips_new:
+                    listing[group] = _written_by(listing[group], until_ms)
+                slot = slots[group]
+                missing = await self._lacking(context, listing, group, slot, listed)
+                if isinstance(missing, str):
+                    failed[group] = missing
+                else:
+                    wanted.setdefault(slot.members[slot.position], []).extend(missing)
+            del listing  # the next window would double the memory
+            failed |= await self._fragments.fetch(context, wanted)
+            # Yielding only after some progress keeps a repair that is stuck from starving others.
+            if after is not None and any(wanted.values()) and preempted and preempted():
+                raise Unavailable("suspended while more endangered data is repaired")
+        return failed
+
+    async def _lacking(
+        self,
+        context: JobContext,
+        listing: Listing,
+        group: int,
+        slot: _Slot,
+        listed: Collection[int],
+    ) -> list[Wanted] | str:
+        """Return the fragments that a placement group member must rebuild, or why it cannot.
+
+        `listed` has the nodes that contributed to the listing.
+        """
+        members, position, source = slot
+        wanted: list[Wanted] = []
+        unrecoverable: list[bytes] = []
+        answers = source in listed
+        for segment, copies in listing[group].items():
+            for index in repair.lacking(copies, members, position, source, source_answers=answers):
+                if repair.is_unrecoverable(copies, index):
+                    unrecoverable.append(segment)
+                else:
+                    wanted.append((group, repair.fetch_of(copies, index)))
+        if unrecoverable:
+            garbage = await self._fragments.garbage(unrecoverable)
+            lost = [s for s in unrecoverable if s not in garbage]
+            silent = [n for n in members if n not in listed]
+            if lost and silent:
+                names = ", ".join(self._fragments.name_of(n) for n in silent)
+                return f"{len(lost)} segments need {names}: start it"
+            await self._fragments.note_lost(context, lost)
+        return wanted
+
+    def _is_out(self, node_id: int) -> bool:
+        node = next((r.node for r in self._replica.nodes() if r.node.node_id == node_id), None)
+        return node is None or node.state == NodeState.OUT
+
+
+def require_complete(failed: Mapping[int, str]) -> None:
+    """Raise Unavailable if any placement group is incomplete.
+
+    `failed` holds the errors by group.
+    """
+    if failed:
+        group, reason = next(iter(failed.items()))
+        raise Unavailable(f"{len(failed)} groups are incomplete, group {group}: {reason}")
+
+
+def _written_by(
+    segments: Mapping[bytes, repair.Copies], time_ms: int
+) -> dict[bytes, repair.Copies]:
+    """Return the segments that had a fragment at the given wall-clock time."""
+    return {
+        segment: copies
+        for segment, copies in segments.items()
+        if any(row.written_ms <= time_ms for _, row in copies.held)
+    }

@@ -1,0 +1,144 @@
+"""Proposes the members of placement groups and Raft groups whenever nodes change.
+
+Storage: nothing can have been written before the first client session, so until then every list is
+planned from scratch. After that, short lists only grow at their end; moving data is left to other
+workers. Replicas: they move to nodes that are in, and off nodes that are out or draining. While a
+metadata node is down, replicas move only if some must.
+"""
+
+from __future__ import annotations
+
+import structlog
+
+from cfs.core.api.cluster import ClusterMap, NodeState, Role, ShardPlacement
+from cfs.core.errors import CfsError, Retryable
+from cfs.core.place import planner, replicas
+from cfs.core.place.planner import Target
+from cfs.core.root import commands, records
+from cfs.core.root.map import read_map
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.workers import Worker
+from cfs.net.ports import Threads
+
+_LOG = structlog.get_logger()
+
+
+class Placer:
+    """Plans which nodes hold data and metadata, and proposes the changes through Raft.
+
+    The state machine rejects stale plans.
+    """
+
+    def __init__(self, replica: RootReplica, worker: Worker, threads: Threads) -> None:
+        self._replica = replica
+        self._threads = threads
+        self._worker = worker
+        self._planned = 0
+
+    def begin(self) -> None:
+        """Reset the placement planner when this node becomes the root Raft leader."""
+        self._planned = 0
+
+    async def poll(self) -> None:
+        """Recompute placement if nodes, their states or placement changed since the last plan."""
+        counters = records.get_counters(self._replica.state)
+        if counters.placement_epoch == self._planned:
+            return
+        cluster_map = read_map(self._replica.state)
+        if cluster_map is None:
+            return
+        self._worker.state = "planning"
+        try:
+            await self._propose(cluster_map, counters)
+            self._worker.last_error = ""
+        except CfsError as error:
+            if not isinstance(error, Retryable):  # those are retried at the next poll
+                self._worker.last_error = str(error)
+            raise
+        finally:
+            self._worker.state = "idle"
+
+    async def _propose(self, cluster_map: ClusterMap, counters: records.Counters) -> None:
+        if not counters.written and _may_hold_replicated_data(cluster_map):
+            await self._replica.propose(commands.IssueSessions())  # this sets `written`
+            return
+        epoch = counters.placement_epoch
+        # In a thread, because 1024 groups over 100 nodes take a second and Raft shares this event
+        # loop. A concurrent change makes the state machine reject the plan.
+        lists = await self._threads.run(plan_lists, cluster_map, counters.written)
+        if lists:
+            _LOG.info("placement_change", lists=len(lists))
+            await self._replica.propose(commands.Place(placement_epoch=epoch, lists=lists))
+            epoch = records.get_counters(self._replica.state).placement_epoch
+        groups = await self._threads.run(plan_groups, cluster_map)
+        # All voters of a new group must create it with the same membership.
+        groups = tuple(g for g in groups if not cluster_map.is_pending(g.group))
+        if groups:
+            _LOG.info("replicas_change", groups=len(groups))
+            await self._replica.propose(commands.PlaceGroups(placement_epoch=epoch, groups=groups))
+        if not lists and not groups:
+            self._planned = epoch
+            self._worker.progress = f"as planned at epoch {epoch}"
+
+
+def _may_hold_replicated_data(cluster_map: ClusterMap) -> bool:
+    """Return whether this is a secondary site that can store data, which needs no client."""
+    copies = cluster_map.profile.parity + 1
+    return bool(cluster_map.follows) and any(len(m) >= copies for m in cluster_map.placement)
+
+
+def plan_lists(
+    cluster_map: ClusterMap,
+    written: bool,  # noqa: FBT001 - `Threads.run` passes by position
+) -> tuple[tuple[int, tuple[int, ...]], ...]:
+    """Return the placement groups whose storage nodes should change.
+
+    `written` means that data may exist.
+    """
+    storage = [n for n in cluster_map.nodes if n.role == Role.STORAGE]
+    targets = [
+        Target(node_id=n.node_id, domain=n.domain, weight=n.weight)
+        for n in storage
+        if n.state == NodeState.IN
+    ]
+    if not written:
+        fresh = planner.fresh(targets, len(cluster_map.placement), cluster_map.profile.total)
+        return tuple(
+            (number, members)
+            for number, members in enumerate(fresh)
+            if members != cluster_map.placement[number]
+        )
+    if all(len(members) >= cluster_map.profile.total for members in cluster_map.placement):
+        return ()
+    targets += [
+        Target(node_id=n.node_id, domain=n.domain, weight=0.0)
+        for n in storage
+        if n.state != NodeState.IN
+    ]
+    moving = {move.group for move in cluster_map.moves}
+    grown = planner.fill(cluster_map.placement, targets, cluster_map.profile.total)
+    return tuple((group, members) for group, members in grown.items() if group not in moving)
+
+
+def plan_groups(cluster_map: ClusterMap) -> tuple[ShardPlacement, ...]:
+    """Return the Raft groups whose replicas or preferred leader should change."""
+    metas = [n for n in cluster_map.nodes if n.is_meta_node]
+    staying = [n for n in metas if n.state in (NodeState.IN, NodeState.DOWN)]
+    hosts = [replicas.Host(node_id=n.node_id, domain=n.domain) for n in staying]
+    parents = {n.node_id: n.parent for n in cluster_map.nodes if n.parent}
+    by_node = [
+        ShardPlacement(group=g.group, voters=tuple(parents.get(v, v) for v in g.voters))
+        for g in cluster_map.groups
+    ]
+    if any(n.state == NodeState.DOWN for n in staying):
+        stay = {n.node_id for n in staying}
+        if all(set(g.voters) <= stay for g in by_node):
+            return ()
+    # A replica that stays on its node stays in its process. A new one starts in the main process.
+    process_of = {(g.group, parents.get(v, v)): v for g in cluster_map.groups for v in g.voters}
+    return tuple(
+        ShardPlacement(
+            group=g.group, voters=tuple(process_of.get((g.group, n), n) for n in g.voters)
+        )
+        for g in replicas.plan(by_node, hosts)
+    )

@@ -1,0 +1,150 @@
+"""Plans data movement between storage nodes from the current cluster state.
+
+Plans are also previewed without being run: by operators (`rebalance --dry-run`, `node set`), and by
+the `Balancer`, which starts a rebalance when the cluster is uneven.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+import msgspec
+
+from cfs.core.api.cluster import Node, NodeState, Role
+from cfs.core.place import planner
+from cfs.core.place.planner import Moves, Target
+from cfs.core.root.map import read_map
+from cfs.fs.root.cluster.health.detector import Detector
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.storage.placement.mover import Mover
+from cfs.fs.root.storage.placement.placer import plan_groups
+from cfs.net.ports import Threads
+
+PLAN_STEPS_MAX = 64
+_Lists = Sequence[tuple[int, ...]]
+
+
+class Plan(msgspec.Struct, frozen=True, kw_only=True):
+    """The moves of a rebalance and the resulting placement lists."""
+
+    moves: Moves
+    loads: dict[int, tuple[int, int]]
+    """Each storage node's number of placement groups before and after the rebalance."""
+    lists: list[tuple[int, ...]]
+    crowded: int
+    """The number of placement groups with more members than necessary in one failure domain."""
+
+    @property
+    def uneven(self) -> float:
+        """The largest relative deviation of a node's load from its fair share."""
+        return max((abs(then - now) / then for now, then in self.loads.values() if then), default=0)
+
+
+class Plans:
+    """Computes data movement plans without changing any state."""
+
+    def __init__(
+        self, *, replica: RootReplica, mover: Mover, detector: Detector, threads: Threads
+    ) -> None:
+        self._replica = replica
+        self._mover = mover
+        self._detector = detector
+        self._threads = threads
+
+    def leaving(self, nodes: Collection[int]) -> Moves:
+        """Plan the moves that evacuate nodes, most endangered placement groups first.
+
+        Call this in a thread.
+        """
+        lists = self._lists()
+        down = [r.node.node_id for r in self._replica.nodes() if r.node.state == NodeState.DOWN]
+        return planner.replace(
+            lists, self._targets(), self._slots(lists), nodes, len(lists), silent=down
+        )
+
+    def basis(self) -> tuple[object, ...]:
+        """Return each node's failure domain, state and weight, to detect stale rebalance plans."""
+        return tuple((r.node.domain, r.node.state, r.node.weight) for r in self._replica.nodes())
+
+    def even(self) -> Moves:
+        """Return the next moves of a rebalance. Call this in a thread."""
+        lists = self._lists()
+        return planner.even(lists, self._targets(NodeState.DOWN), self._slots(lists), len(lists))
+
+    async def rebalance(self, changed: Node | None = None) -> Plan:
+        """Plan a complete data rebalance, optionally with a hypothetical change to one node."""
+        lists = self._lists()
+        targets = self._targets(NodeState.DOWN, changed=changed)
+        return await self._threads.run(_full_plan, lists, targets, self._slots(lists))
+
+    async def replicas(self, changed: Node) -> int:
+        """Count the metadata replicas that a hypothetical change to one node would move."""
+        cluster_map = read_map(self._replica.state)
+        assert cluster_map is not None
+        nodes = tuple(changed if n.node_id == changed.node_id else n for n in cluster_map.nodes)
+        planned = await self._threads.run(
+            plan_groups, msgspec.structs.replace(cluster_map, nodes=nodes)
+        )
+        before = {g.group: set(g.voters) for g in cluster_map.groups}
+        return sum(len(set(g.voters) - before[g.group]) for g in planned)
+
+    def bytes_per_group(self, node_ids: Collection[int]) -> dict[int, int]:
+        """Estimate each node's bytes per placement group; the average if it is out or unknown."""
+        loads = _loads(self._lists())
+        out = {r.node.node_id for r in self._replica.nodes() if r.node.state == NodeState.OUT}
+        stored = {
+            n: beat.heartbeat.store.stored
+            for n, beat in self._detector.beats.items()
+            if beat.heartbeat.store is not None and loads.get(n) and n not in out
+        }
+        groups = sum(loads[n] for n in stored)
+        average = sum(stored.values()) // groups if groups else 0
+        return {n: stored[n] // loads[n] if n in stored else average for n in node_ids}
+
+    def _lists(self) -> list[tuple[int, ...]]:
+        return [r.members for r in self._mover.lists()]
+
+    def _targets(self, *also: NodeState, changed: Node | None = None) -> list[Target]:
+        """Return all storage nodes as placement candidates; those taking no data have weight 0.
+
+        Such nodes keep their failure domain. A node that was in and is now in one of the states
+        `also` keeps its weight.
+        """
+        targets = []
+        for record in self._replica.nodes():
+            node = record.node
+            if changed is not None and node.node_id == changed.node_id:
+                node = changed
+            if node.role == Role.STORAGE:
+                was_in = node.state in also and record.resting == NodeState.IN
+                weight = node.weight if node.state == NodeState.IN or was_in else 0.0
+                targets.append(Target(node_id=node.node_id, domain=node.domain, weight=weight))
+        return targets
+
+    def _slots(self, lists: _Lists) -> int:
+        total = self._replica.cluster().profile.total
+        return max([total, *(len(members) for members in lists)])
+
+
+def _full_plan(lists: list[tuple[int, ...]], targets: list[Target], slots: int) -> Plan:
+    before = _loads(lists)
+    crowded = planner.crowded(lists, targets, slots)
+    moves: Moves = []
+    for _ in range(PLAN_STEPS_MAX):
+        step = planner.even(lists, targets, slots, len(lists))
+        if not step:
+            break
+        moves += step
+        for group, old, new in step:
+            lists[group] = tuple(new if m == old else m for m in lists[group])
+    after = _loads(lists)
+    loads = {t.node_id: (before.get(t.node_id, 0), after.get(t.node_id, 0)) for t in targets}
+    return Plan(moves=moves, loads=loads, lists=lists, crowded=crowded)
+
+
+def _loads(lists: _Lists) -> dict[int, int]:
+    loads: dict[int, int] = {}
+    for members in lists:
+        for node in members:
+            loads[node] = loads.get(node, 0) + 1
+    return loads

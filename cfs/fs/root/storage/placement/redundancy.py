@@ -1,0 +1,385 @@
+"""The jobs that keep placement groups complete and balanced.
+
+    repair      moves positions off nodes that are out, most endangered groups first; with `node`,
+                rebuilds that node's lost fragments in place
+    drain       empties a node: a storage node of its positions, a metadata node of its replicas
+    rebalance   moves as few positions as possible from overloaded to underloaded nodes
+    tidy        drops a returned node's obsolete fragments after verifying them on their new nodes
+
+Each job gets its moves from `Plans`, based on the current state, and runs them through the `Mover`
+in `batches` until none are left. There is no cursor, so any leader can resume.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Any
+
+import trio
+
+from cfs.core.api.cluster import Node, NodeState, Role, ShardPlacement
+from cfs.core.api.store import StoreStat
+from cfs.core.errors import Malformed, NotFound, Refused, Unavailable
+from cfs.core.place.planner import Moves
+from cfs.core.place.replicas import REPLICAS
+from cfs.core.root import commands, records
+from cfs.core.root.commands import Replacement
+from cfs.core.root.processes import require_node
+from cfs.core.root.rates import Rate, default_rate
+from cfs.core.root.records import NodeRecord, PlacementRecord
+from cfs.fs.root.cluster.health.detector import Detector
+from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.storage.placement.batches import (
+    BATCH_GROUPS,
+    most_endangered,
+    next_batch,
+    targets_for,
+)
+from cfs.fs.root.storage.placement.fragments import Fragments
+from cfs.fs.root.storage.placement.mover import Mover, require_complete
+from cfs.fs.root.storage.placement.plans import Plans
+from cfs.net.ports import Threads
+
+WAIT_S = 0.5
+DOWN_WAIT_S = 60.0
+"""How long the job that drains a node waits for a down node to come back.
+
+The node may only have been marked down under load.
+"""
+
+REPLACE_ADVICE = (
+    ": start it, or add a replacement node if there is none yet; its data is rebuilt "
+    "on other nodes once it has been down for grace_s or after cfs node out (see cfs admin jobs), "
+    "and then it can be removed"
+)
+"""The advice for a node that is offline and therefore cannot be drained."""
+
+
+class Redundancy:
+    """Implements the jobs that repair, drain, rebalance and delete misplaced fragments (tidy).
+
+    The caller registers `kinds`.
+    """
+
+    def __init__(
+        self,
+        *,
+        replica: RootReplica,
+        mover: Mover,
+        fragments: Fragments,
+        plans: Plans,
+        detector: Detector,
+        threads: Threads,
+        store_of: Callable[[int], StoreStat | None],
+    ) -> None:
+        self._replica = replica
+        self._mover = mover
+        self._fragments = fragments
+        self._plans = plans
+        self._detector = detector
+        self._threads = threads
+        self._store_of = store_of
+
+        def repair_rate() -> Rate:
+            return default_rate(replica.state, "repair_rate")
+
+        def move_rate() -> Rate:
+            return default_rate(replica.state, "move_rate")
+
+        self.kinds = (
+            JobKind(name="repair", run=self.repair, key=_key_of("repair"), rate=repair_rate),
+            JobKind(
+                name="drain", run=self.drain, key=_key_of("drain"), check=self.check_drain,
+                rate=move_rate,
+            ),
+            JobKind(
+                name="rebalance", run=self.rebalance, key=lambda _spec: "rebalance", rate=move_rate
+            ),
+            JobKind(name="tidy", run=self.tidy, key=_key_of("tidy"), rate=move_rate),
+        )  # fmt: skip
+
+    # --- jobs
+
+    async def repair(self, job: Job, context: JobContext) -> dict[str, Any]:
+        """Rebuild the data of nodes that are out, or one node's lost fragments."""
+        if "node" in job.spec:
+            return await self._refill(job, context)
+
+        def plan() -> Moves:
+            return self._plans.leaving({n.node_id for n in self._storage(NodeState.OUT)})
+
+        moved = await self._move_all(context, plan, by_risk=True)
+        out = self._storage(NodeState.OUT)
+        left = sum(any(n.node_id in r.members for n in out) for r in self._mover.lists())
+        if left:
+            context.last_error = (
+                f"{left} groups are waiting: no other failure domain is available for them"
+            )
+        return {"groups": moved, "bytes": context.done, "groups_left": left}
+
+    async def drain(self, job: Job, context: JobContext) -> dict[str, Any]:
+        """Move all data or metadata replicas off a node."""
+        node = self._find(job.spec)
+        while self._record(job.spec).resting == NodeState.IN:
+            await self._await_nodes(job.spec, context)
+            change = commands.StateChange(node.node_id, NodeState.IN, NodeState.DRAINING)
+            await self._replica.propose(commands.SetStates(changes=(change,)))
+        if node.role == Role.META:
+            return await self._drain_meta(node, context)
+
+        def plan() -> Moves:
+            return self._plans.leaving({node.node_id})
+
+        moved = await self._move_all(context, plan)
+        self._require_draining(node)
+        left = sum(node.node_id in r.members for r in self._mover.lists())
+        if left:
+            raise Unavailable(
+                f"{left} groups cannot leave {node.name}, as no other failure domain is "
+                "available: start the nodes that are down, or add storage nodes"
+            )
+        return {"node": node.name, "groups": moved, "bytes": context.done}
+
+    async def rebalance(self, _job: Job, context: JobContext) -> dict[str, Any]:
+        """Distribute placement groups evenly across the storage nodes."""
+        moved = await self._move_all(context, self._plans.even)
+        return {"groups": moved, "bytes": context.done}
+
+    async def tidy(self, job: Job, context: JobContext) -> dict[str, Any]:
+        """Drop a node's fragments of the placement groups that it no longer belongs to."""
+        node = self._find(job.spec)
+        lists = self._mover.lists()
+        parties = {n: (r.move.source, r.move.target) for n, r in enumerate(lists) if r.move}
+        foreign = [
+            n
+            for n, r in enumerate(lists)
+            if node.node_id not in r.members and node.node_id not in parties.get(n, ())
+        ]
+        remaining = 0
+        for start in range(0, len(foreign), BATCH_GROUPS):
+            groups = foreign[start : start + BATCH_GROUPS]
+            members = {g: lists[g].members for g in groups}
+            context.message = f"verifying fragments of {len(foreign)} groups on {node.name}"
+            remaining += await self._fragments.evict(context, node.node_id, members)
+        if remaining:
+            raise Unavailable(
+                f"{remaining} fragments on {node.name} are not verified elsewhere yet"
+            )
+        await self._replica.propose(commands.Tidied(node_id=node.node_id))
+        return {"node": node.name, "bytes": context.done}
+
+    # --- drain preconditions
+
+    def check_drain(self, spec: dict[str, Any]) -> None:
+        """Raise Refused if too few nodes would remain after the drain.
+
+        A node that went down only recently counts as in, because the job waits for it.
+        """
+        recently_down = {n.node_id for n in self._down() if self._silent_s(n) < DOWN_WAIT_S}
+        self._check_left(self._find(spec), recently_down)
+
+    async def _await_nodes(self, spec: dict[str, Any], context: JobContext) -> None:
+        """Wait until a drain may begin. Raises Refused if required nodes stay down."""
+        deadline = trio.current_time() + DOWN_WAIT_S
+        while True:
+            try:
+                return self._check_left(self._find(spec), ())
+            except Refused:
+                down = ", ".join(f"{n.name} (for {self._silent_s(n):.0f} s)" for n in self._down())
+                left_s = deadline - trio.current_time()
+                if not down or left_s <= 0:
+                    raise
+            context.message = f"waiting {left_s:.0f} s more for nodes that are down: {down}"
+            await trio.sleep(WAIT_S)
+
+    def _check_left(self, node: Node, counted: Collection[int]) -> None:
+        """Raise Refused if too few nodes would remain in service without `node`.
+
+        The nodes in `counted` are treated as in service.
+        """
+        require_node(node)
+        states = (NodeState.IN, NodeState.DRAINING)
+        if node.state not in states and node.node_id not in counted:
+            raise Refused(f"{node.name} is {node.state}{REPLACE_ADVICE}")
+        left = [
+            r.node
+            for r in self._replica.nodes()
+            if r.node.role == node.role
+            and not r.node.parent
+            and (r.node.state == NodeState.IN or r.node.node_id in counted)
+            and r.node.node_id != node.node_id
+        ]
+        down = [n.name for n in self._down() if n.role == node.role and n.node_id != node.node_id]
+        advice = f"; down: {', '.join(down)}: start those nodes, or " if down else ": "
+        if node.role == Role.META:
+            if len(left) < REPLICAS:
+                raise Refused(
+                    f"without {node.name}, {len(left)} metadata nodes are available, "
+                    f"and {REPLICAS} are needed to survive the loss of one{advice}add a "
+                    "metadata node first"
+                )
+            return
+        lists = self._mover.lists()
+        needed = max([self._replica.cluster().profile.total, *(len(r.members) for r in lists)])
+        domains = len({n.domain for n in left})
+        if domains < needed:
+            profile = self._replica.cluster().profile.total
+            requirement = (
+                "the profile needs" if needed <= profile else "groups of an earlier profile need"
+            )
+            raise Refused(
+                f"without {node.name}, {domains} failure domains are available, and "
+                f"{requirement} {needed}{advice}add storage nodes first (cfs admin node add)"
+            )
+
+    def _down(self) -> list[Node]:
+        """List the nodes that are down and were in service before."""
+        return [
+            r.node
+            for r in self._replica.nodes()
+            if r.node.state == NodeState.DOWN and r.resting == NodeState.IN
+        ]
+
+    def _silent_s(self, node: Node) -> float:
+        return self._detector.silent_s(trio.current_time(), node.node_id)
+
+    def _storage(self, state: NodeState) -> list[Node]:
+        nodes = [r.node for r in self._replica.nodes()]
+        return [n for n in nodes if n.role == Role.STORAGE and n.state == state]
+
+    def _find(self, spec: dict[str, Any]) -> Node:
+        return self._record(spec).node
+
+    def _record(self, spec: dict[str, Any]) -> NodeRecord:
+        wanted = spec.get("node")
+        if wanted is None:
+            raise Malformed("no node was specified: give its name or number")
+        for record in self._replica.nodes():
+            if wanted in (record.node.node_id, record.node.name):
+                return record
+        raise NotFound(f"there is no node {wanted!r}; see cfs admin node list")
+
+    # --- execution
+
+    async def _move_all(
+        self, context: JobContext, plan: Callable[[], Moves], *, by_risk: bool = False
+    ) -> int:
+        """Execute planned moves in batches until none is left; count the placement groups moved.
+
+        With `by_risk`, the most endangered groups share their batch, and thus the rate, with no
+        others.
+        """
+        moved = moved_before_plan = 0
+        settles_all = not by_risk
+        moves: Moves = []
+        basis: object = None
+        planned: list[PlacementRecord] = []
+        while True:
+            await self._mover.settle(
+                context, 0 if settles_all else max(self._mover.risks(), default=0)
+            )
+            busy = self._mover.open_moves()
+            if not moves or basis != self._plans.basis():  # a new failure changes the priorities
+                basis, planned = self._plans.basis(), self._mover.lists()
+                # In a thread: it takes up to a second, and Raft shares this loop.
+                moves, moved_before_plan = await self._threads.run(plan), moved
+            moves = [m for m in moves if m[0] not in busy]
+            if not moves and busy and not settles_all:
+                settles_all = True  # only suspended moves are left
+                continue
+            if not moves:
+                if busy:
+                    raise Unavailable(
+                        f"{len(busy)} groups wait for nodes that are down; start them"
+                    )
+                context.total = context.done
+                return moved
+            weights = self._plans.bytes_per_group({source for _, source, _ in moves})
+            context.total = context.done + sum(weights[source] for _, source, _ in moves)
+            context.message = f"{len(moves)} groups to move"
+            lost = {node.node_id for node in self._storage(NodeState.OUT)}
+            targets = targets_for(context.rate, self._fragments.throttle.rate())
+            risk, urgent, later = (
+                most_endangered(moves, self._mover.risks()) if by_risk else (0, moves, [])
+            )
+            batch, moves = next_batch(urgent, weights, lost, targets)
+            moves += later
+            wanted = [Replacement(*move) for move in batch]
+            if not await self._mover.move(context, wanted, planned, risk):
+                moves = []  # another job has changed these groups since
+                continue
+            lists = self._mover.lists()
+            moved += sum(target in lists[group].members for group, _, target in batch)
+            # Groups that cannot be moved yet must not hold up the rest of the plan.
+            if moved == moved_before_plan and not (by_risk and moves):
+                raise Unavailable(context.last_error or "no group could be moved")
+
+    async def _refill(self, job: Job, context: JobContext) -> dict[str, Any]:
+        """Rebuild the fragments that a node has lost, individually or with entire disks.
+
+        The cursor holds the next group and the time of the loss. A newer loss restarts the rebuild.
+        """
+        node = self._find(job.spec)
+        groups = [n for n, r in enumerate(self._mover.lists()) if node.node_id in r.members]
+        lost_ms = self._require_stats(node).lost_ms
+        next_group, _, cursor_loss = job.cursor.partition(b" ")
+        after = int(next_group) if cursor_loss == b"%d" % lost_ms else 0
+        average = self._plans.bytes_per_group([0])[0]
+        context.total = context.done + average * sum(g >= after for g in groups)
+        failed: dict[int, str] = {}
+        left = [g for g in groups if g >= after]
+        for start in range(0, len(left), BATCH_GROUPS):
+            batch = left[start : start + BATCH_GROUPS]
+            context.message = f"{len(left) - start} groups of {node.name} to check"
+            failed |= await self._mover.complete(context, node.node_id, batch)
+            if not failed:
+                context.advance(0, cursor=b"%d %d" % (batch[-1] + 1, lost_ms))
+        require_complete(failed)
+        disks = self._require_stats(node).usable_disks
+        await self._replica.propose(
+            commands.SetDisks(node_id=node.node_id, disks=disks, mended_ms=lost_ms)
+        )
+        context.total = context.done
+        return {"node": node.name, "bytes": context.done}
+
+    def _require_stats(self, node: Node) -> StoreStat:
+        stats = self._store_of(node.node_id)
+        if stats is None:
+            raise Unavailable(f"{node.name} has sent no recent heartbeat")
+        return stats
+
+    async def _drain_meta(self, node: Node, context: JobContext) -> dict[str, Any]:
+        """Wait until all Raft replicas have been moved off a metadata node.
+
+        The placer and `members` move them.
+        """
+        while True:
+            self._require_draining(node)
+            state = self._replica.state
+            groups = records.get_all(state, ShardPlacement, records.GROUP_PREFIX)
+            processes = {
+                r.node.node_id
+                for r in self._replica.nodes()
+                if r.node.main_id == node.node_id and r.node.state != NodeState.JOINING
+            }
+            planned = sum(not processes.isdisjoint(g.voters + g.learners) for g in groups)
+            beats = [self._detector.beats.get(process) for process in processes]
+            held = sum(len(beat.heartbeat.groups) for beat in beats if beat is not None)
+            context.total = max(context.total, planned, held)
+            context.done = context.total - max(planned, held)
+            context.message = f"{held} replicas on {node.name}"
+            if not all(beats):
+                context.message = f"waiting for a heartbeat from every process of {node.name}"
+            if all(beats) and not planned and not held:
+                return {"node": node.name, "replicas": context.total}
+            await trio.sleep(WAIT_S)
+
+    def _require_draining(self, node: Node) -> None:
+        now = self._find({"node": node.node_id})
+        if now.state == NodeState.IN:
+            raise Refused(f"{node.name} was set in again: the drain has stopped")
+
+
+def _key_of(kind: str) -> Callable[[dict[str, Any]], str]:
+    return lambda spec: f"{kind}/{spec.get('node', '')}"

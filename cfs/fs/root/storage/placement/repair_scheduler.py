@@ -1,0 +1,191 @@
+"""Starts jobs automatically: repair of lost fragments, cleanup of returned nodes, re-encoding.
+
+It runs on every poll of the root leader and is cheap when nothing has changed. A paused or failed
+job is left to the operator, and a cancelled job is not restarted for `HELD_S`.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import structlog
+import trio
+
+from cfs.core.api.cluster import NodeState, Role
+from cfs.core.api.store import StoreStat
+from cfs.core.errors import Refused
+from cfs.core.root import commands, jobs
+from cfs.core.root.nodes import read_settings
+from cfs.core.root.rates import Rate
+from cfs.core.root.records import JobRecord, JobState, NodeRecord, get_counters
+from cfs.fs.root.cluster.health.detector import Detector
+from cfs.fs.root.runtime.jobs.runner import Jobs
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.storage.placement.mover import Mover
+from cfs.net.ports import WallClock
+
+_LOG = structlog.get_logger()
+
+HELD_S = 600
+RETRY_S = 60
+"""The delay before retrying a background job that skipped some placement groups.
+
+A placement change retries a repair sooner.
+"""
+STARTED_BY = "cluster"
+STABLE_S = 5.0
+"""How long all nodes must be up before data is re-encoded to the current erasure profile.
+
+Clients avoid a recently missing node for some seconds.
+"""
+FRESH_S = 2.0
+"""Maximum age of a heartbeat whose list of disks is trusted."""
+
+
+def lacks_fragments(record: NodeRecord, stats: StoreStat) -> bool:
+    """Return whether a node has lost fragments that are not rebuilt yet."""
+    return stats.lost_ms not in (0, record.mended_ms)
+
+
+class _Summary(NamedTuple):
+    """A summary of the placement groups, so that no poll has to read thousands of them."""
+
+    epoch: int = -1
+    members: frozenset[int] = frozenset()
+    widths: frozenset[int] = frozenset()
+    has_moves: bool = False
+
+
+class RepairScheduler:
+    """Detects the need for repair and maintenance, and starts those jobs."""
+
+    def __init__(
+        self,
+        *,
+        replica: RootReplica,
+        jobs: Jobs,
+        mover: Mover,
+        detector: Detector,
+        clock: WallClock,
+    ) -> None:
+        self._replica = replica
+        self._jobs = jobs
+        self._mover = mover
+        self._detector = detector
+        self._clock = clock
+        self._missing: dict[int, float] = {}
+        self._left: dict[int, int] = {}
+        """For each repair job that skipped placement groups, the placement version at its end."""
+        self._stable_since = 0.0
+        self._summary = _Summary()
+
+    def begin(self) -> None:
+        """Reset the repair job scheduler when this node becomes the root Raft leader."""
+        self._missing.clear()
+        self._left.clear()
+        self._summary = _Summary()
+        self._stable_since = trio.current_time()
+
+    async def poll(self) -> None:
+        """Start the automatic repair, cleanup and re-encoding jobs that are due."""
+        nodes = [r for r in self._replica.nodes() if r.node.role == Role.STORAGE]
+        out = {r.node.node_id for r in nodes if r.node.state == NodeState.OUT}
+        if out & self._placement().members:
+            await self.start("repair", {})
+        elif self._placement().has_moves and not self.moving():
+            await self.start("repair", {})  # finish the moves of a cancelled job
+        await self._check_encoding(nodes)
+        for record in nodes:
+            if record.stray and record.node.state in (NodeState.IN, NodeState.DRAINING):
+                await self.start("tidy", {"node": record.node.name})
+            await self._check_disks(record)
+
+    def _placement(self) -> _Summary:
+        epoch = get_counters(self._replica.state).placement_epoch
+        if self._summary.epoch != epoch:
+            lists = [record.members for record in self._mover.lists()]
+            members = frozenset(node for nodes in lists for node in nodes)
+            widths = frozenset(map(len, lists))
+            self._summary = _Summary(epoch, members, widths, bool(self._mover.open_moves()))
+        return self._summary
+
+    async def _check_encoding(self, nodes: list[NodeRecord]) -> None:
+        """Re-encode data to the current profile once all nodes have been up for a while.
+
+        Placement groups with more members than the profile needs are shortened afterwards.
+        """
+        now = trio.current_time()
+        total = self._replica.cluster().profile.total
+        serving = [r.node for r in nodes if r.node.state == NodeState.IN]
+        stable = (
+            len({n.domain for n in serving}) >= total
+            and not any(r.node.state == NodeState.DOWN for r in nodes)
+            and all(width >= total for width in self._placement().widths)
+            and not self.moving()
+        )
+        wide = any(width > total for width in self._placement().widths)
+        if not stable or not (self._replica.degraded() or wide):
+            self._stable_since = now
+        elif now - self._stable_since >= STABLE_S:
+            await self.start("reencode" if self._replica.degraded() else "shorten", {})
+
+    async def _check_disks(self, record: NodeRecord) -> None:
+        """Track a storage node's disks, and start a repair if it has lost data.
+
+        New disks are recorded. A missing disk is repaired after the grace period.
+        """
+        node = record.node
+        now = trio.current_time()
+        stats = self.store_of(node.node_id)
+        if stats is None or node.state not in (NodeState.IN, NodeState.DRAINING):
+            self._missing.pop(node.node_id, None)
+            return
+        disks = stats.usable_disks
+        if all(d in disks for d in record.disks):
+            self._missing.pop(node.node_id, None)
+            if len(disks) > len(record.disks):
+                await self._replica.propose(
+                    commands.SetDisks(node_id=node.node_id, disks=disks, mended_ms=record.mended_ms)
+                )
+            elif lacks_fragments(record, stats):
+                await self.start("repair", {"node": node.name})
+            return
+        since = self._missing.setdefault(node.node_id, now)
+        grace_s = read_settings(self._replica.state).grace_s
+        if disks and (lacks_fragments(record, stats) or now - since >= grace_s):
+            await self.start("repair", {"node": node.name})
+
+    def store_of(self, node_id: int) -> StoreStat | None:
+        """Return a node's disk statistics, or None without a recent heartbeat."""
+        beat = self._detector.beats.get(node_id)
+        if beat is None or trio.current_time() - beat.at > FRESH_S:
+            return None
+        return beat.heartbeat.store
+
+    def moving(self) -> bool:
+        """Return whether any background job is moving data between nodes."""
+        return any(self._jobs.active(kind) for kind in ("repair", "drain", "rebalance", "shorten"))
+
+    async def start(self, kind: str, spec: dict[str, Any], *, rate: Rate | None = None) -> None:
+        """Start an automatic job, unless it is running or an operator recently cancelled it."""
+        previous = [
+            j for j in jobs.read_jobs(self._replica.state) if j.kind == kind and j.spec == spec
+        ]
+        if any(not jobs.is_over(j) for j in previous):
+            return
+        if any(map(self._delays_next, previous)):
+            return
+        try:
+            await self._jobs.start(kind, spec, started_by=STARTED_BY, rate=rate)
+        except Refused as error:
+            _LOG.info("job_not_started", kind=kind, error=str(error))
+
+    def _delays_next(self, job: JobRecord) -> bool:
+        """Return whether a background job ended too recently to restart it automatically."""
+        age_s = (self._clock.time_ns() // 1_000_000 - job.updated_ms) / 1000
+        if job.state == JobState.CANCELLED:
+            return age_s < HELD_S
+        if not job.result.get("groups_left") or age_s >= RETRY_S:
+            return False
+        epoch = get_counters(self._replica.state).placement_epoch
+        return job.kind != "repair" or self._left.setdefault(job.number, epoch) == epoch

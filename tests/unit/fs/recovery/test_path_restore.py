@@ -1,0 +1,48 @@
+"""The restore of a path runs as root in a directory that its owner can change meanwhile."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from cfs.core.errors import FsError
+from cfs.core.ids import ROOT_INO
+from cfs.fs.recovery.path_restore import TREE, PathRestore
+from tests.unit.fs.client.world import run
+
+
+async def interrupted(files):
+    restore = PathRestore(files, Mock())
+    staging = await restore._staging(ROOT_INO, b"staging")
+    await files.mkdir((await files.mkdir(staging, TREE, 0o700)).ino, b"partial", 0o700)
+    return restore
+
+
+def test_the_staging_directory_of_an_interrupted_run_is_replaced():
+    async def scenario(world):
+        files = await world.client("admin")
+        restore = await interrupted(files)
+        staging = await restore._staging(ROOT_INO, b"staging")
+        assert [entry async for page in files.pages(staging) for entry in page] == []
+
+    run(scenario, seeds=1)
+
+
+def test_a_tree_that_takes_the_staging_name_is_not_deleted(monkeypatch):
+    async def scenario(world):
+        files = await world.client("admin")
+        restore, listxattr = await interrupted(files), files.listxattr
+        other = await files.mkdir(ROOT_INO, b"other", 0o700)
+        kept = await files.mkdir(other.ino, b"kept", 0o700)
+
+        async def rename_during_check(ino):
+            monkeypatch.undo()
+            await files.rename(ROOT_INO, b"staging", ROOT_INO, b"moved")
+            await files.rename(ROOT_INO, b"other", ROOT_INO, b"staging")
+            return await listxattr(ino)
+
+        monkeypatch.setattr(files, "listxattr", rename_during_check)
+        with pytest.raises(FsError):
+            await restore._staging(ROOT_INO, b"staging")
+        assert (await files.lookup(other.ino, b"kept")).ino == kept.ino
+
+    run(scenario, seeds=1)
