@@ -72,10 +72,13 @@ def one_round(base, options, timed):
 
         def restic(name, *words, cwd=None):
             environment = {
-                "AWS_ACCESS_KEY_ID": s3.key_id, "AWS_SECRET_ACCESS_KEY": s3.secret,
+                "AWS_ACCESS_KEY_ID": s3.key_id,
+                "AWS_SECRET_ACCESS_KEY": s3.secret,
                 "RESTIC_REPOSITORY": f"s3:{s3.endpoint}/{s3.bucket}/{name}",
-                "RESTIC_PASSWORD": "benchmark", "HOME": str(base), "PATH": os.environ["PATH"],
-            }  # fmt: skip
+                "RESTIC_PASSWORD": "benchmark",
+                "HOME": str(base),
+                "PATH": os.environ["PATH"],
+            }
             run("restic", *words, env=environment, cwd=cwd, timeout=TIMEOUT_S)
 
         restic("mount", "init")

@@ -58,8 +58,15 @@ class Gluster:
         for directory in (state / "lib", state / "mnt", *bricks):
             directory.mkdir(parents=True, exist_ok=True)
         (state / "glusterd.vol").write_text(_GLUSTERD.format(state=state))
-        run("glusterd", "-f", state / "glusterd.vol", "-p", state / "glusterd.pid",
-            "-l", state / "glusterd.log")  # fmt: skip
+        run(
+            "glusterd",
+            "-f",
+            state / "glusterd.vol",
+            "-p",
+            state / "glusterd.pid",
+            "-l",
+            state / "glusterd.log",
+        )
         until(self._answers, "glusterd did not answer")
         if self._kind not in run("gluster", "volume", "list", check=False).split():
             places = [f"{host}:{b}" for b in bricks]

@@ -47,13 +47,17 @@ def parse_options():
     parser = argparse.ArgumentParser(prog="python -m bench.growth", description=__doc__)
     parser.add_argument("sizes", type=int, nargs="*", default=[10_000, 100_000, 1_000_000])
     parser.add_argument(
-        "--jobs", nargs="+", choices=[*LAYOUTS, *(job.name for job in JOBS)],
+        "--jobs",
+        nargs="+",
+        choices=[*LAYOUTS, *(job.name for job in JOBS)],
         help="run only these jobs, or the jobs of these layouts",
-    )  # fmt: skip
+    )
     parser.add_argument(
-        "--keep", type=Path, metavar="DIR",
+        "--keep",
+        type=Path,
+        metavar="DIR",
         help="save each result and the filled clusters here, and reuse them in later runs",
-    )  # fmt: skip
+    )
     parser.add_argument("--table", action="store_true", help="only print the results in --keep")
     options = parser.parse_args()
     if any(size < FILES_MIN or size % FAN_OUT for size in options.sizes):

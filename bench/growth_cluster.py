@@ -132,10 +132,13 @@ class Cluster:
         """List the first keys of a bucket. boto3 only signs: its parser is slower than the job."""
         key = json.loads((self.admin / "s3-key.json").read_text())
         s3 = boto3.client(
-            "s3", endpoint_url=key["address"], region_name="us-east-1",
-            aws_access_key_id=key["access"], aws_secret_access_key=key["secret"],
+            "s3",
+            endpoint_url=key["address"],
+            region_name="us-east-1",
+            aws_access_key_id=key["access"],
+            aws_secret_access_key=key["secret"],
             config=Config(signature_version="s3v4"),
-        )  # fmt: skip
+        )
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         query, last = {"Bucket": bucket}, ""
         for start in range(0, count, 1000):
@@ -151,9 +154,22 @@ class Cluster:
 
     def _start(self):
         self.cfs(
-            "up", "--state", self._state, "--mount", self.mount, "--meta", 1, "--storage", 1,
-            "--profile", "1+0", "--shards", 1, "--newest-level", "--no-trial",
-        )  # fmt: skip
+            "up",
+            "--state",
+            self._state,
+            "--mount",
+            self.mount,
+            "--meta",
+            1,
+            "--storage",
+            1,
+            "--profile",
+            "1+0",
+            "--shards",
+            1,
+            "--newest-level",
+            "--no-trial",
+        )
         files = self._state.glob("*/run.pid")
         self._pids = {file.parent.name: int(file.read_text().split()[0]) for file in files}
 

@@ -82,9 +82,11 @@ def _measure(row, mount, scale, pids, kept):
     rows = _with_a_row_before(row)
     words = [sys.executable, str(FSBENCH), str(mount), "--scale", str(scale)]
     bench = subprocess.Popen(
-        [*words, "--only", ",".join(rows)], stderr=subprocess.PIPE, stdout=subprocess.DEVNULL,
+        [*words, "--only", ",".join(rows)],
+        stderr=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
         text=True,
-    )  # fmt: skip
+    )
     watchers = []
     try:
         if row == rows[0]:
@@ -159,13 +161,29 @@ def _watch(pids, kept):
         return []
     watchers = [
         subprocess.Popen(
-            [str(py_spy), "record", "-f", "raw", "-F", "--full-filenames", "-d", str(ROW_S_MAX),
-             "-r", str(SAMPLES_PER_S), "--nonblocking", "-p", str(pid),
-             "-o", str(kept / f"{name}.raw")],
-            stderr=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True,
+            [
+                str(py_spy),
+                "record",
+                "-f",
+                "raw",
+                "-F",
+                "--full-filenames",
+                "-d",
+                str(ROW_S_MAX),
+                "-r",
+                str(SAMPLES_PER_S),
+                "--nonblocking",
+                "-p",
+                str(pid),
+                "-o",
+                str(kept / f"{name}.raw"),
+            ],
+            stderr=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            text=True,
         )
         for name, pid in pids.items()
-    ]  # fmt: skip
+    ]
     for watcher in watchers:
         for line in watcher.stdout:
             if "Sampling" in line:

@@ -28,9 +28,13 @@ JOBS = {
     "direct_read_qd16": (*_RANDOM, "--iodepth=16"),
 }
 _WRITE = (
-    "--rw=write", "--bs=1M", "--end_fsync=1", "--refill_buffers",
-    "--buffer_compress_percentage=50", "--buffer_compress_chunk=4k",
-)  # fmt: skip
+    "--rw=write",
+    "--bs=1M",
+    "--end_fsync=1",
+    "--refill_buffers",
+    "--buffer_compress_percentage=50",
+    "--buffer_compress_chunk=4k",
+)
 """Like fsbench's data: 2:1 compressible, without duplicates."""
 FILE_MIB = 512
 PGBENCH_SCALE = 4

@@ -134,9 +134,11 @@ class Member:
         self.epoch = self._newest = self.answers = 0
         self.scope = trio.CancelScope()
         self.pool = Pool(
-            transport=transport, resolve=lambda _node: (HOST, port), epoch=lambda: self.epoch,
+            transport=transport,
+            resolve=lambda _node: (HOST, port),
+            epoch=lambda: self.epoch,
             on_epoch=self._on_epoch,
-        )  # fmt: skip
+        )
 
     def _on_epoch(self, epoch):
         self._newest, self.epoch = epoch, self.epoch or epoch
@@ -166,9 +168,13 @@ class Driver:
     def __init__(self, directory, options):
         self.directory, self.options, self.port = directory, options, free_port()
         plan = Plan(
-            cluster="load", node="meta", host=HOST, port=self.port, profile=PROFILE,
+            cluster="load",
+            node="meta",
+            host=HOST,
+            port=self.port,
+            profile=PROFILE,
             placement_count=GROUPS_PER_NODE * options.nodes,
-        )  # fmt: skip
+        )
         create_cluster(directory, plan, clock=SystemClock(), entropy=SystemEntropy())
         (directory / "cfs.toml").write_text('[log]\nlevel = "warning"\n')
         home, state = NodeDirectory(directory), MemoryStore()
@@ -213,14 +219,20 @@ class Driver:
         transport = TlsTransport(identity)
         self.nodes[node_id] = Member(transport, self.port)
         server = Server(
-            listener=await transport.listen(HOST, 0), handlers=self.stores.add(node_id).handlers,
-            epoch=lambda: 0, on_epoch=lambda _epoch: None, refused=lambda _serial: False,
-        )  # fmt: skip
+            listener=await transport.listen(HOST, 0),
+            handlers=self.stores.add(node_id).handlers,
+            epoch=lambda: 0,
+            on_epoch=lambda _epoch: None,
+            refused=lambda _serial: False,
+        )
         await nursery.start(server.run)
         token = {
-            "token_id": name.encode(), "role": "storage", "serial": identity.subject.serial,
-            "expires_ms": identity.subject.not_after_s * 1000, "now_ms": int(1000 * time.time()),
-        }  # fmt: skip
+            "token_id": name.encode(),
+            "role": "storage",
+            "serial": identity.subject.serial,
+            "expires_ms": identity.subject.not_after_s * 1000,
+            "now_ms": int(1000 * time.time()),
+        }
         admit = commands.Admit(
             **token,
             key_digest=b"key",
@@ -324,16 +336,25 @@ def even_placement(node_ids):
 def heartbeats(node_id, stored):
     """Return a function that builds the heartbeat of a half-full storage node."""
     disk = DiskStat(
-        name="disk", disk_id=b"%16d" % node_id, device=str(node_id), size=2 * stored, free=stored,
+        name="disk",
+        disk_id=b"%16d" % node_id,
+        device=str(node_id),
+        size=2 * stored,
+        free=stored,
         reserve=0,
-    )  # fmt: skip
+    )
     stat = StoreStat(
         capacity=2 * stored, free=stored, stored=stored, allocated=stored, disks=(disk,)
     )
     return lambda: root.Heartbeat(
-        node_id=node_id, epoch=1, started_ms=1, store=stat, now_ms=int(1000 * time.time()),
-        newest=levels.newest(), level=levels.newest(),
-    )  # fmt: skip
+        node_id=node_id,
+        epoch=1,
+        started_ms=1,
+        store=stat,
+        now_ms=int(1000 * time.time()),
+        newest=levels.newest(),
+        level=levels.newest(),
+    )
 
 
 if __name__ == "__main__":

@@ -65,10 +65,13 @@ def gateway(state):
     try:
         until(listens, "the gateway did not listen")
         yield boto3.client(
-            "s3", endpoint_url=f"http://127.0.0.1:{port}", region_name="us-east-1",
-            aws_access_key_id=key["access"], aws_secret_access_key=key["secret"],
+            "s3",
+            endpoint_url=f"http://127.0.0.1:{port}",
+            region_name="us-east-1",
+            aws_access_key_id=key["access"],
+            aws_secret_access_key=key["secret"],
             config=Config(signature_version="s3v4"),
-        )  # fmt: skip
+        )
     finally:
         process.terminate()
         process.wait()

@@ -90,13 +90,20 @@ class Store:
         limit = min(request.limit or PAGE_ROWS, PAGE_ROWS)
         rows = (
             moving.Held(
-                segment=segment, index=index, data=data, parity=parity, digest=DIGEST,
-                segment_length=SEGMENT_BYTES, length=stores.fragment_bytes, raw_bytes=SEGMENT_BYTES,
-                sealed_bytes=SEGMENT_BYTES, written_ms=stores.written_ms[segment],
+                segment=segment,
+                index=index,
+                data=data,
+                parity=parity,
+                digest=DIGEST,
+                segment_length=SEGMENT_BYTES,
+                length=stores.fragment_bytes,
+                raw_bytes=SEGMENT_BYTES,
+                sealed_bytes=SEGMENT_BYTES,
+                written_ms=stores.written_ms[segment],
             )
             for segment, index in self.fragments.irange((request.after, request.after_index + 1))
             if stores.group_of[segment] in groups
-        )  # fmt: skip
+        )
         page = tuple(itertools.islice(rows, limit))
         if len(page) < limit:
             return moving.ListHeldReply(fragments=page, end=True)

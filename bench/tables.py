@@ -15,14 +15,32 @@ import statistics
 from collections.abc import Sequence
 
 FSBENCH_ROWS = (
-    "seq_write", "seq_read", "warm_read", "rand_read_4k", "sync_write_4k", "rand_write_4k",
-    "create", "stat_cold", "ls_l", "rename", "unlink", "create_par8", "small_write", "small_read",
-    "untar", "grep_r", "rm_rf",
-)  # fmt: skip
+    "seq_write",
+    "seq_read",
+    "warm_read",
+    "rand_read_4k",
+    "sync_write_4k",
+    "rand_write_4k",
+    "create",
+    "stat_cold",
+    "ls_l",
+    "rename",
+    "unlink",
+    "create_par8",
+    "small_write",
+    "small_read",
+    "untar",
+    "grep_r",
+    "rm_rf",
+)
 PROGRAM_ROWS = (
-    "direct_read_qd1", "direct_read_qd16", "cached_seq_read", "cached_direct_read_qd1",
-    "cached_direct_read_qd16", "pgbench",
-)  # fmt: skip
+    "direct_read_qd1",
+    "direct_read_qd16",
+    "cached_seq_read",
+    "cached_direct_read_qd1",
+    "cached_direct_read_qd16",
+    "pgbench",
+)
 ROWS = (*FSBENCH_ROWS, *PROGRAM_ROWS)
 BULK = {"seq_write", "seq_read", "warm_read", "cached_seq_read"}
 NEEDS = {
@@ -41,9 +59,17 @@ NEEDS = {
 EQUAL = {"seq_write", "seq_read"}
 OTHERS_SHARE = 1 / 3
 METADATA = {
-    "create", "stat_cold", "ls_l", "rename", "unlink", "small_write", "small_read", "untar",
-    "grep_r", "rm_rf",
-}  # fmt: skip
+    "create",
+    "stat_cold",
+    "ls_l",
+    "rename",
+    "unlink",
+    "small_write",
+    "small_read",
+    "untar",
+    "grep_r",
+    "rm_rf",
+}
 METADATA_SHARE = 0.9
 METADATA_PEERS = {"gluster-replica": "gluster replica", "moosefs2": "MooseFS"}
 EQUALS = {"cfs": ("GlusterFS", ("gluster", "gluster-replica")), "cfs1": ("MooseFS", ("moosefs2",))}

@@ -22,9 +22,14 @@ def run(*command: str | Path, cwd: Path = TOP, **environment: str) -> str:
     """Run a program with additional environment variables; return its output. Raises BuildError."""
     try:
         done = subprocess.run(  # noqa: S603 - no shell is involved
-            command, cwd=cwd, env={**os.environ, "LC_ALL": "C.UTF-8", **environment}, check=False,
-            capture_output=True, text=True, timeout=TIMEOUT_S,
-        )  # fmt: skip
+            command,
+            cwd=cwd,
+            env={**os.environ, "LC_ALL": "C.UTF-8", **environment},
+            check=False,
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_S,
+        )
     except FileNotFoundError:
         raise BuildError(f"{command[0]} is not installed; see docs/releasing.md") from None
     if done.returncode:

@@ -34,9 +34,13 @@ CaFile = Annotated[
 
 
 def open_store(
-    place: str, endpoint: str = "", region: str = "", credentials: Path | None = None,
-    section: S3Section | None = None, ca: Path | None = None,
-) -> Objects:  # fmt: skip
+    place: str,
+    endpoint: str = "",
+    region: str = "",
+    credentials: Path | None = None,
+    section: S3Section | None = None,
+    ca: Path | None = None,
+) -> Objects:
     """Open a backup destination, taking omitted options from the `[s3]` configuration.
 
     The environment only supplies the endpoint, and only if neither of those sets one.
@@ -63,9 +67,12 @@ def check_directory(place: str) -> None:
 
 
 def read_account(
-    endpoint: str, region: str, credentials: Path | None, section: S3Section | None,
+    endpoint: str,
+    region: str,
+    credentials: Path | None,
+    section: S3Section | None,
     ca: Path | None = None,
-) -> Account:  # fmt: skip
+) -> Account:
     """Combine the `--s3` options with the `[s3]` configuration, and read the files they name."""
     configured = section or S3Section()
     file = credentials or Path(configured.credentials or "~/.aws/credentials").expanduser()

@@ -9,14 +9,16 @@ import typer
 CacheDir = Annotated[
     str,
     typer.Option(
-        "--cache-dir", metavar="DIRECTORY",
+        "--cache-dir",
+        metavar="DIRECTORY",
         help="Cache file data, encrypted, in this local directory. Default: from cfs.toml.",
     ),
-]  # fmt: skip
+]
 CacheSize = Annotated[
     str,
     typer.Option(
-        "--cache-size", metavar="SIZE",
+        "--cache-size",
+        metavar="SIZE",
         help="Size limit of the disk cache. Default: from cfs.toml, or 10G.",
     ),
-]  # fmt: skip
+]

@@ -101,6 +101,10 @@ def _command(name: str, index: dict[str, Any]) -> TyperCommand | TyperGroup:
         word: _command(f"{name} {word}", index) for word in words["commands"]
     }
     return SectionedGroup(
-        name=own, params=params, help=words["help"], commands=children, no_args_is_help=True,
+        name=own,
+        params=params,
+        help=words["help"],
+        commands=children,
+        no_args_is_help=True,
         context_settings=SETTINGS,
-    )  # fmt: skip
+    )

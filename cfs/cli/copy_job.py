@@ -26,9 +26,15 @@ Rate = Annotated[
 
 
 def run_copy_job(
-    source: str, target: MountedPath, *, restore: bool, remove: bool, rate: str, as_json: bool,
+    source: str,
+    target: MountedPath,
+    *,
+    restore: bool,
+    remove: bool,
+    rate: str,
+    as_json: bool,
     detach: bool,
-) -> None:  # fmt: skip
+) -> None:
     """Start a tree copy job, or attach to the running one, and follow it. Raises Refused.
 
     `source`: a path from the mount's root.
@@ -38,10 +44,13 @@ def run_copy_job(
     if not os.access(directory, os.R_OK) and target.path.is_dir():
         directory, name = target.path, b""
     request = ControlRequest(
-        source=os.fsencode(source), name=name,
-        path=stored_path(target.inside), restore=restore, remove=remove,
+        source=os.fsencode(source),
+        name=name,
+        path=stored_path(target.inside),
+        restore=restore,
+        remove=remove,
         rate=parse_rate(rate) if rate else None,
-    )  # fmt: skip
+    )
     with open_control(directory) as mount:
         mount.flush()
         number = mount.call(request)["id"]

@@ -54,9 +54,10 @@ def connection_hint(state: Path) -> str:
 
             fresh = new_key(state / "admin")
             credentials = {
-                "address": f"http://{address[0]}:{address[1]}", "access": fresh.access,
+                "address": f"http://{address[0]}:{address[1]}",
+                "access": fresh.access,
                 "secret": fresh.secret,
-            }  # fmt: skip
+            }
             with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT, 0o600), "w") as sink:
                 json.dump(credentials, sink)
         key = json.loads(file.read_text())

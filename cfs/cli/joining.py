@@ -68,13 +68,16 @@ def enrol(token: Token, directory: Path, options: JoinOptions) -> Membership:
         directory,
         Configuration(
             node=NodeSection(
-                name=name, role=member.role, host=member.host, port=member.port,
+                name=name,
+                role=member.role,
+                host=member.host,
+                port=member.port,
                 domain=options.domain,
             ),
             storage=StorageSection(disks=tuple(str(disk.absolute()) for disk in disks)),
             log=LogSection(file=options.log_file),
         ),
-    )  # fmt: skip
+    )
     return member
 
 
@@ -82,9 +85,14 @@ async def _join(
     token: Token, directory: Path, name: str, host: str, port: int, options: JoinOptions
 ) -> Membership:
     return await join(
-        token.encode(), directory, name=name, host=host, port=port, domain=options.domain,
+        token.encode(),
+        directory,
+        name=name,
+        host=host,
+        port=port,
+        domain=options.domain,
         disks=options.disks,
-    )  # fmt: skip
+    )
 
 
 def enrol_machine(

@@ -122,10 +122,14 @@ OneAdministrator = Annotated[
 OptionalAdministrator = Annotated[
     Path | None,
     typer.Option(
-        "--dir", "--state", help="The administrator's directory, if there is a cluster.",
-        callback=_administrator_if_any, show_default=DEFAULT_TEXT, readable=False,
+        "--dir",
+        "--state",
+        help="The administrator's directory, if there is a cluster.",
+        callback=_administrator_if_any,
+        show_default=DEFAULT_TEXT,
+        readable=False,
     ),
-]  # fmt: skip
+]
 AnyMember = Annotated[Path, _option("Directory of any identity of the cluster.", ALL_ROLES)]
 Client = Annotated[
     Path, _option("Directory of the client.", CLIENTS, default_factory=lambda: STATE / "client")

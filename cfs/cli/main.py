@@ -32,18 +32,43 @@ GC_THRESHOLDS = 200_000, 20, 50
 Long-running processes set their own.
 """
 GROUPS = (
-    "gateway", "nfs", "smb", "tier",
-    "cluster", "node", "serve", "debug", "key", "admin", "snapshot", "trash", "quota", "s3", "site",
+    "gateway",
+    "nfs",
+    "smb",
+    "tier",
+    "cluster",
+    "node",
+    "serve",
+    "debug",
+    "key",
+    "admin",
+    "snapshot",
+    "trash",
+    "quota",
+    "s3",
+    "site",
     "backup",
-)  # fmt: skip
+)
 """The command groups; each is a module with its own Typer `app`."""
 COMMANDS = {
-    "undelete": "trash", "clone": "clone", "mount": "mount", "umount": "umount",
-    "remount": "remount", "sync": "sync", "status": "status", "explain": "explain",
-    "up": "up", "down": "down", "install-system-files": "system_files", "failover": "site",
-    "failback": "site", "bench": "bench",
-    "mount-helper": "mount_helper", "console": "console", "warmup": "warmup",
-}  # fmt: skip
+    "undelete": "trash",
+    "clone": "clone",
+    "mount": "mount",
+    "umount": "umount",
+    "remount": "remount",
+    "sync": "sync",
+    "status": "status",
+    "explain": "explain",
+    "up": "up",
+    "down": "down",
+    "install-system-files": "system_files",
+    "failover": "site",
+    "failback": "site",
+    "bench": "bench",
+    "mount-helper": "mount_helper",
+    "console": "console",
+    "warmup": "warmup",
+}
 """The Python module that implements each top-level `cfs` command.
 
 The function has the command's name, with `_` for `-`.

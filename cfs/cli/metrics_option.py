@@ -19,7 +19,8 @@ def _checked(text: str) -> str:
 Metrics = Annotated[
     str,
     typer.Option(
-        "--metrics", callback=_checked,
+        "--metrics",
+        callback=_checked,
         help="Serve /metrics and /health at HOST:PORT. Default: from cfs.toml.",
     ),
-]  # fmt: skip
+]

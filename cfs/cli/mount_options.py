@@ -86,21 +86,39 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 
 
 _SWITCHES: dict[str, tuple[str, bool]] = {
-    "ro": ("read_only", True), "read_only": ("read_only", True), "rw": ("read_only", False),
-    "root_squash": ("root_squash", True), "no_root_squash": ("root_squash", False),
-    "noatime": ("noatime", True), "atime": ("noatime", False), "relatime": ("noatime", False),
-    "suid": ("suid", True), "nosuid": ("suid", False),
-    "dev": ("dev", True), "nodev": ("dev", False),
-    "noexec": ("noexec", True), "exec": ("noexec", False),
-    "nosymfollow": ("nosymfollow", True), "symfollow": ("nosymfollow", False),
-    "seal": ("seal", True), "noseal": ("seal", False),
-    "exclusive": ("exclusive", True), "remount": ("remount", True),
-}  # fmt: skip
+    "ro": ("read_only", True),
+    "read_only": ("read_only", True),
+    "rw": ("read_only", False),
+    "root_squash": ("root_squash", True),
+    "no_root_squash": ("root_squash", False),
+    "noatime": ("noatime", True),
+    "atime": ("noatime", False),
+    "relatime": ("noatime", False),
+    "suid": ("suid", True),
+    "nosuid": ("suid", False),
+    "dev": ("dev", True),
+    "nodev": ("dev", False),
+    "noexec": ("noexec", True),
+    "exec": ("noexec", False),
+    "nosymfollow": ("nosymfollow", True),
+    "symfollow": ("nosymfollow", False),
+    "seal": ("seal", True),
+    "noseal": ("seal", False),
+    "exclusive": ("exclusive", True),
+    "remount": ("remount", True),
+}
 """The field and value that each flag-style mount option sets."""
 _ALWAYS_APPLIED = {
-    "defaults", "async", "diratime", "nostrictatime", "nolazytime", "nomand", "noiversion", "loud",
+    "defaults",
+    "async",
+    "diratime",
+    "nostrictatime",
+    "nolazytime",
+    "nomand",
+    "noiversion",
+    "loud",
     "default_permissions",
-}  # fmt: skip
+}
 _FOR_MOUNT_ITSELF = re.compile(
     r"auto|noauto|_netdev|nofail|(no)?(users?|owner|group)|(user|comment|u?helper)=.*|[xX]-.*"
 )

@@ -85,9 +85,10 @@ def default_mount() -> Path:
     if len(points) == 1:
         return Path(points[0])
     raise Refused(
-        f"specify a directory: CFS is mounted at {', '.join(points)}" if points
+        f"specify a directory: CFS is mounted at {', '.join(points)}"
+        if points
         else "CFS is not mounted here; mount it with 'cfs mount'"
-    )  # fmt: skip
+    )
 
 
 def related(first: str, second: str) -> bool:

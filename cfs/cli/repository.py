@@ -59,9 +59,13 @@ def location_of(place: str) -> str:
 
 
 def open_repository(
-    place: str, directory: Path | None, endpoint: str, region: str, credentials: Path | None,
+    place: str,
+    directory: Path | None,
+    endpoint: str,
+    region: str,
+    credentials: Path | None,
     ca: Path | None,
-) -> Repository:  # fmt: skip
+) -> Repository:
     """Open a destination, taking omitted S3 options from the configuration in `directory`."""
     location = location_of(place)
     if not place.startswith("s3://"):
@@ -74,9 +78,11 @@ def open_repository(
     section = configuration_of(directory).s3 if directory else None
     account = read_account(endpoint, region, credentials, section, ca)
     bucket = S3Bucket(
-        *parse_url(place), account, checksums=True,
+        *parse_url(place),
+        account,
+        checksums=True,
         renew=lambda: read_account(account.endpoint, region, credentials, section, ca),
-    )  # fmt: skip
+    )
     report_proxy(bucket)
     return Repository(api.Target(location, account.endpoint.rstrip("/")), bucket, account)
 

@@ -61,9 +61,11 @@ async def serve_to_the_end(
 
 
 async def _defer_signals(
-    serving: trio.CancelScope, give_up: Callable[[], None],
-    *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
-) -> None:  # fmt: skip
+    serving: trio.CancelScope,
+    give_up: Callable[[], None],
+    *,
+    task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+) -> None:
     interrupts = 0
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         task_status.started()

@@ -38,11 +38,12 @@ class Change:
 
 def untouched(old_stat: os.stat_result, new_stat: os.stat_result) -> bool:
     """Return whether two stat results describe the same, unmodified inode."""
-    return (
-        identity(old_stat.st_ino) == identity(new_stat.st_ino)
-        and (old_stat.st_ctime_ns, old_stat.st_mtime_ns, old_stat.st_size, old_stat.st_nlink)
-        == (new_stat.st_ctime_ns, new_stat.st_mtime_ns, new_stat.st_size, new_stat.st_nlink)
-    )  # fmt: skip
+    return identity(old_stat.st_ino) == identity(new_stat.st_ino) and (
+        old_stat.st_ctime_ns,
+        old_stat.st_mtime_ns,
+        old_stat.st_size,
+        old_stat.st_nlink,
+    ) == (new_stat.st_ctime_ns, new_stat.st_mtime_ns, new_stat.st_size, new_stat.st_nlink)
 
 
 def alike(old_stat: os.stat_result, new_stat: os.stat_result) -> bool:

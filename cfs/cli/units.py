@@ -15,9 +15,11 @@ from cfs.core.errors import Refused
 from cfs.fs.node.processes import ProcessError
 
 UNITS = {
-    Role.META: "cfs-meta", Role.STORAGE: "cfs-storage", Role.CLIENT: "cfs-mount",
+    Role.META: "cfs-meta",
+    Role.STORAGE: "cfs-storage",
+    Role.CLIENT: "cfs-mount",
     Role.GATEWAY: "cfs-gateway",
-}  # fmt: skip
+}
 BASE_DIRECTORY = Path("/var/lib/cfs")
 """The parent of the per-role directories that the systemd units use.
 
@@ -95,8 +97,9 @@ def enter_unit_of(pid: int) -> None:
         except OSError as error:
             typer.echo(
                 f"! the new daemon runs outside of {unit_of(pid)} ({error.strerror}), and may be "
-                "stopped early at a shutdown; restart that unit when you can", err=True,
-            )  # fmt: skip
+                "stopped early at a shutdown; restart that unit when you can",
+                err=True,
+            )
             return
 
 

@@ -233,10 +233,22 @@ class NoSpace(CfsError):
 _BY_CODE: dict[int, type[CfsError]] = {
     cls.code: cls
     for cls in (
-        CfsError, Retryable, NotLeader, StaleEpoch, Unavailable, Locked, DeadlineExceeded,
-        SessionExpired, Condemned, Corrupt, NotFound, Refused, Malformed, NoSpace,
+        CfsError,
+        Retryable,
+        NotLeader,
+        StaleEpoch,
+        Unavailable,
+        Locked,
+        DeadlineExceeded,
+        SessionExpired,
+        Condemned,
+        Corrupt,
+        NotFound,
+        Refused,
+        Malformed,
+        NoSpace,
     )
-}  # fmt: skip
+}
 
 
 def from_wire(wire: list[Any]) -> CfsError:

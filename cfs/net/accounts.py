@@ -106,10 +106,7 @@ class Account:
 
     def begin(self, size: int) -> bool:
         """Charge an RPC request to its caller's limits; return False if it would exceed them."""
-        fits = (
-            self.requests < BOUNDS.requests
-            and self.waiting_bytes + size <= BOUNDS.waiting_bytes
-        )  # fmt: skip
+        fits = self.requests < BOUNDS.requests and self.waiting_bytes + size <= BOUNDS.waiting_bytes
         if fits:
             self.requests += 1
             self.waiting_bytes += size

@@ -136,10 +136,12 @@ class Authority:
     ) -> Authority:
         """Create a new self-signed CA."""
         key = ec.generate_private_key(ec.SECP256R1())
-        name = x509.Name([
-            x509.NameAttribute(NameOID.COMMON_NAME, f"CFS {cluster_id.hex()}"),
-            x509.NameAttribute(NameOID.SERIAL_NUMBER, f"{_new_serial():x}"),
-        ])  # fmt: skip
+        name = x509.Name(
+            [
+                x509.NameAttribute(NameOID.COMMON_NAME, f"CFS {cluster_id.hex()}"),
+                x509.NameAttribute(NameOID.SERIAL_NUMBER, f"{_new_serial():x}"),
+            ]
+        )
         public = key.public_key()
         certificate = (
             x509.CertificateBuilder(name, name, public, _new_serial())
@@ -198,9 +200,13 @@ class Authority:
         return self._sign(request, alternatives, usages, now_s, valid_s)
 
     def _sign(
-        self, request: bytes, names: x509.SubjectAlternativeName,
-        usages: list[x509.ObjectIdentifier], now_s: int, valid_s: int,
-    ) -> bytes:  # fmt: skip
+        self,
+        request: bytes,
+        names: x509.SubjectAlternativeName,
+        usages: list[x509.ObjectIdentifier],
+        now_s: int,
+        valid_s: int,
+    ) -> bytes:
         public = _public_of(request)
         issuer = self._certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier)
         builder = (
@@ -293,10 +299,16 @@ def _uri(uri: str) -> x509.SubjectAlternativeName:
 
 def _usage(*, authority: bool) -> x509.KeyUsage:
     return x509.KeyUsage(
-        digital_signature=not authority, content_commitment=False, key_encipherment=False,
-        data_encipherment=False, key_agreement=False, key_cert_sign=authority,
-        crl_sign=authority, encipher_only=False, decipher_only=False,
-    )  # fmt: skip
+        digital_signature=not authority,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        key_cert_sign=authority,
+        crl_sign=authority,
+        encipher_only=False,
+        decipher_only=False,
+    )
 
 
 def _new_serial() -> int:

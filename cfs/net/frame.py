@@ -122,9 +122,19 @@ def encode(
             "a time"
         )
     _HEADER.pack_into(
-        frame, 0, MAGIC, kind, 0, method, request, message_bytes, payload_bytes, epoch,
-        min(deadline_ms, _DEADLINE_MS_MAX), 0,
-    )  # fmt: skip
+        frame,
+        0,
+        MAGIC,
+        kind,
+        0,
+        method,
+        request,
+        message_bytes,
+        payload_bytes,
+        epoch,
+        min(deadline_ms, _DEADLINE_MS_MAX),
+        0,
+    )
     with memoryview(frame) as view:
         _CRC.pack_into(frame, _CRC_AT, crc32c(view[:_CRC_AT]))
     return frame

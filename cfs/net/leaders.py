@@ -39,9 +39,13 @@ class Leaders:
     """Calls the leaders of Raft groups and caches which node leads each."""
 
     def __init__(
-        self, call: Call, voters: Callable[[int], Sequence[int]], *, attempt_s: float,
+        self,
+        call: Call,
+        voters: Callable[[int], Sequence[int]],
+        *,
+        attempt_s: float,
         refresh: Callable[[], Awaitable[None]] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Create a router that directs RPCs to the leaders of Raft groups.
 
         `voters` returns a group's known voters, and `refresh` reloads them.
@@ -62,9 +66,14 @@ class Leaders:
             self.known.pop(group, None)
 
     async def call(
-        self, group: int, method: str, request: Any, *, deadline: float,
+        self,
+        group: int,
+        method: str,
+        request: Any,
+        *,
+        deadline: float,
         attempt_s: float | None = None,
-    ) -> Any:  # fmt: skip
+    ) -> Any:
         """Call the leader of a Raft group until it answers or `deadline` (trio time) passes.
 
         Raises DeadlineExceeded past that (the outcome is unknown; see its `is_turned_away` and
@@ -103,7 +112,7 @@ class Leaders:
         name = "root leader" if group == ROOT_GROUP else f"leader of group {group}"
         raise DeadlineExceeded(
             f"{method}: no {name} answered in time ({reason})", refused=refused, outdated=outdated
-        )  # fmt: skip
+        )
 
     async def _next_target(
         self, error: Retryable | DeadlineExceeded, group: int, node: int

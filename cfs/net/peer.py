@@ -68,9 +68,12 @@ class Peer:
     """
 
     def __init__(
-        self, connection: Connection, service: Service, counters: Counters,
+        self,
+        connection: Connection,
+        service: Service,
+        counters: Counters,
         account: Account | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.role = connection.peer_role
         self.name = connection.peer_name
         self.serial = connection.peer_serial

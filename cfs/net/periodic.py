@@ -27,11 +27,16 @@ class Reporting(Protocol):
 
 
 async def run_periodically(
-    step: Callable[[], Awaitable[object]], interval_s: float | Callable[[], float], *,
-    failure_event: str = "", wait_first: bool = False, retry_s: float | None = None,
-    tolerate: tuple[type[Exception], ...] = (CfsError,), worker: Reporting | None = None,
+    step: Callable[[], Awaitable[object]],
+    interval_s: float | Callable[[], float],
+    *,
+    failure_event: str = "",
+    wait_first: bool = False,
+    retry_s: float | None = None,
+    tolerate: tuple[type[Exception], ...] = (CfsError,),
+    worker: Reporting | None = None,
     **log_fields: object,
-) -> NoReturn:  # fmt: skip
+) -> NoReturn:
     """Run `step` until cancelled, with a pause of `interval_s` after each run.
 
     An error listed in `tolerate` is logged as `failure_event` and kept in `worker.last_error` until

@@ -223,9 +223,15 @@ class Pool:
         link.posts.append((method, request, payload))
 
     async def call_address(
-        self, host: str, port: int, method: str, request: Any, payload: Buffer = b"",
-        *, timeout_s: float,
-    ) -> tuple[Any, Received]:  # fmt: skip
+        self,
+        host: str,
+        port: int,
+        method: str,
+        request: Any,
+        payload: Buffer = b"",
+        *,
+        timeout_s: float,
+    ) -> tuple[Any, Received]:
         """Call the server at an address over a temporary connection, for bootstrap."""
         try:
             with trio.fail_after(timeout_s):

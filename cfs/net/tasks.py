@@ -25,9 +25,11 @@ _Item = TypeVar("_Item")
 
 
 async def run_all(
-    function: Callable[[_Item], Awaitable[object]], items: Iterable[_Item], *,
+    function: Callable[[_Item], Awaitable[object]],
+    items: Iterable[_Item],
+    *,
     at_once: float = math.inf,
-) -> None:  # fmt: skip
+) -> None:
     """Call a function on every item, together; raise the first CfsError once all have ended."""
     failures: list[CfsError] = []
     limiter = trio.CapacityLimiter(at_once)

@@ -239,8 +239,9 @@ class TlsConnection:
 
     def _failure(self, error: Exception) -> CfsError:
         if isinstance(error, ssl.SSLError) and "ALERT" in (error.reason or ""):
-            return Refused(f"{self.peer_role} {self.peer_name} refused us: {error.reason}",
-                           reason="alert")  # fmt: skip
+            return Refused(
+                f"{self.peer_role} {self.peer_name} refused us: {error.reason}", reason="alert"
+            )
         return Unavailable(f"connection to {self.peer_role} {self.peer_name}: {error}")
 
 

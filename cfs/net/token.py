@@ -67,9 +67,15 @@ class Token(NamedTuple):
     def pack(self) -> bytes:
         """Return the join token as msgpack bytes with a checksum."""
         fields = (
-            _VERSION, self.cluster_id, self.role, self.token_id, self.addresses,
-            self.identity.ca_bundle, self.identity.certificate, self.identity.key,
-        )  # fmt: skip
+            _VERSION,
+            self.cluster_id,
+            self.role,
+            self.token_id,
+            self.addresses,
+            self.identity.ca_bundle,
+            self.identity.certificate,
+            self.identity.key,
+        )
         checksum = crc32c(msgspec.msgpack.encode(fields))
         return msgspec.msgpack.encode((*fields, checksum))
 

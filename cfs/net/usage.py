@@ -26,9 +26,16 @@ WINDOW_S = 5.0
 KEYS_MAX = 256
 OTHERS = "others"
 WATCHED = (
-    "store.put", "store.get", "store.find", "meta.mutate", "meta.lookup", "meta.getattr",
-    "meta.readdir", "meta.layout", "meta.journal",
-)  # fmt: skip
+    "store.put",
+    "store.get",
+    "store.find",
+    "meta.mutate",
+    "meta.lookup",
+    "meta.getattr",
+    "meta.readdir",
+    "meta.layout",
+    "meta.journal",
+)
 """The methods that programs wait for, whose totals go into heartbeats."""
 _FAULTS = (CfsError, Corrupt, Malformed, Unavailable)
 """The exact error classes that count as failures. The others are results or redirections."""
@@ -104,9 +111,14 @@ class Usage:
         return counted
 
     async def _timed(
-        self, name: str, context: Context, request: Any, payload: Any, answer: Awaitable[Any],
+        self,
+        name: str,
+        context: Context,
+        request: Any,
+        payload: Any,
+        answer: Awaitable[Any],
         began: float,
-    ) -> Any:  # fmt: skip
+    ) -> Any:
         result = None
         try:
             result = await answer
@@ -177,11 +189,17 @@ class Usage:
         return UsageReply(
             window_s=max(covered, 0.1),
             rows=tuple(
-                UsageRow(dimension=d, key=k, count=int(v[0]), bytes_in=int(v[1]),
-                         bytes_out=int(v[2]), seconds=v[3])
+                UsageRow(
+                    dimension=d,
+                    key=k,
+                    count=int(v[0]),
+                    bytes_in=int(v[1]),
+                    bytes_out=int(v[2]),
+                    seconds=v[3],
+                )
                 for (d, k), v in rows.items()
             ),
-        )  # fmt: skip
+        )
 
 
 def _operations(request: Any) -> Sequence[Any]:

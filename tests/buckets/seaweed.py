@@ -33,12 +33,24 @@ def seaweedfs(directory: Path) -> Iterator[Service]:
     user = {"name": "test", "credentials": [key], "actions": ["Admin", "Read", "Write", "List"]}
     (directory / "s3.json").write_text(json.dumps({"identities": [user]}))
     command = [
-        WEED, "-logtostderr", "server", "-dir=.", "-ip=127.0.0.1", "-ip.bind=127.0.0.1",
-        "-master.telemetry=false", "-master.telemetry.url=", "-master.peers=none",
-        "-master.volumeSizeLimitMB=1024", "-volume.max=64", "-s3", "-s3.config=s3.json",
-        "-s3.port.iceberg=0", "-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock",
+        WEED,
+        "-logtostderr",
+        "server",
+        "-dir=.",
+        "-ip=127.0.0.1",
+        "-ip.bind=127.0.0.1",
+        "-master.telemetry=false",
+        "-master.telemetry.url=",
+        "-master.peers=none",
+        "-master.volumeSizeLimitMB=1024",
+        "-volume.max=64",
+        "-s3",
+        "-s3.config=s3.json",
+        "-s3.port.iceberg=0",
+        "-filer.localSocket=filer.sock",
+        "-s3.localSocket=s3.sock",
         *(f"-{name}={port}" for name, port in ports.items()),
-    ]  # fmt: skip
+    ]
     log = directory / "weed.log"
     with (
         log.open("wb") as output,

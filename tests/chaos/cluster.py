@@ -65,25 +65,58 @@ class Cluster:
         first = self.servers[0]
         admin = self.base / "admin"
         self.cfs(
-            "a", "cluster", "init", "--dir", first.disk / "meta", "--admin", admin, "--name",
-            "chaos", "--node", "a", "--host", first.address, "--port", META_PORT, "--shards", 2,
-            "--groups", 16,
-        )  # fmt: skip
+            "a",
+            "cluster",
+            "init",
+            "--dir",
+            first.disk / "meta",
+            "--admin",
+            admin,
+            "--name",
+            "chaos",
+            "--node",
+            "a",
+            "--host",
+            first.address,
+            "--port",
+            META_PORT,
+            "--shards",
+            2,
+            "--groups",
+            16,
+        )
         first.processes[0].start()
         for server in self.servers[1:]:
             self._join(server, "meta", server.name, META_PORT)
             server.processes[0].start()
         for server in self.servers:
-            self._join(server, "storage", f"{server.name}-disk", STORAGE_PORT,
-                       "--domain", server.name, "--disk", server.disk / "data")  # fmt: skip
+            self._join(
+                server,
+                "storage",
+                f"{server.name}-disk",
+                STORAGE_PORT,
+                "--domain",
+                server.name,
+                "--disk",
+                server.disk / "data",
+            )
             server.processes[1].start()
         self._supervisor.start()
         for name in CLIENTS:
             client = Client(self.wires, name, self.base)
             self.clients.append(client)
             token = self._token("client")
-            self.cfs(name, "node", "join", "--token", token, "--dir", client.directory,
-                     "--name", f"{name}-client")  # fmt: skip
+            self.cfs(
+                name,
+                "node",
+                "join",
+                "--token",
+                token,
+                "--dir",
+                client.directory,
+                "--name",
+                f"{name}-client",
+            )
         self.settle(90)
         for client in self.clients:
             client.start()
@@ -93,8 +126,22 @@ class Cluster:
 
     def _join(self, server: Server, role: str, name: str, port: int, *more: object) -> None:
         token = self._token(role)
-        self.cfs(server.name, "node", "join", "--token", token, "--dir", server.disk / role,
-                 "--name", name, "--host", server.address, "--port", port, *more)  # fmt: skip
+        self.cfs(
+            server.name,
+            "node",
+            "join",
+            "--token",
+            token,
+            "--dir",
+            server.disk / role,
+            "--name",
+            name,
+            "--host",
+            server.address,
+            "--port",
+            port,
+            *more,
+        )
 
     def _supervise(self) -> None:
         down: dict[str, float] = {}

@@ -77,8 +77,11 @@ def _sweep_once(prefix: str, directory: Path) -> list[str]:
 
 def loops_on(directory: Path) -> list[str]:
     """Return the loop devices backed by files below a directory."""
-    return [f"/dev/{name.parts[3]}" for name in Path("/sys/block").glob("loop*/loop/backing_file")
-            if name.read_text().startswith(f"{directory}/")]  # fmt: skip
+    return [
+        f"/dev/{name.parts[3]}"
+        for name in Path("/sys/block").glob("loop*/loop/backing_file")
+        if name.read_text().startswith(f"{directory}/")
+    ]
 
 
 def mounted(directory: Path) -> list[str]:

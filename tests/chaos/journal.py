@@ -99,6 +99,7 @@ def sets(ops: list[Op]) -> list[str]:
                 violations.append(f"{read.client} does not see {name} at {read.invoke:.3f}: {op}")
             if name in listing and op.invoke > read.ret:
                 violations.append(f"{read.client} sees {name} before it was added: {op}")
-        violations += [f"{read.client} sees {name}, which was never added"
-                  for name in set(listing) - set(adds)]  # fmt: skip
+        violations += [
+            f"{read.client} sees {name}, which was never added" for name in set(listing) - set(adds)
+        ]
     return violations

@@ -119,10 +119,18 @@ class Server:
         self.device = sh("losetup", "--find", "--show", self.image).strip()
         self._attach()
         self.processes = [
-            Process(wires, name, base / f"{name}-{role}.log", *CFS, "serve", role,
-                    "--dir", self.disk / role)
+            Process(
+                wires,
+                name,
+                base / f"{name}-{role}.log",
+                *CFS,
+                "serve",
+                role,
+                "--dir",
+                self.disk / role,
+            )
             for role in ("meta", "storage")
-        ]  # fmt: skip
+        ]
 
     def _attach(self) -> None:
         sh("mount", self.device, self.disk)

@@ -151,9 +151,11 @@ def _read_all(
             ("append", lambda b=base: (b / "append/lines").read_bytes()),
             ("set", lambda b=base: frozenset(p.name for p in (b / "set").iterdir())),
             ("swap", lambda b=base: (b / "swap/value").read_bytes()),
-            ("bank", lambda b=base: tuple(int((b / f"bank/{n}").read_bytes())
-                                          for n in range(ACCOUNTS))),
-        ):  # fmt: skip
+            (
+                "bank",
+                lambda b=base: tuple(int((b / f"bank/{n}").read_bytes()) for n in range(ACCOUNTS)),
+            ),
+        ):
             if kind not in kinds:
                 continue
             op = journal.begin(life, kind, "read")

@@ -49,8 +49,21 @@ class Wires:
         for name in self.names:
             self._add(name)
             space = self.space(name)
-            sh("ip", "-n", hub, "link", "add", f"v-{name}", "type", "veth",
-               "peer", "name", "eth0", "netns", space)  # fmt: skip
+            sh(
+                "ip",
+                "-n",
+                hub,
+                "link",
+                "add",
+                f"v-{name}",
+                "type",
+                "veth",
+                "peer",
+                "name",
+                "eth0",
+                "netns",
+                space,
+            )
             sh("ip", "-n", hub, "link", "set", f"v-{name}", "master", "br0", "up")
             sh("ip", "-n", space, "link", "set", "lo", "up")
             sh("ip", "-n", space, "addr", "add", f"{self.address[name]}/24", "dev", "eth0")
@@ -97,8 +110,23 @@ class Wires:
         if rate is None:
             sh("tc", "-n", space, "qdisc", "del", "dev", "eth0", "root", check=False)
         else:
-            sh("tc", "-n", space, "qdisc", "replace", "dev", "eth0", "root", "tbf",
-               "rate", rate, "burst", "32kb", "latency", "400ms")  # fmt: skip
+            sh(
+                "tc",
+                "-n",
+                space,
+                "qdisc",
+                "replace",
+                "dev",
+                "eth0",
+                "root",
+                "tbf",
+                "rate",
+                rate,
+                "burst",
+                "32kb",
+                "latency",
+                "400ms",
+            )
 
     def redirect(self, name: str, *, on: bool) -> None:
         """Enable or disable routing a machine's new cluster connections through its proxy."""

@@ -194,10 +194,13 @@ class Worker:
         name, flags = {
             "register": ("register/value", os.O_RDWR),
             "append": ("append/lines", os.O_RDWR | os.O_APPEND),
-            "set": ("set", os.O_RDONLY), "swap": ("swap", os.O_RDONLY),
-            "lock": ("lock/lock", os.O_RDWR), "bank": ("bank/lock", os.O_RDWR),
-            "tree": ("tree", os.O_RDONLY), "large": ("large", os.O_RDONLY),
-        }[kind]  # fmt: skip
+            "set": ("set", os.O_RDONLY),
+            "swap": ("swap", os.O_RDONLY),
+            "lock": ("lock/lock", os.O_RDWR),
+            "bank": ("bank/lock", os.O_RDWR),
+            "tree": ("tree", os.O_RDONLY),
+            "large": ("large", os.O_RDONLY),
+        }[kind]
         self.fd = os.open(self.base / name, flags)
         try:
             yield

@@ -31,10 +31,24 @@ CLUSTER, INO, FH = b"c" * 16, 1 << 40, 7
 JOURNAL = JournalId(session=1 << 50, opened=2, ino=INO, data_version=3)
 ACKS = (RecordKept(term=5, voters=(1, 2, 3)), RecordKept(term=5))
 GRANT = Grant(
-    journal=msgspec.msgpack.encode(JOURNAL), number=2, at=9, ino=INO, key_version=1, fh=FH,
-    appends=False, synced=False, size=100, records_max=10, bytes_max=1000, record_bytes_max=100,
-    now_ns=1 << 60, lease_until_s=math.inf, duration_s=600, idle_s=0, timeout_s=120,
-)  # fmt: skip
+    journal=msgspec.msgpack.encode(JOURNAL),
+    number=2,
+    at=9,
+    ino=INO,
+    key_version=1,
+    fh=FH,
+    appends=False,
+    synced=False,
+    size=100,
+    records_max=10,
+    bytes_max=1000,
+    record_bytes_max=100,
+    now_ns=1 << 60,
+    lease_until_s=math.inf,
+    duration_s=600,
+    idle_s=0,
+    timeout_s=120,
+)
 
 
 def request(opcode, body):
@@ -80,14 +94,20 @@ class Burst:
 
         server = Server(
             listener=await TlsTransport(self.identity("meta")).listen("127.0.0.1", 0),
-            handlers={"meta.journal": store}, epoch=lambda: 1, on_epoch=lambda _: None,
+            handlers={"meta.journal": store},
+            epoch=lambda: 1,
+            on_epoch=lambda _: None,
             refused=lambda _: False,
-        )  # fmt: skip
+        )
         await nursery.start(server.run)
         return await trio.to_thread.run_sync(
-            cfs_engine.JournalLink, cfs_engine.Trust(self.identity("client"), ()), "127.0.0.1",
-            server.port, member_uri(CLUSTER, "meta", "meta"), msgspec.msgpack.encode(hello.OURS),
-        )  # fmt: skip
+            cfs_engine.JournalLink,
+            cfs_engine.Trust(self.identity("client"), ()),
+            "127.0.0.1",
+            server.port,
+            member_uri(CLUSTER, "meta", "meta"),
+            msgspec.msgpack.encode(hello.OURS),
+        )
 
     async def run(self, device, first, grant):
         async with trio.open_nursery() as nursery:
@@ -104,9 +124,15 @@ def commit_of(run):
     data, name = run["data"], digest.chunk_id(KEYS, run["data"])
     blob = Python.encrypt(name, data, framed=False)
     extent = Extent(
-        offset=run["offset"], length=len(data), kind=ExtentKind.INLINE, chunk_id=name,
-        raw=len(data), key_version=1, stored=len(blob), inline=blob,
-    )  # fmt: skip
+        offset=run["offset"],
+        length=len(data),
+        kind=ExtentKind.INLINE,
+        chunk_id=name,
+        raw=len(data),
+        key_version=1,
+        stored=len(blob),
+        inline=blob,
+    )
     return Commit(ino=INO, extents=(extent,), mtime_ns=run["time_ns"], ctime_ns=run["time_ns"])
 
 

@@ -28,8 +28,10 @@ def test_an_option_may_be_widened():
     )
     assert broken(new, lines(old)) == []
     assert broken(old, lines(new)) == [
-        "cfs x --count TEXT", "cfs x --count else 1", "cfs x --count INTEGER needed, newly",
-    ]  # fmt: skip
+        "cfs x --count TEXT",
+        "cfs x --count else 1",
+        "cfs x --count INTEGER needed, newly",
+    ]
 
 
 def as_command(function):

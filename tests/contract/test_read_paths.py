@@ -75,10 +75,15 @@ class Storage:
     async def run_node(self, number, directory, serves, task_status):
         files = RealDirectory(directory)
         service = self.services[number] = StorageService(
-            node_id=number, cluster_id=CLUSTER, threads=TrioThreads(), clock=SystemClock(),
+            node_id=number,
+            cluster_id=CLUSTER,
+            threads=TrioThreads(),
+            clock=SystemClock(),
             disks=[DiskHandle(name="d", directory=files, open_store=lambda _: MemoryStore())],
-            entropy=SystemEntropy(), cluster_map=lambda: self.map, reserve_bytes=0,
-        )  # fmt: skip
+            entropy=SystemEntropy(),
+            cluster_map=lambda: self.map,
+            reserve_bytes=0,
+        )
         self.usage.wrap(service.handlers)
         identity = self.identities[number] = self.identity("storage", f"node {number}")
         transport = TlsTransport(identity)
@@ -94,9 +99,14 @@ class Storage:
             await nursery.start(service.run)
             nursery.start_soon(listener.serve, hold)
             node = Node(
-                node_id=number, name=f"node {number}", role=Role.STORAGE, host="127.0.0.1",
-                port=listener.port, domain=str(number), state=NodeState.IN,
-            )  # fmt: skip
+                node_id=number,
+                name=f"node {number}",
+                role=Role.STORAGE,
+                host="127.0.0.1",
+                port=listener.port,
+                domain=str(number),
+                state=NodeState.IN,
+            )
             task_status.started(node)
 
     async def call(self, node, method, request, payload=b"", **_options):
@@ -110,9 +120,13 @@ class Storage:
 
     async def write(self):
         uploader = Uploader(
-            pool=self, cluster_map=lambda: self.map, cipher=self.cipher, threads=TrioThreads(),
-            session=lambda: 1, refresh=trio.lowlevel.checkpoint,
-        )  # fmt: skip
+            pool=self,
+            cluster_map=lambda: self.map,
+            cipher=self.cipher,
+            threads=TrioThreads(),
+            session=lambda: 1,
+            refresh=trio.lowlevel.checkpoint,
+        )
         [self.extents] = await uploader.write([Run(0, DATA)])
         self.segment = self.extents[0].segment
         self.members = Nodes(lambda: self.map).members(self.segment)
@@ -126,9 +140,13 @@ class Storage:
 
     def fetcher(self, path, disk=None):
         fetcher = Fetcher(
-            pool=self, cluster_map=lambda: self.map, cipher=self.cipher, threads=TrioThreads(),
-            cache_bytes=0, disk=disk,
-        )  # fmt: skip
+            pool=self,
+            cluster_map=lambda: self.map,
+            cipher=self.cipher,
+            threads=TrioThreads(),
+            cache_bytes=0,
+            disk=disk,
+        )
         if path != "python":
             fetcher.use(self.reader())
         return fetcher
@@ -170,10 +188,18 @@ def run(tmp_path):
                     start = functools.partial(storage.run_node, number, directory, path == "engine")
                     nodes.append(await nursery.start(start))
                 storage.map = ClusterMap(
-                    epoch=1, cluster_id=CLUSTER, name="c", site=0, shard_count=1, key_version=1,
-                    profile=Profile(*profile), nodes=tuple(nodes), groups=(),
-                    placement=((1, 2, 3), (2, 3, 1), (3, 1, 2)), level=level or levels.newest(),
-                )  # fmt: skip
+                    epoch=1,
+                    cluster_id=CLUSTER,
+                    name="c",
+                    site=0,
+                    shard_count=1,
+                    key_version=1,
+                    profile=Profile(*profile),
+                    nodes=tuple(nodes),
+                    groups=(),
+                    placement=((1, 2, 3), (2, 3, 1), (3, 1, 2)),
+                    level=level or levels.newest(),
+                )
                 await storage.write()
                 await test(storage)
                 nursery.cancel_scope.cancel()
@@ -305,9 +331,14 @@ def test_the_server_checks_ranges_counts_reads_and_follows_a_repair(run):
             assert await get(info.length - 99) == b"\1"
             storage.damage(0)
             put = PutFragment(
-                segment=storage.segment, index=0, data=2, parity=1, repair=True, replace=True,
+                segment=storage.segment,
+                index=0,
+                data=2,
+                parity=1,
+                repair=True,
+                replace=True,
                 segment_length=info.segment_length,
-            )  # fmt: skip
+            )
             await storage.call(node, "store.put", put, bytes(fragment))
             assert await get(7) == b"\0" + fragment[7:107]
             assert await get(0, 1 << 30) == b""

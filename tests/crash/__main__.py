@@ -9,8 +9,11 @@ import os
 import sys
 
 if os.environ.get("PYTHONHASHSEED") != "0":
-    os.execve(sys.executable, [sys.executable, "-m", "tests.crash", *sys.argv[1:]],
-              {**os.environ, "PYTHONHASHSEED": "0"})  # fmt: skip
+    os.execve(
+        sys.executable,
+        [sys.executable, "-m", "tests.crash", *sys.argv[1:]],
+        {**os.environ, "PYTHONHASHSEED": "0"},
+    )
 
 from tests.crash.command import main
 

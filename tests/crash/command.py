@@ -93,8 +93,11 @@ class Tally:
         self._open: dict[str, list[dict[str, Any]]] = {}
         self._began = time.monotonic()
         self._commit = subprocess.run(
-            ["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=False,
-        ).stdout.strip()  # fmt: skip
+            ["git", "rev-parse", "--short", "HEAD"],
+            capture_output=True,
+            text=True,
+            check=False,
+        ).stdout.strip()
         if progress is not None and progress.exists():
             for line in progress.read_text().splitlines():
                 entry = json.loads(line)
@@ -108,8 +111,11 @@ class Tally:
         if "why" in report:
             self.failures.append(report)
             lines.append(report)
-            print(f"FOUND {case} | point {report.get('point')} | crash of {report.get('kind')}: "
-                  f"{report['why']}", flush=True)  # fmt: skip
+            print(
+                f"FOUND {case} | point {report.get('point')} | crash of {report.get('kind')}: "
+                f"{report['why']}",
+                flush=True,
+            )
         elif "points" in report:
             lines.append(report)
             self.points += report["points"]
@@ -118,11 +124,12 @@ class Tally:
             self.cases += 1
             del self._open[case]
             entry = {
-                "case": case, "commit": self._commit,
+                "case": case,
+                "commit": self._commit,
                 "points": sum(line.get("points", 0) for line in lines),
                 "crashes": sum(line.get("tried", 0) for line in lines),
                 "found": [line for line in lines if "why" in line],
-            }  # fmt: skip
+            }
             if self.progress is not None:
                 self.progress.parent.mkdir(parents=True, exist_ok=True)
                 with self.progress.open("a") as file:
@@ -138,8 +145,9 @@ class Tally:
         )
 
 
-def run(cases: list[Case], choice: Any, *, at_once: int, limit: float | None
-        ) -> Iterator[dict[str, Any]]:  # fmt: skip
+def run(
+    cases: list[Case], choice: Any, *, at_once: int, limit: float | None
+) -> Iterator[dict[str, Any]]:
     """Run crash test cases in parallel worker processes and yield their reports as they arrive."""
     pipes: dict[int, tuple[int, bytearray]] = {}
     for number in range(min(at_once, len(cases))):
@@ -149,8 +157,9 @@ def run(cases: list[Case], choice: Any, *, at_once: int, limit: float | None
         pid = os.fork()
         if pid == 0:
             os.setpgid(0, 0)
-            orders = ((case, choice(case)) for case in share
-                      if limit is None or time.monotonic() < limit)  # fmt: skip
+            orders = (
+                (case, choice(case)) for case in share if limit is None or time.monotonic() < limit
+            )
             run_cases(orders, to_pipe(writer))
             os._exit(1)
         os.close(writer)

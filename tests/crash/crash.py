@@ -49,9 +49,13 @@ class Choice:
     """Selects which crash points and kinds of crash are tried for one test case."""
 
     def __init__(
-        self, *, point: int | None = None, kinds: tuple[str, ...] = KINDS, keep: Any = None,
+        self,
+        *,
+        point: int | None = None,
+        kinds: tuple[str, ...] = KINDS,
+        keep: Any = None,
         show: bool = False,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.point = point
         self.kinds = kinds
         self.keep = keep
@@ -76,9 +80,10 @@ def run_cases(cases: Any, report: Any) -> None:
     async def main(clock: Any) -> None:
         base = BaseCluster(clock)
         structlog.configure(
-            processors=[base.trace.log], logger_factory=structlog.ReturnLoggerFactory(),
+            processors=[base.trace.log],
+            logger_factory=structlog.ReturnLoggerFactory(),
             cache_logger_on_first_use=False,
-        )  # fmt: skip
+        )
         async with trio.open_nursery() as nursery:
             await base.boot(nursery)
             for case, choice in cases:
@@ -217,8 +222,10 @@ class CaseRun:
         points.arm(None)
         base.trace.show = self.choice.show
         self.acked, self.begun = base.acked, base.begun
-        base.trace.line(f"crash of {self.kind} at point {self.point}, {self.acked} of "
-                        f"{self.begun} operations answered")  # fmt: skip
+        base.trace.line(
+            f"crash of {self.kind} at point {self.point}, {self.acked} of "
+            f"{self.begun} operations answered"
+        )
         if self.kind in ("client", "all"):
             cluster.machines[CLIENT].kill()
         if self.kind in ("servers", "all"):
@@ -249,9 +256,12 @@ class CaseRun:
                 failures.append(f"cannot be read: {error!r}")
                 return
             why = self.model.find_violation(
-                seen, data, acked=self.acked, begun=self.begun,
+                seen,
+                data,
+                acked=self.acked,
+                begun=self.begun,
                 settled=self.settled or self.kind == "servers",
-            )  # fmt: skip
+            )
             if why is not None:
                 failures.append(why)
 

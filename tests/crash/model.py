@@ -85,8 +85,9 @@ class Tree:
     def begin(self) -> None:
         """Treat the file system model's state as durable, and start recording operations."""
         self.shapes = [self._shape()]
-        self.versions = {n: [(0, node.data)] for n, node in enumerate(self.nodes)
-                         if node.kind == "f"}  # fmt: skip
+        self.versions = {
+            n: [(0, node.data)] for n, node in enumerate(self.nodes) if node.kind == "f"
+        }
         self.touched, self.kinds = [], []
 
     def _shape(self) -> dict[int, dict[str, int]]:
@@ -212,8 +213,9 @@ class Tree:
 
     # --- checking
 
-    def find_violation(self, seen: Seen, bytes_of: dict[str, bytes], *, acked: int, begun: int,
-              settled: bool) -> str | None:  # fmt: skip
+    def find_violation(
+        self, seen: Seen, bytes_of: dict[str, bytes], *, acked: int, begun: int, settled: bool
+    ) -> str | None:
         """Return why an observed state is not allowed after a crash, or None if it is.
 
         `acked` operations had returned and `begun` had started. `settled` means that all of them
@@ -236,8 +238,11 @@ class Tree:
             if kind == "sync":
                 low = number
             elif kind in ("fsync", "fdatasync", "fsyncdir"):
-                related = [n for n in range(number)
-                      if self.kinds[n] in NAMES and inodes[0] in self.touched[n]]  # fmt: skip
+                related = [
+                    n
+                    for n in range(number)
+                    if self.kinds[n] in NAMES and inodes[0] in self.touched[n]
+                ]
                 low = max([low, *(n + 1 for n in related)])
         return low
 
@@ -258,8 +263,16 @@ class Tree:
                 low = number
         return low
 
-    def _fits(self, count: int, seen: Seen, bytes_of: dict[str, bytes], *, acked: int, begun: int,
-              settled: bool) -> str | None:  # fmt: skip
+    def _fits(
+        self,
+        count: int,
+        seen: Seen,
+        bytes_of: dict[str, bytes],
+        *,
+        acked: int,
+        begun: int,
+        settled: bool,
+    ) -> str | None:
         paths = self.paths(count)
         wanted = self.seen(paths)
         if seen != wanted:
@@ -276,8 +289,10 @@ class Tree:
             if bytes_of[path] not in allowed:
                 old = [done for done, data in versions if data == bytes_of[path]]
                 sizes = [len(data) for data in allowed]
-                return (f"{path} has {len(bytes_of[path])} bytes (the state after {old}), "
-                        f"allowed are states of {sizes} bytes")  # fmt: skip
+                return (
+                    f"{path} has {len(bytes_of[path])} bytes (the state after {old}), "
+                    f"allowed are states of {sizes} bytes"
+                )
         return None
 
     def paths(self, count: int) -> dict[str, int]:
@@ -291,8 +306,14 @@ class Tree:
         for path, ino in sorted(paths.items()):
             first.setdefault(ino, path)
             links[ino] = links.get(ino, 0) + 1
-        return {path: (self.nodes[ino].kind, first[ino], links[ino] if self.nodes[ino].kind == "f"
-                       else 0) for path, ino in paths.items()}  # fmt: skip
+        return {
+            path: (
+                self.nodes[ino].kind,
+                first[ino],
+                links[ino] if self.nodes[ino].kind == "f" else 0,
+            )
+            for path, ino in paths.items()
+        }
 
 
 def _paths(shape: dict[int, dict[str, int]], ino: int = 0, prefix: str = "") -> dict[str, int]:

@@ -29,9 +29,10 @@ def arm(call: Callable[[], None] | None) -> None:
 def install() -> None:
     """Patch the simulated disks and stores to report whenever a write becomes durable."""
     file_sync, directory_sync, write = (
-        memory.MemoryFile.sync, memory.MemoryDirectory.sync,
+        memory.MemoryFile.sync,
+        memory.MemoryDirectory.sync,
         SimStore.write,
-    )  # fmt: skip
+    )
 
     def sync_file(self: Any) -> None:
         changed = bool(self._content.pending)

@@ -75,13 +75,24 @@ TABLE: dict[str, tuple[tuple[str | int, ...], ...]] = {
     "append": (("A/foo", 200), ("A/bar", 20_000), ("A/new", 300)),
     "overwrite": (("A/foo", 100, 50), ("A/bar", 10_000, 20_000)),
     # path, mode of linux/falloc.h, offset, length
-    "fallocate": (("A/foo", 0, 2_000, 6_000), ("A/bar", 3, 4_096, 8_192),
-                  ("A/foo", 16, 500, 1_000)),
+    "fallocate": (
+        ("A/foo", 0, 2_000, 6_000),
+        ("A/bar", 3, 4_096, 8_192),
+        ("A/foo", 16, 500, 1_000),
+    ),
     "truncate": (("A/foo", 0), ("A/foo", 1_000), ("A/foo", 9_000), ("A/bar", 5_000)),
     "link": (("A/foo", "A/new"), ("A/foo", "B/new"), ("A/new", "B/new")),
     "unlink": (("A/foo",), ("B/hard",), ("A/bar",), ("A/new",)),
-    "rename": (("A/foo", "A/new"), ("A/foo", "B/new"), ("A/bar", "B/hard"), ("A/bar", "A/foo"),
-               ("B/hard", "A/new"), ("A/new", "A/bar"), ("A/new", "B/hard"), ("B", "A/new")),
+    "rename": (
+        ("A/foo", "A/new"),
+        ("A/foo", "B/new"),
+        ("A/bar", "B/hard"),
+        ("A/bar", "A/foo"),
+        ("B/hard", "A/new"),
+        ("A/new", "A/bar"),
+        ("A/new", "B/hard"),
+        ("B", "A/new"),
+    ),
     "symlink": (("A/new",), ("B/new",)),
     "mkdir": (("A/new",), ("B/new",)),
     "rmdir": (("B",), ("A/new",)),
@@ -89,7 +100,7 @@ TABLE: dict[str, tuple[tuple[str | int, ...], ...]] = {
     "fsyncdir": (("A",), ("B",)),
     "fdatasync": (("A/foo",), ("A/new",)),
     "sync": ((),),
-}  # fmt: skip
+}
 """The arguments with which the crash tests try each file system operation.
 
 `test_mapped` covers writes through mmap.

@@ -21,8 +21,11 @@ def seed():
     """Return the configured random seed, or one derived from the git commit hash if it is 0."""
     result = subprocess.run(
         ["git", "rev-parse", "HEAD"],
-        capture_output=True, text=True, timeout=60, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
     return SEED or int(result.stdout[:8] or "1", 16)
 
 

@@ -51,16 +51,33 @@ class EmulatedGuest(Agent):
             (home / name).chmod(0o755)
         hub.ip(f"tuntap add tap{number} mode tap", f"link set tap{number} master eth0 up")
         self._process = hub.start(
-            "qemu-system-x86_64", "-accel", "tcg", "-cpu", "Westmere", "-m", "3G", "-nodefaults",
-            "-display", "none", "-serial", "stdio", "-no-reboot",
-            "-kernel", next(kernel.glob("boot/vmlinuz-*")), "-initrd", kernel / "initrd",
-            "-append", f"console=ttyS0 quiet panic=-1 mitigations=off {_SLOW_CLOCK} home={home}",
+            "qemu-system-x86_64",
+            "-accel",
+            "tcg",
+            "-cpu",
+            "Westmere",
+            "-m",
+            "3G",
+            "-nodefaults",
+            "-display",
+            "none",
+            "-serial",
+            "stdio",
+            "-no-reboot",
+            "-kernel",
+            next(kernel.glob("boot/vmlinuz-*")),
+            "-initrd",
+            kernel / "initrd",
+            "-append",
+            f"console=ttyS0 quiet panic=-1 mitigations=off {_SLOW_CLOCK} home={home}",
             "-virtfs",
             "local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap",
-            "-netdev", f"tap,id=net,ifname=tap{number},script=no,downscript=no",
-            "-device", f"virtio-net-pci,netdev=net,romfile=,mac=02:00:00:00:00:{number:02x}",
+            "-netdev",
+            f"tap,id=net,ifname=tap{number},script=no,downscript=no",
+            "-device",
+            f"virtio-net-pci,netdev=net,romfile=,mac=02:00:00:00:00:{number:02x}",
             log=home / "console.log",
-        )  # fmt: skip
+        )
 
 
 def debian_kernel(metapackage: str) -> Path:

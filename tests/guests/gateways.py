@@ -101,8 +101,9 @@ class Rig:
         """Wait until a gateway has the floating IP address, and return it."""
         return until(
             lambda: next((gateway for gateway in self.gateways if gateway.serves()), None),
-            seconds=60, what=f"a gateway serves {SERVICE}",
-        )  # fmt: skip
+            seconds=60,
+            what=f"a gateway serves {SERVICE}",
+        )
 
     def mount_in_guest(self):
         self.serving()
@@ -125,24 +126,52 @@ class Rig:
     def _s3_client(self):
         key = json.loads(self.admin("s3", "key", "create", "--user", USERS["ann"], "--json"))
         return boto3.client(
-            "s3", endpoint_url=f"http://{SERVICE}:{PORTS['s3']}", region_name="us-east-1",
-            aws_access_key_id=key["access"], aws_secret_access_key=key["secret"],
+            "s3",
+            endpoint_url=f"http://{SERVICE}:{PORTS['s3']}",
+            region_name="us-east-1",
+            aws_access_key_id=key["access"],
+            aws_secret_access_key=key["secret"],
             config=Config(proxies={}),
-        )  # fmt: skip
+        )
 
     def _start_cluster(self):
         state, host = self.cluster.state, self.hub.address
         self.cluster.cfs(
-            "cluster", "init", "--dir", state / "meta1", "--admin", state / "admin", "--node",
-            "meta1", "--host", host, "--port", 7101, "--profile", "1+0", "--shards", 2,
-            "--groups", 16,
-        )  # fmt: skip
+            "cluster",
+            "init",
+            "--dir",
+            state / "meta1",
+            "--admin",
+            state / "admin",
+            "--node",
+            "meta1",
+            "--host",
+            host,
+            "--port",
+            7101,
+            "--profile",
+            "1+0",
+            "--shards",
+            2,
+            "--groups",
+            16,
+        )
         self.hub.start(*CFS, "serve", "meta", "--dir", state / "meta1", log=self.base / "meta.log")
         until(lambda: self.hub.listens(7101), seconds=120, what="the metadata node listens")
         self.cluster.cfs(
-            "node", "join", "--token", self.admin("node", "token", "--role", "storage").strip(),
-            "--dir", state / "storage1", "--name", "storage1", "--host", host, "--port", 7102,
-        )  # fmt: skip
+            "node",
+            "join",
+            "--token",
+            self.admin("node", "token", "--role", "storage").strip(),
+            "--dir",
+            state / "storage1",
+            "--name",
+            "storage1",
+            "--host",
+            host,
+            "--port",
+            7102,
+        )
         log = self.base / "storage.log"
         self.hub.start(*CFS, "serve", "storage", "--dir", state / "storage1", log=log)
         self.cluster.second_mount(self.cluster.mount)

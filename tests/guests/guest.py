@@ -33,9 +33,14 @@ DISK_BYTES = 8 << 30  # sparse
 HOST_PACKAGES = "/opt/host-packages"
 """Where a container sees, read-only, the Python packages of the environment that runs the tests."""
 IDLE_UNITS = (
-    "apt-daily.timer", "apt-daily-upgrade.timer", "dpkg-db-backup.timer", "e2scrub_all.timer",
-    "e2scrub_reap.service", "fstrim.timer", "console-getty.service",
-)  # fmt: skip
+    "apt-daily.timer",
+    "apt-daily-upgrade.timer",
+    "dpkg-db-backup.timer",
+    "e2scrub_all.timer",
+    "e2scrub_reap.service",
+    "fstrim.timer",
+    "console-getty.service",
+)
 ENVIRONMENT = ("PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root")
 
 
@@ -86,19 +91,38 @@ class Guest:
         for group in groups:
             group.mkdir(exist_ok=True)
         command = [
-            "unshare", "--mount", sys.executable, "-m", __name__, os.pathsep.join(map(str, groups)),
-            "systemd-nspawn", "--boot", "--quiet", "--keep-unit", "--register=no",
-            f"--directory={self.root}", f"--machine={self._network}", f"--hostname={self.name}",
-            f"--network-namespace-path=/run/netns/{self._network}", "--resolv-conf=off",
-            "--timezone=off", "--link-journal=no", "--console=read-only", "--bind=/dev/fuse",
+            "unshare",
+            "--mount",
+            sys.executable,
+            "-m",
+            __name__,
+            os.pathsep.join(map(str, groups)),
+            "systemd-nspawn",
+            "--boot",
+            "--quiet",
+            "--keep-unit",
+            "--register=no",
+            f"--directory={self.root}",
+            f"--machine={self._network}",
+            f"--hostname={self.name}",
+            f"--network-namespace-path=/run/netns/{self._network}",
+            "--resolv-conf=off",
+            "--timezone=off",
+            "--link-journal=no",
+            "--console=read-only",
+            "--bind=/dev/fuse",
             f"--bind-ro={sysconfig.get_path('purelib')}:{HOST_PACKAGES}",
-        ]  # fmt: skip
+        ]
         with self._console.open("ab") as console:
             self._nspawn = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=console, stderr=console,
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=console,
+                stderr=console,
                 env={**os.environ, "SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1"},
-                cwd=Path(__file__).parents[2], start_new_session=True,
-            )  # fmt: skip
+                cwd=Path(__file__).parents[2],
+                start_new_session=True,
+            )
         self._init = until(self._find_init, seconds=TIMEOUT_S, what=self._console_tail)
         if wait:
             self.wait_for_boot()
@@ -157,10 +181,22 @@ class Guest:
     ) -> subprocess.CompletedProcess:
         """Run a shell command as root in a systemd scope of its own, as in a login session."""
         done = run(
-            "nsenter", "--all", f"--target={self._init}", "env", "-i", *ENVIRONMENT,
-            "systemd-run", "--quiet", "--scope", "sh", "-ec", line,
-            check=False, timeout=timeout, input=stdin,
-        )  # fmt: skip
+            "nsenter",
+            "--all",
+            f"--target={self._init}",
+            "env",
+            "-i",
+            *ENVIRONMENT,
+            "systemd-run",
+            "--quiet",
+            "--scope",
+            "sh",
+            "-ec",
+            line,
+            check=False,
+            timeout=timeout,
+            input=stdin,
+        )
         if check and done.returncode:
             journal = self.run("journalctl --boot --lines=40", check=False).stdout
             raise AssertionError(
@@ -239,8 +275,15 @@ def _launch(groups: str, command: list[str]) -> None:
         Path(group, "cgroup.procs").write_text(str(os.getpid()))
     for mount in reversed(mounts()):
         if mount.kind.startswith("fuse."):  # this copy would keep its daemon from ending
-            sh("umount", "--lazy", "--internal-only", "--no-canonicalize", "--no-mtab", mount.point,
-               check=False)  # fmt: skip
+            sh(
+                "umount",
+                "--lazy",
+                "--internal-only",
+                "--no-canonicalize",
+                "--no-mtab",
+                mount.point,
+                check=False,
+            )
     os.execvp(command[0], command)
 
 

@@ -19,8 +19,16 @@ from pathlib import Path
 from tests.system.cluster import RELEASE_MOUNTS
 
 PACKAGES = (
-    "dbus", "fuse3", "iproute2", "mount", "procps", "psmisc", "python3", "systemd", "systemd-sysv",
-)  # fmt: skip
+    "dbus",
+    "fuse3",
+    "iproute2",
+    "mount",
+    "procps",
+    "psmisc",
+    "python3",
+    "systemd",
+    "systemd-sysv",
+)
 BUILD_S = 1800
 
 
@@ -50,20 +58,37 @@ def cached(name: str, build: Callable[[Path], None]) -> Path:
 def _build(image: Path, release: str, packages: str) -> None:
     # The private mount namespace takes the build's /proc and /dev with it, however the build ends.
     command = [
-        "unshare", "--mount", "sh", "-c", f'{RELEASE_MOUNTS}; exec "$@"', "sh",
-        "mmdebstrap", "--quiet", "--mode=root", "--variant=apt",
-        f"--include={packages}", '--aptopt=Acquire::Check-Valid-Until "false"',
-        release, image, *_sources(release),
-    ]  # fmt: skip
+        "unshare",
+        "--mount",
+        "sh",
+        "-c",
+        f'{RELEASE_MOUNTS}; exec "$@"',
+        "sh",
+        "mmdebstrap",
+        "--quiet",
+        "--mode=root",
+        "--variant=apt",
+        f"--include={packages}",
+        '--aptopt=Acquire::Check-Valid-Until "false"',
+        release,
+        image,
+        *_sources(release),
+    ]
     subprocess.run(command, stdin=subprocess.DEVNULL, check=True, timeout=BUILD_S)
 
 
 def _sources(release: str) -> list[str]:
     """Return this machine's apt sources for the release, as lines of sources.list(5)."""
     command = [
-        "apt-get", "indextargets", "--no-release-info", "--format", "$(RELEASE) $(REPO_URI)",
-        "Created-By: Packages", "Component: main", f"Release: {release}",
-    ]  # fmt: skip
+        "apt-get",
+        "indextargets",
+        "--no-release-info",
+        "--format",
+        "$(RELEASE) $(REPO_URI)",
+        "Created-By: Packages",
+        "Component: main",
+        f"Release: {release}",
+    ]
     listed = subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout
     addresses = dict.fromkeys(line.split()[1] for line in listed.splitlines())
     assert addresses, f"apt has no source for {release} main; see 'apt-get indextargets'"

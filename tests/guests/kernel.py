@@ -110,10 +110,21 @@ class KernelGuest(Agent):
         console.unlink(missing_ok=True)
         # The kernel and its processes take turns, which is much faster on one core.
         self._process = self._hub.start(
-            "taskset", "-c", max(os.sched_getaffinity(0)),
-            "linux.uml", "mem=512M", "root=/dev/root", "rootfstype=hostfs", "rootflags=/", "ro",
-            f"init={self._home}/init", f"uml_dir={self._home}", "con=null", "con0=null,fd:1",
-            f"eth0=tuntap,tap{self._number},02:00:00:00:00:{self._number:02x}", "quiet",
+            "taskset",
+            "-c",
+            max(os.sched_getaffinity(0)),
+            "linux.uml",
+            "mem=512M",
+            "root=/dev/root",
+            "rootfstype=hostfs",
+            "rootflags=/",
+            "ro",
+            f"init={self._home}/init",
+            f"uml_dir={self._home}",
+            "con=null",
+            "con0=null,fd:1",
+            f"eth0=tuntap,tap{self._number},02:00:00:00:00:{self._number:02x}",
+            "quiet",
             log=console,
-        )  # fmt: skip
+        )
         self.wait()

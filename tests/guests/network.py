@@ -29,8 +29,9 @@ class Host:
         self._stack = stack
         holder = subprocess.Popen(
             ["unshare", "--net", "sh", "-c", "echo; read _"],
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-        )  # fmt: skip
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        )
         stack.enter_context(holder)
         assert holder.stdout.readline(), "cannot create a network namespace"
         self._namespace = Path(f"/proc/{holder.pid}/ns/net")
@@ -54,9 +55,12 @@ class Host:
         """Start a program, whose process group is killed when the stack closes."""
         with log.open("ab") as output:
             process = subprocess.Popen(
-                [*self._enter, *map(str, args)], stdin=subprocess.DEVNULL, stdout=output,
-                stderr=output, start_new_session=True,
-            )  # fmt: skip
+                [*self._enter, *map(str, args)],
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
         self._stack.callback(kill, process)
         return process
 

@@ -53,10 +53,12 @@ class Playbook:
     def make_deploy(self) -> str:
         """Run the playbook as the deploy workflow does, and return its output."""
         command = [
-            "make", "deploy", f"INVENTORY={self._inventory()}",
+            "make",
+            "deploy",
+            f"INVENTORY={self._inventory()}",
             f"RELEASE={Path(self.variables['cfs_package']).parent}",
             f"RELEASE_KEY={self.variables['cfs_release_key']}",
-        ]  # fmt: skip
+        ]
         return self._run(command, TOP, succeeds=True)
 
     def _inventory(self) -> Path:
@@ -68,16 +70,23 @@ class Playbook:
         self._runs += 1
         log = self._directory / f"{self._runs}.log"
         environment = {
-            "PATH": os.environ["PATH"], "LC_ALL": "C.UTF-8", "ANSIBLE_TIMEOUT": "120",
+            "PATH": os.environ["PATH"],
+            "LC_ALL": "C.UTF-8",
+            "ANSIBLE_TIMEOUT": "120",
             "ANSIBLE_HOME": str(self._directory),
             "ANSIBLE_SSH_CONTROL_PATH_DIR": str(self._directory),
-        }  # fmt: skip
+        }
         with log.open("w") as output:
             done = subprocess.run(
-                [*self._machines[0].in_network, *command], cwd=directory,
-                env=environment, stdin=subprocess.DEVNULL, stdout=output, stderr=output,
-                timeout=RUN_S, check=False,
-            )  # fmt: skip
+                [*self._machines[0].in_network, *command],
+                cwd=directory,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                timeout=RUN_S,
+                check=False,
+            )
         assert (done.returncode == 0) == succeeds, log.read_text()[-5000:]
         return log.read_text()
 

@@ -13,11 +13,22 @@ def download(directory: Path, image: Path, packages: tuple[str, ...]) -> Path:
     """Create a repository of the packages, with those dependencies that the image lacks."""
     (directory / "partial").mkdir(parents=True)
     run(
-        "apt-get", "install", "--download-only", "--yes", "--no-install-recommends",
-        "-o", f"Dir::State::status={image}/var/lib/dpkg/status", "-o", f"Dir::Cache={directory}",
-        "-o", f"Dir::Cache::archives={directory}", "-o", "APT::Sandbox::User=root",
-        *packages, timeout=600,
-    )  # fmt: skip
+        "apt-get",
+        "install",
+        "--download-only",
+        "--yes",
+        "--no-install-recommends",
+        "-o",
+        f"Dir::State::status={image}/var/lib/dpkg/status",
+        "-o",
+        f"Dir::Cache={directory}",
+        "-o",
+        f"Dir::Cache::archives={directory}",
+        "-o",
+        "APT::Sandbox::User=root",
+        *packages,
+        timeout=600,
+    )
     for file in directory.glob("*%*.deb"):  # apt would decode the epoch's %3a in a file: URI
         file.rename(file.with_name(file.name.replace("%", "_")))
     index = run("dpkg-scanpackages", ".", cwd=directory, timeout=300).stdout

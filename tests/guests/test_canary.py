@@ -147,8 +147,9 @@ def wait_until_active(guest):
     state = guest.root / "var/lib/cfs-upgrade/state.json"
     until(
         lambda: state.exists() and json.loads(state.read_text())["state"] == "active",
-        seconds=UPGRADE_S / 2, what=f"{guest.name} runs the new version",
-    )  # fmt: skip
+        seconds=UPGRADE_S / 2,
+        what=f"{guest.name} runs the new version",
+    )
 
 
 @pytest.mark.parametrize(

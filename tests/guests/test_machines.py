@@ -50,8 +50,9 @@ def test_three_machines_follow_the_guide_and_boot_one_after_another(deb, tmp_pat
         a.boot(wait=False)  # a minority: its nodes start, and its mount has to wait
         until(
             lambda: a.show("cfs-mount", "StatusText").startswith("Waiting for the cluster"),
-            seconds=120, what="the mount waits",
-        )  # fmt: skip
+            seconds=120,
+            what="the mount waits",
+        )
         assert a.output("systemctl is-active cfs-meta cfs-storage").split() == ["active"] * 2
         b.boot()
         c.boot()

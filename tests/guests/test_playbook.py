@@ -18,9 +18,15 @@ pytestmark = pytest.mark.acceptance
 
 CLIENTS = ("curl", "libnfs-utils", "smbclient")
 AVAILABLE = (
-    "libnss-wrapper", "prometheus", "python3-apt", "samba", "samba-vfs-modules",
-    "systemd-timesyncd", "xz-utils", *CLIENTS,
-)  # fmt: skip
+    "libnss-wrapper",
+    "prometheus",
+    "python3-apt",
+    "samba",
+    "samba-vfs-modules",
+    "systemd-timesyncd",
+    "xz-utils",
+    *CLIENTS,
+)
 PASSWORD = "correct-horse"
 BACKUPS = "/var/backups/cfs 100%i $x"
 HOSTS = {

@@ -107,19 +107,43 @@ class Rig:
         base, hub = self.base, self.hub
         hub.ip(f"address add {SERVER}/32 dev lo")
         hub.run(
-            *CFS, "cluster", "init", "--dir", base / "meta", "--admin", base / "admin", "--node",
-            "meta", "--host", SERVER, "--port", 7101, "--profile", "1+0", "--shards", 1,
-            "--groups", 16,
-        )  # fmt: skip
+            *CFS,
+            "cluster",
+            "init",
+            "--dir",
+            base / "meta",
+            "--admin",
+            base / "admin",
+            "--node",
+            "meta",
+            "--host",
+            SERVER,
+            "--port",
+            7101,
+            "--profile",
+            "1+0",
+            "--shards",
+            1,
+            "--groups",
+            16,
+        )
         meta = hub.start(*CFS, "serve", "meta", "--dir", base / "meta", log=base / "meta.log")
         until(lambda: hub.listens(7101), seconds=120, what="the metadata node listens")
         tokens = {r: self.admin("node", "token", "--role", r) for r in ("storage", "client")}
         self.admin("admin", "upgrade", "finish")
         for role, address in (("storage", ("--host", SERVER, "--port", 7102)), ("client", ())):
             hub.run(
-                *CFS, "node", "join", "--token", tokens[role].strip(), "--dir", base / role,
-                "--name", role, *address,
-            )  # fmt: skip
+                *CFS,
+                "node",
+                "join",
+                "--token",
+                tokens[role].strip(),
+                "--dir",
+                base / role,
+                "--name",
+                role,
+                *address,
+            )
         meta.terminate()
         meta.wait(120)
         hub.ip(f"address del {SERVER}/32 dev lo")

@@ -20,12 +20,25 @@ from tests.system.samba import PASSWORD, USERS, needs, smbclient
 pytestmark = [pytest.mark.acceptance, needs("smbd", "smbtorture", "smbclient")]
 SUITES = {
     "shared": (
-        "read", "rw", "lock", "rename", "create", "acls", "streams", "getinfo",
-        "sharemode", "delete-on-close-perms", "compound", "fileid", "timestamps",
-        "mkdir", "ioctl", "dir",
+        "read",
+        "rw",
+        "lock",
+        "rename",
+        "create",
+        "acls",
+        "streams",
+        "getinfo",
+        "sharemode",
+        "delete-on-close-perms",
+        "compound",
+        "fileid",
+        "timestamps",
+        "mkdir",
+        "ioctl",
+        "dir",
     ),
     "smb-only": ("lease", "durable-open", "durable-v2-open"),
-}  # fmt: skip
+}
 """The smbtorture suites by kind of share; those with no passing test on ext4 are left out."""
 DOCUMENTED = {
     "timestamps": {"time_t_10000000000", "time_t_15032385535"},
@@ -76,12 +89,22 @@ async def _torture_locally(rig, share, suite):
 def _torture(rig, address, share, suite):
     until(
         lambda: not rig.hub.call(smbclient, address, 445, share.name, "ls", check=False).returncode,
-        seconds=60, what="the share is served",
-    )  # fmt: skip
+        seconds=60,
+        what="the share is served",
+    )
     output = rig.hub.run(
-        "smbtorture", "--configfile=/dev/null", "--use-kerberos=off", f"--user=ann%{PASSWORD}",
-        "--seed=1", "--target=samba3", f"//{address}/{share.name}", f"smb2.{suite}",
-        cwd=rig.base, check=False, timeout=1800, errors="replace",
-    ).stdout  # fmt: skip
+        "smbtorture",
+        "--configfile=/dev/null",
+        "--use-kerberos=off",
+        f"--user=ann%{PASSWORD}",
+        "--seed=1",
+        "--target=samba3",
+        f"//{address}/{share.name}",
+        f"smb2.{suite}",
+        cwd=rig.base,
+        check=False,
+        timeout=1800,
+        errors="replace",
+    ).stdout
     (rig.base / f"{suite}-{address}.log").write_text(output)
     return output

@@ -112,15 +112,20 @@ def assert_order(journal, *messages):
 
 
 def failures(journal):
-    return [entry["MESSAGE"] for entry in journal if "Failed " in str(entry["MESSAGE"])[:200]
-            and any(name in str(entry.get("UNIT")) for name in ("cfs", "elsewhere"))]  # fmt: skip
+    return [
+        entry["MESSAGE"]
+        for entry in journal
+        if "Failed " in str(entry["MESSAGE"])[:200]
+        and any(name in str(entry.get("UNIT")) for name in ("cfs", "elsewhere"))
+    ]
 
 
 def wait_for_data(guest, point):
     until(
-        lambda: guest.succeeds(f"timeout -s KILL 20 cmp /root/data {point}/data"), seconds=120,
+        lambda: guest.succeeds(f"timeout -s KILL 20 cmp /root/data {point}/data"),
+        seconds=120,
         what=lambda: guest.output("journalctl --lines=40"),
-    )  # fmt: skip
+    )
 
 
 def wait_for_log(guest, line, text):

@@ -53,10 +53,14 @@ class Model:
 
     def put(self) -> None:
         puts = [
-            make_put(number, self.payload(number), index=self.chance.randrange(2),
-                     repair=self.chance.random() < 0.3)
+            make_put(
+                number,
+                self.payload(number),
+                index=self.chance.randrange(2),
+                repair=self.chance.random() < 0.3,
+            )
             for number in self.chance.sample(range(KEYS), self.chance.randrange(1, 4))
-        ]  # fmt: skip
+        ]
         self.disk.commit(puts, ())
         for put in puts:
             key = (int.from_bytes(put.segment, "big"), put.index)

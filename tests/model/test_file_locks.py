@@ -88,9 +88,14 @@ def test_locks_behave_as_a_table_of_bytes(seed: int) -> None:
         end = BYTES - 1 if flock or rng.random() < 0.1 else rng.randrange(start, BYTES)
         kind = rng.choice([READ, READ, WRITE, NONE, NONE])
         op = Lock(
-            ino=ino, owner=owner, start=start, end=WHOLE if end == BYTES - 1 else end,
-            kind=int(kind), pid=owner + 100, flock=flock,
-        )  # fmt: skip
+            ino=ino,
+            owner=owner,
+            start=start,
+            end=WHOLE if end == BYTES - 1 else end,
+            kind=int(kind),
+            pid=owner + 100,
+            flock=flock,
+        )
         table = tables[ino, flock]
         result = world.ops(op, session=session)[0]
         if table.lock((session, owner), start, end, kind):

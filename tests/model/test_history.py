@@ -64,11 +64,18 @@ class SnapshotModel(Machine):
         new = (8).to_bytes(8, "big") + self.label.to_bytes(8, "big")
         refs = {
             e.chunk_id: ChunkRef(
-                chunk_id=e.chunk_id, segment=new, data=4, parity=2, segment_length=1 << 22,
-                at=e.at, stored=e.stored, raw=e.raw, key_version=e.key_version,
+                chunk_id=e.chunk_id,
+                segment=new,
+                data=4,
+                parity=2,
+                segment_length=1 << 22,
+                at=e.at,
+                stored=e.stored,
+                raw=e.raw,
+                key_version=e.key_version,
             )
             for _, e in read.referrers(self.kv, old)
-        }  # fmt: skip
+        }
         after = b""
         while True:
             done = self.world.one(0, Relocate(segment=old, refs=tuple(refs.values()), after=after))
@@ -86,11 +93,18 @@ class SnapshotModel(Machine):
             segment = (8).to_bytes(8, "big") + self.label.to_bytes(8, "big")
             chunks = {
                 e.chunk_id: ChunkRef(
-                    chunk_id=e.chunk_id, segment=segment, data=4, parity=2, segment_length=1 << 22,
-                    at=at, stored=e.stored or 1, raw=e.raw, key_version=self.key_version,
+                    chunk_id=e.chunk_id,
+                    segment=segment,
+                    data=4,
+                    parity=2,
+                    segment_length=1 << 22,
+                    at=at,
+                    stored=e.stored or 1,
+                    raw=e.raw,
+                    key_version=self.key_version,
                 )
                 for at, e in enumerate(e for page in reply.pages for e in page.extents)
-            }  # fmt: skip
+            }
             pages = tuple(page.key for page in reply.pages)
             self.world.one(0, Reencrypt(pages=pages, chunks=tuple(chunks.items())))
             after = reply.after
@@ -137,14 +151,37 @@ def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("seed", range(8))
 def test_a_snapshot_preserves_directory_entries(seed: int) -> None:
-    weights = {"create": 6, "unlink": 3, "rmdir": 3, "link": 4, "rename": 8, "attributes": 2,
-               "xattr": 3, "reclaim": 1, "unnamed": 1, "snapshot": 1, "drop": 1}  # fmt: skip
+    weights = {
+        "create": 6,
+        "unlink": 3,
+        "rmdir": 3,
+        "link": 4,
+        "rename": 8,
+        "attributes": 2,
+        "xattr": 3,
+        "reclaim": 1,
+        "unnamed": 1,
+        "snapshot": 1,
+        "drop": 1,
+    }
     SnapshotModel(seed, dirs=12).run(500, weights)
 
 
 @pytest.mark.parametrize("seed", range(8))
 def test_a_snapshot_preserves_file_contents(seed: int) -> None:
-    weights = {"create": 1, "unlink": 1, "write": 10, "resize": 4, "pack": 3, "reclaim": 1,
-               "copy": 3, "punch": 2, "link": 1, "snapshot": 2, "drop": 1,
-               "relocate": 2, "reseal": 1}  # fmt: skip
+    weights = {
+        "create": 1,
+        "unlink": 1,
+        "write": 10,
+        "resize": 4,
+        "pack": 3,
+        "reclaim": 1,
+        "copy": 3,
+        "punch": 2,
+        "link": 1,
+        "snapshot": 2,
+        "drop": 1,
+        "relocate": 2,
+        "reseal": 1,
+    }
     SnapshotModel(seed, dirs=2).run(250, weights)

@@ -30,10 +30,32 @@ from tests.model.shard_world import World, check
 from tests.model.test_history import Frozen, _small_steps  # noqa: F401 - a fixture
 from tests.model.test_mirror import ReplicatedModel, relocated, shared
 
-NAMES = {"create": 6, "unlink": 3, "rmdir": 3, "link": 4, "rename": 8, "attributes": 2, "xattr": 3,
-         "reclaim": 2, "unnamed": 1, "snapshot": 1, "drop": 1}  # fmt: skip
-BYTES = {"create": 1, "unlink": 1, "write": 10, "resize": 4, "pack": 3, "reclaim": 1, "copy": 3,
-         "punch": 2, "snapshot": 1, "drop": 1, "relocate": 2}  # fmt: skip
+NAMES = {
+    "create": 6,
+    "unlink": 3,
+    "rmdir": 3,
+    "link": 4,
+    "rename": 8,
+    "attributes": 2,
+    "xattr": 3,
+    "reclaim": 2,
+    "unnamed": 1,
+    "snapshot": 1,
+    "drop": 1,
+}
+BYTES = {
+    "create": 1,
+    "unlink": 1,
+    "write": 10,
+    "resize": 4,
+    "pack": 3,
+    "reclaim": 1,
+    "copy": 3,
+    "punch": 2,
+    "snapshot": 1,
+    "drop": 1,
+    "relocate": 2,
+}
 LOCALLY = {"take_local": 2, "drop_local": 1}
 
 

@@ -106,16 +106,38 @@ def test_commands_of_an_earlier_replication_pass_are_refused() -> None:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_directory_entries_survive_a_failover(seed: int) -> None:
-    weights = {"create": 6, "unlink": 3, "rmdir": 3, "link": 4, "rename": 8, "attributes": 2,
-               "xattr": 3, "reclaim": 1, "unnamed": 1, "snapshot": 1, "drop": 1}  # fmt: skip
+    weights = {
+        "create": 6,
+        "unlink": 3,
+        "rmdir": 3,
+        "link": 4,
+        "rename": 8,
+        "attributes": 2,
+        "xattr": 3,
+        "reclaim": 1,
+        "unnamed": 1,
+        "snapshot": 1,
+        "drop": 1,
+    }
     ReplicatedModel(seed, dirs=12).run_both(150, weights)
 
 
 @pytest.mark.parametrize("seed", range(6))
 def test_file_contents_survive_a_failover(seed: int) -> None:
-    weights = {"create": 1, "unlink": 1, "write": 10, "resize": 4, "pack": 3, "reclaim": 1,
-               "copy": 3, "punch": 2, "link": 1, "snapshot": 2, "drop": 1,
-               "relocate": 2}  # fmt: skip
+    weights = {
+        "create": 1,
+        "unlink": 1,
+        "write": 10,
+        "resize": 4,
+        "pack": 3,
+        "reclaim": 1,
+        "copy": 3,
+        "punch": 2,
+        "link": 1,
+        "snapshot": 2,
+        "drop": 1,
+        "relocate": 2,
+    }
     ReplicatedModel(seed, dirs=2).run_both(100, weights)
 
 

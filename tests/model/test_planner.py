@@ -166,8 +166,9 @@ def test_leaving_nodes_are_replaced_most_endangered_groups_first(
     silent = set(data.draw(st.sets(st.sampled_from([t.node_id for t in targets]), max_size=2)))
     if _length(left, total) != _length(targets, total):
         return
-    idle = [Target(node_id=t.node_id, domain=t.domain, weight=0.0) for t in targets
-            if t.node_id in gone]  # fmt: skip
+    idle = [
+        Target(node_id=t.node_id, domain=t.domain, weight=0.0) for t in targets if t.node_id in gone
+    ]
     for _ in range(GROUPS):
         moves = planner.replace(lists, [*left, *idle], total, gone, 8, silent)
         if not moves:

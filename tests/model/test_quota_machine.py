@@ -183,9 +183,13 @@ def test_a_soft_limit_is_enforced_after_its_grace_period(
     used: list[int], soft: int, grace: int
 ) -> None:
     record = quotas.QuotaRecord(
-        domain=Domain(USER, 1), name="u", phase=quotas.QuotaPhase.ACTIVE, bytes_hard=50,
-        bytes_soft=soft, grace_s=grace,
-    )  # fmt: skip
+        domain=Domain(USER, 1),
+        name="u",
+        phase=quotas.QuotaPhase.ACTIVE,
+        bytes_hard=50,
+        bytes_soft=soft,
+        grace_s=grace,
+    )
     run = 0
     for second, now in enumerate(used, 1):
         record = quotas.noted(record, (now, 0), second * 1000)

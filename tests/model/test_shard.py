@@ -92,10 +92,14 @@ class Machine:
             kind = "file"
         mode = self.random.choice([0o644, 0o700, 0o2755])
         op = Create(
-            parent=self.ino(parent), name=name, mode=KINDS[kind] | mode, uid=5,
-            gid=self.random.choice([5, 6]), target=b"t" if kind == "link" else b"",
+            parent=self.ino(parent),
+            name=name,
+            mode=KINDS[kind] | mode,
+            uid=5,
+            gid=self.random.choice([5, 6]),
+            target=b"t" if kind == "link" else b"",
             lease=Lease.WRITE if self.random.random() < 0.5 else 0,
-        )  # fmt: skip
+        )
         node = self.both(op, lambda: tree.create(parent, name, kind, mode, op.uid, op.gid))
         if node is not None:
             self.nodes.append(node)
@@ -123,9 +127,12 @@ class Machine:
         name, new_name = self.name(), self.name()
         flags = self.random.choice([0, 0, 0, 1, 2])
         op = Rename(
-            parent=self.ino(old), name=name, new_parent=self.ino(new), new_name=new_name,
+            parent=self.ino(old),
+            name=name,
+            new_parent=self.ino(new),
+            new_name=new_name,
             flags=flags,
-        )  # fmt: skip
+        )
         self.both(op, lambda: tree.rename(old, name, new, new_name, flags))
 
     def attributes(self) -> None:
@@ -200,9 +207,13 @@ class Machine:
     def unnamed(self) -> None:
         parent, linkable = self.directory(), self.random.random() < 0.7
         op = MakeOrphan(
-            parent=self.ino(parent), mode=REG | 0o600, uid=5, gid=6,
-            lease=Lease.WRITE if self.random.random() < 0.5 else 0, linkable=linkable,
-        )  # fmt: skip
+            parent=self.ino(parent),
+            mode=REG | 0o600,
+            uid=5,
+            gid=6,
+            lease=Lease.WRITE if self.random.random() < 0.5 else 0,
+            linkable=linkable,
+        )
         node = self.both(op, lambda: tree.make_orphan(parent, 0o600, 5, 6, linkable=linkable))
         if node is not None:
             self.nodes.append(node)
@@ -232,10 +243,16 @@ class Machine:
         for c in chosen:
             label = int.from_bytes(c.chunk_id, "big")
             ref = ChunkRef(
-                chunk_id=c.chunk_id, segment=(9).to_bytes(8, "big") + (1 << 40).to_bytes(8, "big"),
-                data=2, parity=1, segment_length=1 << 22, at=label % 1000 * 64, stored=64,
-                raw=c.raw, key_version=1,
-            )  # fmt: skip
+                chunk_id=c.chunk_id,
+                segment=(9).to_bytes(8, "big") + (1 << 40).to_bytes(8, "big"),
+                data=2,
+                parity=1,
+                segment_length=1 << 22,
+                at=label % 1000 * 64,
+                stored=64,
+                raw=c.raw,
+                key_version=1,
+            )
             before = read.attr(self.kv, c.ino)
             done = self.world.one(0, Pack(ino=c.ino, replacements=((c.inline_id, ref),)))
             assert done.replaced == 1 or self.trimmed
@@ -304,8 +321,18 @@ def _spell(extent: Extent) -> list[tuple[int, int] | None]:
 
 @pytest.mark.parametrize("seed", range(10))
 def test_directory_operations_match_the_posix_model(seed: int) -> None:
-    weights = {"create": 6, "unlink": 3, "rmdir": 3, "link": 4, "rename": 8, "attributes": 2,
-               "xattr": 2, "reclaim": 1, "unnamed": 1, "lock": 1}  # fmt: skip
+    weights = {
+        "create": 6,
+        "unlink": 3,
+        "rmdir": 3,
+        "link": 4,
+        "rename": 8,
+        "attributes": 2,
+        "xattr": 2,
+        "reclaim": 1,
+        "unnamed": 1,
+        "lock": 1,
+    }
     Machine(seed, dirs=12).run(600, weights)
 
 
@@ -329,6 +356,16 @@ def test_files_hold_what_was_committed(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(10))
 def test_ranges_are_shared_punched_and_counted(seed: int) -> None:
-    weights = {"create": 2, "unlink": 1, "write": 8, "resize": 2, "pack": 2, "reclaim": 1,
-               "copy": 10, "punch": 4, "unnamed": 1, "link": 2}  # fmt: skip
+    weights = {
+        "create": 2,
+        "unlink": 1,
+        "write": 8,
+        "resize": 2,
+        "pack": 2,
+        "reclaim": 1,
+        "copy": 10,
+        "punch": 4,
+        "unnamed": 1,
+        "link": 2,
+    }
     Machine(seed, dirs=2).run(250, weights)

@@ -96,14 +96,26 @@ class Cluster:
                 if entry.kind == DIR and not self.plan_stay(plan, entry.ino, target):
                     return None
         if exchange:
-            back = Attach(parent=old, name=name, ino=existing.ino, kind=existing.kind,
-                          replaces=source.ino, exchange=True)  # fmt: skip
+            back = Attach(
+                parent=old,
+                name=name,
+                ino=existing.ino,
+                kind=existing.kind,
+                replaces=source.ino,
+                exchange=True,
+            )
             plan.setdefault(home(old), []).append(back)
         else:
             detach = Detach(parent=old, name=name, ino=source.ino)
             plan.setdefault(home(old), []).append(detach)
-        attach = Attach(parent=new, name=new_name, ino=source.ino, kind=source.kind,
-                        replaces=existing.ino if existing else 0, exchange=exchange)  # fmt: skip
+        attach = Attach(
+            parent=new,
+            name=new_name,
+            ino=source.ino,
+            kind=source.kind,
+            replaces=existing.ino if existing else 0,
+            exchange=exchange,
+        )
         plan.setdefault(home(new), []).append(attach)
         for entry, target in moves:
             step = Adjust(ino=entry.ino, parent=target if entry.kind == DIR else None)
@@ -177,9 +189,10 @@ class Cluster:
         for shard in shards:
             steps = tuple(
                 Attach(parent=s.parent, name=s.name, ino=created, kind=s.kind)
-                if isinstance(s, Attach) and not s.ino else s
+                if isinstance(s, Attach) and not s.ino
+                else s
                 for s in plan[shard]
-            )  # fmt: skip
+            )
             result = self.send(shard, TxnPrepare(txid=txid, coordinator=coordinator, steps=steps))
             if not isinstance(result, Prepared):
                 assert isinstance(result, Failed)
@@ -190,13 +203,18 @@ class Cluster:
             yield
         own = tuple(
             Attach(parent=s.parent, name=s.name, ino=created, kind=s.kind)
-            if isinstance(s, Attach) and not s.ino else s
+            if isinstance(s, Attach) and not s.ino
+            else s
             for s in own
-        )  # fmt: skip
+        )
         proposal = TxnDecide(
-            txid=txid, commit=commit, session=7, seq=self.world.seqs[coordinator, 7] + 1,
-            answer=OpResult(), steps=own if commit else (),
-        )  # fmt: skip
+            txid=txid,
+            commit=commit,
+            session=7,
+            seq=self.world.seqs[coordinator, 7] + 1,
+            answer=OpResult(),
+            steps=own if commit else (),
+        )
         decided = self.send(coordinator, proposal)
         assert isinstance(decided, Decided)
         state = read.session(self.world.kvs[coordinator], 7)
@@ -250,9 +268,12 @@ class Cluster:
             return
         here = [d for d in self.directories if home(d) == shard]
         rename = Rename(
-            parent=parent, name=name, new_parent=self.random.choice(here),
-            new_name=self.random.choice(NAMES), flags=self.random.choice([0, 0, 2]),
-        )  # fmt: skip
+            parent=parent,
+            name=name,
+            new_parent=self.random.choice(here),
+            new_name=self.random.choice(NAMES),
+            flags=self.random.choice([0, 0, 2]),
+        )
         result = self.world.ops(rename, shard=shard)[0]
         if result.error is None:
             self.counts["moved"] += 1

@@ -78,9 +78,14 @@ class StateMachine(RuleBasedStateMachine):
 
     @rule(group=GROUPS, changes=CHANGES, start=KEYS, end=KEYS, reverse=st.booleans())
     def scanning_command(
-        self, *, group: int, changes: list[tuple[bytes, bytes | None]], start: bytes, end: bytes,
+        self,
+        *,
+        group: int,
+        changes: list[tuple[bytes, bytes | None]],
+        start: bytes,
+        end: bytes,
         reverse: bool,
-    ) -> None:  # fmt: skip
+    ) -> None:
         state = self.state.groups[group]
         transaction = state.transaction()
         change(transaction, changes)

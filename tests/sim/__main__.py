@@ -12,8 +12,11 @@ import os
 import sys
 
 if os.environ.get("PYTHONHASHSEED") != "0":
-    os.execve(sys.executable, [sys.executable, "-m", "tests.sim", *sys.argv[1:]],
-              {**os.environ, "PYTHONHASHSEED": "0"})  # fmt: skip
+    os.execve(
+        sys.executable,
+        [sys.executable, "-m", "tests.sim", *sys.argv[1:]],
+        {**os.environ, "PYTHONHASHSEED": "0"},
+    )
 
 from tests.sim.command import main
 

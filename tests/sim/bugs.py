@@ -241,8 +241,18 @@ def recall_answered_early() -> None:
     ClientRecalls._release = give_back  # type: ignore[method-assign]
 
 
-@bug("a client trusts its leases for ever", "client_cut", work_s=9.0, length_s=6.0,
-     file=9, tree=0, swap=0, files=5, large=0.0, readers=5)  # fmt: skip
+@bug(
+    "a client trusts its leases for ever",
+    "client_cut",
+    work_s=9.0,
+    length_s=6.0,
+    file=9,
+    tree=0,
+    swap=0,
+    files=5,
+    large=0.0,
+    readers=5,
+)
 def trusts_for_ever() -> None:
     Session.trusted = lambda self, shard: shard in self._shards  # type: ignore[method-assign]
 
@@ -305,8 +315,16 @@ def finished_in_part() -> None:
                     value[key] = finish
 
 
-@bug("locks of transactions are ignored", "slow_link", tree=9, bases=3, names=2,
-     file=0, swap=0, workers=4)  # fmt: skip
+@bug(
+    "locks of transactions are ignored",
+    "slow_link",
+    tree=9,
+    bases=3,
+    names=2,
+    file=0,
+    swap=0,
+    workers=4,
+)
 def transaction_locks_ignored() -> None:
     for name in ("check_name_free", "check_ino_free"):
         setattr(meta_locks, name, lambda *_a, **_k: None)
@@ -411,8 +429,15 @@ def locks_never_conflict() -> None:
     file_locks.overlaps = lambda *_a, **_k: False
 
 
-@bug("a client trusts its locks after its session has expired", "client_cut", "client_freeze",
-     work_s=9.0, length_s=6.0, lock=9, holds=0.4)  # fmt: skip
+@bug(
+    "a client trusts its locks after its session has expired",
+    "client_cut",
+    "client_freeze",
+    work_s=9.0,
+    length_s=6.0,
+    lock=9,
+    holds=0.4,
+)
 def locks_kept() -> None:
     Session.trusted = lambda self, shard: True  # type: ignore[method-assign]
 
@@ -425,8 +450,15 @@ def fragment_not_synced() -> None:
     VolumeLog.sync = lambda self, volume=None: None  # type: ignore[method-assign]
 
 
-@bug("a segment counts as durable when a fragment failed", "full", "power", "split",
-     "io_error", file=9, large=0.8)  # fmt: skip
+@bug(
+    "a segment counts as durable when a fragment failed",
+    "full",
+    "power",
+    "split",
+    "io_error",
+    file=9,
+    large=0.8,
+)
 def fragments_missing() -> None:
     original = Sender._store
 
@@ -437,9 +469,20 @@ def fragments_missing() -> None:
     Sender._store = store  # type: ignore[method-assign]
 
 
-@bug("a condemned segment is deleted while it is referred to", "collect", "slow_disk",
-     work_s=6.0, length_s=5.0, swap=9, large=1.0, same=1.0, tree=0, file=0, workers=3,
-     grace_s=0.0)  # fmt: skip
+@bug(
+    "a condemned segment is deleted while it is referred to",
+    "collect",
+    "slow_disk",
+    work_s=6.0,
+    length_s=5.0,
+    swap=9,
+    large=1.0,
+    same=1.0,
+    tree=0,
+    file=0,
+    workers=3,
+    grace_s=0.0,
+)
 def deleted_early() -> None:
     original = Collector._condemn
 
@@ -455,8 +498,15 @@ def never_compacted() -> None:
     Compactor._due = lambda self: []  # type: ignore[method-assign]
 
 
-@bug("a relocated extent keeps its offset from the old segment", "snapshot", file=9, large=1.0,
-     tree=0, swap=4, work_s=5.0)  # fmt: skip
+@bug(
+    "a relocated extent keeps its offset from the old segment",
+    "snapshot",
+    file=9,
+    large=1.0,
+    tree=0,
+    swap=4,
+    work_s=5.0,
+)
 def relocated_wrongly() -> None:
     original = relocation._changed
 
@@ -469,8 +519,7 @@ def relocated_wrongly() -> None:
     relocation._changed = changed
 
 
-@bug("unreadable data is returned as zeroes", "slow_link", "slow_disk", "stall", file=9,
-     large=0.8)  # fmt: skip
+@bug("unreadable data is returned as zeroes", "slow_link", "slow_disk", "stall", file=9, large=0.8)
 def zeroes_for_missing() -> None:
     original = Fetcher.read
 
@@ -485,8 +534,19 @@ def zeroes_for_missing() -> None:
     Fetcher.read = read  # type: ignore[method-assign]
 
 
-@bug("references to a condemned segment are accepted", "collect", "slow_link",
-     work_s=6.0, length_s=5.0, file=9, large=1.0, same=1.0, files=2, tree=0, swap=0)  # fmt: skip
+@bug(
+    "references to a condemned segment are accepted",
+    "collect",
+    "slow_link",
+    work_s=6.0,
+    length_s=5.0,
+    file=9,
+    large=1.0,
+    same=1.0,
+    files=2,
+    tree=0,
+    swap=0,
+)
 def condemned_accepted() -> None:
     collection.check_segments = lambda *_a: None
 

@@ -64,8 +64,9 @@ def shortest(ops: list[Any], solve: Solve) -> str:
         except Undecided:
             return ""
         low, high = (middle, high) if fits else (low, middle)
-    listing = "\n    ".join(str(op) for op in sorted(ops, key=lambda o: o.invoke)
-                         if op.invoke <= ops[high - 1].ret)  # fmt: skip
+    listing = "\n    ".join(
+        str(op) for op in sorted(ops, key=lambda o: o.invoke) if op.invoke <= ops[high - 1].ret
+    )
     return f"; the first that does not fit: {ops[high - 1]}\n    " + listing
 
 
@@ -89,8 +90,9 @@ def locks(held: list[tuple[int, str, float, float]]) -> list[str]:
         intervals.sort()
         for (_, until, holder), (began, _, other) in itertools.pairwise(intervals):
             if began < until and holder != other:
-                violations.append(f"lock of {ino}: {holder} held it until {until:.4f}, "
-                             f"{other} from {began:.4f}")  # fmt: skip
+                violations.append(
+                    f"lock of {ino}: {holder} held it until {until:.4f}, {other} from {began:.4f}"
+                )
     return violations
 
 

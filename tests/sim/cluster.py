@@ -69,9 +69,16 @@ class Cluster:
     """A simulated cluster: its machines and the network between them."""
 
     def __init__(
-        self, *, seed: str, shape: Shape, clock: Any, trace: Trace, name: str = "",
-        primary: Cluster | None = None, network: Network | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        seed: str,
+        shape: Shape,
+        clock: Any,
+        trace: Trace,
+        name: str = "",
+        primary: Cluster | None = None,
+        network: Network | None = None,
+    ) -> None:
         """Set up a simulated cluster that has no machines yet.
 
         `name` prefixes machine names if sites share `network`.
@@ -111,9 +118,14 @@ class Cluster:
     def machine(self, role: str, name: str) -> Machine:
         self._serial += 1
         machine = Machine(
-            name=name, role=role, serial=self._serial, seed=self.seed, network=self.network,
-            trace=self.trace, capacity=self.shape.capacity,
-        )  # fmt: skip
+            name=name,
+            role=role,
+            serial=self._serial,
+            seed=self.seed,
+            network=self.network,
+            trace=self.trace,
+            capacity=self.shape.capacity,
+        )
         machine.drift = self.drift
         machine.wall.offset_ns = self.clocks_off_ns
         machine.version = self.version
@@ -134,16 +146,28 @@ class Cluster:
             volume_key = vault.wrap_volume_key(1, keys[1])
             inherited = {SECRET_FOLLOWS: self.primary.title.encode()}
         genesis = commands.CreateCluster(
-            cluster_id=self.cluster_id, name=self.title, site=0, shard_count=shape.shards,
-            placement_count=shape.groups, profile=shape.profile, ca_bundle=b"",
+            cluster_id=self.cluster_id,
+            name=self.title,
+            site=0,
+            shard_count=shape.shards,
+            placement_count=shape.groups,
+            profile=shape.profile,
+            ca_bundle=b"",
             created_ms=EPOCH_NS // 1_000_000,
             node=Node(
-                node_id=1, name=name, role=Role.META, host=name, port=PORT, domain=name,
-                state=NodeState.IN, serial=first.serial,
+                node_id=1,
+                name=name,
+                role=Role.META,
+                host=name,
+                port=PORT,
+                domain=name,
+                state=NodeState.IN,
+                serial=first.serial,
             ),
             certificate_expires_ms=EPOCH_NS // 1_000_000 + 10**11,
-            secrets={records.SECRET_CA: b"", **inherited}, volume_key=volume_key,
-        )  # fmt: skip
+            secrets={records.SECRET_CA: b"", **inherited},
+            volume_key=volume_key,
+        )
         self.first_map = map_after(genesis)
         self.enrol(first, 1, genesis=commands.encode(genesis))
         await self.start(name)
@@ -164,9 +188,14 @@ class Cluster:
         """Write a machine's node directory, including the newest cluster map."""
         name = machine.name
         member = Membership(
-            node_id=node_id, name=name, role=machine.role, cluster_id=self.cluster_id, host=name,
-            port=PORT, domain=name,
-        )  # fmt: skip
+            node_id=node_id,
+            name=name,
+            role=machine.role,
+            cluster_id=self.cluster_id,
+            host=name,
+            port=PORT,
+            domain=name,
+        )
         machine.home.enrol(member, self.newest_map(), master_key=self.master_key, **extra)
 
     def newest_map(self) -> Any:
@@ -180,13 +209,25 @@ class Cluster:
         token = self._rng.randbytes(16)
         now_ms = EPOCH_NS // 1_000_000 + int(self.clock.now * 1000)
         mint = commands.MintToken(
-            token_id=token, role=role, expires_ms=now_ms + 10**8, serial=machine.serial,
+            token_id=token,
+            role=role,
+            expires_ms=now_ms + 10**8,
+            serial=machine.serial,
             now_ms=now_ms,
-        )  # fmt: skip
+        )
         admit = commands.Admit(
-            token_id=token, key_digest=token, now_ms=now_ms, role=role, name=name, host=name,
-            port=PORT, domain=name, weight=1.0, serial=machine.serial, expires_ms=now_ms + 10**11,
-        )  # fmt: skip
+            token_id=token,
+            key_digest=token,
+            now_ms=now_ms,
+            role=role,
+            name=name,
+            host=name,
+            port=PORT,
+            domain=name,
+            weight=1.0,
+            serial=machine.serial,
+            expires_ms=now_ms + 10**11,
+        )
         await self.operate(mint, lambda: self._minted(token))
         node_id = await self.operate(admit, lambda: self._node_id(name))
         self.enrol(machine, node_id)

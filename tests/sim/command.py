@@ -47,8 +47,11 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--sites", action="store_true", help="simulate a primary and a secondary")
     args = parser.parse_args(arguments)
     if args.bugs is not None:
-        return hunt(args.bugs or list(BUGS), int((args.seeds or "1..20").partition("..")[2]),
-                    at_once=args.jobs)  # fmt: skip
+        return hunt(
+            args.bugs or list(BUGS),
+            int((args.seeds or "1..20").partition("..")[2]),
+            at_once=args.jobs,
+        )
     if args.minimise:
         print(f"{args.seed} {minimise(args.seed, fails)}")
         return 0
@@ -65,9 +68,12 @@ def main(arguments: list[str]) -> int:
         if args.faults:
             return dataclasses.replace(kept.with_faults(seed, args.faults), show=args.trace)
         return Options(
-            seed=seed, show=args.trace, work_s=args.work,
-            schedule=[] if args.no_faults else None, sites=args.sites,
-        )  # fmt: skip
+            seed=seed,
+            show=args.trace,
+            work_s=args.work,
+            schedule=[] if args.no_faults else None,
+            sites=args.sites,
+        )
 
     limit = time.monotonic() + 60 * args.minutes if args.minutes else None
     total = Totals()
@@ -96,19 +102,35 @@ def hunt(names: list[str], seeds_max: int, *, at_once: int) -> int:
         return 1
     for name in names:
         bug = BUGS[name]
-        jobs = (Options(seed=seed, focus=bug.focus, plan=bug.plan, shape=BUG_SHAPE, brief=True,
-                        work_s=bug.work_s, length_s=bug.length_s, sites=bug.sites)
-                for seed in range(1, seeds_max + 1))  # fmt: skip
+        jobs = (
+            Options(
+                seed=seed,
+                focus=bug.focus,
+                plan=bug.plan,
+                shape=BUG_SHAPE,
+                brief=True,
+                work_s=bug.work_s,
+                length_s=bug.length_s,
+                sites=bug.sites,
+            )
+            for seed in range(1, seeds_max + 1)
+        )
         tried, finding = 0, ""
-        for report in run_all(jobs, at_once=at_once, before=lambda bug=bug: enable_bug(bug.name),
-                              stop=lambda r: bool(r.violations)):  # fmt: skip
+        for report in run_all(
+            jobs,
+            at_once=at_once,
+            before=lambda bug=bug: enable_bug(bug.name),
+            stop=lambda r: bool(r.violations),
+        ):
             tried += 1
             if report.violations and not finding:
                 finding = f"seed {report.seed}: {report.violations[0].splitlines()[0][:110]}"
                 break
         missed += not finding
-        print(f"| `{name}` | {bug.what} | {tried if finding else f'not in {tried}'} | {finding} |",
-              flush=True)  # fmt: skip
+        print(
+            f"| `{name}` | {bug.what} | {tried if finding else f'not in {tried}'} | {finding} |",
+            flush=True,
+        )
     return 1 if missed else 0
 
 
@@ -164,9 +186,13 @@ class Totals:
 
 
 def run_all(
-    jobs: Iterable[Options], *, at_once: int = 1, limit: float | None = None,
-    before: Callable[[], None] | None = None, stop: Callable[[Report], bool] | None = None,
-) -> Iterator[Report]:  # fmt: skip
+    jobs: Iterable[Options],
+    *,
+    at_once: int = 1,
+    limit: float | None = None,
+    before: Callable[[], None] | None = None,
+    stop: Callable[[Report], bool] | None = None,
+) -> Iterator[Report]:
     """Run each simulation in a child process, and yield the reports.
 
     Each child calls `before` first.

@@ -81,9 +81,15 @@ class Everyday:
             await self._files.release(fh)
         await self._files.sync()
         request = CloneTree(
-            source=folder.ino, parent=ROOT_INO, name=b"twin", path="/twin", restore=False,
-            remove=False, caller=None, rate=int(20 * 4096 / JOB_S),
-        )  # fmt: skip
+            source=folder.ino,
+            parent=ROOT_INO,
+            name=b"twin",
+            path="/twin",
+            restore=False,
+            remove=False,
+            caller=None,
+            rate=int(20 * 4096 / JOB_S),
+        )
         number = (await self._files.take_tree(request))["id"]
         job = {"state": "running"}
         with trio.fail_after(4 * JOB_S):
@@ -130,9 +136,10 @@ async def main(clock: Any) -> int:
         return trace.log(logger, method, event)
 
     structlog.configure(
-        processors=[log], logger_factory=structlog.ReturnLoggerFactory(),
+        processors=[log],
+        logger_factory=structlog.ReturnLoggerFactory(),
         cache_logger_on_first_use=False,
-    )  # fmt: skip
+    )
     cluster = Cluster(seed="everyday", shape=Shape(clients=1), clock=clock, trace=trace)
     done, failures = [], 0
 

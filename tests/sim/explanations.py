@@ -17,10 +17,20 @@ from cfs.core.errors import CfsError, FsError
 from tests.sim.engine import CURRENT
 
 LOSSES = frozenset({"operation_lost", "data_lost"})
-OPERATOR_ACTIONS = frozenset({
-    "collect", "hand_over", "join", "leave", "level", "meta_join", "profile", "quota", "rebalance",
-    "snapshot",
-})  # fmt: skip
+OPERATOR_ACTIONS = frozenset(
+    {
+        "collect",
+        "hand_over",
+        "join",
+        "leave",
+        "level",
+        "meta_join",
+        "profile",
+        "quota",
+        "rebalance",
+        "snapshot",
+    }
+)
 
 
 class Explanations:

@@ -26,17 +26,56 @@ from tests.sim.machine import RESTART_S
 from tests.sim.upgrades import UPGRADE_WORK_S, Upgrades
 
 KINDS = (
-    "slow_link", "split", "one_way", "bridge", "break", "break_all", "mischief",
-    "kill", "power", "power_in_call", "power_metas", "power_all", "freeze",
-    "client_kill", "client_freeze", "client_cut",
-    "stall", "hang", "slow_disk", "io_error", "flip", "full", "meta_full",
-    "clock_jump", "hand_over", "collect", "power_lagging", "votes",
-    "join", "leave", "disk_lost", "rebalance", "snapshot",
-    "meta_join", "meta_leave", "meta_damage", "storage_out", "quota", "upgrade",
-)  # fmt: skip
+    "slow_link",
+    "split",
+    "one_way",
+    "bridge",
+    "break",
+    "break_all",
+    "mischief",
+    "kill",
+    "power",
+    "power_in_call",
+    "power_metas",
+    "power_all",
+    "freeze",
+    "client_kill",
+    "client_freeze",
+    "client_cut",
+    "stall",
+    "hang",
+    "slow_disk",
+    "io_error",
+    "flip",
+    "full",
+    "meta_full",
+    "clock_jump",
+    "hand_over",
+    "collect",
+    "power_lagging",
+    "votes",
+    "join",
+    "leave",
+    "disk_lost",
+    "rebalance",
+    "snapshot",
+    "meta_join",
+    "meta_leave",
+    "meta_damage",
+    "storage_out",
+    "quota",
+    "upgrade",
+)
 AFTER_JOURNALS = (
-    "leader", "leader", "leader", "power_metas", "hand_over", "split", "meta_damage", "meta_leave",
-)  # fmt: skip
+    "leader",
+    "leader",
+    "leader",
+    "power_metas",
+    "hand_over",
+    "split",
+    "meta_damage",
+    "meta_leave",
+)
 HUNG_S = 5.0
 NEED_SHORT_GRACE = frozenset({"disk_lost", "storage_out"})
 """Injected faults whose repair ends in time only if missing nodes are declared lost quickly."""
@@ -139,10 +178,14 @@ class Nemesis(Changes):
     def _leader(self, rng: random.Random) -> Any:
         """Choose a metadata machine, preferring one that leads a Raft group."""
         metas = [m for m in self.cluster.metas() if m.up]
-        leading = [m for m in metas if m.node is not None
-                   and any(g.is_leader for g in m.node.host.groups.values())]  # fmt: skip
-        return rng.choice(leading if leading and rng.random() < 0.7 else metas or
-                             self.cluster.metas())  # fmt: skip
+        leading = [
+            m
+            for m in metas
+            if m.node is not None and any(g.is_leader for g in m.node.host.groups.values())
+        ]
+        return rng.choice(
+            leading if leading and rng.random() < 0.7 else metas or self.cluster.metas()
+        )
 
     def _any(self, rng: random.Random) -> Any:
         if rng.random() < 0.6:
@@ -190,8 +233,12 @@ class Nemesis(Changes):
         rng.shuffle(names)
         bridge = names[0]
         half = set(names[1 : 1 + len(names) // 2])
-        links = [(a, b) for a in names for b in names
-                if a != b and bridge not in (a, b) and (a in half) != (b in half)]  # fmt: skip
+        links = [
+            (a, b)
+            for a in names
+            for b in names
+            if a != b and bridge not in (a, b) and (a in half) != (b in half)
+        ]
         await self._blocked(links, length)
 
     async def _break(self, rng: random.Random, length: float) -> None:

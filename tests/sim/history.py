@@ -15,10 +15,21 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import Any
 
-CHANGES = frozenset({
-    "create", "mkdir", "symlink", "unlink", "rmdir", "rename", "link", "write", "append",
-    "truncate", "replace",
-})  # fmt: skip
+CHANGES = frozenset(
+    {
+        "create",
+        "mkdir",
+        "symlink",
+        "unlink",
+        "rmdir",
+        "rename",
+        "link",
+        "write",
+        "append",
+        "truncate",
+        "replace",
+    }
+)
 
 
 @dataclasses.dataclass(eq=False)
@@ -48,8 +59,10 @@ class Op:
 
     def __str__(self) -> str:
         state = " optional" if self.optional else " dropped" if self.dropped else ""
-        args = tuple(f"<{len(a)} {a[:8]!r}>" if isinstance(a, bytes) and len(a) > 24 else a
-                     for a in self.args)  # fmt: skip
+        args = tuple(
+            f"<{len(a)} {a[:8]!r}>" if isinstance(a, bytes) and len(a) > 24 else a
+            for a in self.args
+        )
         result = self.result
         if result is not None and isinstance(result[1], bytes):
             result = (result[0], f"<{len(result[1])} {result[1][:12]!r}>")
@@ -102,8 +115,9 @@ class History:
         op.ret, op.dropped = self.clock.now, True
         self.trace.line(f"op {op}")
 
-    def saw(self, object_: str, kind: str, args: tuple[Any, ...], value: Any,
-            began: float, ended: float) -> None:  # fmt: skip
+    def saw(
+        self, object_: str, kind: str, args: tuple[Any, ...], value: Any, began: float, ended: float
+    ) -> None:
         """Record a snapshot's contents as a read at the time the snapshot was taken."""
         op = Op(len(self.ops), "snapshot", object_, kind, args, began, ended, ("ok", value))
         self.ops.append(op)

@@ -84,8 +84,10 @@ def install() -> None:
     The file helpers of `NodeDirectory` then take a `MemoryPath`.
     """
     write_whole, make, sync = (
-        directory.write_whole, directory._make_directory, directory.sync_directory
-    )  # fmt: skip
+        directory.write_whole,
+        directory._make_directory,
+        directory.sync_directory,
+    )
 
     def write(path: Any, data: bytes, *, mode: int) -> None:
         if isinstance(path, MemoryPath):
@@ -95,8 +97,13 @@ def install() -> None:
 
     directory.write_whole = write
     for name, original in (("_make_directory", make), ("sync_directory", sync)):
-        setattr(directory, name, lambda path, original=original: (
-            None if isinstance(path, MemoryPath) else original(path)))  # fmt: skip
+        setattr(
+            directory,
+            name,
+            lambda path, original=original: (
+                None if isinstance(path, MemoryPath) else original(path)
+            ),
+        )
 
 
 install()

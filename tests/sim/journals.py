@@ -301,9 +301,12 @@ async def a_member_adds_to_no_other_journal_and_takes_only_its_share(scene: Scen
         await trio.sleep(0.5)
         session = files.client.session
         own = replace(
-            theirs.journal, session=session.id, opened=session.shard_state(0).opened, ino=attr.ino,
+            theirs.journal,
+            session=session.id,
+            opened=session.shard_state(0).opened,
+            ino=attr.ino,
             data_version=attr.data_version,
-        )  # fmt: skip
+        )
         extent = files.client.uploads.inline(0, random.Random(0).randbytes(60_000))
         record = replace(theirs, journal=own, commit=Commit(ino=attr.ino, extents=(extent,)))
         for count in range(100):

@@ -32,9 +32,13 @@ from tests.sim.network import SimTransport
 from tests.sim.versions import THIS, Version
 
 DISK_FAULT_EXITS = (
-    "LogFailed", "NoSpace", "Unavailable: no disk could be opened", "OSError",
-    "DeadlineExceeded", "SessionExpired",
-)  # fmt: skip
+    "LogFailed",
+    "NoSpace",
+    "Unavailable: no disk could be opened",
+    "OSError",
+    "DeadlineExceeded",
+    "SessionExpired",
+)
 """Errors with which a process may exit during disk faults, rather than return wrong results."""
 RESTART_S = 0.5
 """Delay between a simulated process's exit and its restart."""
@@ -163,9 +167,17 @@ class Machine:
     """One simulated machine; `name` is also its host name."""
 
     def __init__(
-        self, *, name: str, role: str, serial: int, seed: str, network: Any, trace: Any,
-        capacity: int = 1 << 40, configuration: Configuration | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        name: str,
+        role: str,
+        serial: int,
+        seed: str,
+        network: Any,
+        trace: Any,
+        capacity: int = 1 << 40,
+        configuration: Configuration | None = None,
+    ) -> None:
         self.name = name
         self.role = role
         self.serial = serial

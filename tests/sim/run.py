@@ -129,9 +129,10 @@ def tracing(clock: Any, *, show: bool) -> Trace:
     """Return a new trace that receives the product's log."""
     trace = Trace(clock, show=show)
     structlog.configure(
-        processors=[trace.log], logger_factory=structlog.ReturnLoggerFactory(),
+        processors=[trace.log],
+        logger_factory=structlog.ReturnLoggerFactory(),
         cache_logger_on_first_use=False,
-    )  # fmt: skip
+    )
     return trace
 
 
@@ -329,8 +330,9 @@ class Run:
                     await worker.read_label(number)
             for number in range(2):
                 name = b"s%d" % number
-                await worker.perform(f"swap {number}", "read", (),
-                                 lambda n=name: worker._read_name(n))  # fmt: skip
+                await worker.perform(
+                    f"swap {number}", "read", (), lambda n=name: worker._read_name(n)
+                )
             for base in self.world.bases:
                 await worker.perform("tree", "list", (base,), lambda b=base: worker._listed(b))
                 for name in (b"a", b"b", b"c", b"d"):

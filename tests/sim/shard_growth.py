@@ -262,11 +262,15 @@ async def racing_removal(scene: Scene) -> None:
 SCENARIOS = {
     scenario.__name__: (scenario, metas)
     for scenario, metas in (
-        (inheritance, 1), (round_in_flight, 1), (changes_during_seeding, 1),
-        (automatic_spreading, 1), (racing_removal, 1), (absent_voter, 3),
+        (inheritance, 1),
+        (round_in_flight, 1),
+        (changes_during_seeding, 1),
+        (automatic_spreading, 1),
+        (racing_removal, 1),
+        (absent_voter, 3),
         (leader_dies_at_every_step, 3),
     )
-}  # fmt: skip
+}
 
 
 def run_scenario(name: str, *, show: bool) -> None:

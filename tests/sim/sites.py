@@ -225,9 +225,14 @@ class SitesRun:
         ):
             shape = Shape(shards=shards, profile=profile, groups=4, storages=profile.total + 1)
             self.sites[name] = Cluster(
-                seed=seed + name, shape=shape, clock=clock, trace=trace, name=name,
-                network=network, primary=self.sites.get(A),
-            )  # fmt: skip
+                seed=seed + name,
+                shape=shape,
+                clock=clock,
+                trace=trace,
+                name=name,
+                network=network,
+                primary=self.sites.get(A),
+            )
         skew = rng.choice((0.0, -1.0, 1.0)) * CLOCKS_APART_S
         self.sites[B].clocks_off_ns = int(skew * 1e9)
         self.network = network

@@ -14,9 +14,18 @@ from tests.sim.run import Options, run_seed
 
 WORK_S = 8.0
 FAULTS = (
-    "kill", "power", "power_metas", "split", "hand_over", "client_freeze", "client_cut",
-    "disk_lost", "storage_out", "leave", "collect",
-)  # fmt: skip
+    "kill",
+    "power",
+    "power_metas",
+    "split",
+    "hand_over",
+    "client_freeze",
+    "client_cut",
+    "disk_lost",
+    "storage_out",
+    "leave",
+    "collect",
+)
 
 
 async def split_groups(nemesis: Nemesis, _rng: random.Random, _length: float) -> None:

@@ -41,8 +41,11 @@ def first_seed():
     """Return a seed derived from the commit hash."""
     result = subprocess.run(
         ["git", "rev-parse", "HEAD"],
-        capture_output=True, text=True, timeout=60, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
     return int(result.stdout[:8] or "1", 16)
 
 

@@ -21,9 +21,11 @@ def stored(version, **fields):
     response = version.module("cfs.core.api.meta").OpResult(attrs=(record.attr(7),))
     codec = version.module("cfs.core.meta.sessions").ANSWER
     return [
-        records.INODE.encode(record, 1), codec.encode(response, 1),
-        root.encode(root.Counters()), root.encode(root.SettingsRecord()),
-    ]  # fmt: skip
+        records.INODE.encode(record, 1),
+        codec.encode(response, 1),
+        root.encode(root.Counters()),
+        root.encode(root.SettingsRecord()),
+    ]
 
 
 def test_records_without_new_fields_encode_identically():
@@ -32,8 +34,9 @@ def test_records_without_new_fields_encode_identically():
 
 def test_a_new_field_is_stored_and_only_the_next_version_reads_it():
     new = stored(NEXT, label=7)[0]
-    read = {version.name: version.module("cfs.core.meta.records").INODE.decode(new)
-            for version in ALL}  # fmt: skip
+    read = {
+        version.name: version.module("cfs.core.meta.records").INODE.decode(new) for version in ALL
+    }
     assert read["next"].label == 7
     assert not hasattr(read["this"], "label")
 

@@ -205,10 +205,17 @@ async def maintenance(scene: Scene) -> None:
 async def second_site(scene: Scene) -> None:
     await evicted(scene, "/a", "/b")
     first = scene.cluster
-    other = Scene(Cluster(
-        seed="b", shape=SMALL, clock=first.clock, trace=first.trace, name="b.", primary=first,
-        network=first.network,
-    ))  # fmt: skip
+    other = Scene(
+        Cluster(
+            seed="b",
+            shape=SMALL,
+            clock=first.clock,
+            trace=first.trace,
+            name="b.",
+            primary=first,
+            network=first.network,
+        )
+    )
     SimLinks.sites["b."] = other.cluster
     await other.start(first.nursery)
     with pytest.raises(Refused, match="another cluster"):
@@ -225,12 +232,17 @@ SCENARIOS = {
     **{
         scenario.__name__: scenario
         for scenario in (
-            cold_hot_and_pinned, watermarks, failing_bucket, lost_objects, drain_and_repair,
-            maintenance, second_site,
+            cold_hot_and_pinned,
+            watermarks,
+            failing_bucket,
+            lost_objects,
+            drain_and_repair,
+            maintenance,
+            second_site,
         )
     },
     **{f"crash_{v}": partial(crash_at_every_step, victims=v) for v in ("node", "leader", "all")},
-}  # fmt: skip
+}
 SHAPES = {
     "watermarks": dataclasses.replace(SMALL, capacity=16 * MIB),
     "crash_leader": dataclasses.replace(SMALL, metas=3),
@@ -240,9 +252,12 @@ SHAPES = {
 def run_scenario(name: str, seed: int, *, show: bool) -> None:
     async def main(clock: Any) -> None:
         cluster = Cluster(
-            seed=f"tier{seed}", shape=SHAPES.get(name, SMALL), clock=clock,
-            trace=tracing(clock, show=show), name="a." * (name == "second_site"),
-        )  # fmt: skip
+            seed=f"tier{seed}",
+            shape=SHAPES.get(name, SMALL),
+            clock=clock,
+            trace=tracing(clock, show=show),
+            name="a." * (name == "second_site"),
+        )
         SimLinks.sites = {cluster.name: cluster}
         scene = Scene(cluster)
         async with trio.open_nursery() as nursery:

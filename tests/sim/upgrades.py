@@ -119,9 +119,10 @@ class Upgrades:
         for _ in range(rng.randrange(1, 4)):
             await trio.sleep(0.4 * rng.random())
             leading = [
-                machine for machine in self._cluster.metas()
+                machine
+                for machine in self._cluster.metas()
                 if machine.node and any(g.is_leader for g in machine.node.host.groups.values())
-            ]  # fmt: skip
+            ]
             if leading:
                 rng.choice(leading).kill()
 

@@ -41,14 +41,29 @@ READS_PER_SECOND = 6.0
 HELD_S = 6.0
 """The longest that the simulated workload holds a file lock: over the session timeout."""
 END = (1 << 63) - 1
-EXPECTED = frozenset({
-    errno.ENOENT, errno.EEXIST, errno.ENOTDIR, errno.EISDIR, errno.ENOTEMPTY, errno.EINVAL,
-    errno.EPERM,
-})  # fmt: skip
+EXPECTED = frozenset(
+    {
+        errno.ENOENT,
+        errno.EEXIST,
+        errno.ENOTDIR,
+        errno.EISDIR,
+        errno.ENOTEMPTY,
+        errno.EINVAL,
+        errno.EPERM,
+    }
+)
 TREE_OPS = {
-    "create": 6, "mkdir": 3, "symlink": 1, "unlink": 4, "rmdir": 2, "rename": 6, "link": 2,
-    "lookup": 7, "list": 3, "syncdir": 1,
-}  # fmt: skip
+    "create": 6,
+    "mkdir": 3,
+    "symlink": 1,
+    "unlink": 4,
+    "rmdir": 2,
+    "rename": 6,
+    "link": 2,
+    "lookup": 7,
+    "list": 3,
+    "syncdir": 1,
+}
 ON_PRESENT = frozenset({"unlink", "rename", "rmdir", "lookup"})
 FILE_OPS = {"write": 5, "append": 2, "truncate": 1, "read": 6, "sync": 2}
 BUSY_BYTES = 200_000
@@ -373,8 +388,9 @@ class Worker:
             parent, name = self.rng.choice(present)
         match kind:
             case "create":
-                await self._create(kind, parent, name, lambda: files.mknod(
-                    parent, name, stat.S_IFREG | 0o644))  # fmt: skip
+                await self._create(
+                    kind, parent, name, lambda: files.mknod(parent, name, stat.S_IFREG | 0o644)
+                )
             case "mkdir":
                 op = await self._create(
                     kind, parent, name, lambda: files.mkdir(parent, name, 0o755)
@@ -388,8 +404,12 @@ class Worker:
                 await self.perform("tree", kind, (parent, name), lambda: remove(parent, name))
             case "rename":
                 to, new = self._target(parent), self._name()
-                await self.perform("tree", kind, (parent, name, to, new),
-                               lambda: files.rename(parent, name, to, new))  # fmt: skip
+                await self.perform(
+                    "tree",
+                    kind,
+                    (parent, name, to, new),
+                    lambda: files.rename(parent, name, to, new),
+                )
             case "link":
                 await self._link(parent, name)
             case "lookup":

@@ -118,8 +118,10 @@ def _print_findings(soak: Soak) -> None:
     """Print the leaks, slowdowns and violations."""
     for growth in growths(soak.samples):
         if growth.too_much:
-            print(f"GREW {growth.process}: {growth.metric} from {growth.early} to {growth.late} "
-                  f"in {growth.life_s / 60:.0f} minutes")  # fmt: skip
+            print(
+                f"GREW {growth.process}: {growth.metric} from {growth.early} to {growth.late} "
+                f"in {growth.life_s / 60:.0f} minutes"
+            )
     for pace in latency_trends(soak.latencies, soak.seconds):
         if pace.too_slow:
             print(f"SLOWER {pace.kind}: median {pace.early:.4f} s, later {pace.late:.4f} s")

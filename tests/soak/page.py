@@ -137,8 +137,11 @@ def _pace_table(soak: Soak) -> str:
     rows = []
     for pace in latency_trends(soak.latencies, soak.seconds):
         overall = [soak.latencies.between(pace.kind, 0, soak.seconds + 1, s) for s in (0.5, 0.99)]
-        cells = (pace.kind, str(soak.latencies.count(pace.kind)),
-                 *(format_seconds(s or 0) for s in (*overall, pace.early, pace.late)))  # fmt: skip
+        cells = (
+            pace.kind,
+            str(soak.latencies.count(pace.kind)),
+            *(format_seconds(s or 0) for s in (*overall, pace.early, pace.late)),
+        )
         rows.append((cells, pace.too_slow))
     names = ("operation", "count", "median", "p99", "early median", "late median")
     return _table(names, rows)

@@ -15,9 +15,20 @@ elif not Path("/dev/fuse").exists():
     REASON = "needs /dev/fuse"
 
 TOGETHER = (
-    "bindings", "locks", "permissions", "programs", "races", "remount", "two_mounts",
-    "workloads", "s3", "signals", "umount", "chattr", "credentials",
-)  # fmt: skip
+    "bindings",
+    "locks",
+    "permissions",
+    "programs",
+    "races",
+    "remount",
+    "two_mounts",
+    "workloads",
+    "s3",
+    "signals",
+    "umount",
+    "chattr",
+    "credentials",
+)
 """Test modules that leave the cluster's setup unchanged, and so run last on a shared cluster.
 
 None of them revokes members or rotates the volume key.

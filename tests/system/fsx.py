@@ -21,10 +21,22 @@ from pathlib import Path
 SIZE_MAX = 3 << 20
 LENGTHS = (1, 7, 511, 4096, 4097, 20_000, 65_536, 300_000)
 CALLS = {
-    "write": 30, "append": 10, "read": 25, "map_read": 6, "map_write": 6, "truncate": 8,
-    "cut_and_grow": 3, "punch": 5, "zero": 4, "allocate": 3, "copy": 6, "reopen": 6, "sync": 4,
-    "second_write": 5, "compare": 3,
-}  # fmt: skip
+    "write": 30,
+    "append": 10,
+    "read": 25,
+    "map_read": 6,
+    "map_write": 6,
+    "truncate": 8,
+    "cut_and_grow": 3,
+    "punch": 5,
+    "zero": 4,
+    "allocate": 3,
+    "copy": 6,
+    "reopen": 6,
+    "sync": 4,
+    "second_write": 5,
+    "compare": 3,
+}
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16
 _LIBC = ctypes.CDLL(None, use_errno=True)
 

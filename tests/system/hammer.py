@@ -143,25 +143,31 @@ class Hammer:
 
     def do_attributes(self):
         name, allowed = self.name()
-        label, more, *call = self.rng.choice((
-            ("stat", (), os.stat, name),
-            ("chmod", (), os.chmod, name, 0o755),
-            ("chown", (), os.chown, name, 0, self.rng.randrange(2)),
-            ("utime", (), os.utime, name),
-            ("truncate", {EISDIR}, os.truncate, name, self.rng.choice((0, 50))),
-            ("setxattr", (), os.setxattr, name, "user.x", b"value"),
-            ("getxattr", {ENODATA}, os.getxattr, name, "user.x"),
-            ("listxattr", (), os.listxattr, name),
-            ("removexattr", {ENODATA}, os.removexattr, name, "user.x"),
-        ))  # fmt: skip
+        label, more, *call = self.rng.choice(
+            (
+                ("stat", (), os.stat, name),
+                ("chmod", (), os.chmod, name, 0o755),
+                ("chown", (), os.chown, name, 0, self.rng.randrange(2)),
+                ("utime", (), os.utime, name),
+                ("truncate", {EISDIR}, os.truncate, name, self.rng.choice((0, 50))),
+                ("setxattr", (), os.setxattr, name, "user.x", b"value"),
+                ("getxattr", {ENODATA}, os.getxattr, name, "user.x"),
+                ("listxattr", (), os.listxattr, name),
+                ("removexattr", {ENODATA}, os.removexattr, name, "user.x"),
+            )
+        )
         self.call(label, {*allowed, *more}, *call)
 
     def do_directory(self):
         name = self.rng.choice(("d", "d", "e", "d/e"))
-        label, more, function = self.rng.choice((
-            ("mkdir", {EEXIST}, os.mkdir), ("mkdir", {EEXIST}, os.mkdir),
-            ("rmdir", {ENOTEMPTY}, os.rmdir), ("listdir", (), os.listdir),
-        ))  # fmt: skip
+        label, more, function = self.rng.choice(
+            (
+                ("mkdir", {EEXIST}, os.mkdir),
+                ("mkdir", {EEXIST}, os.mkdir),
+                ("rmdir", {ENOTEMPTY}, os.rmdir),
+                ("listdir", (), os.listdir),
+            )
+        )
         self.call(label, {*PATH, *more}, function, name)
 
     def do_bystander(self):
@@ -174,10 +180,17 @@ class Hammer:
 
     def run(self, seconds):
         weights = {
-            self.do_create: 5, self.do_open: 3, self.do_path: 3, self.do_unlink: 4,
-            self.do_rename: 3, self.do_replace: 2, self.do_link: 2, self.do_attributes: 5,
-            self.do_directory: 3, self.do_bystander: 2,
-        }  # fmt: skip
+            self.do_create: 5,
+            self.do_open: 3,
+            self.do_path: 3,
+            self.do_unlink: 4,
+            self.do_rename: 3,
+            self.do_replace: 2,
+            self.do_link: 2,
+            self.do_attributes: 5,
+            self.do_directory: 3,
+            self.do_bystander: 2,
+        }
         end = time.monotonic() + seconds
         self.do_bystander()
         for _ in range(CALLS_MAX):

@@ -23,9 +23,20 @@ import time
 from pathlib import Path
 
 CALLS = {
-    "create": 20, "write": 30, "rename": 14, "unlink": 8, "mkdir": 6, "rmdir": 2, "link": 6,
-    "symlink": 4, "chmod": 5, "truncate": 6, "fsync": 3, "fsync_directory": 2, "pause": 4,
-}  # fmt: skip
+    "create": 20,
+    "write": 30,
+    "rename": 14,
+    "unlink": 8,
+    "mkdir": 6,
+    "rmdir": 2,
+    "link": 6,
+    "symlink": 4,
+    "chmod": 5,
+    "truncate": 6,
+    "fsync": 3,
+    "fsync_directory": 2,
+    "pause": 4,
+}
 ORDERED_FOR_BYTES = {"rename", "link", "truncate"}
 LENGTHS = (10, 300, 5000, 16_000, 17_000, 120_000)
 SIZE_MAX = 400_000

@@ -41,16 +41,24 @@ class _Entry(Structure):
 
 class _Lock(Structure):
     _fields_ = (
-        ("host", c_char_p), ("file", _Bytes), ("owner", c_char_p), ("pid", c_uint32),
-        ("start", c_uint64), ("length", c_uint64),
-    )  # fmt: skip
+        ("host", c_char_p),
+        ("file", _Bytes),
+        ("owner", c_char_p),
+        ("pid", c_uint32),
+        ("start", c_uint64),
+        ("length", c_uint64),
+    )
 
 
 class _LockArguments(Structure):
     _fields_ = (
-        ("cookie", _Bytes), ("block", c_uint32), ("exclusive", c_uint32), ("lock", _Lock),
-        ("reclaim", c_uint32), ("state", c_int),
-    )  # fmt: skip
+        ("cookie", _Bytes),
+        ("block", c_uint32),
+        ("exclusive", c_uint32),
+        ("lock", _Lock),
+        ("reclaim", c_uint32),
+        ("state", c_int),
+    )
 
 
 class _UnlockArguments(Structure):

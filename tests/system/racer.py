@@ -83,9 +83,15 @@ def attributes(path):
     """Return the attributes that must match on both mounts; st_dev differs per mount."""
     info = path.lstat()
     return (
-        info.st_mode, info.st_ino, info.st_nlink, info.st_uid, info.st_gid, info.st_size,
-        info.st_mtime_ns, info.st_ctime_ns,
-    )  # fmt: skip
+        info.st_mode,
+        info.st_ino,
+        info.st_nlink,
+        info.st_uid,
+        info.st_gid,
+        info.st_size,
+        info.st_mtime_ns,
+        info.st_ctime_ns,
+    )
 
 
 def tree(folder):

@@ -120,13 +120,16 @@ def describe(top, *, directory_times=True):
         names = os.listxattr(path, follow_symlinks=False)
         timed = directory_times or not stat.S_ISDIR(info.st_mode)
         seen[inside] = {
-            "mode": oct(info.st_mode), "owner": (info.st_uid, info.st_gid),
-            "size": info.st_size, "links": info.st_nlink, "device": info.st_rdev,
+            "mode": oct(info.st_mode),
+            "owner": (info.st_uid, info.st_gid),
+            "size": info.st_size,
+            "links": info.st_nlink,
+            "device": info.st_rdev,
             "mtime": info.st_mtime_ns if timed else None,
             "xattrs": {name: os.getxattr(path, name, follow_symlinks=False) for name in names},
             "first name": first_names.setdefault(info.st_ino, inside),
             "content": _content(path, info),
-        }  # fmt: skip
+        }
     return seen
 
 

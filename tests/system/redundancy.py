@@ -50,8 +50,22 @@ def start(cluster, name):
 def add(cluster, name, *, role="storage", domain="", wait=True):
     """Add a node to the cluster and start it."""
     directory = cluster.state / name
-    admin(cluster, "node", "add", name, "--role", role, "--node-dir", directory,
-          "--port", free_port(), "--log-file", "log/node.log", "--domain", domain)  # fmt: skip
+    admin(
+        cluster,
+        "node",
+        "add",
+        name,
+        "--role",
+        role,
+        "--node-dir",
+        directory,
+        "--port",
+        free_port(),
+        "--log-file",
+        "log/node.log",
+        "--domain",
+        domain,
+    )
     (directory / "log").mkdir(exist_ok=True)
     start(cluster, name)
     if wait:

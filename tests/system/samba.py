@@ -35,6 +35,10 @@ def smbclient(host, port, share, commands, *more, login=f"ann%{PASSWORD}", check
 
 def smbclient_words(host, port, share, login):
     return [
-        "smbclient", "--configfile=/dev/null", "--use-kerberos=off", f"--port={port}",
-        f"--user={login}", f"//{host}/{share}",
-    ]  # fmt: skip
+        "smbclient",
+        "--configfile=/dev/null",
+        "--use-kerberos=off",
+        f"--port={port}",
+        f"--user={login}",
+        f"//{host}/{share}",
+    ]

@@ -38,9 +38,12 @@ def cluster(cluster: Cluster):
 def tree(cluster):
     """A directory tree on the mount, with all of its data on the storage nodes."""
     contents = write_tree(
-        cluster.mount / "tree", seed=1, small=full(4000, 250), medium=full(200, 20),
+        cluster.mount / "tree",
+        seed=1,
+        small=full(4000, 250),
+        medium=full(200, 20),
         large_bytes=full(256 << 20, 12 << 20),
-    )  # fmt: skip
+    )
     settle(cluster)
     return contents
 

@@ -24,9 +24,12 @@ def new_pieces(line):
 
 def test_all_metadata_nodes_are_lost_and_restored(cluster, tmp_path):
     tree = write_tree(
-        cluster.mount / "tree", seed=9, small=full(3000, 200), medium=full(50, 5),
+        cluster.mount / "tree",
+        seed=9,
+        small=full(3000, 200),
+        medium=full(50, 5),
         large_bytes=full(64 << 20, 1 << 20),
-    )  # fmt: skip
+    )
     churn = subprocess.Popen([sys.executable, "-c", CHURN, str(cluster.mount / "churn")])
     try:
         until((cluster.mount / "churn").exists, seconds=20, what="the churn began")
@@ -48,9 +51,14 @@ def test_all_metadata_nodes_are_lost_and_restored(cluster, tmp_path):
     for name in metas:
         shutil.rmtree(cluster.state / name)
     cfs_json(
-        "admin", "restore", tmp_path / "bk", "--dir", cluster.state / "meta1",
-        "--log-file", "log/node.log",
-    )  # fmt: skip
+        "admin",
+        "restore",
+        tmp_path / "bk",
+        "--dir",
+        cluster.state / "meta1",
+        "--log-file",
+        "log/node.log",
+    )
     cluster.up()
     cluster.settle(seconds=30 * LENIENT)
     [relinked] = [j["result"] for j in jobs(cluster) if j["kind"] == "relink"]

@@ -162,16 +162,19 @@ def test_peers_without_a_valid_certificate_are_refused_and_counted(cluster, tmp_
 
         for context in strangers:
             assert is_closed_on(address, context, HELLO + frame(method))
-        until(lambda grown=grown: grown("handshake_refused", "handshake_failed") >= len(strangers),
-              seconds=20, what="refused handshakes are counted")  # fmt: skip
+        until(
+            lambda grown=grown: grown("handshake_refused", "handshake_failed") >= len(strangers),
+            seconds=20,
+            what="refused handshakes are counted",
+        )
         # a node learns of the revocation from the next frame of any up-to-date peer
         until(
-            lambda address=address, method=method, grown=grown: is_closed_on(
-                address, gone, HELLO + frame(method)
-            )
-            and grown("connection_revoked"),
-            seconds=20, what="the revoked certificate is refused",
-        )  # fmt: skip
+            lambda address=address, method=method, grown=grown: (
+                is_closed_on(address, gone, HELLO + frame(method)) and grown("connection_revoked")
+            ),
+            seconds=20,
+            what="the revoked certificate is refused",
+        )
 
 
 def expect_counts(cluster, name, before, wanted):
@@ -180,9 +183,10 @@ def expect_counts(cluster, name, before, wanted):
     def counted():
         now = counters_of(cluster, name)
         seen["missing"] = {
-            kind: count - (now.get(kind, 0) - before.get(kind, 0)) for kind, count in wanted.items()
+            kind: count - (now.get(kind, 0) - before.get(kind, 0))
+            for kind, count in wanted.items()
             if now.get(kind, 0) - before.get(kind, 0) < count
-        }  # fmt: skip
+        }
         return not seen["missing"]
 
     until(counted, seconds=20, what=lambda: f"all is counted; missing: {seen['missing']}")
@@ -226,10 +230,17 @@ def test_invalid_configuration_gets_a_specific_error(cluster, tmp_path, line, me
 def test_a_directory_without_node_or_configuration_is_refused(cluster, tmp_path):
     absent = tmp_path / "absent"
     for args in (("serve", "meta"), ("serve", "storage"), ("status",), ("node", "list")):
-        assert_refused(*args, "--dir", absent, code=2 if args[0] != "serve" else 1,
-                       message=str(absent))  # fmt: skip
-    assert_refused("serve", "meta", "--dir", cluster.state / "storage1", code=1,
-                   message="belongs to a storage node")  # fmt: skip
+        assert_refused(
+            *args, "--dir", absent, code=2 if args[0] != "serve" else 1, message=str(absent)
+        )
+    assert_refused(
+        "serve",
+        "meta",
+        "--dir",
+        cluster.state / "storage1",
+        code=1,
+        message="belongs to a storage node",
+    )
     assert_refused("mount", "--dir", absent, tmp_path, code=2, message=str(absent))
 
 
@@ -285,8 +296,19 @@ def test_used_expired_and_garbled_tokens_are_refused(cluster, tmp_path):
 
     def refused(token, message, *options):
         directory = tmp_path / f"node-{next(numbers)}"
-        assert_refused("node", "join", "--token", token, "--dir", directory, "--name",
-                       directory.name, *options, code=1, message=message)  # fmt: skip
+        assert_refused(
+            "node",
+            "join",
+            "--token",
+            token,
+            "--dir",
+            directory,
+            "--name",
+            directory.name,
+            *options,
+            code=1,
+            message=message,
+        )
 
     used = token_for(admin, "client")
     cfs("node", "join", "--token", used, "--dir", tmp_path / "first", "--name", "first")
@@ -302,37 +324,89 @@ def test_used_expired_and_garbled_tokens_are_refused(cluster, tmp_path):
     refused("nonsense", "not a token")
     refused(fresh, "for the role client", "--role", "storage")
     assert_refused("node", "token", "--dir", admin, "--role", "king", code=1, message="king")
-    assert_refused("node", "token", "--dir", cluster.state / "client", "--role", "admin", code=1,
-                   message="may not")  # fmt: skip
+    assert_refused(
+        "node",
+        "token",
+        "--dir",
+        cluster.state / "client",
+        "--role",
+        "admin",
+        code=1,
+        message="may not",
+    )
 
 
 def test_a_recovered_administrator_cannot_reuse_a_member_name(cluster, tmp_path):
     admin = tmp_path / "admin"
     cfs("node", "recover-admin", "--dir", cluster.state / "meta1", "--admin", admin)
     token = token_for(admin, "client")
-    assert_refused("node", "join", "--token", token, "--dir", tmp_path / "c", "--name", "client",
-                   code=1, message="cfs node revoke --name client")  # fmt: skip
-    assert_refused("node", "recover-admin", "--dir", cluster.state / "storage1", "--admin",
-                   tmp_path / "thief", code=1, message="not a metadata node")  # fmt: skip
+    assert_refused(
+        "node",
+        "join",
+        "--token",
+        token,
+        "--dir",
+        tmp_path / "c",
+        "--name",
+        "client",
+        code=1,
+        message="cfs node revoke --name client",
+    )
+    assert_refused(
+        "node",
+        "recover-admin",
+        "--dir",
+        cluster.state / "storage1",
+        "--admin",
+        tmp_path / "thief",
+        code=1,
+        message="not a metadata node",
+    )
 
 
 def test_a_disk_of_another_cluster_is_refused(cluster, tmp_path):
     port = free_port()
     other = tmp_path / "other"
-    cfs("cluster", "init", "--dir", other, "--host", "127.0.0.1", "--port", port, "--admin",
-        tmp_path / "admin", "--name", "other")  # fmt: skip
+    cfs(
+        "cluster",
+        "init",
+        "--dir",
+        other,
+        "--host",
+        "127.0.0.1",
+        "--port",
+        port,
+        "--admin",
+        tmp_path / "admin",
+        "--name",
+        "other",
+    )
     args = [sys.executable, "-m", "cfs.cli.main", "serve", "meta", "--dir", str(other)]
     with Path(tmp_path / "output").open("w") as output:
         meta = subprocess.Popen(args, stdout=output, stderr=output)
     try:
-        until(lambda: cfs("status", "--dir", tmp_path / "admin", check=False).returncode == 0,
-              seconds=60, what="the other cluster answers")  # fmt: skip
+        until(
+            lambda: cfs("status", "--dir", tmp_path / "admin", check=False).returncode == 0,
+            seconds=60,
+            what="the other cluster answers",
+        )
         disk = cluster.state / "storage3" / "disk"
         node = tmp_path / "node"
         token = token_for(tmp_path / "admin", "storage")
         address = ("--host", "127.0.0.1", "--port", free_port())
-        cfs("node", "join", "--token", token, "--dir", node, "--name", "thief", *address,
-            "--disk", disk)  # fmt: skip
+        cfs(
+            "node",
+            "join",
+            "--token",
+            token,
+            "--dir",
+            node,
+            "--name",
+            "thief",
+            *address,
+            "--disk",
+            disk,
+        )
         assert_refused("serve", "storage", "--dir", node, code=1, message=str(disk))
         stop(cluster, "storage3")
         assert_refused("serve", "storage", "--dir", node, code=1, message="belongs to node")
@@ -366,8 +440,11 @@ def test_the_ca_is_rotated_while_files_are_in_use(cluster, tmp_path):
         context.verify_mode = ssl.CERT_NONE  # the old CA cannot verify the server either
         assert is_closed_on(address, context, HELLO + frame("root.map"))
         until(
-            lambda name=name, counted=counted: counters_of(cluster, name)["handshake_refused"]
-            > counted.get("handshake_refused", 0),
-            seconds=20, what="the old certificate is refused",
-        )  # fmt: skip
+            lambda name=name, counted=counted: (
+                counters_of(cluster, name)["handshake_refused"]
+                > counted.get("handshake_refused", 0)
+            ),
+            seconds=20,
+            what="the old certificate is refused",
+        )
     (cluster.mount / "after").unlink()

@@ -28,9 +28,12 @@ def chaos(seed):
     args = ["mixed", "--seconds", str(SECONDS), "--seed", str(seed)]
     process = subprocess.Popen(
         [sys.executable, "-m", "tests.chaos", *args],
-        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=ROOT,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        cwd=ROOT,
         start_new_session=True,
-    )  # fmt: skip
+    )
     try:
         output, _ = process.communicate(timeout=TIMEOUT_S)
     except subprocess.TimeoutExpired:

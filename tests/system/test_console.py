@@ -320,12 +320,28 @@ def test_schemathesis_finds_no_server_error(tmp_path):
         api = connect(cluster)
         checks = "not_a_server_error,status_code_conformance,response_schema_conformance"
         done = run(
-            Path(sys.prefix, "clients/bin/schemathesis"), "run", f"{api.url}/openapi.json",
-            "--header", f"Authorization: Bearer {api.token}", "--checks", checks,
-            "--phases", "coverage,fuzzing", "--max-examples", 25, "--seed", 1,
-            "--exclude-path-regex", "/revoke$",  # it would revoke its own token
-            "--request-timeout", 120, "--suppress-health-check", "all", cwd=tmp_path, timeout=1800,
-        )  # fmt: skip
+            Path(sys.prefix, "clients/bin/schemathesis"),
+            "run",
+            f"{api.url}/openapi.json",
+            "--header",
+            f"Authorization: Bearer {api.token}",
+            "--checks",
+            checks,
+            "--phases",
+            "coverage,fuzzing",
+            "--max-examples",
+            25,
+            "--seed",
+            1,
+            "--exclude-path-regex",
+            "/revoke$",  # it would revoke its own token
+            "--request-timeout",
+            120,
+            "--suppress-health-check",
+            "all",
+            cwd=tmp_path,
+            timeout=1800,
+        )
         print(done.stdout)
         assert api.get("/audit/verification")["intact"]
 

@@ -148,8 +148,9 @@ def unmount(directory: Path) -> None:
     """Unmount the disk of a killed node, whose last thread may still be syncing."""
     until(
         lambda: not run("umount", directory, check=False).returncode,
-        seconds=30, what=f"{directory} is busy",
-    )  # fmt: skip
+        seconds=30,
+        what=f"{directory} is busy",
+    )
 
 
 def cut_power(directory):

@@ -29,15 +29,31 @@ chown -R {owner}:{team} .. && chmod 600 private && chmod 6777 setid && chmod 266
 setfattr -n trusted.a -v 1 mode
 """
 COMMANDS = (
-    "cat home/f", "ls home", "touch home/new", "touch team/new", "mkdir team/sub",
-    "cat open/private", "echo x >> open/private", "truncate -s 5 open/private",
-    "setfattr -n user.a -v 1 open/private", "chmod 2755 open/mode",
-    "chown 7 open/owner", "chgrp 8 open/group", "touch -d @5 open/times",
-    "setfacl -m u:9:r open/acl", "setfacl -m u:9:rx project", "echo x >> open/setid",
-    "echo x >> open/marked", "truncate -s 5 open/cut", "rm -f tmp/f", "mv tmp/g tmp/h",
-    "mknod open/device c 1 3", "getfattr -m - open/mode | grep trusted",
-    "touch project/mine && chmod 2755 project/mine", "install -m 4755 -o 7 /dev/null open/suid",
-)  # fmt: skip
+    "cat home/f",
+    "ls home",
+    "touch home/new",
+    "touch team/new",
+    "mkdir team/sub",
+    "cat open/private",
+    "echo x >> open/private",
+    "truncate -s 5 open/private",
+    "setfattr -n user.a -v 1 open/private",
+    "chmod 2755 open/mode",
+    "chown 7 open/owner",
+    "chgrp 8 open/group",
+    "touch -d @5 open/times",
+    "setfacl -m u:9:r open/acl",
+    "setfacl -m u:9:rx project",
+    "echo x >> open/setid",
+    "echo x >> open/marked",
+    "truncate -s 5 open/cut",
+    "rm -f tmp/f",
+    "mv tmp/g tmp/h",
+    "mknod open/device c 1 3",
+    "getfattr -m - open/mode | grep trusted",
+    "touch project/mine && chmod 2755 project/mine",
+    "install -m 4755 -o 7 /dev/null open/suid",
+)
 
 
 def user(*capabilities, groups=()):

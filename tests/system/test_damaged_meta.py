@@ -17,9 +17,12 @@ VICTIM = "meta2"
 def tree(cluster):
     """A directory tree of test files on the mount."""
     return write_tree(
-        cluster.mount / "tree", seed=6, small=full(2000, 150), medium=full(50, 4),
+        cluster.mount / "tree",
+        seed=6,
+        small=full(2000, 150),
+        medium=full(50, 4),
         large_bytes=full(32 << 20, 1 << 20),
-    )  # fmt: skip
+    )
 
 
 def wait_for_replicas(cluster):

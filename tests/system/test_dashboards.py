@@ -45,10 +45,19 @@ def start_with_history(site, clock):
         (clock / "next").symlink_to(str(hours_ago))
         (clock / "next").rename(clock / "hours")
         run(
-            sys.executable, "-m", "cfs.cli.main", "up", "--state", site.state, "--metrics",
-            "--mount", site.mount, "--no-trial", *options,
+            sys.executable,
+            "-m",
+            "cfs.cli.main",
+            "up",
+            "--state",
+            site.state,
+            "--metrics",
+            "--mount",
+            site.mount,
+            "--no-trial",
+            *options,
             env=os.environ | {"PYTHONPATH": str(clock)},
-        )  # fmt: skip
+        )
 
     def restart(hours_ago, *options):  # a new leader takes its sample at once
         site.kill("meta1")

@@ -116,9 +116,12 @@ def test_inconsistencies_are_reported_and_repaired(cluster):
     for path, key, edit in (
         (counted, keys.inode(inos[counted]), with_links(7)),
         (gone, keys.inode(inos[gone]), lambda _old: None),
-        (unnamed.parent, keys.entries(inos[unnamed.parent], keys.name_hash(b"f4")),
-         without_name(b"f4")),
-    ):  # fmt: skip
+        (
+            unnamed.parent,
+            keys.entries(inos[unnamed.parent], keys.name_hash(b"f4")),
+            without_name(b"f4"),
+        ),
+    ):
         group = group_of(shard_of(Ino(inos[path])))
         changes.setdefault(group, {})[key] = edit
     limited = changes.setdefault(group_of(shard_of(Ino(top))), {})

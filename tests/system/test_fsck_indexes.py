@@ -22,9 +22,12 @@ OPTIONS = (*SMALL, "--shards", 1, "--newest-level")
 def listed(cluster):
     key = json.loads((cluster.state / "admin" / "s3-key.json").read_text())
     s3 = boto3.client(
-        "s3", endpoint_url=key["address"], region_name="us-east-1",
-        aws_access_key_id=key["access"], aws_secret_access_key=key["secret"],
-    )  # fmt: skip
+        "s3",
+        endpoint_url=key["address"],
+        region_name="us-east-1",
+        aws_access_key_id=key["access"],
+        aws_secret_access_key=key["secret"],
+    )
     return [item["Key"] for item in s3.list_objects_v2(Bucket="bucket", MaxKeys=2)["Contents"]]
 
 

@@ -197,9 +197,12 @@ def own_gateway(directory):
 def test_a_lost_cluster_is_restored_from_a_bucket_under_object_lock(tmp_path, server):
     with server(tmp_path / "s3") as service:
         s3 = boto3.client(
-            "s3", endpoint_url=service.endpoint, region_name="us-east-1",
-            aws_access_key_id=service.key_id, aws_secret_access_key=service.secret,
-        )  # fmt: skip
+            "s3",
+            endpoint_url=service.endpoint,
+            region_name="us-east-1",
+            aws_access_key_id=service.key_id,
+            aws_secret_access_key=service.secret,
+        )
         s3.create_bucket(Bucket="locked", ObjectLockEnabledForBucket=True)
         rule = {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 1}}
         s3.put_object_lock_configuration(
@@ -273,8 +276,9 @@ def test_schedules_and_key_rotations(tmp_path):
         backup(old, "schedule", *place, "--every", "1m", "--keep", "last=1")
         until(
             lambda: any(job["result"].get("removed") for job in jobs(old)),
-            seconds=WAIT_S, what="a backup with the new credentials, and a prune",
-        )  # fmt: skip
+            seconds=WAIT_S,
+            what="a backup with the new credentials, and a prune",
+        )
         backup(old, "schedule", DEST, "--every", "none", "--max-age", "1s")
         until(lambda: "no good backup" in str(old.status()), seconds=WAIT_S, what="it is stale")
 

@@ -258,8 +258,9 @@ def test_with_all_metadata_disks_full_writes_are_refused_and_deletions_work(tmp_
         assert until(add_files, seconds=10 * LENIENT, what="a write is refused") < 1 * LENIENT
         until(
             lambda: any("meta1 is full" in problem for problem in instance.status()["problems"]),
-            seconds=10 * LENIENT, what="the status names the disk",
-        )  # fmt: skip
+            seconds=10 * LENIENT,
+            what="the status names the disk",
+        )
         for _ in range(25):
             accepted.pop(0).unlink()
             image.fill()  # the other program takes whatever becomes free

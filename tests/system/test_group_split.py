@@ -28,13 +28,15 @@ def test_a_split_needs_level_five_and_keeps_the_data(tmp_path):
         assert "feature level 5" in admin(cluster, "groups", "set", 6, check=False).stderr
         until(
             lambda: admin(cluster, "upgrade", "finish", check=False).returncode == 0,
-            seconds=WAIT_S, what="the level is raised",
-        )  # fmt: skip
+            seconds=WAIT_S,
+            what="the level is raised",
+        )
         assert "multiple of 2" in admin(cluster, "groups", "set", 5, check=False).stderr
         until(
             lambda: admin(cluster, "groups", "set", 6, "--json", check=False).returncode == 0,
-            seconds=WAIT_S, what=lambda: jobs(cluster),
-        )  # fmt: skip
+            seconds=WAIT_S,
+            what=lambda: jobs(cluster),
+        )
         assert "placement groups  6 " in admin(cluster, "groups", "show").stdout
         remount(cluster)
         assert_same(tree, cluster.mount)
@@ -66,9 +68,16 @@ def test_growth_under_load_and_a_restore_from_before_it(tmp_path):
         stop(cluster, "meta1")
         shutil.rmtree(cluster.state / "meta1")
         cfs_json(
-            "admin", "restore", tmp_path / "backup", "--dir", cluster.state / "meta1",
-            "--map-from", cluster.state / "storage5", "--log-file", "log/node.log",
-        )  # fmt: skip
+            "admin",
+            "restore",
+            tmp_path / "backup",
+            "--dir",
+            cluster.state / "meta1",
+            "--map-from",
+            cluster.state / "storage5",
+            "--log-file",
+            "log/node.log",
+        )
         cluster.up()
         cluster.settle(seconds=WAIT_S)
         assert groups(cluster)["groups"] == 512
@@ -95,8 +104,9 @@ def grow(cluster, meanwhile):
     rebalance = ("rebalance", "--max-rate", "none")
     until(
         lambda: "nothing moves" in admin(cluster, *rebalance, check=False, timeout=WAIT_S).stdout,
-        seconds=WAIT_S, what=lambda: jobs(cluster),
-    )  # fmt: skip
+        seconds=WAIT_S,
+        what=lambda: jobs(cluster),
+    )
 
 
 def assert_clean(cluster):

@@ -53,8 +53,9 @@ rm ${1}1/a/b/file
 def split(cluster, count):
     until(
         lambda: not admin(cluster, "admin", "groups", "set", count, check=False).returncode,
-        seconds=WAIT_S, what=lambda: groups(cluster),
-    )  # fmt: skip
+        seconds=WAIT_S,
+        what=lambda: groups(cluster),
+    )
 
 
 def add_storage(cluster, name):
@@ -65,8 +66,9 @@ def add_storage(cluster, name):
 def wait_for_jobs(cluster, kind):
     until(
         lambda: jobs(cluster, kind) and all(job["state"] == "done" for job in jobs(cluster)),
-        seconds=WAIT_S, what=lambda: jobs(cluster),
-    )  # fmt: skip
+        seconds=WAIT_S,
+        what=lambda: jobs(cluster),
+    )
 
 
 def listed(cluster, key):

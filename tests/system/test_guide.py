@@ -74,9 +74,26 @@ class Machine:
         stand_in = files / "upper/usr/local/sbin/systemctl"
         stand_in.write_text(SYSTEMCTL)
         stand_in.chmod(0o755)
-        args = ["setpriv", "--pdeathsig", "KILL", *inside, "unshare", "--mount", "--propagation",
-                 "private", "--pid", "--fork", "--kill-child",
-                 "sh", "-c", BEGIN, "sh", files, lower, package]  # fmt: skip
+        args = [
+            "setpriv",
+            "--pdeathsig",
+            "KILL",
+            *inside,
+            "unshare",
+            "--mount",
+            "--propagation",
+            "private",
+            "--pid",
+            "--fork",
+            "--kill-child",
+            "sh",
+            "-c",
+            BEGIN,
+            "sh",
+            files,
+            lower,
+            package,
+        ]
         self._first = subprocess.Popen(
             list(map(str, args)), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
         )
@@ -89,9 +106,13 @@ class Machine:
         """Run a command from the installation guide with input `stdin`, and return its output."""
         done = subprocess.run(
             ["nsenter", "-t", self._pid, "-m", "-n", "-p", "-r", "-w", "sh", "-c", line],
-            input=stdin, capture_output=True, text=True, timeout=TIMEOUT_S, check=False,
+            input=stdin,
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_S,
+            check=False,
             env=ENVIRONMENT,
-        )  # fmt: skip
+        )
         if UNREACHABLE.search(done.stderr):
             pytest.skip("needs a package index")
         assert not (check and done.returncode), f"{line}\n{done.stdout}{done.stderr}{self._logs()}"
@@ -117,8 +138,17 @@ def build(base):
         shutil.copy(TOP / name, source)
     archive = "from setuptools import build_meta; build_meta.build_sdist('..')"
     sh("env", "-C", source, sys.executable, "-c", archive)
-    sh(sys.executable, "-m", "pip", "wheel", "--no-deps", "--no-build-isolation", "--wheel-dir",
-       package, *base.glob("cfs-*.tar.gz"))  # fmt: skip
+    sh(
+        sys.executable,
+        "-m",
+        "pip",
+        "wheel",
+        "--no-deps",
+        "--no-build-isolation",
+        "--wheel-dir",
+        package,
+        *base.glob("cfs-*.tar.gz"),
+    )
     pins = re.sub(r" \\\n +--hash=\S+", "", (TOP / "requirements.lock").read_text())
     (package / "requirements.lock").write_text(pins)  # with hashes the package would need one, too
     return package
@@ -197,8 +227,9 @@ def test_two_sites_change_roles(installed, tmp_path):
             if line == "cfs site list":  # within a minute, the page says
                 until(
                     lambda: machines["b"].type("cat /cfs/hello", check=False) == "written at a\n",
-                    seconds=60, what=lambda: machines["b"].type("cfs site status", check=False),
-                )  # fmt: skip
+                    seconds=60,
+                    what=lambda: machines["b"].type("cfs site status", check=False),
+                )
             output = machines[name].type(line, output)
         assert output == "written at a\nwritten at b\n"
 

@@ -25,9 +25,17 @@ from tests.system.conftest import running
 GROUPS = 16
 OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 2, "--newest-level")
 HOSTILE = (
-    "<script>alert(1)", "'); DROP VIEW files; --", '"a",b', "two\nlines\r", "=cmd|' C calc'!A0",
-    " @SUM(1)", "\x1b[31m[bold]", "\udcff", "%_*{x}$1", "日本語",
-)  # fmt: skip
+    "<script>alert(1)",
+    "'); DROP VIEW files; --",
+    '"a",b',
+    "two\nlines\r",
+    "=cmd|' C calc'!A0",
+    " @SUM(1)",
+    "\x1b[31m[bold]",
+    "\udcff",
+    "%_*{x}$1",
+    "日本語",
+)
 PRICES = """
 currency = "EUR"
 disk_tb_month = 1e6
@@ -124,10 +132,13 @@ def test_rankings_equal_du(tree):
 
 def test_searches_equal_find(tree):
     for ours, theirs in (
-        ("", ""), ("--name *.l[a-o]? --newer 1d", "-name *.l[a-o]? -mtime -1"),
-        ("--type l", "-type l"), ("--user 1001 --group 1001", "-uid 1001"),
-        ("--larger 1M --smaller 1G", "-size +1M -size -1024M"), ("--older 1y", "-mtime +365"),
-    ):  # fmt: skip
+        ("", ""),
+        ("--name *.l[a-o]? --newer 1d", "-name *.l[a-o]? -mtime -1"),
+        ("--type l", "-type l"),
+        ("--user 1001 --group 1001", "-uid 1001"),
+        ("--larger 1M --smaller 1G", "-size +1M -size -1024M"),
+        ("--older 1y", "-mtime +365"),
+    ):
         assert found(tree, "find", *ours.split()) == find(tree, *theirs.split()) != []
     assert found(tree, "stale", "--older", "1y") == ["/old.log"]
     assert "512 B in 1 file" in text(tree, "stale").stdout

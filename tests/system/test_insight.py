@@ -100,9 +100,12 @@ def test_status_and_explain_agree_on_fault_tolerance(cluster):
         cluster.kill(name, signal.SIGSTOP)
     try:
         expect_status(
-            "degraded", 0, 0, "placement groups cannot survive another failure: start storage3",
+            "degraded",
+            0,
+            0,
+            "placement groups cannot survive another failure: start storage3",
             "cannot survive another metadata node failure: start meta3",
-        )  # fmt: skip
+        )
     finally:
         for name in offline:
             cluster.kill(name, signal.SIGCONT)
@@ -134,9 +137,16 @@ def test_no_secret_is_in_a_debug_bundle(cluster, tmp_path):
             data = tar.extractfile(member).read()
             assert not [s for s in secrets if s in data], member.name
     for name in (
-        "status.json", "map.json", "events.json", "settings.json", "top.json", "quotas.json",
-        "meta1/process.json", "meta1/files.json", "meta1/log/node.log",
-    ):  # fmt: skip
+        "status.json",
+        "map.json",
+        "events.json",
+        "settings.json",
+        "top.json",
+        "quotas.json",
+        "meta1/process.json",
+        "meta1/files.json",
+        "meta1/log/node.log",
+    ):
         assert f"cfs-debug/{name}" in names
 
 

@@ -140,10 +140,12 @@ def test_a_deadlock_between_two_mounts_is_detected(files):
     both = [
         subprocess.Popen(
             [sys.executable, "-u", "-c", want, path, str(mine), str(other)],
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
         )
         for path, mine, other in ((files[0], 0, 1), (files[1], 1, 0))
-    ]  # fmt: skip
+    ]
     assert [p.stdout.readline() for p in both] == ["held\n"] * 2
     for process in both:
         process.stdin.write("go\n")

@@ -32,9 +32,17 @@ WRITER = textwrap.dedent("""
     signal.pause()
 """)
 CASES = (
-    "map", "map msync", "map fsync", "map msync later", "map fsync rename", "map rename fsync",
-    "map msync truncate", "truncate map msync", "map unlink", "map msync rename syncdir later",
-)  # fmt: skip
+    "map",
+    "map msync",
+    "map fsync",
+    "map msync later",
+    "map fsync rename",
+    "map rename fsync",
+    "map msync truncate",
+    "truncate map msync",
+    "map unlink",
+    "map msync rename syncdir later",
+)
 
 
 @pytest.mark.parametrize("crash", ["client", "servers", "all"])
@@ -85,8 +93,11 @@ def find_violation(steps, base, *, everything):
     """Describe how the state after a crash is invalid; None if it is allowed."""
     names = {p.name for p in base.iterdir()}
     named = next((s for s in steps if s in ("rename", "unlink")), None)
-    sure = everything or any(s in ("fsync", "syncdir") for s in steps[steps.index(named):]) \
-        if named else False  # fmt: skip
+    sure = (
+        everything or any(s in ("fsync", "syncdir") for s in steps[steps.index(named) :])
+        if named
+        else False
+    )
     before, after = {"file"}, {"rename": {"new"}, "unlink": set()}.get(named, {"file"})
     if names != after and (sure or names != before):
         return f"names {names}"
@@ -114,9 +125,12 @@ def find_violation(steps, base, *, everything):
 def test_a_private_mapping_does_not_change_the_file(cluster):
     path = cluster.mount / "private"
     path.write_bytes(OLD * PAGE)
-    with path.open("r+b") as file, mmap.mmap(
-        file.fileno(), PAGE, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ | mmap.PROT_WRITE
-    ) as mapped:  # fmt: skip
+    with (
+        path.open("r+b") as file,
+        mmap.mmap(
+            file.fileno(), PAGE, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ | mmap.PROT_WRITE
+        ) as mapped,
+    ):
         mapped[:10] = NEW * 10
         mapped.flush()
     assert path.read_bytes() == OLD * PAGE

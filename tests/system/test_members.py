@@ -48,8 +48,9 @@ def works(cluster, name):
 
 def test_an_operation_too_large_for_the_log_does_not_stall_the_shard(cluster):
     value = meta.SetXattr(ino=ROOT_INO, name=b"user.long", value=bytes(8_388_000))
-    link = meta.Create(parent=ROOT_INO, name=b"l", mode=0o120777, uid=0, gid=0,
-                       target=bytes(8_388_000))  # fmt: skip
+    link = meta.Create(
+        parent=ROOT_INO, name=b"l", mode=0o120777, uid=0, gid=0, target=bytes(8_388_000)
+    )
 
     async def scenario(client):
         reply = await client.mutate(0, value)
@@ -105,9 +106,12 @@ def test_only_metadata_nodes_are_trusted_to_answer_root_requests(cluster):
 
         listener = await storage.process.transport.listen("127.0.0.1", 0)
         server = Server(
-            listener=listener, handlers={"root.map": answer}, epoch=lambda: 0,
-            on_epoch=lambda _epoch: None, refused=lambda _serial: False,
-        )  # fmt: skip
+            listener=listener,
+            handlers={"root.map": answer},
+            epoch=lambda: 0,
+            on_epoch=lambda _epoch: None,
+            refused=lambda _serial: False,
+        )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(server.run)
             with pytest.raises(Refused):
@@ -139,8 +143,9 @@ def test_only_its_owner_can_use_a_session(cluster):
         ):
             with pytest.raises(Refused):
                 await reader.shard(0, method, message)
-        message = meta.GetLock(shard=0, session=0, ino=ROOT_INO, owner=6, start=7, end=7,
-                             kind=int(meta.LockKind.WRITE))  # fmt: skip
+        message = meta.GetLock(
+            shard=0, session=0, ino=ROOT_INO, owner=6, start=7, end=7, kind=int(meta.LockKind.WRITE)
+        )
         assert (await owner.shard(0, "meta.getlock", message)).holder.session == session
 
     run_as(scenario, cluster.join("owner"), cluster.join("reads", role="reader"))
@@ -228,8 +233,11 @@ def test_certificates_renewed_during_a_revocation_are_revoked_too(cluster):
     assert "thief" not in cfs("node", "list", "--dir", cluster.state / "admin").stdout
 
     async def still_valid(member):
-        return [identity for identity in issued if not member.process.view.refused(
-            identity.subject.serial)]  # fmt: skip
+        return [
+            identity
+            for identity in issued
+            if not member.process.view.refused(identity.subject.serial)
+        ]
 
     assert run_as(still_valid, cluster.join("looks")) == []
 
@@ -372,12 +380,18 @@ def test_a_false_entry_of_the_dedupe_index_loses_nothing(cluster):
         cipher = await cipher_of(client)
         refs = [
             store.ChunkRef(
-                chunk_id=cipher.chunk_id(piece), segment=b"\1" * 15 + b"%c" % number, data=2,
-                parity=1, segment_length=200_000, at=72, stored=len(piece), raw=len(piece),
+                chunk_id=cipher.chunk_id(piece),
+                segment=b"\1" * 15 + b"%c" % number,
+                data=2,
+                parity=1,
+                segment_length=200_000,
+                at=72,
+                stored=len(piece),
+                raw=len(piece),
                 key_version=cipher.current,
             )
             for number, piece in enumerate(pieces(cipher, content))
-        ]  # fmt: skip
+        ]
         for node in ("storage1", "storage2", "storage3"):
             await client.call(node, "store.publish", store.PublishChunks(refs=tuple(refs)))
         return len(refs)
@@ -399,10 +413,14 @@ def test_a_forged_segment_from_a_storage_node_is_not_used_for_deduplication(clus
 
     async def scenario(storage, client):
         cipher = await cipher_of(client)
-        segment, rows = container.build([
-            EncryptedChunk(cipher.chunk_id(piece), cipher.current, len(piece), bytes(len(piece)))
-            for piece in pieces(cipher, content)
-        ])  # fmt: skip
+        segment, rows = container.build(
+            [
+                EncryptedChunk(
+                    cipher.chunk_id(piece), cipher.current, len(piece), bytes(len(piece))
+                )
+                for piece in pieces(cipher, content)
+            ]
+        )
         cluster_map = storage.process.view.map
         name = b"\2" * 16
         put = store.PutFragment(
@@ -410,11 +428,19 @@ def test_a_forged_segment_from_a_storage_node_is_not_used_for_deduplication(clus
         )
         refs = tuple(
             store.ChunkRef(
-                chunk_id=row.chunk_id, segment=name, data=1, parity=1, segment_length=len(segment),
-                at=row.at, stored=row.stored, raw=row.raw, key_version=row.key_version, proof=proof,
+                chunk_id=row.chunk_id,
+                segment=name,
+                data=1,
+                parity=1,
+                segment_length=len(segment),
+                at=row.at,
+                stored=row.stored,
+                raw=row.raw,
+                key_version=row.key_version,
+                proof=proof,
             )
             for row, proof in zip(rows, itertools.cycle((b"", bytes(16))))
-        )  # fmt: skip
+        )
         for node in cluster_map.nodes:
             if node.role == Role.STORAGE:
                 await storage.call(node.node_id, "store.put", put, segment)

@@ -140,8 +140,9 @@ def sqlite_load(cluster, logs):
         before = acknowledged()
         until(
             lambda: min(map(operator.sub, acknowledged(), before)) >= commits,
-            seconds=WAIT_S, what=acknowledged,
-        )  # fmt: skip
+            seconds=WAIT_S,
+            what=acknowledged,
+        )
 
     try:
         yield progress

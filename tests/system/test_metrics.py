@@ -83,9 +83,11 @@ def prometheus(watched, tmp_path):
         text = (state / name).read_text().replace("5s", "1s")
         (tmp_path / name).write_text(re.sub(r" for: \w+", " for: 1s", text))
     command = [
-        EXECUTABLE.replace("promtool", "prometheus"), f"--config.file={tmp_path / CONFIGURATION}",
-        f"--storage.tsdb.path={tmp_path / 'data'}", f"--web.listen-address={listen}",
-    ]  # fmt: skip
+        EXECUTABLE.replace("promtool", "prometheus"),
+        f"--config.file={tmp_path / CONFIGURATION}",
+        f"--storage.tsdb.path={tmp_path / 'data'}",
+        f"--web.listen-address={listen}",
+    ]
     with (tmp_path / "log").open("w") as log, subprocess.Popen(command, stderr=log) as process:
         yield listen
         process.terminate()

@@ -47,11 +47,14 @@ def test_standard_mount_options_are_applied(cluster, tmp_path):
         cfs("umount", point)
 
 
-@pytest.mark.parametrize(("options", "flags"), [
-    ("rw,_netdev", os.ST_NOSUID | os.ST_NODEV),
-    ("suid,dev", 0),
-    ("suid,dev,nodev", os.ST_NODEV),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("options", "flags"),
+    [
+        ("rw,_netdev", os.ST_NOSUID | os.ST_NODEV),
+        ("suid,dev", 0),
+        ("suid,dev,nodev", os.ST_NODEV),
+    ],
+)
 def test_suid_and_dev_are_off_unless_requested(cluster, tmp_path, options, flags):
     point = tmp_path / "point"
     point.mkdir()

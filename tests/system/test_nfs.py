@@ -466,11 +466,25 @@ def test_a_gateway_uses_the_rpcbind_and_the_groups_of_its_machine(rig, here, tmp
         'timeout 30 sh -c "until rpcinfo -p; do sleep 0.2; done"; exec env "$@"'
     )
     process = spare.host.start(
-        "unshare", "--mount", "--propagation", "private", "sh", "-c", script, "sh",
-        "LD_PRELOAD=libnss_wrapper.so", f"NSS_WRAPPER_PASSWD={tmp_path}/passwd",
-        f"NSS_WRAPPER_GROUP={tmp_path}/group", *CFS, "serve", "gateway", "--nfs", "--dir",
-        spare.log.parent, log=spare.log,
-    )  # fmt: skip
+        "unshare",
+        "--mount",
+        "--propagation",
+        "private",
+        "sh",
+        "-c",
+        script,
+        "sh",
+        "LD_PRELOAD=libnss_wrapper.so",
+        f"NSS_WRAPPER_PASSWD={tmp_path}/passwd",
+        f"NSS_WRAPPER_GROUP={tmp_path}/group",
+        *CFS,
+        "serve",
+        "gateway",
+        "--nfs",
+        "--dir",
+        spare.log.parent,
+        log=spare.log,
+    )
     address, expected = spare.host.address, programs(SERVICE)
     try:
         assert any("nlockmgr" in line for line in expected)

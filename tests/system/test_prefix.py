@@ -45,9 +45,17 @@ class Writer:
         for root in history.ROOTS:
             ((made_by or self.mount) / self.base / root).mkdir(parents=True)
         args = (
-            sys.executable, "-m", "tests.system.history", self.mount / self.base, seed, STEPS,
-            self.log, kill_at, delay_ms, *pids,
-        )  # fmt: skip
+            sys.executable,
+            "-m",
+            "tests.system.history",
+            self.mount / self.base,
+            seed,
+            STEPS,
+            self.log,
+            kill_at,
+            delay_ms,
+            *pids,
+        )
         self._process = subprocess.Popen([str(w) for w in args], stdout=subprocess.PIPE, text=True)
 
     def wait(self):

@@ -25,8 +25,11 @@ def test_a_new_profile_reencodes_stored_data(cluster):
     assert admin(cluster, "profile", "show").stdout.strip() == "2+2"
     load.end()
     cfs("sync", cluster.mount)  # with two of four nodes left nothing is stored
-    until(lambda: all(j["state"] == "done" for j in jobs(cluster)), seconds=240,
-          what=lambda: jobs(cluster))  # fmt: skip
+    until(
+        lambda: all(j["state"] == "done" for j in jobs(cluster)),
+        seconds=240,
+        what=lambda: jobs(cluster),
+    )
     until(lambda: cluster.status()["health"] == "ok", seconds=240, what="the cluster is healthy")
     cluster.kill("storage1")
     cluster.kill("storage3")
@@ -35,8 +38,11 @@ def test_a_new_profile_reencodes_stored_data(cluster):
     load.verify()
     for name in ("storage1", "storage3"):
         start(cluster, name)
-    until(lambda: all(n["state"] == "in" for n in nodes(cluster).values()), seconds=60,
-          what="all nodes are in")  # fmt: skip
+    until(
+        lambda: all(n["state"] == "in" for n in nodes(cluster).values()),
+        seconds=60,
+        what="all nodes are in",
+    )
     load = Load(cluster.mount / "more", seed=10)
     load.start()
     admin(cluster, "profile", "set", "2+1", timeout=300)

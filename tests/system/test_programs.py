@@ -135,9 +135,18 @@ def failing_stressors(directory):
     """Run every file system stressor; return the first error line of each that fails."""
     directory.mkdir()
     args = (
-        "stress-ng", "--class", "filesystem", "--sequential", "1", "--timeout", f"{STRESS_S}s",
-        "--temp-path", directory, "--verify", "--oomable",
-    )  # fmt: skip
+        "stress-ng",
+        "--class",
+        "filesystem",
+        "--sequential",
+        "1",
+        "--timeout",
+        f"{STRESS_S}s",
+        "--temp-path",
+        directory,
+        "--verify",
+        "--oomable",
+    )
     done = run(*args, check=False, timeout=3600, cwd=directory)  # some files stay there
     failed = {}
     for line in (done.stdout + done.stderr).splitlines():

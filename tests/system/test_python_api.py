@@ -219,9 +219,13 @@ def test_errors_are_not_wrapped_in_groups(cluster, tmp_path):
 
 
 class TestFsspec(
-    abstract.AbstractFixtures, abstract.AbstractCopyTests, abstract.AbstractGetTests,
-    abstract.AbstractPutTests, abstract.AbstractOpenTests, abstract.AbstractPipeTests,
-):  # fmt: skip
+    abstract.AbstractFixtures,
+    abstract.AbstractCopyTests,
+    abstract.AbstractGetTests,
+    abstract.AbstractPutTests,
+    abstract.AbstractOpenTests,
+    abstract.AbstractPipeTests,
+):
     """The conformance suite that fsspec ships for its implementations, and additions to it."""
 
     @pytest.fixture(scope="class")

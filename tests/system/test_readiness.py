@@ -90,8 +90,9 @@ def test_preflight_and_the_restore_drill_verify_the_backup_and_the_key(cluster, 
     assert result["verified"] == result["extents"] > 4
     until(
         lambda: "backup" in not_passed(cluster, *options, "--max-backup-age=1s"),
-        seconds=30, what="the backup is too old",
-    )  # fmt: skip
+        seconds=30,
+        what="the backup is too old",
+    )
     assert "exceeds 1 s" in refusal(cluster, "drill", *restore, *shares, "--max-rpo=1s")
     assert "does not decrypt" in refusal(cluster, "drill", *restore, wrong)
     manifest = json.loads(next(backups.glob("manifests/*")).read_text())
@@ -173,6 +174,7 @@ def test_the_site_drill_restores_the_roles_even_when_interrupted(tmp_path):
                 assert process.wait(timeout=300) == 128 + signal.SIGINT
             until(
                 lambda: not run("touch", a.mount / "writable", check=False).returncode,
-                seconds=30, what="site-a is the primary",
-            )  # fmt: skip
+                seconds=30,
+                what="site-a is the primary",
+            )
             assert not (a.mount / ".cfs-drill").exists()

@@ -48,8 +48,11 @@ def test_three_nodes_replace_three_under_load(cluster):
     for name in old[1:]:
         admin(cluster, "node", "drain", name, "--detach")
     start(cluster, leader)
-    until(lambda: {j["state"] for j in jobs(cluster)} == {"done"}, seconds=300,
-          what=lambda: jobs(cluster))  # fmt: skip
+    until(
+        lambda: {j["state"] for j in jobs(cluster)} == {"done"},
+        seconds=300,
+        what=lambda: jobs(cluster),
+    )
     refused = admin(cluster, "node", "drain", new[0], check=False)
     assert refused.returncode == 1
     assert "failure domains" in refused.stderr

@@ -26,8 +26,17 @@ VERIFY = re.findall(r"(?m)^    (.*cosign\.pub.*)$", (TOP / "docs/packages.md").r
 def offline(line, directory, *, check=True):
     path = f"{PROGRAM.parent}:{os.environ['PATH']}"
     environment = {**os.environ, "PATH": path, "COSIGN_PASSWORD": "test"}
-    return run("unshare", "--net", "sh", "-ec", line, cwd=directory, env=environment, check=check,
-               timeout=1200)  # fmt: skip
+    return run(
+        "unshare",
+        "--net",
+        "sh",
+        "-ec",
+        line,
+        cwd=directory,
+        env=environment,
+        check=check,
+        timeout=1200,
+    )
 
 
 @pytest.fixture(scope="module")

@@ -70,8 +70,10 @@ def test_programs_continue_when_the_daemon_is_replaced(client):
     workdir.mkdir()
     holder = subprocess.Popen(
         [sys.executable, "-c", HOLDER, workdir, str(HELD), "0.002"],
-        stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
-    )  # fmt: skip
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    )
     try:
         assert holder.stdout.readline() == "ready\n"
         for _ in range(2):

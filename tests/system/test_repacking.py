@@ -17,9 +17,18 @@ MIB = 1 << 20
 
 def up(cluster):
     cluster.up(
-        "--meta", 1, "--storage", 3, "--profile", "2+1", "--groups", FEW_GROUPS, "--shards", 1,
+        "--meta",
+        1,
+        "--storage",
+        3,
+        "--profile",
+        "2+1",
+        "--groups",
+        FEW_GROUPS,
+        "--shards",
+        1,
         "--newest-level",
-    )  # fmt: skip
+    )
 
 
 def received(cluster):

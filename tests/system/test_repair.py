@@ -120,9 +120,18 @@ def test_a_lost_disk_is_rebuilt(cluster):
 @pytest.mark.acceptance
 def test_thirty_nodes_lose_one_and_recover_under_load(cluster):
     cluster.up(
-        "--meta", 1, "--storage", 30, "--profile", "2+1", "--groups", 128, "--shards", 1,
+        "--meta",
+        1,
+        "--storage",
+        30,
+        "--profile",
+        "2+1",
+        "--groups",
+        128,
+        "--shards",
+        1,
         "--newest-level",
-    )  # fmt: skip
+    )
     tree = write_tree(cluster.mount, seed=4, small=40, medium=40, large_bytes=200 << 20)
     run("sync", "-f", cluster.mount)
     load = Load(cluster.mount / "load", seed=5)

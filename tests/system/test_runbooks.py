@@ -43,8 +43,9 @@ def stop(cluster, *names):
         cluster.kill(name)
     until(
         lambda: not any(processes.running(cluster.state / name) for name in names),
-        seconds=WAIT_S, what=f"{names} exit",
-    )  # fmt: skip
+        seconds=WAIT_S,
+        what=f"{names} exit",
+    )
 
 
 def wait_for_problem(cluster, text):
@@ -159,8 +160,9 @@ def test_set_up_monitoring(tmp_path):
         until(lambda: metric_value(addresses["meta1"], query) == 1, seconds=WAIT_S, what=query)
         until(
             lambda: metric_value(addresses["client"], "cfs_client_silent_seconds") is not None,
-            seconds=WAIT_S, what="the mount's metrics",
-        )  # fmt: skip
+            seconds=WAIT_S,
+            what="the mount's metrics",
+        )
 
 
 @pytest.mark.acceptance

@@ -40,10 +40,14 @@ def key(cluster):
 
 def client(key, address="", verify=None):
     return boto3.client(
-        "s3", endpoint_url=address or key["address"], region_name="us-east-1", verify=verify,
-        aws_access_key_id=key["access"], aws_secret_access_key=key["secret"],
+        "s3",
+        endpoint_url=address or key["address"],
+        region_name="us-east-1",
+        verify=verify,
+        aws_access_key_id=key["access"],
+        aws_secret_access_key=key["secret"],
         config=Config(retries={"total_max_attempts": 1}, read_timeout=600),
-    )  # fmt: skip
+    )
 
 
 @pytest.fixture(scope="module")
@@ -56,9 +60,13 @@ def tree(tmp_path_factory):
     """A local tree with realistic file names and sizes."""
     top = tmp_path_factory.mktemp("tree")
     for name, size in (
-        ("plain", 10), ("empty", 0), ("with blank+plus%", 5000), ("ünïcode/🦊", 3),
-        ("deep/er/and/deeper", 70_000), ("large", 6 * MIB),
-    ):  # fmt: skip
+        ("plain", 10),
+        ("empty", 0),
+        ("with blank+plus%", 5000),
+        ("ünïcode/🦊", 3),
+        ("deep/er/and/deeper", 70_000),
+        ("large", 6 * MIB),
+    ):
         file = top / name
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_bytes(hashlib.shake_128(name.encode()).digest(size))
@@ -73,14 +81,20 @@ def environment(key):
     clean = {k: v for k, v in os.environ.items() if not k.startswith(("AWS_", "RCLONE_"))}
     address = key["address"]
     return clean | {
-        "AWS_ACCESS_KEY_ID": key["access"], "AWS_SECRET_ACCESS_KEY": key["secret"],
-        "AWS_DEFAULT_REGION": "us-east-1", "AWS_EC2_METADATA_DISABLED": "true",
-        "AWS_CONFIG_FILE": "/dev/null", "AWS_SHARED_CREDENTIALS_FILE": "/dev/null",
-        "RCLONE_CONFIG": "/dev/null", "RCLONE_CONFIG_CFS_TYPE": "s3",
-        "RCLONE_CONFIG_CFS_PROVIDER": "Other", "RCLONE_CONFIG_CFS_ENV_AUTH": "true",
-        "RCLONE_CONFIG_CFS_ENDPOINT": address, "RESTIC_PASSWORD": "secret",
+        "AWS_ACCESS_KEY_ID": key["access"],
+        "AWS_SECRET_ACCESS_KEY": key["secret"],
+        "AWS_DEFAULT_REGION": "us-east-1",
+        "AWS_EC2_METADATA_DISABLED": "true",
+        "AWS_CONFIG_FILE": "/dev/null",
+        "AWS_SHARED_CREDENTIALS_FILE": "/dev/null",
+        "RCLONE_CONFIG": "/dev/null",
+        "RCLONE_CONFIG_CFS_TYPE": "s3",
+        "RCLONE_CONFIG_CFS_PROVIDER": "Other",
+        "RCLONE_CONFIG_CFS_ENV_AUTH": "true",
+        "RCLONE_CONFIG_CFS_ENDPOINT": address,
+        "RESTIC_PASSWORD": "secret",
         "RESTIC_REPOSITORY": f"s3:{address}/restic/repository",
-    }  # fmt: skip
+    }
 
 
 def needs(program):
@@ -181,9 +195,13 @@ def test_s3cmd(cluster, s3, key, tree, tmp_path):
     needs("s3cmd")
     host = key["address"].removeprefix("http://")
     options = (
-        "--config=/dev/null", "--no-ssl", f"--access_key={key['access']}",
-        f"--secret_key={key['secret']}", f"--host={host}", f"--host-bucket={host}",
-    )  # fmt: skip
+        "--config=/dev/null",
+        "--no-ssl",
+        f"--access_key={key['access']}",
+        f"--secret_key={key['secret']}",
+        f"--host={host}",
+        f"--host-bucket={host}",
+    )
     run("s3cmd", *options, "mb", "s3://s3cmd")
     run("s3cmd", *options, "sync", f"{tree}/", "s3://s3cmd/")
     same(tree, cluster.mount / "s3cmd")
@@ -309,8 +327,11 @@ def test_a_terminating_gateway_finishes_open_requests(cluster, s3, key, gateway)
     connection = begin_to_put(client(key, address).generate_presigned_url("put_object", where), 200)
     process.terminate()
     with pytest.raises(ConnectionRefusedError):
-        until(lambda: socket.create_connection(("127.0.0.1", connection.port)).close(),
-              seconds=20, what="it still listens")  # fmt: skip
+        until(
+            lambda: socket.create_connection(("127.0.0.1", connection.port)).close(),
+            seconds=20,
+            what="it still listens",
+        )
     connection.send(b"x" * 100)
     assert connection.getresponse().status == 200
     assert process.wait(30) == 0
@@ -344,9 +365,17 @@ def test_gateways_get_brief_audited_certificates_for_allowed_names_only(cluster)
         ):
             expires = ssl.cert_time_to_seconds(secure.getpeercert()["notAfter"])
         refused = cfs(
-            "serve", "gateway", "--dir", cluster.state / "gateway", "--https", "--domain",
-            "console.example", "--s3", f"127.0.0.1:{free_port()}", check=False,
-        )  # fmt: skip
+            "serve",
+            "gateway",
+            "--dir",
+            cluster.state / "gateway",
+            "--https",
+            "--domain",
+            "console.example",
+            "--s3",
+            f"127.0.0.1:{free_port()}",
+            check=False,
+        )
     finally:
         cfs("gateway", "domains", "--any", *admin)
     assert expires <= time.time() + 2 * 86_400
@@ -354,8 +383,9 @@ def test_gateways_get_brief_audited_certificates_for_allowed_names_only(cluster)
     assert "Traceback" not in refused.stderr
     until(
         lambda: "console.example" in cfs("admin", "audit", "--json", *admin).stdout,
-        seconds=60, what="the audit entry",
-    )  # fmt: skip
+        seconds=60,
+        what="the audit entry",
+    )
 
 
 def test_a_locked_object_outlasts_mounts_and_snapshot_restores(cluster, s3) -> None:
@@ -389,10 +419,12 @@ def test_a_private_bucket_opens_to_a_network_behind_a_trusted_proxy(cluster, s3)
     assert (cluster.mount / "proxied").stat().st_mode & 0o777 == 0o700
     assert "private" in cfs("s3", "defaults", "--dir", cluster.state / "admin").stdout
     rule = {
-        "Effect": "Allow", "Principal": "*", "Action": "s3:GetObject",
+        "Effect": "Allow",
+        "Principal": "*",
+        "Action": "s3:GetObject",
         "Resource": "arn:aws:s3:::proxied/*",
         "Condition": {"IpAddress": {"aws:SourceIp": "192.0.2.0/24"}},
-    }  # fmt: skip
+    }
     s3.put_bucket_policy(Bucket="proxied", Policy=json.dumps({"Statement": rule}))
 
     def status(address: str, forwarded: str) -> int:

@@ -33,9 +33,12 @@ def cluster(cluster: Cluster):
 def tree(cluster):
     """A directory tree on the mount, with all of its data on the storage nodes."""
     contents = write_tree(
-        cluster.mount / "tree", seed=4, small=full(2000, 100), medium=full(200, 12),
+        cluster.mount / "tree",
+        seed=4,
+        small=full(2000, 100),
+        medium=full(200, 12),
         large_bytes=full(256 << 20, 8 << 20),
-    )  # fmt: skip
+    )
     settle(cluster)
     return contents
 

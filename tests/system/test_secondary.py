@@ -55,8 +55,9 @@ class Site(Cluster):
     def until_problem(self, text: str) -> None:
         until(
             lambda: any(text in line for line in self.status()["problems"]),
-            seconds=WAIT_S, what=lambda: self.status()["problems"],
-        )  # fmt: skip
+            seconds=WAIT_S,
+            what=lambda: self.status()["problems"],
+        )
 
     def metric(self, name: str) -> float | None:
         targets = json.loads((self.state / TARGETS).read_text())

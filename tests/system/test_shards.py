@@ -193,8 +193,9 @@ def test_a_busy_tree_spreads_over_added_shards_and_nodes(tmp_path):
                 cluster.up("--meta", 4)
                 until(
                     lambda: len({shard_of(path.stat().st_ino) for path in home.iterdir()}) > 2,
-                    seconds=240, what="new directories spread",
-                )  # fmt: skip
+                    seconds=240,
+                    what="new directories spread",
+                )
             finally:
                 done.set()
             busy.result()
@@ -243,8 +244,9 @@ def test_two_sites_agree_on_the_shards_through_failover_and_failback(tmp_path):
             a.up()
             until(
                 lambda: json.loads(admin(a, "site", "status", "--json").stdout)["role"] == "aside",
-                seconds=60, what="the old primary stops",
-            )  # fmt: skip
+                seconds=60,
+                what="the old primary stops",
+            )
             admin(b, "failback", timeout=300)
             until_same(a, b)
             assert unreplicated.read_bytes() == b"u" * 200_000

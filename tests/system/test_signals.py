@@ -34,9 +34,11 @@ os.listdir(sys.argv[1] + "/never listed")
 
 def started(script, directory):
     process = subprocess.Popen(
-        [sys.executable, "-c", script, directory], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+        [sys.executable, "-c", script, directory],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
         text=True,
-    )  # fmt: skip
+    )
     assert process.stdout.readline() == "ready\n"
     return process
 

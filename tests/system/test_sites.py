@@ -54,10 +54,14 @@ def tree(cluster: Cluster) -> dict[str, Any]:
                 is_file = path.is_file() and not path.is_symlink()
                 info = path.lstat()
                 entries[str(path.relative_to(cluster.mount))] = (
-                    info.st_ino, info.st_mode, info.st_nlink, info.st_size, info.st_mtime_ns,
+                    info.st_ino,
+                    info.st_mode,
+                    info.st_nlink,
+                    info.st_size,
+                    info.st_mtime_ns,
                     sorted((n, os.getxattr(path, n)) for n in os.listxattr(path) if is_file),
                     hashlib.sha256(path.read_bytes()).digest() if is_file else b"",
-                )  # fmt: skip
+                )
     return entries
 
 
@@ -73,15 +77,21 @@ def listing(directory: Path) -> dict[str, tuple[int, int, int]]:
 def until_seen(cluster: Cluster, moment_ms: int) -> None:
     until(
         lambda: (site_status(cluster).get("moment_ms") or 0) > moment_ms,
-        seconds=90, what=f"a newer recovery point arrives: {site_status(cluster)}",
-    )  # fmt: skip
+        seconds=90,
+        what=f"a newer recovery point arrives: {site_status(cluster)}",
+    )
 
 
 def until_same(first: Cluster, other: Cluster) -> None:
     def differs() -> str:
         ours, theirs = tree(first), tree(other)
-        return str({n: (ours.get(n), theirs.get(n)) for n in ours.keys() | theirs.keys()
-                    if ours.get(n) != theirs.get(n)})  # fmt: skip
+        return str(
+            {
+                n: (ours.get(n), theirs.get(n))
+                for n in ours.keys() | theirs.keys()
+                if ours.get(n) != theirs.get(n)
+            }
+        )
 
     until(lambda: tree(first) == tree(other), seconds=90, what=differs)
 
@@ -191,13 +201,28 @@ def test_an_existing_cluster_cannot_become_a_secondary(sites, tmp_path):
     assert "holds a cluster that is not a secondary of the site" in error
     stranger = tmp_path / "stranger"
     authority = Authority.create(bytes(16), now_s=int(time.time()))
-    token = issue_token(authority, role="site", addresses=(("127.0.0.1", 7001),),
-                        now_s=int(time.time()), entropy=SystemEntropy())  # fmt: skip
+    token = issue_token(
+        authority,
+        role="site",
+        addresses=(("127.0.0.1", 7001),),
+        now_s=int(time.time()),
+        entropy=SystemEntropy(),
+    )
     stranger.write_text(token.encode())
     error = refused(*up, stranger, "--state", b.state, "--mount", b.mount)
     assert "holds a cluster that is not a secondary of the site" in error
-    error = refused("cluster", "init", "--host", "127.0.0.1", "--port", 7001,
-                   "--dir", b.state / "meta1", "--follow", invitation)  # fmt: skip
+    error = refused(
+        "cluster",
+        "init",
+        "--host",
+        "127.0.0.1",
+        "--port",
+        7001,
+        "--dir",
+        b.state / "meta1",
+        "--follow",
+        invitation,
+    )
     assert "holds a node already: choose an empty directory" in error
 
 
@@ -207,8 +232,9 @@ def test_both_sites_are_listed(sites):
         result = json.loads(cfs_json("site", "list", "--dir", cluster.state / "admin").stdout)
         assert [entry["name"] for entry in result] == names
         assert {entry["name"]: entry["role"] for entry in result} == {
-            "site-a": "writes", "site-b": "follows"
-        }  # fmt: skip
+            "site-a": "writes",
+            "site-b": "follows",
+        }
         output = cfs("status", "--dir", cluster.state / "admin").stdout
         assert "has a recovery point from" in output
     error = refused("site", "forget", "site-a", "--dir", b.state / "admin")
@@ -267,8 +293,12 @@ def test_replication_and_planned_failover_in_both_directions(sites):
 
 def logged(cluster: Cluster, event: str) -> list[dict[str, int]]:
     """Return the numeric fields of each `event` line in the metadata node's log."""
-    lines = [line for log in cluster.state.glob("meta1/log/*.log")
-             for line in log.read_text().splitlines() if event in line]  # fmt: skip
+    lines = [
+        line
+        for log in cluster.state.glob("meta1/log/*.log")
+        for line in log.read_text().splitlines()
+        if event in line
+    ]
     return [{k: int(v) for k, v in re.findall(r"(\w+)\W+(\d+)\b", line)} for line in lines]
 
 
@@ -595,9 +625,13 @@ def test_both_sites_accept_writes_after_site_forget(sites):
     assert "is the only site" in cfs("site", "status", "--dir", a.state / "admin").stdout
     (a.mount / "alone").write_text("a goes on")
     until(
-        lambda: not cfs("failover", "site-b", "--dir", b.state / "admin", "--accept-loss",
-                        check=False).returncode,
-        seconds=60, what="site-b is promoted",
-    )  # fmt: skip
+        lambda: (
+            not cfs(
+                "failover", "site-b", "--dir", b.state / "admin", "--accept-loss", check=False
+            ).returncode
+        ),
+        seconds=60,
+        what="site-b is promoted",
+    )
     (b.mount / "alone").write_text("b, too")
     assert (a.mount / "alone").read_text() == "a goes on"

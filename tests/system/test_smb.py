@@ -41,9 +41,19 @@ class Office:
         cfs("smb", "share", "add", SHARE, self.top, *self.admin)
         for name, uid in USERS.items():
             run(
-                sys.executable, "-m", "cfs.cli.main", "smb", "user", "add", name, "--user", uid,
-                "--password-stdin", *self.admin, input=f"{PASSWORD}\n",
-            )  # fmt: skip
+                sys.executable,
+                "-m",
+                "cfs.cli.main",
+                "smb",
+                "user",
+                "add",
+                name,
+                "--user",
+                uid,
+                "--password-stdin",
+                *self.admin,
+                input=f"{PASSWORD}\n",
+            )
         self.wait_for("blocks available", user="bob")
 
     def client(self, commands, *more, user="ann", password=PASSWORD, share=SHARE):

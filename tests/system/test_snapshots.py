@@ -51,9 +51,16 @@ def describe_tree(top):
         xattrs = sorted((n, os.getxattr(path, n, follow_symlinks=False)) for n in names)
         twin = links.setdefault(info.st_ino, inside)
         seen[inside] = (
-            info.st_mode, info.st_size, 0 if is_directory else info.st_mtime_ns,
-            info.st_uid, info.st_gid, info.st_nlink, xattrs, more, twin,
-        )  # fmt: skip
+            info.st_mode,
+            info.st_size,
+            0 if is_directory else info.st_mtime_ns,
+            info.st_uid,
+            info.st_gid,
+            info.st_nlink,
+            xattrs,
+            more,
+            twin,
+        )
     return seen
 
 
@@ -158,8 +165,9 @@ def test_a_snapshot_is_consistent_across_shards(cluster, pair):
     seen = []
     for name in taken:
         counts = [int((pair[0] / ".snapshots" / name / t.name / "count").read_text()) for t in tops]
-        assert all(counts[0] - 1 <= later <= earlier
-                   for earlier, later in itertools.pairwise(counts)), counts  # fmt: skip
+        assert all(
+            counts[0] - 1 <= later <= earlier for earlier, later in itertools.pairwise(counts)
+        ), counts
         seen.append(counts[0])
     assert seen == sorted(seen)
     assert seen[-1] > seen[0] >= 0
@@ -299,8 +307,11 @@ def test_usage_errors_are_reported_in_one_line(cluster, pair):
     ):
         done = subprocess.run(
             [sys.executable, "-m", "cfs.cli.main", *map(str, args)],
-            capture_output=True, text=True, timeout=60, check=False,
-        )  # fmt: skip
+            capture_output=True,
+            text=True,
+            timeout=60,
+            check=False,
+        )
         assert done.returncode
         assert message in done.stderr, done.stderr
         assert len(done.stderr.strip().splitlines()) == 1

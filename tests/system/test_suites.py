@@ -49,8 +49,19 @@ def fsx(program, directory, logs):
     """Run concurrent fsx processes in `directory`, one per file; each verifies its reads."""
     directory.mkdir()
     options = (
-        "-C", "-I", "-p", 5_000, "-N", OPERATIONS // FILES, "-l", 400_000, "-o", 65_536, "-P", logs,
-    )  # fmt: skip
+        "-C",
+        "-I",
+        "-p",
+        5_000,
+        "-N",
+        OPERATIONS // FILES,
+        "-l",
+        400_000,
+        "-o",
+        65_536,
+        "-P",
+        logs,
+    )
     args = [str(word) for word in (program, *options)]
     outputs = [logs / f"{number}.log" for number in range(FILES)]
     running = []

@@ -97,8 +97,11 @@ def _resident(path):
     """Return how many bytes of a file are in its mount's page cache."""
     result = subprocess.run(
         ["fincore", "--bytes", "--noheadings", "--output", "RES", path],
-        capture_output=True, text=True, check=True, timeout=60,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=60,
+    )
     return int(result.stdout)
 
 

@@ -27,9 +27,11 @@ def tree(tmp_path_factory):
     if FULL:
         for number, source in enumerate((STDLIB, "/usr/include", "/usr/lib/python3")):
             shutil.copytree(
-                source, base / str(number), symlinks=True,
+                source,
+                base / str(number),
+                symlinks=True,
                 ignore=shutil.ignore_patterns("site-packages", "dist-packages"),
-            )  # fmt: skip
+            )
         assert sum(len(names) for _, _, names in os.walk(base)) >= 8000
     else:
         for name in ("asyncio", "email", "encodings", "json", "unittest", "xml"):

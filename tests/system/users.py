@@ -30,9 +30,18 @@ def shell(uid, directory, script, *arguments):
     """Run a shell script as a user, and return its output."""
     environment = {"PATH": os.defpath, "HOME": str(directory)}
     return run(
-        "sh", "-ec", script, "-", *arguments, cwd=directory, user=uid, group=uid, extra_groups=(),
-        env=environment, timeout=300,
-    ).stdout  # fmt: skip
+        "sh",
+        "-ec",
+        script,
+        "-",
+        *arguments,
+        cwd=directory,
+        user=uid,
+        group=uid,
+        extra_groups=(),
+        env=environment,
+        timeout=300,
+    ).stdout
 
 
 class Users:

@@ -17,18 +17,44 @@ FUZZ = int(os.environ.get("CFS_FUZZ", "0"))
 def examples(count: int) -> settings:
     """Return the settings of a decoder test that normally tries `count` fixed examples."""
     return settings(
-        max_examples=count * (FUZZ or 1), deadline=None, derandomize=not FUZZ, database=None,
-        print_blob=True, suppress_health_check=[HealthCheck.too_slow],
-    )  # fmt: skip
+        max_examples=count * (FUZZ or 1),
+        deadline=None,
+        derandomize=not FUZZ,
+        database=None,
+        print_blob=True,
+        suppress_health_check=[HealthCheck.too_slow],
+    )
 
 
 seeded = examples(60)
 DIGITS = "9" * 5000
 """A number with more digits than `int` accepts."""
 ODD = (
-    b"", b"\0", b"\r\n", b"\n", b" ", b"\xff", "\u20ac".encode(), b"%ff", b"%0d%0a", b"%00", b"-1",
-    b"0", b"9" * 25, DIGITS.encode(), b"/", b"..", b"*", b'"', b"\\", b"[", b"<", b"&", b";", b",",
-)  # fmt: skip
+    b"",
+    b"\0",
+    b"\r\n",
+    b"\n",
+    b" ",
+    b"\xff",
+    "\u20ac".encode(),
+    b"%ff",
+    b"%0d%0a",
+    b"%00",
+    b"-1",
+    b"0",
+    b"9" * 25,
+    DIGITS.encode(),
+    b"/",
+    b"..",
+    b"*",
+    b'"',
+    b"\\",
+    b"[",
+    b"<",
+    b"&",
+    b";",
+    b",",
+)
 """Byte sequences that commonly break text parsers."""
 
 json_values = st.recursive(

@@ -18,9 +18,14 @@ from cfs.fs.store import engine, stats
 TOP = Path(__file__).parents[2]
 PAGE = TOP / "docs/troubleshooting.md"
 PARTS = (
-    conditions._empty_nodes, conditions._refused, relinker._unfinished, stats,
-    engine.Disk._fence, engine.Disk._rebuild, engine.Disk.read,
-)  # fmt: skip
+    conditions._empty_nodes,
+    conditions._refused,
+    relinker._unfinished,
+    stats,
+    engine.Disk._fence,
+    engine.Disk._rebuild,
+    engine.Disk.read,
+)
 """Further source code to scan for the problem messages that `cfs status` can print."""
 HAS_ACTION = re.compile(r"^(?:choose|name) |[;:?] ?\S|…\)?$")
 

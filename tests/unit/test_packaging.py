@@ -8,9 +8,15 @@ import pytest
 
 TOP = Path(__file__).parents[2]
 HARDENED = {
-    "User=cfs", "NoNewPrivileges=yes", "CapabilityBoundingSet=", "ProtectSystem=full",
-    "PrivateTmp=yes", "PrivateDevices=yes", "UMask=0077", "LimitCORE=0",
-}  # fmt: skip
+    "User=cfs",
+    "NoNewPrivileges=yes",
+    "CapabilityBoundingSet=",
+    "ProtectSystem=full",
+    "PrivateTmp=yes",
+    "PrivateDevices=yes",
+    "UMask=0077",
+    "LimitCORE=0",
+}
 
 
 @pytest.mark.parametrize("role", ["meta", "storage"])

@@ -58,9 +58,14 @@ class Software:
         command = (sys.executable, "-P", "-m", "cfs.cli.main", "serve", role, "--dir", directory)
         with (directory / "log" / "output.log").open("ab") as log:
             return subprocess.Popen(
-                list(map(str, command + options)), cwd="/", env=self._environment(),
-                start_new_session=True, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-            )  # fmt: skip
+                list(map(str, command + options)),
+                cwd="/",
+                env=self._environment(),
+                start_new_session=True,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
 
     @functools.cached_property
     def _warm(self):

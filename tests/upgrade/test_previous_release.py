@@ -105,8 +105,9 @@ def test_a_rolling_upgrade_and_growth_keep_everything(clusters, previous, new, t
     for command in NEW_COMMANDS:
         until(
             lambda words=command: not new.cfs(*words, *admin(cluster), check=False).returncode,
-            seconds=120, what=f"{command} succeeds",
-        )  # fmt: skip
+            seconds=120,
+            what=f"{command} succeeds",
+        )
     assert not differences(was, pictures(cluster, mounts[1]))
     assert_whole(cluster)
     assert "upgrade" in previous.cfs("status", *admin(cluster), check=False).stderr

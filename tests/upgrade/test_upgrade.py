@@ -31,7 +31,7 @@ ORDERS = {
     "storage first": STORAGES + METAS + MOUNTS,
     "mounts first": MOUNTS + STORAGES[::-1] + METAS[::-1],
     "halfway": (("meta1", "storage1"), ("mnt",)),
-}  # fmt: skip
+}
 
 
 @pytest.fixture
@@ -44,8 +44,10 @@ def holder(fleet, request):
     directory.mkdir()
     held = subprocess.Popen(
         [sys.executable, "-c", HOLDER, directory, str(full(3000, 100)), "0.2"],
-        stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
-    )  # fmt: skip
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    )
     try:
         assert held.stdout.readline() == "ready\n"
         yield held
@@ -150,11 +152,13 @@ def test_old_software_is_refused_once_the_upgrade_is_finished(fleet, was, old, n
         (("status", *admin(cluster)), "unknown version: upgrade"),
         (("serve", "meta", "--dir", cluster.state / "meta1"), "unknown version: upgrade"),
         (("serve", "storage", "--dir", cluster.state / "storage1"), "unknown version: upgrade"),
-        (("node", "join", "--token", token, "--dir", tmp_path / "n", "--name", "n"),
-         "upgrade the older one"),
+        (
+            ("node", "join", "--token", token, "--dir", tmp_path / "n", "--name", "n"),
+            "upgrade the older one",
+        ),
         (("admin", "restore", tmp_path / "backup", "--dir", tmp_path / "r"), "use a newer cfs"),
         *([(("mount", "--dir", late, empty), "upgrade the older one")] * FULL),
-    ):  # fmt: skip
+    ):
         done = old.cfs(*args, check=False)
         assert done.returncode
         assert message in done.stderr

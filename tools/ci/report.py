@@ -31,8 +31,9 @@ def page(history: list[Run]) -> str:
         durations = [(_label(run), run.duration_s / 60) for run in runs]
         totals = [
             (_label(run), sum(run.artifact_bytes.values()) / 1e6)
-            for run in runs if run.artifact_bytes
-        ]  # fmt: skip
+            for run in runs
+            if run.artifact_bytes
+        ]
         suites = list(runs[-1].suites_s.items())
         charts += [
             _chart(f"make {target}: duration", durations, "min"),

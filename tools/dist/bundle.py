@@ -16,7 +16,7 @@ from tools.shell import run
 SOURCES = (
     "cfs", "docs", "examples", "man", "packaging", "LICENSE", "README.md", "pyproject.toml",
     "requirements.lock",
-)  # fmt: skip
+)
 _MAIN = "from cfs.cli.main import main\n\nmain()\n"
 _IMPORT_ALL = """
 import importlib, pkgutil, cfs
@@ -64,7 +64,7 @@ def build_python_package(source: Source, kind: str, directory: Path) -> Path:
     output = run(
         sys.executable, "-P", "-c", program, directory, cwd=source.path,
         SOURCE_DATE_EPOCH=str(source.timestamp_s),
-    )  # fmt: skip
+    )
     return directory / output.splitlines()[-1]
 
 

@@ -59,7 +59,7 @@ def build(source: Source, root: Path, directory: Path, *, fast: bool) -> Path:
     package = directory / release.package_name(source.version)
     compression = ("-Zzstd", "-z1") if fast else ("-Zgzip", "-z6")
     run("dpkg-deb", "--root-owner-group", *compression, "--build", root, package,
-        SOURCE_DATE_EPOCH=str(source.timestamp_s))  # fmt: skip
+        SOURCE_DATE_EPOCH=str(source.timestamp_s))
     return package
 
 

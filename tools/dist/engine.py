@@ -51,7 +51,7 @@ def _linked_crates() -> list[dict[str, Any]]:
     return [
         crate for crate in json.loads(description)["packages"]
         if crate["source"] and (crate["name"], f"v{crate['version']}") in linked
-    ]  # fmt: skip
+    ]
 
 
 def _notices(crate: dict[str, Any]) -> bytes:

@@ -33,7 +33,7 @@ _UNUSED_STANDARD_LIBRARY = (
     "_test*", "_tkinter.*", "_xx*", "config-3*", "curses", "distutils", "ensurepip", "idlelib",
     "lib2to3", "nis.*", "pydoc_data", "readline.*", "sitecustomize.py", "test", "tkinter",
     "turtle*", "venv", "xxlimited*",
-)  # fmt: skip
+)
 _UNUSED_PACKAGE_FILES = re.compile(
     r"^\.\./|/(__pycache__|SelfTest|_tests)/|^zstandard/_cffi|/RECORD$"
 )
@@ -56,7 +56,7 @@ def copy_to(bundle: Path, source: Path) -> str:
     extensions = [
         path for path in (standard_library / "lib-dynload").iterdir()
         if not any(map(path.match, _UNUSED_STANDARD_LIBRARY))
-    ]  # fmt: skip
+    ]
     extensions += [Path(f.locate()) for d in distributions for f in _files(d) if f.suffix == ".so"]
     libraries = _shared_libraries([python, *extensions])
     debian = _debian_packages([python, standard_library / "argparse.py", *libraries])
@@ -155,7 +155,7 @@ def _files(distribution: metadata.Distribution) -> list[metadata.PackagePath]:
     return [
         file for file in distribution.files or ()
         if file.suffix != ".pyc" and not _UNUSED_PACKAGE_FILES.search(str(file))
-    ]  # fmt: skip
+    ]
 
 
 def _shared_libraries(binaries: list[Path]) -> list[Path]:

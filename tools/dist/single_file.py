@@ -17,14 +17,14 @@ def build(source: Source, bundle: Path, directory: Path, *, fast: bool) -> Path:
     script = functools.partial(
         source.template, "bundle/single-file.sh", machine=platform.machine(),
         build=(bundle / "BUILD").read_text().strip(),
-    )  # fmt: skip
+    )
     program = directory / f"cfs-linux-{platform.machine()}"
     with tempfile.NamedTemporaryFile() as archive, program.open("wb") as output:
         run(
             "tar", "--create", "--file", archive.name, "--sort=name", "--owner=0", "--group=0",
             "--numeric-owner", f"--mtime=@{source.timestamp_s}",
             f"--use-compress-program=gzip -n -{1 if fast else 6}", ".", cwd=bundle,
-        )  # fmt: skip
+        )
         output.write(script(archive_line=script(archive_line=0).count("\n") + 1).encode())
         shutil.copyfileobj(archive, output)
     program.chmod(0o755)

@@ -32,6 +32,14 @@ class Signer:
         with tempfile.TemporaryDirectory() as directory:
             blob, signature = Path(directory, "blob"), Path(directory, "signature")
             blob.write_bytes(content)
-            run(PROGRAM, "sign-blob", *_OFFLINE, "--key", self._key, "--output-signature",
-                signature, blob)  # fmt: skip
+            run(
+                PROGRAM,
+                "sign-blob",
+                *_OFFLINE,
+                "--key",
+                self._key,
+                "--output-signature",
+                signature,
+                blob,
+            )
             return signature.read_bytes().strip()

@@ -138,10 +138,19 @@ def _in_binary(files: str, prefix: bytes) -> Probe:
 
 
 _AWS_PARTS = (
-    "aws-c-auth", "aws-c-cal", "aws-c-common", "aws-c-compression", "aws-c-event-stream",
-    "aws-c-http", "aws-c-io", "aws-c-mqtt", "aws-c-s3", "aws-c-sdkutils", "aws-checksums",
+    "aws-c-auth",
+    "aws-c-cal",
+    "aws-c-common",
+    "aws-c-compression",
+    "aws-c-event-stream",
+    "aws-c-http",
+    "aws-c-io",
+    "aws-c-mqtt",
+    "aws-c-s3",
+    "aws-c-sdkutils",
+    "aws-checksums",
     "s2n-tls",
-)  # fmt: skip
+)
 _EMBEDDED: dict[str, dict[str, Probe | None]] = {
     "awscrt": {"aws-lc": _in_binary("_awscrt*.so", b"AWS-LC "), **dict.fromkeys(_AWS_PARTS)},
     "cffi": {"libffi": None},

@@ -65,24 +65,42 @@ def add(
         )
     token = make_token(directory, role)
     if node_dir is None:
-        where = shlex.join([
-            "--host", "HOST" if host == LOOPBACK else host, "--port", str(port or "PORT"),
-            "--domain", domain or name, *(f"--disk={path}" for path in disk or ()),
-            *([f"--log-file={log_file}"] if log_file else []),
-        ])  # fmt: skip
+        where = shlex.join(
+            [
+                "--host",
+                "HOST" if host == LOOPBACK else host,
+                "--port",
+                str(port or "PORT"),
+                "--domain",
+                domain or name,
+                *(f"--disk={path}" for path in disk or ()),
+                *([f"--log-file={log_file}"] if log_file else []),
+            ]
+        )
         report(
             "invited",
             f"on the new machine, within an hour:\n"
             f"  cfs node join --dir DIR --name {name} {where} --token {token}\n"
             f"  cfs serve {role} --dir DIR\n"
             f"then here: cfs admin rebalance --dir {directory}",
-            as_json=as_json, name=name, role=role, domain=domain or name, token=token,
-        )  # fmt: skip
+            as_json=as_json,
+            name=name,
+            role=role,
+            domain=domain or name,
+            token=token,
+        )
         return
     enrol_here(
-        node_dir, token=token, name=name, role=role, host=host, port=port, domain=domain or name,
-        disks=tuple(disk or ()), log_file=log_file,
-    )  # fmt: skip
+        node_dir,
+        token=token,
+        name=name,
+        role=role,
+        host=host,
+        port=port,
+        domain=domain or name,
+        disks=tuple(disk or ()),
+        log_file=log_file,
+    )
     then = "" if role == "meta" else f"\nthen: cfs admin rebalance --dir {directory}"
     message = f"{name} has joined; start it: cfs serve {role} --dir {node_dir}{then}"
     report("joined", message, as_json=as_json, name=name, role=role, directory=node_dir)
@@ -235,9 +253,11 @@ def node_rows(status: Status) -> list[dict[str, Any]]:
     """Return one table row per node, with its placement groups and stored bytes."""
     rows = []
     for node, node_status in zip(status.map.nodes, status.nodes, strict=True):
-        lists = status.map.placement if node.role == "storage" else [
-            g.voters + g.learners for g in status.map.groups
-        ]  # fmt: skip
+        lists = (
+            status.map.placement
+            if node.role == "storage"
+            else [g.voters + g.learners for g in status.map.groups]
+        )
         store = node_status.heartbeat.store if node_status.heartbeat is not None else None
         parties = [(m.source, m.target) for m in status.map.moves]
         rows.append(

@@ -153,11 +153,17 @@ def list_backups(
     print_table(
         ("mode", "uid", "gid", "size", "modified", "name"),
         (
-            (stat.filemode(r["mode"]), r["uid"], r["gid"], r["size"],
-             format_time(r["mtime_ns"] // 10**6), r["name"])
+            (
+                stat.filemode(r["mode"]),
+                r["uid"],
+                r["gid"],
+                r["size"],
+                format_time(r["mtime_ns"] // 10**6),
+                r["name"],
+            )
             for r in rows
         ),
-    )  # fmt: skip
+    )
 
 
 @app.command()
@@ -342,15 +348,23 @@ def schedule(
     else:
         repository = open_repository(dest, directory, endpoint, region, credentials, ca)
         request = admin.BackupSchedule(
-            location=repository.target.location, endpoint=repository.target.endpoint,
-            every_s=_duration(every or "0s"), keep=_policy(keep), rate=parse_rate(rate),
-            full_every_s=_duration(full_every), max_age_s=_duration(max_age),
-        )  # fmt: skip
+            location=repository.target.location,
+            endpoint=repository.target.endpoint,
+            every_s=_duration(every or "0s"),
+            keep=_policy(keep),
+            rate=parse_rate(rate),
+            full_every_s=_duration(full_every),
+            max_age_s=_duration(max_age),
+        )
         if account := repository.account:
             request = msgspec.structs.replace(
-                request, region=account.region, key_id=account.key_id, secret=account.secret,
-                token=account.token, ca_certificate=account.ca_certificate,
-            )  # fmt: skip
+                request,
+                region=account.region,
+                key_id=account.key_id,
+                secret=account.secret,
+                token=account.token,
+                ca_certificate=account.ca_certificate,
+            )
         run_once(_claim, directory, repository)
         message = f"backing up every {format_duration(request.every_s)}, keeping {keep or 'all'}"
     call_admin(directory, request, timeout_s=SCHEDULE_TIMEOUT_S)
@@ -438,11 +452,19 @@ def _show_backups(headers: dict[int, manifest.Header | None], *, as_json: bool) 
     print_table(
         ("backup", "taken", "cluster", "shards", "inodes", "data", "written", "master key"),
         (
-            (h.number, format_time(h.taken_ms), h.cluster, h.shards, h.inodes,
-             amount(h.data_bytes), amount(h.added_bytes), h.master_key)
+            (
+                h.number,
+                format_time(h.taken_ms),
+                h.cluster,
+                h.shards,
+                h.inodes,
+                amount(h.data_bytes),
+                amount(h.added_bytes),
+                h.master_key,
+            )
             for h in intact
         ),
-    )  # fmt: skip
+    )
     for note in filter(None, map(incompleteness, intact)):
         typer.echo(note)
     if damaged:
@@ -456,11 +478,17 @@ async def _entries(store: Store, keys: Keys, number: int | None, path: str) -> l
     if stat.S_ISDIR(inode.mode):
         found = {name: child async for page in contents.entries(ino) for name, _, child in page}
     return [
-        {"name": os.fsdecode(name), "mode": i.mode, "uid": i.uid, "gid": i.gid, "size": i.size,
-         "mtime_ns": i.mtime_ns}
+        {
+            "name": os.fsdecode(name),
+            "mode": i.mode,
+            "uid": i.uid,
+            "gid": i.gid,
+            "size": i.size,
+            "mtime_ns": i.mtime_ns,
+        }
         for name, i in sorted(found.items())
         if name != ANNEX
-    ]  # fmt: skip
+    ]
 
 
 def _known(directory: Path, dest: str, endpoint: str) -> admin.BackupDestination:

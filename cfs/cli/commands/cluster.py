@@ -82,10 +82,19 @@ def init(
     if followed is not None:
         shards = followed.shard_count
     admin_dir = create(
-        directory=directory, host=host, port=port, admin=admin, name=name, node=node,
-        domain=domain, profile=profile, shards=shards, groups=groups, log_file=log_file,
+        directory=directory,
+        host=host,
+        port=port,
+        admin=admin,
+        name=name,
+        node=node,
+        domain=domain,
+        profile=profile,
+        shards=shards,
+        groups=groups,
+        log_file=log_file,
         followed=followed,
-    )  # fmt: skip
+    )
     report(
         "created",
         f"created cluster {one_line(name)}, profile {profile}, {shards} shards\n"
@@ -94,9 +103,14 @@ def init(
         f"  administrator        {quoted(admin_dir)}\n"
         f"  save {quoted(directory / 'master.key')} and {quoted(admin_dir)} off this machine now: "
         "the key decrypts all data, and the directory is needed to add machines",
-        as_json=as_json, name=name, profile=profile, shards=shards, directory=directory,
-        admin=admin_dir, master_key=directory / "master.key",
-    )  # fmt: skip
+        as_json=as_json,
+        name=name,
+        profile=profile,
+        shards=shards,
+        directory=directory,
+        admin=admin_dir,
+        master_key=directory / "master.key",
+    )
     warning = address.warning(parse_host(host))
     if warning:
         typer.echo(f"! {warning}", err=True)

@@ -54,9 +54,11 @@ def console(
     if url and not re.fullmatch(r"https?://[^\s#?]+", url):
         raise ConfigurationError(f"'{url}' is not a console's address; write https://HOST:7480")
     request = admin.ApiTokenCreate(
-        name=name or re.sub(r"[^\w.@-]", "_", actor().user), role=parse_role(role),
-        valid_s=parse_duration(valid), link=True,
-    )  # fmt: skip
+        name=name or re.sub(r"[^\w.@-]", "_", actor().user),
+        role=parse_role(role),
+        valid_s=parse_duration(valid),
+        link=True,
+    )
     new = call_admin(directory, request)
     url, tokens = (url.rstrip("/"), LocalTokens()) if url else launcher.ensure_running(directory)
     link = f"{url}/#token={tokens.wrap(new.secret)}"

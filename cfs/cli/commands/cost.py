@@ -39,13 +39,17 @@ app.add_typer(prices_app, name="prices")
 
 @app.command()
 def cost(
-    path: Tree = ROOT, *,
+    path: Tree = ROOT,
+    *,
     prices: Annotated[
         Path | None, typer.Option(help="Use this price file instead of the stored prices.")
     ] = None,
-    limit: Limit = 10, timeout: Timeout = "1m", directory: Directory = ADMIN, as_csv: Csv = False,
+    limit: Limit = 10,
+    timeout: Timeout = "1m",
+    directory: Directory = ADMIN,
+    as_csv: Csv = False,
     as_json: Json = False,
-) -> None:  # fmt: skip
+) -> None:
     """Show what the cluster costs, by user and directory.
 
     The report also shows the budgets, and what deduplication and compression save. A path narrows
@@ -53,9 +57,11 @@ def cost(
     """
     one_format(csv=as_csv, json=as_json)
     request = admin.Cost(
-        path=tree_path(path), limit=limit, prices=read_prices(prices) if prices else None,
+        path=tree_path(path),
+        limit=limit,
+        prices=read_prices(prices) if prices else None,
         timeout_s=timeout_s(timeout),
-    )  # fmt: skip
+    )
     result = ask(directory, request)
     if as_json:
         typer.echo(json.dumps(admin.plain(result), indent=2))
@@ -75,9 +81,11 @@ def cost(
 
 @app.command()
 def forecast(
-    *, window: Annotated[str, typer.Option(help="The history to use, from 2d to 30d.")] = "30d",
-    directory: Directory = ADMIN, as_json: Json = False,
-) -> None:  # fmt: skip
+    *,
+    window: Annotated[str, typer.Option(help="The history to use, from 2d to 30d.")] = "30d",
+    directory: Directory = ADMIN,
+    as_json: Json = False,
+) -> None:
     """Estimate when the cluster will be full.
 
     The cluster records its usage every hour, and a forecast needs a day of that history.
@@ -98,8 +106,10 @@ def forecast(
 @prices_app.command("set")
 def set_prices(
     file: Annotated[Path, typer.Argument(help="A price file in TOML.")],
-    *, directory: Directory = ADMIN, as_json: Json = False,
-) -> None:  # fmt: skip
+    *,
+    directory: Directory = ADMIN,
+    as_json: Json = False,
+) -> None:
     """Store a price file in the cluster, replacing all prices and budgets.
 
     The keys are disk_tb_month (per raw TB) and, optionally, currency, bucket_tb_month and
@@ -172,10 +182,14 @@ def _print_cost(result: CostReport) -> None:
             typer.echo()
             print_table(("size", "per day", "per month", title), [rows], range(3))
     budgets = [
-        (_money(b.per_month), _money(b.limit), b.name,
-         b.error or ("EXCEEDED" if b.per_month > b.limit else "ok"))
+        (
+            _money(b.per_month),
+            _money(b.limit),
+            b.name,
+            b.error or ("EXCEEDED" if b.per_month > b.limit else "ok"),
+        )
         for b in result.budgets
-    ]  # fmt: skip
+    ]
     if budgets:
         typer.echo()
         print_table(("per month", "limit", "budget", "state"), [budgets], range(2))

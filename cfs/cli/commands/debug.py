@@ -81,11 +81,15 @@ def redact(data: bytes) -> bytes:
 
 def _members(directory: Path, node_dirs: list[Path]) -> Iterator[tuple[str, bytes]]:
     machine = {
-        "cfs": VERSION, "python": platform.python_version(), "kernel": platform.release(),
-        "machine": platform.machine(), "at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
-        "processors": os.cpu_count(), "load": os.getloadavg(),
+        "cfs": VERSION,
+        "python": platform.python_version(),
+        "kernel": platform.release(),
+        "machine": platform.machine(),
+        "at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
+        "processors": os.cpu_count(),
+        "load": os.getloadavg(),
         "memory": _fields(Path("/proc/meminfo"), "MemTotal", "MemAvailable", "SwapFree"),
-    }  # fmt: skip
+    }
     yield "machine.json", _json(machine)
 
     def call(request: admin.Request[Any]) -> dict[str, Any]:

@@ -119,9 +119,12 @@ def restore(
         raise ConfigurationError(f"{scratch} is not a local directory: choose one with --scratch")
     options = restore_drill.Options(
         backups=open_store(source, endpoint, region, credentials, configuration_of(directory).s3),
-        name=name, master_key=read_saved_key(key_files), scratch=scratch, sample=sample,
+        name=name,
+        master_key=read_saved_key(key_files),
+        scratch=scratch,
+        sample=sample,
         show_progress=lambda total: Meter("restore", unit="records", total=total, as_json=as_json),
-    )  # fmt: skip
+    )
     output.finish(_run(directory, lambda admin: restore_drill.run(admin, options, output.step)))
 
 
@@ -183,10 +186,18 @@ class _Output:
         lines = [f"{self.drill} drill {'FAILED' if failures else 'passed'}"]
         lines += [f"  {label:22} {value}" for label, value in rows.items()]
         report(
-            "result", "\n".join(lines), as_json=self.as_json, drill=self.drill,
-            target=outcome.target, passed=not failures, rpo_s=outcome.rpo_s, rto_s=outcome.rto_s,
-            verified=outcome.verified, **outcome.details, failures=failures,
-        )  # fmt: skip
+            "result",
+            "\n".join(lines),
+            as_json=self.as_json,
+            drill=self.drill,
+            target=outcome.target,
+            passed=not failures,
+            rpo_s=outcome.rpo_s,
+            rto_s=outcome.rto_s,
+            verified=outcome.verified,
+            **outcome.details,
+            failures=failures,
+        )
         if failures:
             raise Refused(f"{'; '.join(failures)}: see cfs status and cfs admin events")
 

@@ -36,9 +36,14 @@ from cfs.fs.node.quantity import ConfigurationError, parse_duration, parse_size
 
 NUMBER_MAX = (1 << 63) - 1
 TYPES = {
-    "f": "file", "d": "directory", "l": "symlink", "p": "fifo", "s": "socket", "b": "block",
+    "f": "file",
+    "d": "directory",
+    "l": "symlink",
+    "p": "fifo",
+    "s": "socket",
+    "b": "block",
     "c": "character",
-}  # fmt: skip
+}
 User = Annotated[str | None, typer.Option(help="Only files of this user (name or uid).")]
 Letter = Literal["f", "d", "l", "p", "s", "b", "c"]
 
@@ -48,9 +53,12 @@ app = typer.Typer()
 @app.command()
 def query(
     sql: Annotated[str, typer.Argument(help="One SELECT statement, in DuckDB's dialect.")],
-    *, timeout: Timeout = "1m", directory: Directory = ADMIN, as_csv: Csv = False,
+    *,
+    timeout: Timeout = "1m",
+    directory: Directory = ADMIN,
+    as_csv: Csv = False,
     as_json: Json = False,
-) -> None:  # fmt: skip
+) -> None:
     """Run SQL on the index of all files.
 
     The table `files` has one row per path; "DESCRIBE files" lists its columns. A query cannot
@@ -70,9 +78,14 @@ def query(
 
 @app.command()
 def top_users(
-    path: Tree = ROOT, *, limit: Limit = 20, timeout: Timeout = "1m", directory: Directory = ADMIN,
-    as_csv: Csv = False, as_json: Json = False,
-) -> None:  # fmt: skip
+    path: Tree = ROOT,
+    *,
+    limit: Limit = 20,
+    timeout: Timeout = "1m",
+    directory: Directory = ADMIN,
+    as_csv: Csv = False,
+    as_json: Json = False,
+) -> None:
     """Show which users use the most space.
 
     The figures are those of du, before deduplication and compression, and come from the index.
@@ -84,28 +97,37 @@ def top_users(
 
 @app.command()
 def top_dirs(
-    path: Tree = ROOT, *,
+    path: Tree = ROOT,
+    *,
     depth: Annotated[
         int, typer.Option(min=1, max=2048, help="Rank the directories this many levels down.")
     ] = 1,
-    user: User = None, limit: Limit = 20, timeout: Timeout = "1m", directory: Directory = ADMIN,
-    as_csv: Csv = False, as_json: Json = False,
-) -> None:  # fmt: skip
+    user: User = None,
+    limit: Limit = 20,
+    timeout: Timeout = "1m",
+    directory: Directory = ADMIN,
+    as_csv: Csv = False,
+    as_json: Json = False,
+) -> None:
     """Show which subdirectories use the most space.
 
     Each row equals du -s of that directory, but comes from the index.
     """
     one_format(csv=as_csv, json=as_json)
     request = admin.TopDirs(
-        path=tree_path(path), depth=depth, limit=limit, where=Filter(uid=account_id(user)),
+        path=tree_path(path),
+        depth=depth,
+        limit=limit,
+        where=Filter(uid=account_id(user)),
         timeout_s=timeout_s(timeout),
-    )  # fmt: skip
+    )
     _print_ranking(ask(directory, request), "directory", str, as_csv=as_csv, as_json=as_json)
 
 
 @app.command()
 def find(
-    path: Tree = ROOT, *,
+    path: Tree = ROOT,
+    *,
     name: Annotated[str | None, typer.Option(help="A shell pattern, such as '*.log'.")] = None,
     kind: Annotated[Letter | None, typer.Option("--type", help="A file type, as in find.")] = None,
     user: User = None,
@@ -118,9 +140,11 @@ def find(
     print0: Annotated[
         bool, typer.Option("--print0", help="Print exact, NUL-terminated paths for xargs -0.")
     ] = False,
-    timeout: Timeout = "1m", directory: Directory = ADMIN, as_csv: Csv = False,
+    timeout: Timeout = "1m",
+    directory: Directory = ADMIN,
+    as_csv: Csv = False,
     as_json: Json = False,
-) -> None:  # fmt: skip
+) -> None:
     """Search for files without walking the tree.
 
     It prints the sorted paths, from the root of CFS, that meet all conditions. With --print0 they
@@ -130,15 +154,21 @@ def find(
     if print0 and sys.stdout.isatty():
         raise ConfigurationError("--print0 does not escape names; send it to a pipe or a file")
     where = Filter(
-        name=name and stored_path(name), type=TYPES[kind] if kind else None,
-        uid=account_id(user), gid=account_id(group, group=True),
-        larger=_number(larger, parse_size), smaller=_number(smaller, parse_size),
-        older_s=_number(older, parse_duration), newer_s=_number(newer, parse_duration),
-    )  # fmt: skip
+        name=name and stored_path(name),
+        type=TYPES[kind] if kind else None,
+        uid=account_id(user),
+        gid=account_id(group, group=True),
+        larger=_number(larger, parse_size),
+        smaller=_number(smaller, parse_size),
+        older_s=_number(older, parse_duration),
+        newer_s=_number(newer, parse_duration),
+    )
     request = admin.Find(
-        path=tree_path(path), where=where, limit=limit and min(limit, NUMBER_MAX),
+        path=tree_path(path),
+        where=where,
+        limit=limit and min(limit, NUMBER_MAX),
         timeout_s=timeout_s(timeout),
-    )  # fmt: skip
+    )
     result = ask(directory, request)
     if as_csv or as_json:
         _export(directory, result, as_json=as_json)
@@ -152,13 +182,16 @@ def find(
 
 @app.command()
 def stale(
-    path: Tree = ROOT, *,
+    path: Tree = ROOT,
+    *,
     older: Annotated[str, typer.Option(help="Neither read nor modified for this long.")] = "1y",
     user: User = None,
     limit: Annotated[int, typer.Option(min=0, help="The number of files; 0 lists all.")] = 20,
-    timeout: Timeout = "1m", directory: Directory = ADMIN, as_csv: Csv = False,
+    timeout: Timeout = "1m",
+    directory: Directory = ADMIN,
+    as_csv: Csv = False,
     as_json: Json = False,
-) -> None:  # fmt: skip
+) -> None:
     """Show the largest files that have not been used for a long time.
 
     Reads through a mount with --noatime are not recorded, so check before you delete anything.
@@ -168,9 +201,12 @@ def stale(
     top, seconds = tree_path(path), timeout_s(timeout)
     total = ask(directory, admin.TopUsers(path=top, where=where, timeout_s=seconds)).total
     request = admin.Find(
-        path=top, where=where, largest_first=True, limit=min(limit, NUMBER_MAX) or None,
+        path=top,
+        where=where,
+        largest_first=True,
+        limit=min(limit, NUMBER_MAX) or None,
         timeout_s=seconds,
-    )  # fmt: skip
+    )
     result = ask(directory, request)
     if as_csv or as_json:
         _export(directory, result, as_json=as_json, total=admin.plain(total))
@@ -194,8 +230,9 @@ def index(
     mode: Annotated[
         IndexMode | None, typer.Option(help="Run the index while it is used, always, or never.")
     ] = None,
-    directory: Directory = ADMIN, as_json: Json = False,
-) -> None:  # fmt: skip
+    directory: Directory = ADMIN,
+    as_json: Json = False,
+) -> None:
     """Show the state of the file index, or choose when it runs.
 
     By default, the first query builds the index, and it is deleted after eight days without one.

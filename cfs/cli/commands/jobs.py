@@ -49,10 +49,11 @@ MaxRate = Annotated[
 OnMount = Annotated[
     Path | None,
     typer.Option(
-        "--on", help="A directory on a mount. Lets you control your own job without admin rights.",
+        "--on",
+        help="A directory on a mount. Lets you control your own job without admin rights.",
         parser=Path,
     ),
-]  # fmt: skip
+]
 
 app = typer.Typer(help="Follow, pause, resume, cancel or throttle a job.", no_args_is_help=True)
 Number = Annotated[int, typer.Argument(help="Job id, as shown by `cfs admin jobs`.")]
@@ -67,9 +68,12 @@ def list_jobs(
     """List background jobs with their progress and last error."""
     if watch:
         watching.watch(
-            lambda: fetch_jobs(directory), lambda jobs: _table(jobs, every=every), _plain_jobs,
-            every_s=WATCH_S, as_json=as_json,
-        )  # fmt: skip
+            lambda: fetch_jobs(directory),
+            lambda jobs: _table(jobs, every=every),
+            _plain_jobs,
+            every_s=WATCH_S,
+            as_json=as_json,
+        )
     all_jobs = fetch_jobs(directory)
     if as_json:
         typer.echo(json.dumps(_plain_jobs(all_jobs), indent=2))
@@ -213,8 +217,10 @@ def follow(directory: Path, number: int, *, as_json: bool, summary: Summary | No
     """
     return _show(
         lambda show: run_once(_follow, directory, number, show),
-        f"{number} --dir {quoted(directory)}", as_json=as_json, summary=summary,
-    )  # fmt: skip
+        f"{number} --dir {quoted(directory)}",
+        as_json=as_json,
+        summary=summary,
+    )
 
 
 def follow_on(mount: MountControl, number: int, *, as_json: bool) -> Job:
@@ -346,9 +352,14 @@ def _end_text(job: Job, job_args: str) -> str:
 
 
 def _control(
-    directory: Path, on: Path | None, number: int, action: str, *, as_json: bool,
+    directory: Path,
+    on: Path | None,
+    number: int,
+    action: str,
+    *,
+    as_json: bool,
     rate: int | None = None,
-) -> None:  # fmt: skip
+) -> None:
     if on is None:
         job = call_admin(directory, admin.JobControl(id=number, action=action, rate=rate)).job
     else:
@@ -378,10 +389,15 @@ def _table(jobs: Sequence[Job], *, every: bool) -> Table | str:
     for job in shown:
         started = datetime.fromtimestamp(job.started_ms / 1000, UTC)
         table.add_row(
-            str(job.id), job.kind, job.state, started.strftime("%Y-%m-%dT%H:%M:%SZ"),
-            one_line(job.started_by), rate_text(job.rate), one_line(progress_text(job)),
+            str(job.id),
+            job.kind,
+            job.state,
+            started.strftime("%Y-%m-%dT%H:%M:%SZ"),
+            one_line(job.started_by),
+            rate_text(job.rate),
+            one_line(progress_text(job)),
             one_line(job.last_error),
-        )  # fmt: skip
+        )
     return table
 
 

@@ -148,8 +148,10 @@ def split_key(key: bytes, keepers: int, threshold: int) -> list[str]:
         raise Malformed(f"a master key has {MASTER_KEY_BYTES} bytes, not {len(key)}")
     if not 2 <= threshold <= keepers <= KEEPERS_MAX:
         raise Malformed("choose a threshold between 2 and the number of keepers (at most 255)")
-    halves = [Shamir.split(threshold, keepers, key[:_HALF]),
-              Shamir.split(threshold, keepers, key[_HALF:])]  # fmt: skip
+    halves = [
+        Shamir.split(threshold, keepers, key[:_HALF]),
+        Shamir.split(threshold, keepers, key[_HALF:]),
+    ]
     name = _fingerprint(key)
     shares = []
     for (index, first), (_, second) in zip(*halves, strict=True):

@@ -119,11 +119,13 @@ def _others(directory: Path, name: str) -> list[tuple[str, str]]:
     """Return the role and name of other cluster members that joined from the same machine."""
     machine = _SUFFIX.sub("", name)
     certificates = call_admin(directory, admin.CertificateList()).certificates
-    return sorted({
-        (row.role, row.name)
-        for row in certificates
-        if _SUFFIX.sub("", row.name) == machine and row.name != name and not row.revoked
-    })  # fmt: skip
+    return sorted(
+        {
+            (row.role, row.name)
+            for row in certificates
+            if _SUFFIX.sub("", row.name) == machine and row.name != name and not row.revoked
+        }
+    )
 
 
 def _steps(directory: Path, name: str, role: Role) -> Iterator[str]:

@@ -78,9 +78,13 @@ def mount_helper(
         mount.check_configuration(directory, mountpoint, parsed.view)
         return
     mount.start(
-        mountpoint, directory, parsed.view, binding=parsed.binding, metrics=parsed.metrics,
+        mountpoint,
+        directory,
+        parsed.view,
+        binding=parsed.binding,
+        metrics=parsed.metrics,
         startup=parsed.startup,
-    )  # fmt: skip
+    )
     typer.echo(f"mounted {mountpoint}" + (f" from {directory} ({text})" if verbose else ""))
 
 

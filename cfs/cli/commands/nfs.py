@@ -56,9 +56,12 @@ def add(
     ids that clients send and does not encrypt, so export only to machines that you trust.
     """
     request = admin.NfsExportAdd(
-        path=path_inside(path), networks=_networks(to), read_only=read_only, squash=squash,
+        path=path_inside(path),
+        networks=_networks(to),
+        read_only=read_only,
+        squash=squash,
         insecure_ports=insecure_ports,
-    )  # fmt: skip
+    )
     _report("added", "is exported to", call_admin(directory, request), as_json=as_json)
 
 
@@ -71,11 +74,14 @@ def list_exports(directory: Administrator = ADMIN, as_json: Json = False) -> Non
         return
     rows = [
         (
-            e.path, e.network, "read-only" if e.read_only else "read-write", e.squash,
+            e.path,
+            e.network,
+            "read-only" if e.read_only else "read-write",
+            e.squash,
             "any" if e.insecure_ports else "privileged",
         )
         for e in exports
-    ]  # fmt: skip
+    ]
     print_table(("path", "clients", "access", "squash", "ports"), rows, "Nothing is exported.")
 
 

@@ -293,9 +293,12 @@ def recover_admin(
     if identity.subject.role != Role.ADMIN:
         raise Refused("the root leader runs an older version of cfs: upgrade it, then try again")
     member = Membership(
-        node_id=0, name=name, role=Role.ADMIN.value, cluster_id=reply.cluster_id,
+        node_id=0,
+        name=name,
+        role=Role.ADMIN.value,
+        cluster_id=reply.cluster_id,
         authority=reply.map.authority,
-    )  # fmt: skip
+    )
     admin.mkdir(mode=0o700, parents=True, exist_ok=True)
     admin_home.save_map(reply.map)
     write_configuration(admin, Configuration(node=NodeSection(name=name, role="admin")))

@@ -70,8 +70,10 @@ def _rebuild(directory: Path, *, discard: bool, as_json: bool) -> None:
         "emptied",
         f"{member.name} will start empty and rebuild {count} replicas{kept}\n"
         f"next: cfs serve meta --dir {directory}",
-        as_json=as_json, name=member.name, replicas=count,
-    )  # fmt: skip
+        as_json=as_json,
+        name=member.name,
+        replicas=count,
+    )
 
 
 def _empty(home: NodeDirectory, terms: dict[int, int], *, discard: bool) -> None:

@@ -88,6 +88,9 @@ def _start_successor(old: Daemon, output: Path | None) -> int:
     address = inherited.get(supervisor.VARIABLE, "")
     engine = os.environ.get(native.SWITCH) or inherited.get(native.SWITCH, "")
     return processes.start(
-        arguments, old.directory, output, timeout_s=HANDOVER_TIMEOUT_S,
+        arguments,
+        old.directory,
+        output,
+        timeout_s=HANDOVER_TIMEOUT_S,
         environment={supervisor.VARIABLE: address, native.SWITCH: engine},
-    )  # fmt: skip
+    )

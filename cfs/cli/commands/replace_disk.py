@@ -58,11 +58,16 @@ def replace_disk(
     )
     report(
         "given up",
-        (f"disk {lost.path} is marked as lost; that path becomes a new disk, and the "
-        f"cluster rebuilds the lost data\n{next_step}; see 'cfs status' and 'cfs admin "
-        "jobs'"),
-        as_json=as_json, name=member.name, disk=lost.path, disk_id=lost.disk_id,
-    )  # fmt: skip
+        (
+            f"disk {lost.path} is marked as lost; that path becomes a new disk, and the "
+            f"cluster rebuilds the lost data\n{next_step}; see 'cfs status' and 'cfs admin "
+            "jobs'"
+        ),
+        as_json=as_json,
+        name=member.name,
+        disk=lost.path,
+        disk_id=lost.disk_id,
+    )
 
 
 def _find_lost(

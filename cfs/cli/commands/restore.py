@@ -73,9 +73,15 @@ def restore(
         adopt_map(state, newer, int(time.time() * 1000))
     total = sum(group["records"] for group in manifest["groups"].values())
     replaced = restore_node(
-        directory, objects, manifest, state, master, node=node, log_file=log_file,
+        directory,
+        objects,
+        manifest,
+        state,
+        master,
+        node=node,
+        log_file=log_file,
         show_progress=partial(Meter, "restore", unit="records", total=total, as_json=as_json),
-    )  # fmt: skip
+    )
     age_min = (time.time() - manifest["made_ms"] / 1000) / 60
     report(
         "restored",
@@ -84,8 +90,11 @@ def restore(
         "start all storage nodes: a job locates the data that has moved since (cfs admin jobs)\n"
         f"next: cfs serve meta --dir {directory}; join other metadata nodes; mount again;\n"
         "      cfs admin fsck and cfs admin scrub --deep report missing data",
-        as_json=as_json, name=replaced.name, directory=directory, made_ms=manifest["made_ms"],
-    )  # fmt: skip
+        as_json=as_json,
+        name=replaced.name,
+        directory=directory,
+        made_ms=manifest["made_ms"],
+    )
 
 
 def _require_local_disk(directory: Path) -> None:
@@ -144,5 +153,7 @@ def _recover(directory: Path, *, confirmed: bool, as_json: bool) -> None:
         "recovered",
         f"{member.name} is the only voter of its groups\nnext: cfs serve meta --dir {directory}; "
         "the lost nodes are removed and revoked, so join new ones; then run cfs admin fsck",
-        as_json=as_json, name=member.name, groups=len(replicas),
-    )  # fmt: skip
+        as_json=as_json,
+        name=member.name,
+        groups=len(replicas),
+    )

@@ -97,9 +97,12 @@ def create_key(
 
 
 def new_key(
-    directory: Path, user: str = "", group: str = "", read: list[str] | None = None,
+    directory: Path,
+    user: str = "",
+    group: str = "",
+    read: list[str] | None = None,
     write: list[str] | None = None,
-) -> admin.S3Secret:  # fmt: skip
+) -> admin.S3Secret:
     """Create an S3 access key for a local user, by default the caller."""
     identity = identity_of(user, group)
     grants = dict.fromkeys(read or [], READ) | dict.fromkeys(write or [], WRITE)
@@ -121,9 +124,11 @@ def list_keys(directory: Administrator = ADMIN, as_json: Json = False) -> None: 
         grants = ", ".join(f"{name} ({permission})" for name, permission in key.grants.items())
         created = datetime.fromtimestamp(key.created_ms / 1000, UTC)
         table.add_row(
-            key.access, one_line(key.user), grants or "all that the user can access",
+            key.access,
+            one_line(key.user),
+            grants or "all that the user can access",
             f"{created:%Y-%m-%d %H:%M}",
-        )  # fmt: skip
+        )
     Console(width=WIDTH).print(table)
 
 

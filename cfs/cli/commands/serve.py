@@ -70,9 +70,12 @@ def _shard_process(directory: Path, *, send_metrics: bool) -> None:
 
 
 def _run_meta(
-    directory: Path, build: Callable[[], MetaNode], *, metrics: str = "",
+    directory: Path,
+    build: Callable[[], MetaNode],
+    *,
+    metrics: str = "",
     configuration: Configuration | None = None,
-) -> None:  # fmt: skip
+) -> None:
     served: list[MetaNode] = []
 
     async def run(nursery: trio.Nursery) -> None:
@@ -88,9 +91,13 @@ def _run_meta(
 
     with _without_traceback(directory):
         run_until_signal(
-            directory, run, name="meta", before_stop=hand_over, memory=METADATA,
+            directory,
+            run,
+            name="meta",
+            before_stop=hand_over,
+            memory=METADATA,
             configuration=configuration,
-        )  # fmt: skip
+        )
 
 
 @app.command()
@@ -223,9 +230,12 @@ def console(
         raise Refused(f"{directory} is not an administrator's directory; specify one with --dir")
     server = importlib.import_module("cfs.cli.console.server")
     endpoint = server.Endpoint(
-        host=host, port=port, domains=tuple(parse_host(name).rstrip(".") for name in domain or ()),
-        tls=None if certificate is None else _read(certificate, key).context, descriptor=socket,
-    )  # fmt: skip
+        host=host,
+        port=port,
+        domains=tuple(parse_host(name).rstrip(".") for name in domain or ()),
+        tls=None if certificate is None else _read(certificate, key).context,
+        descriptor=socket,
+    )
     run = partial(server.serve, directory, endpoint)
     with _without_traceback(directory):
         run_until_signal(directory, run, name="console", claim=False)
@@ -238,9 +248,14 @@ def _nfs(listen: str, *, portmapper: bool) -> Builder:
 
 
 def _s3(
-    listen: str, certificate: Path | None, key: Path | None, domain: list[str] | None,
-    trusted_proxy: list[str] | None, *, https: bool,
-) -> Builder:  # fmt: skip
+    listen: str,
+    certificate: Path | None,
+    key: Path | None,
+    domain: list[str] | None,
+    trusted_proxy: list[str] | None,
+    *,
+    https: bool,
+) -> Builder:
     if https and certificate is not None:
         raise ConfigurationError("--https and --certificate exclude each other; omit one")
     host, port = parse_address(listen)

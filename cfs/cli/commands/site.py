@@ -40,8 +40,12 @@ def invite(
     """
     invitation = call_admin(directory, admin.SiteInvite(site=name, valid_s=INVITATION_S))
     if as_json:
-        typer.echo(json.dumps({"site": name, "invitation": invitation.token,
-                               "expires_ms": invitation.expires_ms}, indent=2))  # fmt: skip
+        typer.echo(
+            json.dumps(
+                {"site": name, "invitation": invitation.token, "expires_ms": invitation.expires_ms},
+                indent=2,
+            )
+        )
         return
     typer.echo(invitation.token)
     typer.echo(
@@ -78,9 +82,10 @@ def list_sites(directory: Directory = ADMIN, as_json: Json = False) -> None:  # 
         behind = site["behind_ms"]
         age = "now" if site["role"] == "writes" else "none yet"
         table.add_row(
-            one_line(site["name"]), ROLE_LABELS[site["role"]],
+            one_line(site["name"]),
+            ROLE_LABELS[site["role"]],
             age if behind is None else f"{format_duration(behind / 1000)} ago",
-        )  # fmt: skip
+        )
     Console(wide=WIDTH).print(table)
 
 
@@ -176,9 +181,11 @@ def failback(
     if no_merge and independent:
         raise typer.BadParameter("--independent has no effect with --no-merge: give only one")
     request = admin.SiteFailback(
-        rate=parse_rate(max_rate) if max_rate else None, dry_run=dry_run, no_merge=no_merge,
+        rate=parse_rate(max_rate) if max_rate else None,
+        dry_run=dry_run,
+        no_merge=no_merge,
         independent=_as_listed(independent or []),
-    )  # fmt: skip
+    )
     number = call_admin(directory, request).id
     if detach:
         show_started(directory, number, as_json=as_json, detach=True)

@@ -73,9 +73,15 @@ def add_share(
     if changed := call_admin(directory, request).changed:
         _wait_for_gateways()
     report(
-        "added", f"share {name} serves {one_line(path)}", as_json=as_json, name=name, path=path,
-        smb_only=smb_only, read_only=read_only, changed=changed,
-    )  # fmt: skip
+        "added",
+        f"share {name} serves {one_line(path)}",
+        as_json=as_json,
+        name=name,
+        path=path,
+        smb_only=smb_only,
+        read_only=read_only,
+        changed=changed,
+    )
 
 
 @shares.command("list")
@@ -87,11 +93,13 @@ def list_shares(directory: Administrator = ADMIN, as_json: Json = False) -> None
         return
     cells = [
         (
-            row.name, row.path, "read-only" if row.read_only else "read-write",
+            row.name,
+            row.path,
+            "read-only" if row.read_only else "read-write",
             "SMB only" if row.smb_only else "all protocols",
         )
         for row in rows
-    ]  # fmt: skip
+    ]
     print_table(("share", "path", "access", "locks"), cells, "There are no SMB shares.")
 
 
@@ -134,9 +142,15 @@ def add_user(
     if changed := call_admin(directory, request).changed:
         _wait_for_gateways()
     report(
-        "added", f"SMB user {name} acts as uid {uid}, gid {gid}", as_json=as_json, name=name,
-        uid=uid, gid=gid, groups=groups, changed=changed,
-    )  # fmt: skip
+        "added",
+        f"SMB user {name} acts as uid {uid}, gid {gid}",
+        as_json=as_json,
+        name=name,
+        uid=uid,
+        gid=gid,
+        groups=groups,
+        changed=changed,
+    )
 
 
 @users.command("list")

@@ -207,9 +207,14 @@ def restore(
         return
     recreate_parents(place, source)
     run_copy_job(
-        replace(place, path=source).served, place, restore=True, remove=not keep_new, rate=rate,
-        as_json=as_json, detach=detach,
-    )  # fmt: skip
+        replace(place, path=source).served,
+        place,
+        restore=True,
+        remove=not keep_new,
+        rate=rate,
+        as_json=as_json,
+        detach=detach,
+    )
 
 
 def _show(changes: Iterable[Change], *, as_json: bool) -> None:

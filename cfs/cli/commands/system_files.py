@@ -160,9 +160,11 @@ def files(program: Path) -> Iterator[tuple[Path, bytes, int]]:
         yield PAGES / example.name, example.read_bytes(), 0o644
     for shell, path in COMPLETIONS.items():
         result = subprocess.run(  # noqa: S603 - this program
-            [program], env={**os.environ, "_CFS_COMPLETE": f"source_{shell}"}, check=True,
+            [program],
+            env={**os.environ, "_CFS_COMPLETE": f"source_{shell}"},
+            check=True,
             capture_output=True,
-        )  # fmt: skip
+        )
         yield path, result.stdout, 0o644
 
 

@@ -65,11 +65,18 @@ Metadata = Annotated[
 def add(
     url: Annotated[str, typer.Argument(help="s3://BUCKET/PREFIX; the bucket must exist.")],
     *,
-    after: After = "", high: High = "", low: Low = "", recall_reads: RecallReads = None,
-    endpoint: Endpoint = "", region: Region = "", credentials: Credentials = None,
-    authority: CaFile = None, metadata: Metadata = "", directory: Directory = ADMIN,
+    after: After = "",
+    high: High = "",
+    low: Low = "",
+    recall_reads: RecallReads = None,
+    endpoint: Endpoint = "",
+    region: Region = "",
+    credentials: Credentials = None,
+    authority: CaFile = None,
+    metadata: Metadata = "",
+    directory: Directory = ADMIN,
     as_json: Json = False,
-) -> None:  # fmt: skip
+) -> None:
     """Add a bucket as the cluster's tier.
 
     A storage node tests the bucket and claims the prefix for this cluster. The credentials are
@@ -88,15 +95,21 @@ def add(
 @app.command("set")
 def set_tier(
     *,
-    after: After = "", high: High = "", low: Low = "", recall_reads: RecallReads = None,
+    after: After = "",
+    high: High = "",
+    low: Low = "",
+    recall_reads: RecallReads = None,
     endpoint: Annotated[str, typer.Option("--s3-endpoint", help="New URL of the service.")] = "",
     region: Region = "",
     credentials: Annotated[
         Path | None, typer.Option("--s3-credentials", help="AWS credentials file with a new key.")
     ] = None,
-    authority: CaFile = None, metadata: Metadata = "", directory: Directory = ADMIN,
-    take_over: TakeOver = False, as_json: Json = False,
-) -> None:  # fmt: skip
+    authority: CaFile = None,
+    metadata: Metadata = "",
+    directory: Directory = ADMIN,
+    take_over: TakeOver = False,
+    as_json: Json = False,
+) -> None:
     """Change the tier's policy or credentials.
 
     Settings that you omit are unchanged. New credentials and endpoints are tested first.
@@ -134,9 +147,13 @@ def unpin(path: Tree, *, directory: Directory = ADMIN, as_json: Json = False) ->
 
 @app.command()
 def evict(
-    path: Tree, *, rate: MaxRate = "", detach: Detach = False, directory: Directory = ADMIN,
+    path: Tree,
+    *,
+    rate: MaxRate = "",
+    detach: Detach = False,
+    directory: Directory = ADMIN,
     as_json: Events = False,
-) -> None:  # fmt: skip
+) -> None:
     """Move a file or directory tree to the bucket now.
 
     Whole segments move, with any other files' data in them. Pinned data stays.
@@ -147,9 +164,13 @@ def evict(
 
 @app.command()
 def recall(
-    path: Tree, *, rate: MaxRate = "", detach: Detach = False, directory: Directory = ADMIN,
+    path: Tree,
+    *,
+    rate: MaxRate = "",
+    detach: Detach = False,
+    directory: Directory = ADMIN,
     as_json: Events = False,
-) -> None:  # fmt: skip
+) -> None:
     """Bring a file or directory tree back to the disks now."""
     request = admin.TierRecall(path=path_inside(path), rate=parse_rate(rate) if rate else None)
     _follow(
@@ -163,9 +184,11 @@ def remove(
     keep_objects: Annotated[
         bool, typer.Option("--keep-objects", help="Delete nothing from the bucket.")
     ] = False,
-    rate: MaxRate = "", detach: Detach = False, directory: Directory = ADMIN,
+    rate: MaxRate = "",
+    detach: Detach = False,
+    directory: Directory = ADMIN,
     as_json: Events = False,
-) -> None:  # fmt: skip
+) -> None:
     """Recall all data, delete the tier's objects, and remove the tier.
 
     All storage nodes must be running. Cancelling the job while it recalls keeps the tier.
@@ -222,9 +245,10 @@ def _access(
     elif credentials:
         keys = read_credentials(credentials)
         values["credentials"] = BucketCredentials(
-            key_id=keys["aws_access_key_id"], secret=keys["aws_secret_access_key"],
+            key_id=keys["aws_access_key_id"],
+            secret=keys["aws_secret_access_key"],
             token=keys.get("aws_session_token", ""),
-        )  # fmt: skip
+        )
     if authority:
         values["ca_certificate"] = b"\n".join(_CERTIFICATE.findall(authority.read_bytes())).decode()
         if not values["ca_certificate"]:

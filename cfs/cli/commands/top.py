@@ -35,9 +35,12 @@ def top(
     """
     if watch:
         watching.watch(
-            lambda: call_admin(directory, admin.Top()), _render, admin.plain, every_s=WATCH_S,
+            lambda: call_admin(directory, admin.Top()),
+            _render,
+            admin.plain,
+            every_s=WATCH_S,
             as_json=as_json,
-        )  # fmt: skip
+        )
     usage = call_admin(directory, admin.Top())
     if as_json:
         typer.echo(json.dumps(admin.plain(usage), indent=2))
@@ -48,18 +51,23 @@ def top(
 def _render(usage: admin.Usage) -> Group:
     parts: list[Any] = []
     for dimension, rows in (
-        ("client", usage.client), ("directory", usage.directory), ("user", usage.user),
+        ("client", usage.client),
+        ("directory", usage.directory),
+        ("user", usage.user),
         ("method", usage.method),
-    ):  # fmt: skip
+    ):
         table = Table(header_style="bold", box=SIMPLE_HEAD, pad_edge=False)
         table.add_column(dimension, min_width=30)
         for column in ("ops/s", "in/s", "out/s", "latency"):
             table.add_column(column, justify="right")
         for row in rows[:SHOWN]:
             table.add_row(
-                one_line(row.key), f"{row.ops:.1f}", size(int(row.bytes_in)),
-                size(int(row.bytes_out)), f"{row.latency_ms:.2f} ms",
-            )  # fmt: skip
+                one_line(row.key),
+                f"{row.ops:.1f}",
+                size(int(row.bytes_in)),
+                size(int(row.bytes_out)),
+                f"{row.latency_ms:.2f} ms",
+            )
         parts.append(table)
     parts += [styled(f"! {name} does not respond", "yellow") for name in usage.silent]
     return Group(*parts)

@@ -117,8 +117,9 @@ def _check_exit(mountpoint: Path, daemon: Daemon) -> None:
         typer.echo(
             f"everything is stored; process {daemon.pid} keeps running for programs that have "
             f"{mountpoint} open, or see it in a mount namespace of their own; "
-            f"'cfs umount --force {mountpoint}' ends it", err=True,
-        )  # fmt: skip
+            f"'cfs umount --force {mountpoint}' ends it",
+            err=True,
+        )
     elif (why := processes.failure(daemon.directory)) is not None:
         log = daemon.directory / "log"
         raise CfsError(f"{mountpoint} is unmounted, but {_LOST}: {why}; see {log}")

@@ -153,9 +153,13 @@ def up(
 
 
 def _start_cluster(
-    state: Path, wanted: list[tuple[str, str]], present: list[tuple[str, str]],
-    addresses: Addresses | NoMetrics, *, exists: bool,
-) -> list[tuple[str, str]]:  # fmt: skip
+    state: Path,
+    wanted: list[tuple[str, str]],
+    present: list[tuple[str, str]],
+    addresses: Addresses | NoMetrics,
+    *,
+    exists: bool,
+) -> list[tuple[str, str]]:
     """Start the present nodes, add the other wanted ones, and return all that have started."""
     failed = _start_all(state, present, addresses)
     for problem in failed.values():
@@ -221,16 +225,25 @@ def _report(
         typer.echo(f"! {line}", err=True)
     console = _console(state)
     lines = [
-        f"mounted at {mountpoint}", test_result, embedded_s3.connection_hint(state).strip(),
+        f"mounted at {mountpoint}",
+        test_result,
+        embedded_s3.connection_hint(state).strip(),
         console and f"web:   {console}  sign in: cfs console --dir {quoted(state / 'admin')}",
         f"check: cfs status --dir {quoted(state / 'admin')} --watch",
-        f"stop:  cfs down --state {quoted(state)}", *last,
-    ]  # fmt: skip
+        f"stop:  cfs down --state {quoted(state)}",
+        *last,
+    ]
     report(
-        "started", "\n".join(filter(None, lines)), as_json=as_json, mountpoint=mountpoint,
-        state=state.absolute(), health=status.health, problems=status.problems, trial=test_result,
+        "started",
+        "\n".join(filter(None, lines)),
+        as_json=as_json,
+        mountpoint=mountpoint,
+        state=state.absolute(),
+        health=status.health,
+        problems=status.problems,
+        trial=test_result,
         console=console,
-    )  # fmt: skip
+    )
 
 
 def unapplied_options(
@@ -335,27 +348,43 @@ def _present(state: Path, wanted: list[tuple[str, str]]) -> list[tuple[str, str]
 
 
 def _create(
-    state: Path, profile: Profile, shards: int | None, groups: int | None, name: str,
+    state: Path,
+    profile: Profile,
+    shards: int | None,
+    groups: int | None,
+    name: str,
     follow: Path | None,
-) -> None:  # fmt: skip
+) -> None:
     cluster.create(
-        directory=state / "meta1", host=HOST, port=free_port(), admin=state / "admin",
-        name=name, node="meta1", domain="", profile=f"{profile.data}+{profile.parity}",
+        directory=state / "meta1",
+        host=HOST,
+        port=free_port(),
+        admin=state / "admin",
+        name=name,
+        node="meta1",
+        domain="",
+        profile=f"{profile.data}+{profile.parity}",
         shards=SHARD_COUNT if shards is None else shards,
-        groups=PLACEMENT_COUNT if groups is None else groups, log_file=LOG_FILE,
+        groups=PLACEMENT_COUNT if groups is None else groups,
+        log_file=LOG_FILE,
         followed=None if follow is None else cluster.join_primary(state / "meta1", name, follow),
-    )  # fmt: skip
+    )
 
 
 def _join(state: Path, role: str, name: str) -> None:
     token = node.make_token(state / "admin", role)
     listens = role in {"meta", "storage"}
     node.enrol_here(
-        directory=state / name, token=token, name=name, role=role,
+        directory=state / name,
+        token=token,
+        name=name,
+        role=role,
         host=HOST if listens else "",
         port=free_port(_ports(state)) if listens else 0,
-        domain=name, disks=(), log_file=LOG_FILE,
-    )  # fmt: skip
+        domain=name,
+        disks=(),
+        log_file=LOG_FILE,
+    )
 
 
 class NoMetrics:

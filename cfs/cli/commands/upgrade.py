@@ -70,11 +70,15 @@ def start(
     upgrade is a job, so Ctrl-C leaves it running. It does not raise the feature level.
     """
     spec = {
-        "version": version, "source": f"{RELEASES}/{version}" if source is None else source,
-        "canary": canary, "soak_s": parse_duration(soak), "wave_soak_s": parse_duration(wave_soak),
-        "timeout_s": parse_duration(timeout), "max_slowdown": max_slowdown,
+        "version": version,
+        "source": f"{RELEASES}/{version}" if source is None else source,
+        "canary": canary,
+        "soak_s": parse_duration(soak),
+        "wave_soak_s": parse_duration(wave_soak),
+        "timeout_s": parse_duration(timeout),
+        "max_slowdown": max_slowdown,
         "allow_downtime": allow_downtime,
-    }  # fmt: skip
+    }
     job = jobs.unfinished(directory, KIND)
     if job is not None and job.spec == spec and not dry_run:
         jobs.ensure_running(directory, job, None)

@@ -54,9 +54,15 @@ def warmup(
     if not fits:
         message += f"\nthe cache holds only {size(loader.capacity)}, and may not keep all of it"
     report(
-        "warmed_up", message, as_json=as_json, files=loader.files, failed=loader.failed,
-        fetched_bytes=loader.fetched, cached_bytes=loader.present, fits=fits,
-    )  # fmt: skip
+        "warmed_up",
+        message,
+        as_json=as_json,
+        files=loader.files,
+        failed=loader.failed,
+        fetched_bytes=loader.fetched,
+        cached_bytes=loader.present,
+        fits=fits,
+    )
     if loader.failed:
         raise Refused(f"{loader.failed} of the paths could not be loaded; see the errors above")
 

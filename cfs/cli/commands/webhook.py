@@ -22,9 +22,11 @@ app = typer.Typer(help="Send alerts to a webhook, without Prometheus.", no_args_
 @app.command("set")
 def set_webhook(
     url: Annotated[str, typer.Argument(help="The URL, or - to read it from standard input.")],
-    *, severity: Annotated[Severity, typer.Option(help="The lowest severity to send.")] = "warning",
-    directory: Directory = ADMIN, as_json: Json = False,
-) -> None:  # fmt: skip
+    *,
+    severity: Annotated[Severity, typer.Option(help="The lowest severity to send.")] = "warning",
+    directory: Directory = ADMIN,
+    as_json: Json = False,
+) -> None:
     """Post alerts to a URL when they fire and when they are resolved.
 
     The URL is stored encrypted, and only its host is ever shown.

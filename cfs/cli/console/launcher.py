@@ -79,10 +79,14 @@ def _start(directory: Path, run: Path) -> None:
         serve += ["--dir", str(directory), "--socket", descriptor]
         process = subprocess.Popen(  # noqa: S603 - our own program and arguments
             [*standby, descriptor, str(run / "output.log"), *serve],
-            cwd="/", stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-            pass_fds=[listener.fileno()], start_new_session=True,
+            cwd="/",
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            pass_fds=[listener.fileno()],
+            start_new_session=True,
             env={**os.environ, supervisor.BACKGROUND: "1"},
-        )  # fmt: skip
+        )
     try:
         processes.claim(run, process.pid)
     except BaseException:

@@ -81,9 +81,14 @@ def summarise(replies: Sequence[UsageReply], at_ms: int) -> PerformanceSample:
     read, write = _load(replies, {"store.get"}), _load(replies, {"store.put"})
     metadata = _load(replies, _METADATA)
     return PerformanceSample(
-        at_ms=at_ms, read_bytes=read.bytes, write_bytes=write.bytes, metadata_ops=metadata.ops,
-        read_ms=read.latency_ms, write_ms=write.latency_ms, metadata_ms=metadata.latency_ms,
-    )  # fmt: skip
+        at_ms=at_ms,
+        read_bytes=read.bytes,
+        write_bytes=write.bytes,
+        metadata_ops=metadata.ops,
+        read_ms=read.latency_ms,
+        write_ms=write.latency_ms,
+        metadata_ms=metadata.latency_ms,
+    )
 
 
 class _Load(NamedTuple):

@@ -125,10 +125,14 @@ class Routes(list[Route]):
         _, request, reply = get_type_hints(run).values()
         self.append(
             Route(
-                path=PREFIX + path, role=role, run=run, request=request, reply=reply,
+                path=PREFIX + path,
+                role=role,
+                run=run,
+                request=request,
+                reply=reply,
                 command=command,
             )
-        )  # fmt: skip
+        )
         return run
 
 

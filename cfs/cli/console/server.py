@@ -70,9 +70,13 @@ async def serve(directory: Path, endpoint: Endpoint, nursery: trio.Nursery) -> N
         names = [name for name in await names_of(host, endpoint.domains) if "*" not in name]
         tls = tls or await _cluster_certificate(cluster, names, nursery)
     service = Service(
-        Handler(cluster, names, tokens).answer, name="console", refuse=refuse, tls=tls,
-        log_level="debug", connections_max=CONNECTIONS_MAX,
-    )  # fmt: skip
+        Handler(cluster, names, tokens).answer,
+        name="console",
+        refuse=refuse,
+        tls=tls,
+        log_level="debug",
+        connections_max=CONNECTIONS_MAX,
+    )
     if listener is not None:
         await nursery.start(service.serve, [listener])
     else:

@@ -11,9 +11,18 @@ from cfs.core.api.admin import Job
 
 EVERY_S = 0.5
 _EVENT_FIELDS = (
-    "id", "kind", "state", "done", "total", "unit", "findings", "message", "last_error", "speed",
+    "id",
+    "kind",
+    "state",
+    "done",
+    "total",
+    "unit",
+    "findings",
+    "message",
+    "last_error",
+    "speed",
     "eta_s",
-)  # fmt: skip
+)
 """The fields of the JSON progress events for work that the CLI process does itself."""
 
 
@@ -34,9 +43,11 @@ class Meter:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None,
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
         trace: TracebackType | None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._message = ""
         self._display("done" if error is None else "failed")
         if self._bar is not None:
@@ -55,11 +66,23 @@ class Meter:
         speed = self.done / max(0.001, time.monotonic() - self._began)
         left = max(0, self._total - self.done)
         job = Job(
-            id=0, kind=self._kind, state=state, done=self.done, total=self._total, unit=self._unit,
-            speed=round(speed, 1), eta_s=round(left / speed) if speed and self._total else None,
-            rate=0, findings=0, message=self._message, last_error="", started_by="", started_ms=0,
-            updated_ms=0, result={},
-        )  # fmt: skip
+            id=0,
+            kind=self._kind,
+            state=state,
+            done=self.done,
+            total=self._total,
+            unit=self._unit,
+            speed=round(speed, 1),
+            eta_s=round(left / speed) if speed and self._total else None,
+            rate=0,
+            findings=0,
+            message=self._message,
+            last_error="",
+            started_by="",
+            started_ms=0,
+            updated_ms=0,
+            result={},
+        )
         if self._bar is not None:
             self._bar(job)
         else:

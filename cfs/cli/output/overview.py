@@ -34,13 +34,26 @@ BEHIND = 100
 _COLOURS = {"ok": "green", "degraded": "yellow", "in": "green", "joining": "cyan"}
 _RIGHT = frozenset({"leads", "free", "stored", "memory"})
 _NODE_COLUMNS = (
-    "node", "domain", "role", "state", "address", "leads", "free", "stored", "memory", "note",
-)  # fmt: skip
+    "node",
+    "domain",
+    "role",
+    "state",
+    "address",
+    "leads",
+    "free",
+    "stored",
+    "memory",
+    "note",
+)
 _LEAST_NEEDED = ("memory", "leads", "stored", "address", "domain", "role", "free")
 _DATA_COLUMNS = {
-    "logical": "logical", "deduplicated": "deduplicated", "compressed": "compressed",
-    "stored": "allocated", "capacity": "capacity", "free": "free",
-}  # fmt: skip
+    "logical": "logical",
+    "deduplicated": "deduplicated",
+    "compressed": "compressed",
+    "stored": "allocated",
+    "capacity": "capacity",
+    "free": "free",
+}
 _DATA_LEAST_NEEDED = ("compressed", "deduplicated", "logical", "capacity")
 
 
@@ -98,14 +111,17 @@ class Overview:
 def _head(status: Status, width: int) -> Text:
     """Return the first line of `cfs status`: cluster name, health, and the details that fit."""
     head = Text.assemble(
-        "cluster ", (one_line(status.map.name), "bold"),
-        "  health ", (status.health, f"bold {_COLOURS.get(status.health, 'red')}"),
-    )  # fmt: skip
+        "cluster ",
+        (one_line(status.map.name), "bold"),
+        "  health ",
+        (status.health, f"bold {_COLOURS.get(status.health, 'red')}"),
+    )
     profile = status.map.profile
     for more in (
-        f"  profile {profile.data}+{profile.parity}", f"  {status.map.shard_count} shards",
+        f"  profile {profile.data}+{profile.parity}",
+        f"  {status.map.shard_count} shards",
         f"  epoch {status.map.epoch}  level {status.map.level} of {levels.newest()}",
-    ):  # fmt: skip
+    ):
         if head.cell_len + len(more) <= width:
             head.append(more)
     return head
@@ -200,9 +216,11 @@ def _nodes(rows: list[dict[str, str]], width: int) -> Iterator[RenderableType]:
 
 
 def _fitting(
-    rows: Sequence[Mapping[str, str]], width: int, least_needed: Iterable[str],
+    rows: Sequence[Mapping[str, str]],
+    width: int,
+    least_needed: Iterable[str],
     columns: Iterable[str] = (),
-) -> list[str]:  # fmt: skip
+) -> list[str]:
     """Return the table columns that fit the terminal, dropping the least important first."""
     left = list(columns or rows[0])
     for column in least_needed:

@@ -19,9 +19,13 @@ _T = TypeVar("_T")
 
 
 def watch(
-    query: Callable[[], _T], render: Callable[[_T], RenderableType], plain: Callable[[_T], Any],
-    *, every_s: float, as_json: bool,
-) -> None:  # fmt: skip
+    query: Callable[[], _T],
+    render: Callable[[_T], RenderableType],
+    plain: Callable[[_T], Any],
+    *,
+    every_s: float,
+    as_json: bool,
+) -> None:
     """Run and display a query every `every_s` seconds, showing errors and continuing."""
     with until_interrupted():
         if as_json:

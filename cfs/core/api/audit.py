@@ -91,9 +91,19 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
 def digest_of(entry: Entry) -> str:
     """Compute the digest that an audit entry must have."""
     fields = [
-        entry.number, entry.at_ms, entry.identity, entry.user, entry.via, entry.address,
-        entry.action, entry.arguments, entry.outcome, entry.detail, entry.request, entry.previous,
-    ]  # fmt: skip
+        entry.number,
+        entry.at_ms,
+        entry.identity,
+        entry.user,
+        entry.via,
+        entry.address,
+        entry.action,
+        entry.arguments,
+        entry.outcome,
+        entry.detail,
+        entry.request,
+        entry.previous,
+    ]
     return hashlib.sha256(json.dumps(fields, separators=(",", ":")).encode()).hexdigest()
 
 
@@ -126,11 +136,14 @@ def bounded(action: Action) -> Action:
 
     actor = action.actor
     return Action(
-        name=cut(action.name), outcome=cut(action.outcome), identity=cut(action.identity),
+        name=cut(action.name),
+        outcome=cut(action.outcome),
+        identity=cut(action.identity),
         actor=Actor(user=cut(actor.user), via=cut(actor.via), address=cut(actor.address)),
-        arguments=cut(action.arguments, ARGUMENTS_MAX), detail=cut(action.detail, TEXT_MAX),
+        arguments=cut(action.arguments, ARGUMENTS_MAX),
+        detail=cut(action.detail, TEXT_MAX),
         request=action.request,
-    )  # fmt: skip
+    )
 
 
 def _redact(value: Any, depth: int) -> Any:

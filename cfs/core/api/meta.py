@@ -302,10 +302,27 @@ class Protect(Op, frozen=True, kw_only=True, tag="protect"):
 
 
 ClientOp: TypeAlias = (
-    Create | Unlink | Rmdir | Link | Rename | SetAttr | SetXattr | RemoveXattr | Commit | Acquire
-    | Release | ReserveInos | Lock | CopyRange | MakeOrphan | Charge | Protect
-    | MakeAnnex | SetExempt | UnlockHosts
-)  # fmt: skip
+    Create
+    | Unlink
+    | Rmdir
+    | Link
+    | Rename
+    | SetAttr
+    | SetXattr
+    | RemoveXattr
+    | Commit
+    | Acquire
+    | Release
+    | ReserveInos
+    | Lock
+    | CopyRange
+    | MakeOrphan
+    | Charge
+    | Protect
+    | MakeAnnex
+    | SetExempt
+    | UnlockHosts
+)
 """The union of all metadata-changing operations that a client can send.
 
 Each has a row in `cfs.core.meta.operations`.

@@ -42,7 +42,7 @@ from cfs.core.api import (
     tier,
     trash,
     trees,
-)  # fmt: skip
+)
 from cfs.core.api.cluster import Role
 from cfs.core.api.locking import LockGraph, LockGraphReply
 from cfs.core.formats import Format
@@ -148,10 +148,24 @@ def _servers(name: str) -> frozenset[str]:
     return frozenset({_META.value} if only_metas else (role.value for role in Role))
 
 
-def _row(number: int, name: str, request: type, reply: type, callers: frozenset[Role],
-         *, idempotent: bool) -> Method:  # fmt: skip
-    return Method(number=number, name=name, request=request, reply=reply, callers=callers,
-                  idempotent=idempotent, servers=_servers(name))  # fmt: skip
+def _row(
+    number: int,
+    name: str,
+    request: type,
+    reply: type,
+    callers: frozenset[Role],
+    *,
+    idempotent: bool,
+) -> Method:
+    return Method(
+        number=number,
+        name=name,
+        request=request,
+        reply=reply,
+        callers=callers,
+        idempotent=idempotent,
+        servers=_servers(name),
+    )
 
 
 _ANY = _ENROLLED | _SITE

@@ -52,7 +52,14 @@ def _proof(keys: Subkeys, ref: ChunkRef) -> bytes:
     return digest.proof(
         keys,
         _REFERENCE.pack(
-            ref.chunk_id, ref.segment, ref.data, ref.parity, ref.segment_length,
-            ref.at, ref.stored, ref.raw, ref.key_version,
+            ref.chunk_id,
+            ref.segment,
+            ref.data,
+            ref.parity,
+            ref.segment_length,
+            ref.at,
+            ref.stored,
+            ref.raw,
+            ref.key_version,
         ),
-    )  # fmt: skip
+    )

@@ -144,9 +144,15 @@ def may_remove(directory: Subject, inode: Subject, caller: Caller | None) -> Non
 
 
 def may_rename(
-    caller: Caller | None, old: Subject, new: Subject, moved: Subject, replaced: Subject | None, *,
-    crosses: bool, exchange: bool = False,
-) -> None:  # fmt: skip
+    caller: Caller | None,
+    old: Subject,
+    new: Subject,
+    moved: Subject,
+    replaced: Subject | None,
+    *,
+    crosses: bool,
+    exchange: bool = False,
+) -> None:
     """Check that the caller may rename `moved` from directory `old` to directory `new`.
 
     `replaced` is the inode at the new name, if any. `crosses` means that the directories differ.

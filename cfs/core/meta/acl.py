@@ -84,9 +84,13 @@ def decode(stored: bytes) -> Acl:
     except struct_error as error:
         raise Malformed(f"a stored access list does not decode: {error}") from error
     return Acl(
-        owner=owner, group=group, other=other, mask=None if mask & _NO_MASK else mask,
-        users=tuple(users), groups=tuple(groups),
-    )  # fmt: skip
+        owner=owner,
+        group=group,
+        other=other,
+        mask=None if mask & _NO_MASK else mask,
+        users=tuple(users),
+        groups=tuple(groups),
+    )
 
 
 def of_mode(mode: int, stored: bytes) -> Acl:
@@ -96,9 +100,13 @@ def of_mode(mode: int, stored: bytes) -> Acl:
         return Acl(owner=owner, group=middle, other=other)
     kept = decode(stored)
     return Acl(
-        owner=owner, group=kept.group, other=other, mask=middle, users=kept.users,
+        owner=owner,
+        group=kept.group,
+        other=other,
+        mask=middle,
+        users=kept.users,
         groups=kept.groups,
-    )  # fmt: skip
+    )
 
 
 def encode_access(acl: Acl) -> bytes:
@@ -154,9 +162,13 @@ def from_xattr(value: bytes) -> Acl | None:
     if any(number == _NO_ID for number, _ in users + groups):
         raise FsError(errno.EINVAL, "an access list names no user or group")
     return Acl(
-        owner=single[_USER_OBJ], group=single[_GROUP_OBJ], other=single[_OTHER],
-        mask=single.get(_MASK), users=tuple(users), groups=tuple(groups),
-    )  # fmt: skip
+        owner=single[_USER_OBJ],
+        group=single[_GROUP_OBJ],
+        other=single[_OTHER],
+        mask=single.get(_MASK),
+        users=tuple(users),
+        groups=tuple(groups),
+    )
 
 
 def to_xattr(acl: Acl) -> bytes:

@@ -18,9 +18,18 @@ from cfs.core.meta.records import Inode
 
 
 def initial_fields(
-    now: int, *, mode: int, uid: int, gid: int, rdev: int = 0, parent: int = 0,
-    target: bytes = b"", acl: bytes = b"", default_acl: bytes = b"", project: int = 0,
-) -> dict[str, Any]:  # fmt: skip
+    now: int,
+    *,
+    mode: int,
+    uid: int,
+    gid: int,
+    rdev: int = 0,
+    parent: int = 0,
+    target: bytes = b"",
+    acl: bytes = b"",
+    default_acl: bytes = b"",
+    project: int = 0,
+) -> dict[str, Any]:
     """Return the fields of a new inode, with one link (two for a directory)."""
     return {
         "mode": mode,
@@ -118,9 +127,13 @@ def inherit(parent: Inode | Attr, op: Create | MakeOrphan) -> dict[str, Any]:
         elif mode & stat.S_ISGID and mode & stat.S_IXGRP and not _keeps_group(parent, op):
             mode &= ~stat.S_ISGID
     return {
-        "mode": mode, "uid": op.uid, "gid": gid, "acl": acl, "default_acl": default,
+        "mode": mode,
+        "uid": op.uid,
+        "gid": gid,
+        "acl": acl,
+        "default_acl": default,
         "project": parent.project,
-    }  # fmt: skip
+    }
 
 
 def _keeps_group(parent: Inode | Attr, op: Create | MakeOrphan) -> bool:

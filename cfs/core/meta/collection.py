@@ -43,9 +43,8 @@ def check_segments(draft: Draft, segments: Iterable[bytes]) -> None:
     if not draft.state.condemned and not draft.state.deleted:
         return
     refused = [
-        s for s in segments
-        if draft.get(keys.condemned(s)) is not None or is_deleted(draft, s)
-    ]  # fmt: skip
+        s for s in segments if draft.get(keys.condemned(s)) is not None or is_deleted(draft, s)
+    ]
     if refused:
         raise CondemnedError(
             f"{len(refused)} segments are being collected: upload their chunks again",

@@ -77,9 +77,14 @@ def holders(kv: Reader, ino: int, *, flock: bool) -> Iterator[LockHolder]:
         session, owner = keys.number_at(key, 10), keys.number_at(key, 18)
         for r in RANGES.decode(value).ranges:
             yield LockHolder(
-                session=session, owner=owner, start=r.start, end=r.end, kind=r.kind, pid=r.pid,
+                session=session,
+                owner=owner,
+                start=r.start,
+                end=r.end,
+                kind=r.kind,
+                pid=r.pid,
                 flock=flock,
-            )  # fmt: skip
+            )
 
 
 def of_others(kv: Reader, ino: int, session: int) -> Iterator[LockHolder]:
@@ -175,9 +180,13 @@ def conflict(ino: int, holder: LockHolder) -> FsError:
     return FsError(
         errno.EAGAIN,
         f"process {holder.pid} of session {holder.session} has locked inode {ino}",
-        session=holder.session, owner=holder.owner, start=holder.start, end=holder.end,
-        kind=holder.kind, pid=holder.pid,
-    )  # fmt: skip
+        session=holder.session,
+        owner=holder.owner,
+        start=holder.start,
+        end=holder.end,
+        kind=holder.kind,
+        pid=holder.pid,
+    )
 
 
 def _check(op: Lock) -> None:

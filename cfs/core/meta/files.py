@@ -64,9 +64,14 @@ def commit(draft: Draft, session: int, op: Commit) -> tuple[Attr, ...]:
 
 
 def write_extents(
-    draft: Draft, ino: int, inode: Inode, tiles: list[Extent], size: int, mtime_ns: int | None,
+    draft: Draft,
+    ino: int,
+    inode: Inode,
+    tiles: list[Extent],
+    size: int,
+    mtime_ns: int | None,
     ctime_ns: int | None = None,
-) -> Attr:  # fmt: skip
+) -> Attr:
     """Write prepared extents into a file and update its size, timestamps and versions."""
     end = extents.end_of(tiles)
     difference = 0

@@ -58,10 +58,14 @@ def create(draft: Draft, session: int, op: Create) -> tuple[Attr, ...]:
     attr = draft.set_inode(
         ino,
         new_inode(
-            draft, **change.inherit(parent, op), rdev=op.rdev, target=op.target,
-            parent=op.parent if is_directory else 0, now=now,
+            draft,
+            **change.inherit(parent, op),
+            rdev=op.rdev,
+            target=op.target,
+            parent=op.parent if is_directory else 0,
+            now=now,
         ),
-    )  # fmt: skip
+    )
     set_entry(draft, op.parent, op.name, ino, kind)
     if is_directory:
         links.adopt(draft, parent, ino)
@@ -165,16 +169,33 @@ def link(draft: Draft, _session: int, op: Link) -> tuple[Attr, ...]:
 
 
 def new_inode(
-    draft: Draft, *, mode: int, uid: int, gid: int, rdev: int = 0, parent: int = 0,
-    target: bytes = b"", now: int = 0, acl: bytes = b"", default_acl: bytes = b"",
+    draft: Draft,
+    *,
+    mode: int,
+    uid: int,
+    gid: int,
+    rdev: int = 0,
+    parent: int = 0,
+    target: bytes = b"",
+    now: int = 0,
+    acl: bytes = b"",
+    default_acl: bytes = b"",
     project: int = 0,
-) -> Inode:  # fmt: skip
+) -> Inode:
     """Build an inode with one link (two for a directory) and add it to the shard's count."""
     draft.state.inodes += 1
     fields = change.initial_fields(
-        now or draft.now, mode=mode, uid=uid, gid=gid, rdev=rdev, parent=parent, target=target,
-        acl=acl, default_acl=default_acl, project=project,
-    )  # fmt: skip
+        now or draft.now,
+        mode=mode,
+        uid=uid,
+        gid=gid,
+        rdev=rdev,
+        parent=parent,
+        target=target,
+        acl=acl,
+        default_acl=default_acl,
+        project=project,
+    )
     return Inode(**fields, flags=links.BARE, hlc=draft.now)
 
 

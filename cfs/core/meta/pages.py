@@ -137,9 +137,19 @@ def encode(tiles: Sequence[Extent], since: int) -> bytes:
             stored.append(Tile(t.length))
         else:
             stored.append(
-                Tile(t.length, 2, t.chunk_id, t.raw, t.skip, t.key_version, 0, 0, t.stored,
-                     t.inline_id)
-            )  # fmt: skip
+                Tile(
+                    t.length,
+                    2,
+                    t.chunk_id,
+                    t.raw,
+                    t.skip,
+                    t.key_version,
+                    0,
+                    0,
+                    t.stored,
+                    t.inline_id,
+                )
+            )
     segments = tuple(SegmentRef(*segment) for segment in indexes)
     frames = tuple([t.frames for t in tiles])
     return PAGE.encode(Page(segments, tuple(stored), frames if any(frames) else ()), since)
@@ -155,22 +165,38 @@ def decode_into(tiles: list[Extent], offset: int, value: bytes) -> None:
             s = segments[t.ref]
             tiles.append(
                 Extent(
-                    offset=offset, length=t.length, kind=_CHUNK, chunk_id=t.chunk_id, raw=t.raw,
-                    skip=t.skip, key_version=t.key_version, segment=s.segment, data=s.data,
-                    parity=s.parity, segment_length=s.segment_length, at=t.at, stored=t.stored,
+                    offset=offset,
+                    length=t.length,
+                    kind=_CHUNK,
+                    chunk_id=t.chunk_id,
+                    raw=t.raw,
+                    skip=t.skip,
+                    key_version=t.key_version,
+                    segment=s.segment,
+                    data=s.data,
+                    parity=s.parity,
+                    segment_length=s.segment_length,
+                    at=t.at,
+                    stored=t.stored,
                     frames=frames[number] if number < len(frames) else b"",
                 )
-            )  # fmt: skip
+            )
         elif t.kind == 0:
             tiles.append(Extent(offset=offset, length=t.length))
         else:
             tiles.append(
                 Extent(
-                    offset=offset, length=t.length, kind=_INLINE, chunk_id=t.chunk_id, raw=t.raw,
-                    skip=t.skip, key_version=t.key_version, stored=t.stored,
+                    offset=offset,
+                    length=t.length,
+                    kind=_INLINE,
+                    chunk_id=t.chunk_id,
+                    raw=t.raw,
+                    skip=t.skip,
+                    key_version=t.key_version,
+                    stored=t.stored,
                     inline_id=t.inline_id,
                 )
-            )  # fmt: skip
+            )
         offset += t.length
 
 

@@ -149,11 +149,24 @@ class Found(msgspec.Struct, frozen=True, array_like=True):
 
 
 Query = (
-    Candidates | Unreferred | Referred | Referrers | Name | Names
-    | check.EntryPage | check.InodePage | check.EntriesOf | index_check.IndexPage
-    | totals.UsageOf | totals.UsagePage | totals.CountPage
-    | live.Live | reencryption.OldKeyQuery | seeding.GetTemplate | referenced.ListReferenced
-)  # fmt: skip
+    Candidates
+    | Unreferred
+    | Referred
+    | Referrers
+    | Name
+    | Names
+    | check.EntryPage
+    | check.InodePage
+    | check.EntriesOf
+    | index_check.IndexPage
+    | totals.UsageOf
+    | totals.UsagePage
+    | totals.CountPage
+    | live.Live
+    | reencryption.OldKeyQuery
+    | seeding.GetTemplate
+    | referenced.ListReferenced
+)
 _QUERY: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Query)
 _SEGMENTS = msgspec.msgpack.Decoder(Segments)
 
@@ -249,9 +262,12 @@ def _reference(kv: Reader, segment: bytes) -> Reference:
         count += 1
         form = extent.data, extent.parity, extent.segment_length
         chunk = Chunk(
-            chunk_id=extent.chunk_id, at=extent.at, stored=extent.stored, raw=extent.raw,
+            chunk_id=extent.chunk_id,
+            at=extent.at,
+            stored=extent.stored,
+            raw=extent.raw,
             key_version=extent.key_version,
-        )  # fmt: skip
+        )
         chunks[chunk] = None
     return Reference(
         segment=segment,

@@ -101,11 +101,21 @@ def reencrypt(draft: Draft, command: Reencrypt) -> Reencrypted:
         if ref is None or ref.key_version <= tile.key_version or ref.raw != tile.raw:
             return tile
         return Extent(
-            offset=tile.offset, length=tile.length, kind=ExtentKind.CHUNK, chunk_id=ref.chunk_id,
-            raw=ref.raw, skip=tile.skip, key_version=ref.key_version, segment=ref.segment,
-            data=ref.data, parity=ref.parity, segment_length=ref.segment_length, at=ref.at,
-            stored=ref.stored, frames=ref.frames,
-        )  # fmt: skip
+            offset=tile.offset,
+            length=tile.length,
+            kind=ExtentKind.CHUNK,
+            chunk_id=ref.chunk_id,
+            raw=ref.raw,
+            skip=tile.skip,
+            key_version=ref.key_version,
+            segment=ref.segment,
+            data=ref.data,
+            parity=ref.parity,
+            segment_length=ref.segment_length,
+            at=ref.at,
+            stored=ref.stored,
+            frames=ref.frames,
+        )
 
     replaced = 0
     for key in command.pages:

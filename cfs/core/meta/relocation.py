@@ -91,9 +91,15 @@ def _changed(segment: bytes, refs: dict[bytes, ChunkRef], tile: Extent) -> Exten
     if ref is None or ref.raw != tile.raw or ref.key_version != tile.key_version:
         return tile
     return replace(
-        tile, segment=ref.segment, data=ref.data, parity=ref.parity,
-        segment_length=ref.segment_length, at=ref.at, stored=ref.stored, frames=ref.frames,
-    )  # fmt: skip
+        tile,
+        segment=ref.segment,
+        data=ref.data,
+        parity=ref.parity,
+        segment_length=ref.segment_length,
+        at=ref.at,
+        stored=ref.stored,
+        frames=ref.frames,
+    )
 
 
 def _check(ref: ChunkRef, segment: bytes) -> None:

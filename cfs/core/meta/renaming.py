@@ -153,10 +153,14 @@ def _exchange(draft: Draft, op: Rename, source: Slot, target: Slot, now: int) ->
 def _check_allowed(draft: Draft, op: Rename, source: Slot, target: Slot | None) -> None:
     if op.caller is not None:
         access.may_rename(
-            op.caller, draft.inode(op.parent), draft.inode(op.new_parent),
-            draft.inode(source.ino), None if target is None else links.local(draft, target.ino),
-            crosses=op.parent != op.new_parent, exchange=bool(op.flags & EXCHANGE),
-        )  # fmt: skip
+            op.caller,
+            draft.inode(op.parent),
+            draft.inode(op.new_parent),
+            draft.inode(source.ino),
+            None if target is None else links.local(draft, target.ino),
+            crosses=op.parent != op.new_parent,
+            exchange=bool(op.flags & EXCHANGE),
+        )
     protection.check_entries(op.parent, draft.inode(op.parent), removes=True)
     protection.check_entries(op.new_parent, draft.inode(op.new_parent), removes=target is not None)
     protection.check_names(draft, source.ino, 0, keeps_versions=op.keeps_versions)

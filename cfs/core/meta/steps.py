@@ -109,9 +109,15 @@ def apply(draft: Draft, step: Step, new_ino: int) -> int | None:
             return step.parent
         case MakeInode():
             inode = namespace.new_inode(
-                draft, mode=step.mode, uid=step.uid, gid=step.gid, parent=step.parent,
-                acl=step.acl, default_acl=step.default_acl, project=step.project,
-            )  # fmt: skip
+                draft,
+                mode=step.mode,
+                uid=step.uid,
+                gid=step.gid,
+                parent=step.parent,
+                acl=step.acl,
+                default_acl=step.default_acl,
+                project=step.project,
+            )
             draft.set_inode(new_ino, inode)
             return new_ino
         case Adjust():

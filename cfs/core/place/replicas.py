@@ -96,8 +96,9 @@ def _separate(
             if not crowding:
                 continue
             others = [m for m in members if m != node]
-            free = [(_crowding(domains[group], n, others), load[n], n) for n in load
-                    if n not in members]  # fmt: skip
+            free = [
+                (_crowding(domains[group], n, others), load[n], n) for n in load if n not in members
+            ]
             if free and min(free)[0] < crowding:
                 _swap(members, node, min(free)[2], load)
 

@@ -76,9 +76,13 @@ def _taken(
 
 
 def _round(
-    unit: Unit, slots: int, shares: Mapping[int, float], loads: Mapping[int, int], count: int,
+    unit: Unit,
+    slots: int,
+    shares: Mapping[int, float],
+    loads: Mapping[int, int],
+    count: int,
     result: dict[int, int],
-) -> None:  # fmt: skip
+) -> None:
     if not unit.parts:
         own = [(shares[n], loads[n], count) for n in unit.nodes]
         result.update(zip(unit.nodes, _round_all(own, slots), strict=True))

@@ -104,8 +104,17 @@ def _key(number: int) -> bytes:
 def _entry(record: AuditRecord) -> Entry:
     action, actor = record.action, record.action.actor
     return Entry(
-        number=record.number, at_ms=record.at_ms, identity=action.identity, user=actor.user,
-        via=actor.via, address=actor.address, action=action.name, arguments=action.arguments,
-        outcome=action.outcome, detail=action.detail, request=action.request,
-        previous=record.previous.hex(), digest=record.digest.hex(),
-    )  # fmt: skip
+        number=record.number,
+        at_ms=record.at_ms,
+        identity=action.identity,
+        user=actor.user,
+        via=actor.via,
+        address=actor.address,
+        action=action.name,
+        arguments=action.arguments,
+        outcome=action.outcome,
+        detail=action.detail,
+        request=action.request,
+        previous=record.previous.hex(),
+        digest=record.digest.hex(),
+    )

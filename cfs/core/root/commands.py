@@ -432,17 +432,63 @@ class SetLevel(Command, frozen=True, kw_only=True, tag="level"):
 
 
 AnyCommand = (
-    CreateCluster | MintToken | RevokeToken | Admit | IssueCertificate | RevokeCertificates
-    | SetStates | SetNode | Place | PlaceGroups | IssueSessions | PutSecret | AddVolumeKey
-    | RetireVolumeKeys | RotateAuthority | OpenRound | AdvanceRound | RoundDeleted | CloseRound
-    | StartJob | ReportJob | ControlJob | NoteFindings | CloseFindings | NoteEvent | Audit
-    | SetDisks | Tidied | Whole | RemoveNode | SetProfile | Set | BeginMoves | SwitchMoves
-    | CutLists | TurnMoves | EndMoves | SplitGroups | SetProcesses
-    | BeginSnapshot | SettleSnapshot | DeleteSnapshot | ForgetSnapshot | SetSchedule
-    | KeepTrash | PutQuota | ForgetQuota | RaiseTerm | SetLevel
-    | SetSite | Mirror | AddShards | ActivateShards
-    | BeginLocalSnapshot | SetLocalSchedule | SetReplication
-)  # fmt: skip
+    CreateCluster
+    | MintToken
+    | RevokeToken
+    | Admit
+    | IssueCertificate
+    | RevokeCertificates
+    | SetStates
+    | SetNode
+    | Place
+    | PlaceGroups
+    | IssueSessions
+    | PutSecret
+    | AddVolumeKey
+    | RetireVolumeKeys
+    | RotateAuthority
+    | OpenRound
+    | AdvanceRound
+    | RoundDeleted
+    | CloseRound
+    | StartJob
+    | ReportJob
+    | ControlJob
+    | NoteFindings
+    | CloseFindings
+    | NoteEvent
+    | Audit
+    | SetDisks
+    | Tidied
+    | Whole
+    | RemoveNode
+    | SetProfile
+    | Set
+    | BeginMoves
+    | SwitchMoves
+    | CutLists
+    | TurnMoves
+    | EndMoves
+    | SplitGroups
+    | SetProcesses
+    | BeginSnapshot
+    | SettleSnapshot
+    | DeleteSnapshot
+    | ForgetSnapshot
+    | SetSchedule
+    | KeepTrash
+    | PutQuota
+    | ForgetQuota
+    | RaiseTerm
+    | SetLevel
+    | SetSite
+    | Mirror
+    | AddShards
+    | ActivateShards
+    | BeginLocalSnapshot
+    | SetLocalSchedule
+    | SetReplication
+)
 
 _ENCODER = msgspec.msgpack.Encoder()
 _DECODER: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(AnyCommand)

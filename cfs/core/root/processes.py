@@ -53,9 +53,14 @@ def set_processes(kv: Writer, command: SetProcesses) -> int:
     first_id = records.get_counters(kv).next_node
     for node_id, (name, port) in enumerate(zip(missing, ports, strict=True), first_id):
         node = replace(
-            parent, node_id=node_id, name=name, port=port, state=NodeState.JOINING, serial=0,
+            parent,
+            node_id=node_id,
+            name=name,
+            port=port,
+            state=NodeState.JOINING,
+            serial=0,
             parent=parent.node_id,
-        )  # fmt: skip
+        )
         records.put_node(kv, NodeRecord(node=node, resting=NodeState.JOINING))
     for name, record in existing.items():
         if name not in wanted:

@@ -342,12 +342,23 @@ class TrashRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 _DECODERS: dict[type, msgspec.msgpack.Decoder[Any]] = {
     kind: msgspec.msgpack.Decoder(kind)
     for kind in (
-        ClusterRecord, Counters, NodeRecord, ShardPlacement, PlacementRecord, TokenRecord,
-        CertificateRecord, SecretRecord, RoundRecord, JobRecord, SettingsRecord,
+        ClusterRecord,
+        Counters,
+        NodeRecord,
+        ShardPlacement,
+        PlacementRecord,
+        TokenRecord,
+        CertificateRecord,
+        SecretRecord,
+        RoundRecord,
+        JobRecord,
+        SettingsRecord,
         DegradedRecord,
-        SnapshotRecord, ScheduleRecord, TrashRecord,
+        SnapshotRecord,
+        ScheduleRecord,
+        TrashRecord,
     )
-}  # fmt: skip
+}
 _T = TypeVar("_T")
 _VERSION_BYTE = bytes([VERSION])
 

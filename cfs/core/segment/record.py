@@ -198,8 +198,20 @@ def decode_header(buffer: bytes | memoryview, place: bytes) -> Record | None:
     """
     if len(buffer) < HEADER_BYTES or buffer[:4] != RECORD_MAGIC:
         return None
-    (_, version, kind, index, segment, data, parity, segment_length, raw_bytes, sealed_bytes,
-     written_ns, payload_length) = _header.unpack_from(buffer)  # fmt: skip
+    (
+        _,
+        version,
+        kind,
+        index,
+        segment,
+        data,
+        parity,
+        segment_length,
+        raw_bytes,
+        sealed_bytes,
+        written_ns,
+        payload_length,
+    ) = _header.unpack_from(buffer)
     if payload_length > PAYLOAD_BYTES_MAX:
         return None
     end = HEADER_BYTES + 4 * -(-payload_length // BLOCK_BYTES)

@@ -60,9 +60,12 @@ class Stub(msgspec.Struct, frozen=True, kw_only=True):
         if version != _FORMAT.version:
             raise _FORMAT.later(version)
         stub = Stub(
-            tier_id=tier_id, index=index, profile=Profile(data, parity), segment_length=length,
+            tier_id=tier_id,
+            index=index,
+            profile=Profile(data, parity),
+            segment_length=length,
             checksums=encoded[_header.size :],
-        )  # fmt: skip
+        )
         if not data or len(stub.checksums) != 4 * stub.blocks * _distinct(stub.profile):
             raise Malformed("a stub's checksums do not match its segment's length")
         return stub

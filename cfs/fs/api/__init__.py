@@ -19,6 +19,13 @@ from cfs.fs.client.files import Files
 from cfs.fs.node.client_node import open_files
 
 __all__ = [
-    "AsyncClient", "AsyncFile", "Client", "DirEntry", "Files", "Snapshot", "connect",
-    "connect_async", "open_files",
-]  # fmt: skip
+    "AsyncClient",
+    "AsyncFile",
+    "Client",
+    "DirEntry",
+    "Files",
+    "Snapshot",
+    "connect",
+    "connect_async",
+    "open_files",
+]

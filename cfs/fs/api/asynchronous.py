@@ -144,9 +144,14 @@ class AsyncClient:
             new = await self._locate(path)
             new.require_vacant(for_directory=True)
             await self.files.mkdir(
-                new.parent, new.name, mode, uid=self._uid, gid=self._gid, umask=self._umask,
+                new.parent,
+                new.name,
+                mode,
+                uid=self._uid,
+                gid=self._gid,
+                umask=self._umask,
                 caller=self._caller,
-            )  # fmt: skip
+            )
 
     async def makedirs(self, path: AnyPath, mode: int = 0o777, *, exist_ok: bool = False) -> None:
         """Create a directory and its missing parents. `mode` applies to the last directory."""
@@ -196,9 +201,13 @@ class AsyncClient:
             new = await self._locate(path)
             new.require_vacant()
             await self.files.symlink(
-                new.parent, new.name, os.fsencode(target), uid=self._uid, gid=self._gid,
+                new.parent,
+                new.name,
+                os.fsencode(target),
+                uid=self._uid,
+                gid=self._gid,
                 caller=self._caller,
-            )  # fmt: skip
+            )
 
     async def readlink(self, path: AnyPath) -> str:
         """Return the target of a symbolic link."""
@@ -291,9 +300,15 @@ class AsyncClient:
         if flags & os.O_EXCL or (flags & os.O_CREAT and location.attr is None):
             location.require_vacant()
             handle, _ = await self.files.create_file(
-                location.parent, location.name, permissions, flags | os.O_EXCL, uid=self._uid,
-                gid=self._gid, umask=self._umask, caller=self._caller,
-            )  # fmt: skip
+                location.parent,
+                location.name,
+                permissions,
+                flags | os.O_EXCL,
+                uid=self._uid,
+                gid=self._gid,
+                umask=self._umask,
+                caller=self._caller,
+            )
             return handle
         attr = location.existing()
         if not S_ISREG(attr.mode):

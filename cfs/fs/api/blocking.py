@@ -57,9 +57,16 @@ class Client:
         self._connection.close()
 
     def open(
-        self, path: AnyPath, mode: str = "r", buffering: int = -1, encoding: str | None = None,
-        errors: str | None = None, newline: str | None = None, *, permissions: int = 0o666,
-    ) -> IO[Any]:  # fmt: skip
+        self,
+        path: AnyPath,
+        mode: str = "r",
+        buffering: int = -1,
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+        *,
+        permissions: int = 0o666,
+    ) -> IO[Any]:
         """Open a file as the built-in `open` does. Closing the file makes its contents durable.
 
         A new file gets `permissions`, less the umask.

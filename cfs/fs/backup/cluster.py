@@ -27,9 +27,11 @@ class Cluster:
         self.call = call
         """Sends a request to a method of a Raft group's leader, and waits through elections."""
         self.fragments = Fragments(
-            client=FragmentClient(calls), nodes=Nodes(self.map), refresh=view.refresh,
+            client=FragmentClient(calls),
+            nodes=Nodes(self.map),
+            refresh=view.refresh,
             counters=ReadCounters(),
-        )  # fmt: skip
+        )
 
     def map(self) -> ClusterMap:
         """Return the current cluster map."""

@@ -93,9 +93,11 @@ def encode(manifest: Manifest, keyring: Keyring) -> bytes:
     header, body = manifest
     line = msgspec.json.encode({"format": _FORMAT.version, **msgspec.structs.asdict(header)})
     secret = wrap(
-        keyring[header.master_key], msgspec.msgpack.encode(body), purpose=line.decode(),
+        keyring[header.master_key],
+        msgspec.msgpack.encode(body),
+        purpose=line.decode(),
         entropy=SystemEntropy(),
-    )  # fmt: skip
+    )
     return formats.with_check(line + b"\n" + secret)
 
 

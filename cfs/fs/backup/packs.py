@@ -82,9 +82,16 @@ def cipher_of(volume_keys: Mapping[int, bytes]) -> ChunkCipher:
 def authentic(cipher: ChunkCipher, extent: Extent, blob: memoryview) -> memoryview:
     """Return an extent's encrypted chunk after authenticating it. Raises Corrupt."""
     ref = ChunkRef(
-        chunk_id=extent.chunk_id, raw=extent.raw, key_version=extent.key_version,
-        stored=extent.stored, segment=b"", data=0, parity=0, segment_length=0, at=0,
-    )  # fmt: skip
+        chunk_id=extent.chunk_id,
+        raw=extent.raw,
+        key_version=extent.key_version,
+        stored=extent.stored,
+        segment=b"",
+        data=0,
+        parity=0,
+        segment_length=0,
+        at=0,
+    )
     if not cipher.authenticates(ref, blob):
         raise Corrupt(f"chunk {extent.chunk_id.hex()[:16]} fails authentication")
     return blob

@@ -42,9 +42,13 @@ class Pruned:
 
 
 async def prune(
-    store: Store, keyring: Keyring, keep: Mapping[str, int], *, remove: Collection[int] = (),
+    store: Store,
+    keyring: Keyring,
+    keep: Mapping[str, int],
+    *,
+    remove: Collection[int] = (),
     dry_run: bool = False,
-) -> Pruned:  # fmt: skip
+) -> Pruned:
     """Delete the backups in `remove`, and those that a non-empty policy does not keep."""
     for number in remove or (None,):
         await manifest.select(store, number)

@@ -13,9 +13,13 @@ from cfs.core.errors import Malformed
 from cfs.fs.backup.manifest import Header
 
 PERIODS = {
-    "last": "", "hourly": "%Y-%j-%H", "daily": "%Y-%j", "weekly": "%G-%V", "monthly": "%Y-%m",
+    "last": "",
+    "hourly": "%Y-%j-%H",
+    "daily": "%Y-%j",
+    "weekly": "%G-%V",
+    "monthly": "%Y-%m",
     "yearly": "%Y",
-}  # fmt: skip
+}
 """The time format that identifies each kind of period; `last` counts single backups."""
 COUNT_MAX = 10_000
 

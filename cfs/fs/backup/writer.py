@@ -174,14 +174,23 @@ class Writer:
         )
         cluster_map = self._cluster.map()
         header = Header(
-            number=number, cluster=cluster_map.name, cluster_id=cluster_map.cluster_id.hex(),
-            site=cluster_map.site, shards=point.shard_count or cluster_map.shard_count,
-            level=cluster_map.level, taken_ms=point.taken_ms, full_ms=point.taken_ms,
-        )  # fmt: skip
+            number=number,
+            cluster=cluster_map.name,
+            cluster_id=cluster_map.cluster_id.hex(),
+            site=cluster_map.site,
+            shards=point.shard_count or cluster_map.shard_count,
+            level=cluster_map.level,
+            taken_ms=point.taken_ms,
+            full_ms=point.taken_ms,
+        )
         body = Body(
-            root=b"", volume_keys={}, settings=point.settings, snapshot=point.snapshot,
-            parent=base, incremental=incremental,
-        )  # fmt: skip
+            root=b"",
+            volume_keys={},
+            settings=point.settings,
+            snapshot=point.snapshot,
+            parent=base,
+            incremental=incremental,
+        )
         if previous := partial or parent:
             body.root, header.full_ms = previous.body.root, previous.header.full_ms
             header.inodes, header.data_bytes = previous.header.inodes, previous.header.data_bytes
@@ -218,13 +227,17 @@ class Writer:
         if newest != header.number - 1 or not await store.create(name, data):
             raise Refused(f"the backups in {store.location} have changed meanwhile: try again")
         completed = api.Completed(
-            number=header.number, snapshot=backup.body.snapshot, taken_ms=header.taken_ms,
+            number=header.number,
+            snapshot=backup.body.snapshot,
+            taken_ms=header.taken_ms,
             master=header.master_key,
-        )  # fmt: skip
+        )
         report = api.ReportBackup(
-            target=self._target, completed=completed, error=incompleteness(header),
+            target=self._target,
+            completed=completed,
+            error=incompleteness(header),
             max_age_s=self._options.max_age_s,
-        )  # fmt: skip
+        )
         await self._cluster.call_root("root.backup_report", report)
         await self._replace_checkpoints([])
 
@@ -279,9 +292,12 @@ class Writer:
                 break
             try:
                 request = api.ReadRecords(
-                    shard=shard, snapshot=epochs[body.snapshot], after=batch.cursor[2:],
-                    base=epochs[body.parent] if body.incremental else 0, data_bytes=budget,
-                )  # fmt: skip
+                    shard=shard,
+                    snapshot=epochs[body.snapshot],
+                    after=batch.cursor[2:],
+                    base=epochs[body.parent] if body.incremental else 0,
+                    data_bytes=budget,
+                )
                 page: api.RecordPage = await self._cluster.call(
                     group_of(shard), "meta.records", request
                 )

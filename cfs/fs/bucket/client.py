@@ -64,9 +64,15 @@ class S3Bucket:
     """
 
     def __init__(
-        self, bucket: str, prefix: str, account: Account, *, retries: Retries | None = None,
-        renew: Callable[[], Account] | None = None, checksums: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        bucket: str,
+        prefix: str,
+        account: Account,
+        *,
+        retries: Retries | None = None,
+        renew: Callable[[], Account] | None = None,
+        checksums: bool = False,
+    ) -> None:
         self.location = f"s3://{bucket}/{prefix}".rstrip("/")
         self._bucket, self._prefix = bucket, prefix
         self._retries = retries or Retries()
@@ -232,9 +238,10 @@ class S3Bucket:
             )
         self._check_syntax(account)
         optional = {
-            "endpoint": account.endpoint, "session_token": account.token,
+            "endpoint": account.endpoint,
+            "session_token": account.token,
             "checksum_algorithm": "SHA256" if self._checksums else "",
-        }  # fmt: skip
+        }
         config |= {name: value for name, value in optional.items() if value}
         options: Any = {
             "allow_http": account.endpoint.startswith("http://"),
@@ -245,9 +252,12 @@ class S3Bucket:
         try:
             with _without_aws_variables():
                 return S3Store(
-                    self._bucket, prefix=self._prefix or None, client_options=options,
-                    retry_config={"max_retries": 0}, **config,
-                )  # fmt: skip
+                    self._bucket,
+                    prefix=self._prefix or None,
+                    client_options=options,
+                    retry_config={"max_retries": 0},
+                    **config,
+                )
         except (BaseError, ValueError) as error:
             reason = str(error).partition("\n")[0]
             raise Refused(f"{self.location} cannot be opened: {reason}") from None

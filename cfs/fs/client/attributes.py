@@ -40,9 +40,13 @@ class Attributes:
     """The client's operations on inode attributes and extended attributes."""
 
     def __init__(
-        self, client: Client, names: Names, locks: Locking, snapshots: Snapshots,
+        self,
+        client: Client,
+        names: Names,
+        locks: Locking,
+        snapshots: Snapshots,
         retention: Protections,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.client = client
         self._names = names
         self._locks = locks
@@ -50,16 +54,32 @@ class Attributes:
         self._retention = retention
 
     async def setattr(
-        self, ino: int, *, mode: int | None = None, uid: int | None = None,
-        gid: int | None = None, size: int | None = None, atime_ns: int | None = None,
-        mtime_ns: int | None = None, now: bool = False, drop_ids: bool = False,
+        self,
+        ino: int,
+        *,
+        mode: int | None = None,
+        uid: int | None = None,
+        gid: int | None = None,
+        size: int | None = None,
+        atime_ns: int | None = None,
+        mtime_ns: int | None = None,
+        now: bool = False,
+        drop_ids: bool = False,
         caller: Caller | None = None,
-    ) -> Attr:  # fmt: skip
+    ) -> Attr:
         """Change an inode's attributes; None leaves one unchanged. See `meta.SetAttr`."""
         op = meta.SetAttr(
-            ino=ino, mode=mode, uid=uid, gid=gid, size=size, atime_ns=atime_ns, mtime_ns=mtime_ns,
-            now=now, drop_ids=drop_ids, caller=caller,
-        )  # fmt: skip
+            ino=ino,
+            mode=mode,
+            uid=uid,
+            gid=gid,
+            size=size,
+            atime_ns=atime_ns,
+            mtime_ns=mtime_ns,
+            now=now,
+            drop_ids=drop_ids,
+            caller=caller,
+        )
         return await self.change(op)
 
     async def change(self, op: meta.SetAttr) -> Attr:
@@ -90,17 +110,30 @@ class Attributes:
         return await self._set(op, file, held=False)
 
     def try_setattr(
-        self, ino: int, *, mode: int | None = None, uid: int | None = None,
-        gid: int | None = None, atime_ns: int | None = None, mtime_ns: int | None = None,
-        now: bool = False, caller: Caller | None = None,
-    ) -> Attr | None:  # fmt: skip
+        self,
+        ino: int,
+        *,
+        mode: int | None = None,
+        uid: int | None = None,
+        gid: int | None = None,
+        atime_ns: int | None = None,
+        mtime_ns: int | None = None,
+        now: bool = False,
+        caller: Caller | None = None,
+    ) -> Attr | None:
         """Change an inode's attributes if that needs no waiting; cannot change the size."""
         attr = self.client.local.try_setattr(
             meta.SetAttr(
-                ino=ino, mode=mode, uid=uid, gid=gid, atime_ns=atime_ns, mtime_ns=mtime_ns,
-                now=now, caller=caller,
+                ino=ino,
+                mode=mode,
+                uid=uid,
+                gid=gid,
+                atime_ns=atime_ns,
+                mtime_ns=mtime_ns,
+                now=now,
+                caller=caller,
             )
-        )  # fmt: skip
+        )
         return None if attr is None else self._names.view(attr)
 
     async def _set(self, op: meta.SetAttr, file: File | None, *, held: bool) -> Attr:

@@ -109,9 +109,13 @@ class Comparison:
         before = b""
         while len(names) < NAMES_MAX:
             request = snapshots.CompareEntries(
-                shard=shard, session=client.session.id, ino=directory, base=self._base,
-                later=self._later, before=before,
-            )  # fmt: skip
+                shard=shard,
+                session=client.session.id,
+                ino=directory,
+                base=self._base,
+                later=self._later,
+                before=before,
+            )
             reply: snapshots.ChangedEntries = await client.session.read(
                 shard, "meta.compare_entries", request, deadline=client.deadline()
             )

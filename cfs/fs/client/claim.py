@@ -63,9 +63,14 @@ class Claim:
     async def _busy(self, kind: int) -> FsError:
         client = self._client
         request = meta.GetLock(
-            shard=self._shard, session=client.session.id, ino=ROOT_INO, owner=OWNER, kind=kind,
-            start=OFFSET_MAX, end=OFFSET_MAX,
-        )  # fmt: skip
+            shard=self._shard,
+            session=client.session.id,
+            ino=ROOT_INO,
+            owner=OWNER,
+            kind=kind,
+            start=OFFSET_MAX,
+            end=OFFSET_MAX,
+        )
         reply: meta.GetLockReply = await client.session.read(
             self._shard, "meta.getlock", request, deadline=client.deadline()
         )

@@ -45,9 +45,15 @@ class Contents:
     """The client's operations that open, write, sync and close files."""
 
     def __init__(
-        self, client: Client, names: Names, attributes: Attributes, handles: Handles,
-        locks: Locking, reader: Reader, retention: Protections,
-    ) -> None:  # fmt: skip
+        self,
+        client: Client,
+        names: Names,
+        attributes: Attributes,
+        handles: Handles,
+        locks: Locking,
+        reader: Reader,
+        retention: Protections,
+    ) -> None:
         self.client = client
         self.handles = handles
         self._names = names
@@ -144,9 +150,17 @@ class Contents:
         return self.handles.open(SnapshotFile(ino), flags)  # type: ignore[arg-type]
 
     async def create_file(
-        self, parent: int, name: bytes, mode: int, flags: int, *, uid: int = 0, gid: int = 0,
-        umask: int = 0, caller: Caller | None = None,
-    ) -> tuple[int, Attr]:  # fmt: skip
+        self,
+        parent: int,
+        name: bytes,
+        mode: int,
+        flags: int,
+        *,
+        uid: int = 0,
+        gid: int = 0,
+        umask: int = 0,
+        caller: Caller | None = None,
+    ) -> tuple[int, Attr]:
         """Create and open a regular file; without O_EXCL, open an existing file instead."""
         mode = stat.S_IFREG | stat.S_IMODE(mode)
         while True:
@@ -175,18 +189,31 @@ class Contents:
             return handle, await self._names.getattr(attr.ino)
 
     def try_create_file(
-        self, parent: int, name: bytes, mode: int, flags: int, *, uid: int = 0, gid: int = 0,
-        umask: int = 0, caller: Caller | None = None,
-    ) -> tuple[int, Attr] | None:  # fmt: skip
+        self,
+        parent: int,
+        name: bytes,
+        mode: int,
+        flags: int,
+        *,
+        uid: int = 0,
+        gid: int = 0,
+        umask: int = 0,
+        caller: Caller | None = None,
+    ) -> tuple[int, Attr] | None:
         """Create and open a file; return None if that needs waiting or the name exists."""
         mode = stat.S_IFREG | stat.S_IMODE(mode)
         try:
             attr = self.client.local.try_create(
                 meta.Create(
-                    parent=parent, name=name, mode=mode, uid=uid, gid=gid, umask=umask,
+                    parent=parent,
+                    name=name,
+                    mode=mode,
+                    uid=uid,
+                    gid=gid,
+                    umask=umask,
                     caller=caller,
                 )
-            )  # fmt: skip
+            )
         except FsError as error:
             if error.errno != errno.EEXIST:
                 raise
@@ -197,18 +224,31 @@ class Contents:
         return self.handles.open(file, flags & ~os.O_TRUNC), attr
 
     async def create_unnamed(
-        self, parent: int, mode: int, flags: int, *, uid: int = 0, gid: int = 0,
-        umask: int = 0, caller: Caller | None = None,
-    ) -> tuple[int, Attr]:  # fmt: skip
+        self,
+        parent: int,
+        mode: int,
+        flags: int,
+        *,
+        uid: int = 0,
+        gid: int = 0,
+        umask: int = 0,
+        caller: Caller | None = None,
+    ) -> tuple[int, Attr]:
         """Create and open an unnamed file, like O_TMPFILE; `link` can name it later."""
         check_not_snapshot(parent)
         client = self.client
         shard = shard_of(Ino(parent))
         lease = Lease.READ | Lease.WRITE | Lease.OPEN
         op = meta.MakeOrphan(
-            parent=parent, mode=stat.S_IFREG | stat.S_IMODE(mode), uid=uid, gid=gid,
-            lease=int(lease), linkable=not flags & os.O_EXCL, umask=umask, caller=caller,
-        )  # fmt: skip
+            parent=parent,
+            mode=stat.S_IFREG | stat.S_IMODE(mode),
+            uid=uid,
+            gid=gid,
+            lease=int(lease),
+            linkable=not flags & os.O_EXCL,
+            umask=umask,
+            caller=caller,
+        )
         with client.fences.request() as token:
             with trio.CancelScope(shield=True):  # cancellation would leak the leases
                 _, result = await client.session.mutate(shard, op, deadline=client.deadline())
@@ -339,9 +379,14 @@ class Contents:
         return len(pages)
 
     def try_write(
-        self, fh: int, offset: int, data: Any, landing: ReceiveBuffer | None = None, *,
+        self,
+        fh: int,
+        offset: int,
+        data: Any,
+        landing: ReceiveBuffer | None = None,
+        *,
         placed: bool = False,
-    ) -> int | None:  # fmt: skip
+    ) -> int | None:
         """Buffer a write if that needs no waiting; `data` may be a memoryview.
 
         Raises EBADF, EFBIG, EIO.
@@ -353,9 +398,14 @@ class Contents:
         return self._buffer(handle, at, data, landing, placed=placed)
 
     def _buffer(
-        self, handle: Handle, at: int | None, data: Any, landing: ReceiveBuffer | None = None, *,
+        self,
+        handle: Handle,
+        at: int | None,
+        data: Any,
+        landing: ReceiveBuffer | None = None,
+        *,
         placed: bool = False,
-    ) -> int | None:  # fmt: skip
+    ) -> int | None:
         """Buffer a write if that needs no waiting; `at=None` appends."""
         file = handle.file
         count = len(data)

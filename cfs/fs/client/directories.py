@@ -189,9 +189,14 @@ class Directories:
         shard = shard_of(Ino(ino))
         with client.fences.request() as token:
             request = meta.ReadDir(
-                shard=shard, session=client.session.id, ino=ino, cookie=cookie, limit=limit,
-                lease=not client.inodes.recalled(ino), plain=plain,
-            )  # fmt: skip
+                shard=shard,
+                session=client.session.id,
+                ino=ino,
+                cookie=cookie,
+                limit=limit,
+                lease=not client.inodes.recalled(ino),
+                plain=plain,
+            )
             reply: meta.ReadDirReply = await client.session.read(
                 shard, "meta.readdir", request, deadline=client.deadline()
             )
@@ -205,17 +210,25 @@ class Directories:
             self._track_progress(directory, cookie, reply, leased=leased, token=token)
         page = [
             Listed(
-                e.name, e.ino, e.kind, e.cookie,
+                e.name,
+                e.ino,
+                e.kind,
+                e.cookie,
                 self._names.view(e.attr) if e.attr and not self._names.outdated(e.attr) else None,
             )
             for e in reply.entries
-        ]  # fmt: skip
+        ]
         return page if plain else await self._with_attributes(page)
 
     def _track_progress(
-        self, directory: Directory, cookie: int, reply: meta.ReadDirReply, *, leased: bool,
+        self,
+        directory: Directory,
+        cookie: int,
+        reply: meta.ReadDirReply,
+        *,
+        leased: bool,
         token: int,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Track a directory listing; at its end, mark the directory as fully cached.
 
         The whole listing must have been read under one lease.

@@ -28,11 +28,12 @@ _IGNORED_ERRNOS = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.EACCES})
 
 def untouched(attr: Attr, other: Attr) -> bool:
     """Return whether two sets of attributes show the same inode with no change in between."""
-    return (
-        identity(attr.ino) == identity(other.ino)
-        and (attr.ctime_ns, attr.mtime_ns, attr.size, attr.nlink)
-        == (other.ctime_ns, other.mtime_ns, other.size, other.nlink)
-    )  # fmt: skip
+    return identity(attr.ino) == identity(other.ino) and (
+        attr.ctime_ns,
+        attr.mtime_ns,
+        attr.size,
+        attr.nlink,
+    ) == (other.ctime_ns, other.mtime_ns, other.size, other.nlink)
 
 
 def flagged(attr: Attr) -> bool:
@@ -148,19 +149,24 @@ class EntryCopier:
             mode &= ~stat.S_ISGID
         if self.owns(existing) or (existing.mode, existing.mtime_ns) != (mode, wanted.mtime_ns):
             await files.setattr(
-                ino, mode=None if stat.S_ISLNK(mode) else stat.S_IMODE(mode),
-                atime_ns=wanted.atime_ns, mtime_ns=wanted.mtime_ns, caller=caller,
-            )  # fmt: skip
+                ino,
+                mode=None if stat.S_ISLNK(mode) else stat.S_IMODE(mode),
+                atime_ns=wanted.atime_ns,
+                mtime_ns=wanted.mtime_ns,
+                caller=caller,
+            )
 
     async def flags(self, wanted: Attr, ino: int) -> None:
         """Copy the immutable and append-only flags to an inode; no flag is ever cleared."""
         if wanted.protection is not None and wanted.protection.flagged:
             await self._try(
                 self._files.retention.set_flags(
-                    ino, immutable=wanted.protection.immutable or None,
-                    append_only=wanted.protection.append_only or None, caller=self._caller,
+                    ino,
+                    immutable=wanted.protection.immutable or None,
+                    append_only=wanted.protection.append_only or None,
+                    caller=self._caller,
                 )
-            )  # fmt: skip
+            )
 
     @asynccontextmanager
     async def naming(self, directory: int, name: bytes = b"") -> AsyncIterator[None]:

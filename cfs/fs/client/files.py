@@ -206,52 +206,108 @@ class Files:
         return self._names.outdated(attr)
 
     async def create(
-        self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0, rdev: int = 0,
-        target: bytes = b"", opened: bool = False, umask: int = 0, caller: Caller | None = None,
+        self,
+        parent: int,
+        name: bytes,
+        mode: int,
+        *,
+        uid: int = 0,
+        gid: int = 0,
+        rdev: int = 0,
+        target: bytes = b"",
+        opened: bool = False,
+        umask: int = 0,
+        caller: Caller | None = None,
         request_id: bytes = b"",
-    ) -> tuple[Attr, File | None]:  # fmt: skip
+    ) -> tuple[Attr, File | None]:
         """Create an inode of the type in `mode`; return its attributes and any open-file state.
 
         The umask applies unless the directory has a default ACL. With `opened`, a regular file's
         open count is incremented. Raises EEXIST, ENOENT, ENOTDIR, ENAMETOOLONG, EMLINK and others.
         """
         return await self._names.create(
-            parent, name, mode, uid=uid, gid=gid, rdev=rdev, target=target, opened=opened,
-            umask=umask, caller=caller, request_id=request_id,
-        )  # fmt: skip
+            parent,
+            name,
+            mode,
+            uid=uid,
+            gid=gid,
+            rdev=rdev,
+            target=target,
+            opened=opened,
+            umask=umask,
+            caller=caller,
+            request_id=request_id,
+        )
 
     def try_create(
-        self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0, rdev: int = 0,
-        target: bytes = b"", umask: int = 0, caller: Caller | None = None,
-    ) -> Attr | None:  # fmt: skip
+        self,
+        parent: int,
+        name: bytes,
+        mode: int,
+        *,
+        uid: int = 0,
+        gid: int = 0,
+        rdev: int = 0,
+        target: bytes = b"",
+        umask: int = 0,
+        caller: Caller | None = None,
+    ) -> Attr | None:
         """Create an inode if that needs no waiting; does not open the file."""
         return self._names.try_create(
-            parent, name, mode, uid=uid, gid=gid, rdev=rdev, target=target, umask=umask,
+            parent,
+            name,
+            mode,
+            uid=uid,
+            gid=gid,
+            rdev=rdev,
+            target=target,
+            umask=umask,
             caller=caller,
-        )  # fmt: skip
+        )
 
     async def mkdir(
-        self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0,
-        umask: int = 0, caller: Caller | None = None,
-    ) -> Attr:  # fmt: skip
+        self,
+        parent: int,
+        name: bytes,
+        mode: int,
+        *,
+        uid: int = 0,
+        gid: int = 0,
+        umask: int = 0,
+        caller: Caller | None = None,
+    ) -> Attr:
         """Create a directory; privileged clients can also create the hidden S3 state directory."""
         return await self._names.mkdir(
             parent, name, mode, uid=uid, gid=gid, umask=umask, caller=caller
         )
 
     async def mknod(
-        self, parent: int, name: bytes, mode: int, rdev: int = 0, *, uid: int = 0, gid: int = 0,
-        umask: int = 0, caller: Caller | None = None,
-    ) -> Attr:  # fmt: skip
+        self,
+        parent: int,
+        name: bytes,
+        mode: int,
+        rdev: int = 0,
+        *,
+        uid: int = 0,
+        gid: int = 0,
+        umask: int = 0,
+        caller: Caller | None = None,
+    ) -> Attr:
         """Create a regular or special file; a mode without a type means a regular file."""
         return await self._names.mknod(
             parent, name, mode, rdev, uid=uid, gid=gid, umask=umask, caller=caller
         )
 
     async def symlink(
-        self, parent: int, name: bytes, target: bytes, *, uid: int = 0, gid: int = 0,
+        self,
+        parent: int,
+        name: bytes,
+        target: bytes,
+        *,
+        uid: int = 0,
+        gid: int = 0,
         caller: Caller | None = None,
-    ) -> Attr:  # fmt: skip
+    ) -> Attr:
         """Create a symbolic link."""
         return await self._names.symlink(parent, name, target, uid=uid, gid=gid, caller=caller)
 
@@ -314,9 +370,17 @@ class Files:
         return self._names.try_rmdir(parent, name, caller=caller)
 
     async def rename(
-        self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int = 0, *,
-        replaces: int = -1, caller: Caller | None = None, request_id: bytes = b"",
-    ) -> None:  # fmt: skip
+        self,
+        parent: int,
+        name: bytes,
+        new_parent: int,
+        new_name: bytes,
+        flags: int = 0,
+        *,
+        replaces: int = -1,
+        caller: Caller | None = None,
+        request_id: bytes = b"",
+    ) -> None:
         """Rename a directory entry like renameat2(2); `flags`: RENAME_NOREPLACE, RENAME_EXCHANGE.
 
         `replaces` is the inode that must have the new name, 0 for none or -1 for any. A mismatch
@@ -334,9 +398,15 @@ class Files:
         )
 
     def try_rename(
-        self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int = 0, *,
+        self,
+        parent: int,
+        name: bytes,
+        new_parent: int,
+        new_name: bytes,
+        flags: int = 0,
+        *,
         caller: Caller | None = None,
-    ) -> bool | None:  # fmt: skip
+    ) -> bool | None:
         """Rename a directory entry if that needs no waiting; return True on success."""
         return self._names.try_rename(parent, name, new_parent, new_name, flags, caller=caller)
 
@@ -404,30 +474,59 @@ class Files:
     # --- attributes
 
     async def setattr(
-        self, ino: int, *, mode: int | None = None, uid: int | None = None,
-        gid: int | None = None, size: int | None = None, atime_ns: int | None = None,
-        mtime_ns: int | None = None, now: bool = False, drop_ids: bool = False,
+        self,
+        ino: int,
+        *,
+        mode: int | None = None,
+        uid: int | None = None,
+        gid: int | None = None,
+        size: int | None = None,
+        atime_ns: int | None = None,
+        mtime_ns: int | None = None,
+        now: bool = False,
+        drop_ids: bool = False,
         caller: Caller | None = None,
-    ) -> Attr:  # fmt: skip
+    ) -> Attr:
         """Change an inode's attributes; None leaves one unchanged. See `meta.SetAttr`.
 
         Raises EFBIG, EINVAL, EISDIR, ENOENT, ENOSPC, EACCES, EPERM.
         """
         return await self.attributes.setattr(
-            ino, mode=mode, uid=uid, gid=gid, size=size, atime_ns=atime_ns, mtime_ns=mtime_ns,
-            now=now, drop_ids=drop_ids, caller=caller,
-        )  # fmt: skip
+            ino,
+            mode=mode,
+            uid=uid,
+            gid=gid,
+            size=size,
+            atime_ns=atime_ns,
+            mtime_ns=mtime_ns,
+            now=now,
+            drop_ids=drop_ids,
+            caller=caller,
+        )
 
     def try_setattr(
-        self, ino: int, *, mode: int | None = None, uid: int | None = None,
-        gid: int | None = None, atime_ns: int | None = None, mtime_ns: int | None = None,
-        now: bool = False, caller: Caller | None = None,
-    ) -> Attr | None:  # fmt: skip
+        self,
+        ino: int,
+        *,
+        mode: int | None = None,
+        uid: int | None = None,
+        gid: int | None = None,
+        atime_ns: int | None = None,
+        mtime_ns: int | None = None,
+        now: bool = False,
+        caller: Caller | None = None,
+    ) -> Attr | None:
         """Change an inode's attributes if that needs no waiting; cannot change the size."""
         return self.attributes.try_setattr(
-            ino, mode=mode, uid=uid, gid=gid, atime_ns=atime_ns, mtime_ns=mtime_ns, now=now,
+            ino,
+            mode=mode,
+            uid=uid,
+            gid=gid,
+            atime_ns=atime_ns,
+            mtime_ns=mtime_ns,
+            now=now,
             caller=caller,
-        )  # fmt: skip
+        )
 
     async def statfs(self, ino: int = 0) -> Totals:
         """Return the cluster's capacity and free space in bytes, and its inode counts.
@@ -489,27 +588,50 @@ class Files:
         return self._contents.try_open(ino, flags, caller=caller)
 
     async def create_file(
-        self, parent: int, name: bytes, mode: int, flags: int, *, uid: int = 0, gid: int = 0,
-        umask: int = 0, caller: Caller | None = None,
-    ) -> tuple[int, Attr]:  # fmt: skip
+        self,
+        parent: int,
+        name: bytes,
+        mode: int,
+        flags: int,
+        *,
+        uid: int = 0,
+        gid: int = 0,
+        umask: int = 0,
+        caller: Caller | None = None,
+    ) -> tuple[int, Attr]:
         """Create and open a regular file; without O_EXCL, open an existing file instead."""
         return await self._contents.create_file(
             parent, name, mode, flags, uid=uid, gid=gid, umask=umask, caller=caller
         )
 
     def try_create_file(
-        self, parent: int, name: bytes, mode: int, flags: int, *, uid: int = 0, gid: int = 0,
-        umask: int = 0, caller: Caller | None = None,
-    ) -> tuple[int, Attr] | None:  # fmt: skip
+        self,
+        parent: int,
+        name: bytes,
+        mode: int,
+        flags: int,
+        *,
+        uid: int = 0,
+        gid: int = 0,
+        umask: int = 0,
+        caller: Caller | None = None,
+    ) -> tuple[int, Attr] | None:
         """Create and open a file; return None if that needs waiting or the name exists."""
         return self._contents.try_create_file(
             parent, name, mode, flags, uid=uid, gid=gid, umask=umask, caller=caller
         )
 
     async def create_unnamed(
-        self, parent: int, mode: int, flags: int, *, uid: int = 0, gid: int = 0,
-        umask: int = 0, caller: Caller | None = None,
-    ) -> tuple[int, Attr]:  # fmt: skip
+        self,
+        parent: int,
+        mode: int,
+        flags: int,
+        *,
+        uid: int = 0,
+        gid: int = 0,
+        umask: int = 0,
+        caller: Caller | None = None,
+    ) -> tuple[int, Attr]:
         """Create and open an unnamed file, like O_TMPFILE; `link` can name it later.
 
         With O_EXCL it cannot be linked. An unnamed file is deleted when its last handle is closed.
@@ -538,9 +660,14 @@ class Files:
         return await self._contents.write(fh, offset, data, placed=placed)
 
     def try_write(
-        self, fh: int, offset: int, data: Any, landing: ReceiveBuffer | None = None, *,
+        self,
+        fh: int,
+        offset: int,
+        data: Any,
+        landing: ReceiveBuffer | None = None,
+        *,
         placed: bool = False,
-    ) -> int | None:  # fmt: skip
+    ) -> int | None:
         """Buffer a write if that needs no waiting; `data` may be a memoryview.
 
         Raises EBADF, EFBIG, EIO.
@@ -661,9 +788,18 @@ class Files:
     # --- locks
 
     async def setlk(
-        self, ino: int, owner: int, start: int, end: int, kind: int, pid: int, *, wait: bool,
-        flock: bool = False, fh: int | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        ino: int,
+        owner: int,
+        start: int,
+        end: int,
+        kind: int,
+        pid: int,
+        *,
+        wait: bool,
+        flock: bool = False,
+        fh: int | None = None,
+    ) -> None:
         """Lock, convert or unlock the inclusive byte range `[start, end]`.
 
         `kind` is 0 for read, 1 for write and 2 for unlock. With `wait` the call queues until the
@@ -674,9 +810,18 @@ class Files:
         await self._locks.setlk(ino, owner, start, end, kind, pid, wait=wait, flock=flock, fh=fh)
 
     def try_setlk(
-        self, ino: int, owner: int, start: int, end: int, kind: int, pid: int, *, wait: bool,
-        flock: bool = False, fh: int | None = None,
-    ) -> bool:  # fmt: skip
+        self,
+        ino: int,
+        owner: int,
+        start: int,
+        end: int,
+        kind: int,
+        pid: int,
+        *,
+        wait: bool,
+        flock: bool = False,
+        fh: int | None = None,
+    ) -> bool:
         """Lock or unlock a byte range if that needs no waiting; return True if done.
 
         Raises EAGAIN, EINVAL, ENOLCK.
@@ -686,9 +831,16 @@ class Files:
         )
 
     async def getlk(
-        self, ino: int, owner: int, start: int, end: int, kind: int, pid: int = 0, *,
+        self,
+        ino: int,
+        owner: int,
+        start: int,
+        end: int,
+        kind: int,
+        pid: int = 0,
+        *,
         flock: bool = False,
-    ) -> tuple[int, int, int, int] | None:  # fmt: skip
+    ) -> tuple[int, int, int, int] | None:
         """Return a file lock that conflicts with the requested one, or None, like F_GETLK.
 
         The result is `(start, end, kind, pid)`; pid 0 is a remote holder.

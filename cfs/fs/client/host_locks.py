@@ -53,9 +53,14 @@ class HostLocks:
         """Return a lock of another owner that conflicts with `op`."""
         client, shard = self._client, shard_of(Ino(op.ino))
         request = GetLock(
-            shard=shard, session=op.host, ino=op.ino, owner=op.owner, kind=op.kind, start=op.start,
+            shard=shard,
+            session=op.host,
+            ino=op.ino,
+            owner=op.owner,
+            kind=op.kind,
+            start=op.start,
             end=op.end,
-        )  # fmt: skip
+        )
         reply: GetLockReply = await client.session.read(
             shard, "meta.getlock", request, deadline=client.deadline()
         )
@@ -67,9 +72,16 @@ class HostLocks:
         `ticket` identifies the wait among those of the host. Cancelling leaves the queue.
         """
         request = LockWait(
-            shard=shard_of(Ino(op.ino)), session=self._client.session.id, ticket=ticket, ino=op.ino,
-            owner=op.owner, kind=op.kind, start=op.start, end=op.end, host=op.host,
-        )  # fmt: skip
+            shard=shard_of(Ino(op.ino)),
+            session=self._client.session.id,
+            ticket=ticket,
+            ino=op.ino,
+            owner=op.owner,
+            kind=op.kind,
+            start=op.start,
+            end=op.end,
+            host=op.host,
+        )
         began = trio.current_time()
         try:
             while not await self._poll(request):

@@ -53,9 +53,18 @@ class Locking:
     # --- the operations
 
     async def setlk(
-        self, ino: int, owner: int, start: int, end: int, kind: int, pid: int, *, wait: bool,
-        flock: bool = False, fh: int | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        ino: int,
+        owner: int,
+        start: int,
+        end: int,
+        kind: int,
+        pid: int,
+        *,
+        wait: bool,
+        flock: bool = False,
+        fh: int | None = None,
+    ) -> None:
         """Lock, convert or unlock the inclusive byte range `[start, end]`."""
         if ino >= SNAPSHOT_BIT:
             return  # snapshots are immutable and need no locks
@@ -73,9 +82,15 @@ class Locking:
         if fh is not None:
             record.fhs.add(fh)
         op = Lock(
-            ino=ino, owner=owner, kind=kind, start=start, end=min(end, OFFSET_MAX), pid=pid,
-            flock=flock, waits=wait,
-        )  # fmt: skip
+            ino=ino,
+            owner=owner,
+            kind=kind,
+            start=start,
+            end=min(end, OFFSET_MAX),
+            pid=pid,
+            flock=flock,
+            waits=wait,
+        )
         record.busy += 1
         try:
             if not await self._take(op, record, wait=wait):
@@ -85,9 +100,18 @@ class Locking:
             table.tidy(ino, key, record)
 
     def try_setlk(
-        self, ino: int, owner: int, start: int, end: int, kind: int, pid: int, *, wait: bool,
-        flock: bool = False, fh: int | None = None,
-    ) -> bool:  # fmt: skip
+        self,
+        ino: int,
+        owner: int,
+        start: int,
+        end: int,
+        kind: int,
+        pid: int,
+        *,
+        wait: bool,
+        flock: bool = False,
+        fh: int | None = None,
+    ) -> bool:
         """Lock or unlock a byte range if that needs no waiting; return True if done.
 
         Raises EAGAIN, EINVAL, ENOLCK.
@@ -116,9 +140,16 @@ class Locking:
         return True
 
     async def getlk(
-        self, ino: int, owner: int, start: int, end: int, kind: int, pid: int = 0, *,
+        self,
+        ino: int,
+        owner: int,
+        start: int,
+        end: int,
+        kind: int,
+        pid: int = 0,
+        *,
         flock: bool = False,
-    ) -> tuple[int, int, int, int] | None:  # fmt: skip
+    ) -> tuple[int, int, int, int] | None:
         """Return a file lock that conflicts with the requested one, or None, like F_GETLK.
 
         The result is `(start, end, kind, pid)`; pid 0 is a remote holder.
@@ -146,9 +177,15 @@ class Locking:
         client = self.client
         shard = shard_of(Ino(ino))
         request = meta.GetLock(
-            shard=shard, session=client.session.id, ino=ino, owner=owner, kind=kind, start=start,
-            end=min(end, OFFSET_MAX), flock=flock,
-        )  # fmt: skip
+            shard=shard,
+            session=client.session.id,
+            ino=ino,
+            owner=owner,
+            kind=kind,
+            start=start,
+            end=min(end, OFFSET_MAX),
+            flock=flock,
+        )
         reply: meta.GetLockReply = await client.session.read(
             shard, "meta.getlock", request, deadline=client.deadline()
         )
@@ -274,10 +311,18 @@ class Locking:
 
         def request(*, leave: bool = False) -> LockWait:
             return LockWait(
-                shard=shard, session=client.session.id, ticket=ticket, ino=op.ino, owner=op.owner,
-                kind=op.kind, start=op.start, end=op.end, flock=op.flock, leave=leave,
+                shard=shard,
+                session=client.session.id,
+                ticket=ticket,
+                ino=op.ino,
+                owner=op.owner,
+                kind=op.kind,
+                start=op.start,
+                end=op.end,
+                flock=op.flock,
+                leave=leave,
                 waited_ms=int((trio.current_time() - began) * 1000),
-            )  # fmt: skip
+            )
 
         taken = False
         self._waiters += 1

@@ -273,10 +273,20 @@ class Names:
     # --- creating
 
     async def create(  # noqa: C901 - applies each part of the reply in sequence
-        self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0, rdev: int = 0,
-        target: bytes = b"", opened: bool = False, umask: int = 0, caller: Caller | None = None,
+        self,
+        parent: int,
+        name: bytes,
+        mode: int,
+        *,
+        uid: int = 0,
+        gid: int = 0,
+        rdev: int = 0,
+        target: bytes = b"",
+        opened: bool = False,
+        umask: int = 0,
+        caller: Caller | None = None,
         request_id: bytes = b"",
-    ) -> tuple[Attr, File | None]:  # fmt: skip
+    ) -> tuple[Attr, File | None]:
         """Create an inode of the type in `mode`; return its attributes and any open-file state."""
         check_not_snapshot(parent)
         client = self.client
@@ -285,9 +295,18 @@ class Names:
         if regular or client.limits.delegate:
             lease |= Lease.WRITE
         op = meta.Create(
-            parent=parent, name=name, mode=mode, uid=uid, gid=gid, rdev=rdev, target=target,
-            lease=int(lease), umask=umask, caller=caller, request_id=request_id,
-        )  # fmt: skip
+            parent=parent,
+            name=name,
+            mode=mode,
+            uid=uid,
+            gid=gid,
+            rdev=rdev,
+            target=target,
+            lease=int(lease),
+            umask=umask,
+            caller=caller,
+            request_id=request_id,
+        )
         created = await client.local.create(op, client.deadline())
         if created is not None:
             return created, self.created(created, opened=opened) if regular else None
@@ -335,16 +354,32 @@ class Names:
             raise
 
     def try_create(
-        self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0, rdev: int = 0,
-        target: bytes = b"", umask: int = 0, caller: Caller | None = None,
-    ) -> Attr | None:  # fmt: skip
+        self,
+        parent: int,
+        name: bytes,
+        mode: int,
+        *,
+        uid: int = 0,
+        gid: int = 0,
+        rdev: int = 0,
+        target: bytes = b"",
+        umask: int = 0,
+        caller: Caller | None = None,
+    ) -> Attr | None:
         """Create an inode if that needs no waiting; does not open the file."""
         created = self.client.local.try_create(
             meta.Create(
-                parent=parent, name=name, mode=mode, uid=uid, gid=gid, rdev=rdev, target=target,
-                umask=umask, caller=caller,
+                parent=parent,
+                name=name,
+                mode=mode,
+                uid=uid,
+                gid=gid,
+                rdev=rdev,
+                target=target,
+                umask=umask,
+                caller=caller,
             )
-        )  # fmt: skip
+        )
         if created is not None and stat.S_ISREG(mode):
             self.created(created, opened=False)
         return created
@@ -358,9 +393,16 @@ class Names:
         return file
 
     async def mkdir(
-        self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0,
-        umask: int = 0, caller: Caller | None = None,
-    ) -> Attr:  # fmt: skip
+        self,
+        parent: int,
+        name: bytes,
+        mode: int,
+        *,
+        uid: int = 0,
+        gid: int = 0,
+        umask: int = 0,
+        caller: Caller | None = None,
+    ) -> Attr:
         """Create a directory; privileged clients can also create the hidden S3 state directory."""
         if name == ANNEX and self.annexes.privileged:
             return await self.annexes.make(parent)
@@ -369,9 +411,17 @@ class Names:
         return (await created)[0]
 
     async def mknod(
-        self, parent: int, name: bytes, mode: int, rdev: int = 0, *, uid: int = 0, gid: int = 0,
-        umask: int = 0, caller: Caller | None = None,
-    ) -> Attr:  # fmt: skip
+        self,
+        parent: int,
+        name: bytes,
+        mode: int,
+        rdev: int = 0,
+        *,
+        uid: int = 0,
+        gid: int = 0,
+        umask: int = 0,
+        caller: Caller | None = None,
+    ) -> Attr:
         """Create a regular or special file; a mode without a type means a regular file."""
         mode = mode if stat.S_IFMT(mode) else mode | stat.S_IFREG
         created = self.create(
@@ -380,9 +430,15 @@ class Names:
         return (await created)[0]
 
     async def symlink(
-        self, parent: int, name: bytes, target: bytes, *, uid: int = 0, gid: int = 0,
+        self,
+        parent: int,
+        name: bytes,
+        target: bytes,
+        *,
+        uid: int = 0,
+        gid: int = 0,
         caller: Caller | None = None,
-    ) -> Attr:  # fmt: skip
+    ) -> Attr:
         """Create a symbolic link."""
         mode = stat.S_IFLNK | 0o777
         created = self.create(parent, name, mode, uid=uid, gid=gid, target=target, caller=caller)
@@ -609,9 +665,17 @@ class Names:
         return result.attrs[0]
 
     async def rename(
-        self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int = 0, *,
-        replaces: int = -1, caller: Caller | None = None, request_id: bytes = b"",
-    ) -> None:  # fmt: skip
+        self,
+        parent: int,
+        name: bytes,
+        new_parent: int,
+        new_name: bytes,
+        flags: int = 0,
+        *,
+        replaces: int = -1,
+        caller: Caller | None = None,
+        request_id: bytes = b"",
+    ) -> None:
         """Rename a directory entry like renameat2(2).
 
         `flags`: RENAME_NOREPLACE, RENAME_EXCHANGE.
@@ -624,10 +688,16 @@ class Names:
             return
         check_not_snapshot(parent, new_parent)
         op = meta.Rename(
-            parent=parent, name=name, new_parent=new_parent, new_name=new_name, flags=flags,
-            replaces=replaces, caller=caller,
-            request_id=request_id, keeps_versions=self._keeps_versions(),
-        )  # fmt: skip
+            parent=parent,
+            name=name,
+            new_parent=new_parent,
+            new_name=new_name,
+            flags=flags,
+            replaces=replaces,
+            caller=caller,
+            request_id=request_id,
+            keeps_versions=self._keeps_versions(),
+        )
         try:
             await self._rename(op)
         except FsError as error:
@@ -683,14 +753,24 @@ class Names:
         return result.attrs[3:]
 
     def try_rename(
-        self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int = 0, *,
+        self,
+        parent: int,
+        name: bytes,
+        new_parent: int,
+        new_name: bytes,
+        flags: int = 0,
+        *,
         caller: Caller | None = None,
-    ) -> bool | None:  # fmt: skip
+    ) -> bool | None:
         """Rename a directory entry if that needs no waiting; return True on success."""
         op = meta.Rename(
-            parent=parent, name=name, new_parent=new_parent, new_name=new_name, flags=flags,
+            parent=parent,
+            name=name,
+            new_parent=new_parent,
+            new_name=new_name,
+            flags=flags,
             caller=caller,
-        )  # fmt: skip
+        )
         return self._unless_not_empty(self.client.local.try_rename, op)
 
     async def _find(self, parent: int, name: bytes) -> int | None:

@@ -58,9 +58,13 @@ class Ranges:
     """The client's byte-range operations: `fallocate`, `lseek` and `copy_file_range`."""
 
     def __init__(
-        self, client: Client, names: Names, contents: Contents, reader: Reader,
+        self,
+        client: Client,
+        names: Names,
+        contents: Contents,
+        reader: Reader,
         snapshots: Snapshots,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.client = client
         self._names = names
         self._contents = contents
@@ -262,9 +266,13 @@ class Ranges:
 
         def operation() -> CopyRange:
             return CopyRange(
-                ino=file.ino, to=to, source=source.ino, start=start, length=length,
+                ino=file.ino,
+                to=to,
+                source=source.ino,
+                start=start,
+                length=length,
                 mtime_ns=client.clock.time_ns(),
-            )  # fmt: skip
+            )
 
         attrs = await self._change(file, operation)
         return max(0, min(length, attrs[1].size - start))
@@ -297,9 +305,12 @@ class Ranges:
                 await client.writeback.flush(source, client.deadline())
             shard = source.inode.shard
             request = meta.Layout(
-                shard=shard, session=client.session.id, ino=source.ino, offset=start,
+                shard=shard,
+                session=client.session.id,
+                ino=source.ino,
+                offset=start,
                 length=stop - start,
-            )  # fmt: skip
+            )
             reply = await client.session.read(
                 shard, "meta.layout", request, deadline=client.deadline()
             )
@@ -427,8 +438,12 @@ def _data_spans(tiles: list[Extent], file: File, start: int, stop: int) -> list[
 
 def _check_modes(handle: Handle, mode: int, offset: int, length: int) -> None:
     if mode not in {
-        0, KEEP_SIZE, PUNCH_HOLE | KEEP_SIZE, ZERO_RANGE, ZERO_RANGE | KEEP_SIZE,
-    }:  # fmt: skip
+        0,
+        KEEP_SIZE,
+        PUNCH_HOLE | KEEP_SIZE,
+        ZERO_RANGE,
+        ZERO_RANGE | KEEP_SIZE,
+    }:
         raise FsError(errno.EOPNOTSUPP)
     if offset < 0 or length <= 0:
         raise FsError(errno.EINVAL)

@@ -179,9 +179,13 @@ class Reader:
         while True:
             with client.fences.request() as token:
                 request = meta.Layout(
-                    shard=file.inode.shard, session=client.session.id, ino=file.ino, offset=at,
-                    length=length, lease=int(lease),
-                )  # fmt: skip
+                    shard=file.inode.shard,
+                    session=client.session.id,
+                    ino=file.ino,
+                    offset=at,
+                    length=length,
+                    lease=int(lease),
+                )
                 reply: meta.LayoutReply = await client.session.read(
                     file.inode.shard, "meta.layout", request, deadline=client.deadline()
                 )

@@ -64,9 +64,14 @@ class Protections:
         return protection.is_locked(attr.protection, self._client.clock.time_ns())
 
     async def set(
-        self, ino: int, *, retention: Retention | None = None, legal_hold: bool | None = None,
-        bypass_governance: bool = False, caller: Caller | None = None,
-    ) -> Attr:  # fmt: skip
+        self,
+        ino: int,
+        *,
+        retention: Retention | None = None,
+        legal_hold: bool | None = None,
+        bypass_governance: bool = False,
+        caller: Caller | None = None,
+    ) -> Attr:
         """Set a file's retention period, legal hold, or both; None leaves one unchanged.
 
         A period that has not ended can be extended. Shortening it or changing its mode needs
@@ -74,9 +79,13 @@ class Protections:
         (not a regular file, or a date after 2262).
         """
         op = Protect(
-            ino=ino, sets_retention=retention is not None, retention=retention,
-            legal_hold=legal_hold, bypass_governance=bypass_governance, caller=caller,
-        )  # fmt: skip
+            ino=ino,
+            sets_retention=retention is not None,
+            retention=retention,
+            legal_hold=legal_hold,
+            bypass_governance=bypass_governance,
+            caller=caller,
+        )
         return await self._send(op, "Object Lock")
 
     async def clear(
@@ -103,9 +112,13 @@ class Protections:
             directory = attr.parent
 
     async def set_flags(
-        self, ino: int, *, immutable: bool | None = None, append_only: bool | None = None,
+        self,
+        ino: int,
+        *,
+        immutable: bool | None = None,
+        append_only: bool | None = None,
         caller: Caller | None = None,
-    ) -> Attr:  # fmt: skip
+    ) -> Attr:
         """Set or clear the chattr(1) flags; None leaves one unchanged. Root only (else EPERM)."""
         op = Protect(ino=ino, immutable=immutable, append_only=append_only, caller=caller)
         return await self._send(op, "chattr")

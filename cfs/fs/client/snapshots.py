@@ -61,9 +61,12 @@ class Snapshots:
     def __init__(self, client: Client) -> None:
         self.snapshot_view = SnapshotView(client.router, client.deadline)
         self.trash = Trash(
-            client.router, client.deadline, self._live_attr, self._directories_in,
+            client.router,
+            client.deadline,
+            self._live_attr,
+            self._directories_in,
             client.queue.drained,
-        )  # fmt: skip
+        )
 
     async def _live_attr(self, ino: int) -> Attr:
         return await self.names.getattr(ino)

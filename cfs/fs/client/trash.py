@@ -133,10 +133,23 @@ class Trash:
     def attr(self) -> Attr:
         """Return the attributes of the trash directory."""
         return Attr(
-            ino=TRASH, mode=stat.S_IFDIR | 0o700, nlink=2, uid=0, gid=0, rdev=0, size=0,
-            allocated=0, atime_ns=0, mtime_ns=0, ctime_ns=0, btime_ns=0, generation=0, version=1,
-            data_version=1, parent=int(ROOT_INO),
-        )  # fmt: skip
+            ino=TRASH,
+            mode=stat.S_IFDIR | 0o700,
+            nlink=2,
+            uid=0,
+            gid=0,
+            rdev=0,
+            size=0,
+            allocated=0,
+            atime_ns=0,
+            mtime_ns=0,
+            ctime_ns=0,
+            btime_ns=0,
+            generation=0,
+            version=1,
+            data_version=1,
+            parent=int(ROOT_INO),
+        )
 
     # --- as a directory
 
@@ -297,9 +310,12 @@ class Trash:
         bytes_left = REPLY_BYTES_MAX
         while shard < self._router.shards() and bytes_left > 0:
             request = FindTrash(
-                shard=shard, owner=owner, name_hash=wanted[0] if wanted else None, after=after,
+                shard=shard,
+                owner=owner,
+                name_hash=wanted[0] if wanted else None,
+                after=after,
                 limit=bytes_left // ENTRY_BYTES + 1,
-            )  # fmt: skip
+            )
             reply = await self._search(request)
             for record in reply.entries:
                 description = await self._fields(record) | {"entry": os.fsdecode(_name(record))}
@@ -417,10 +433,11 @@ class Trash:
     ) -> ListTrashReply:
         await self._wait_for_removals(self._deadline())
         reply: ListTrashReply = await self._router.call(
-            group_of(ShardId(shard)), "meta.trash",
+            group_of(ShardId(shard)),
+            "meta.trash",
             ListTrash(shard=shard, stamp=stamp, ino=ino, limit=limit, newest_first=newest_first),
             deadline=self._deadline(),
-        )  # fmt: skip
+        )
         return reply
 
 

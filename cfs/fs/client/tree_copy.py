@@ -124,10 +124,18 @@ class TreeCopy:
     """One clone or restore of a directory tree."""
 
     def __init__(
-        self, files: Files, *, restore: bool, remove: bool, caller: Caller | None, mark: bytes,
-        pace: Callable[[int], Awaitable[None]], working: Callable[[int], bool] = lambda _: False,
-        never_in_place: bool = False, restore_quota: RestoreQuota | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        files: Files,
+        *,
+        restore: bool,
+        remove: bool,
+        caller: Caller | None,
+        mark: bytes,
+        pace: Callable[[int], Awaitable[None]],
+        working: Callable[[int], bool] = lambda _: False,
+        never_in_place: bool = False,
+        restore_quota: RestoreQuota | None = None,
+    ) -> None:
         """Prepare to clone or restore a directory tree.
 
         `mark` identifies the job and attempt in temporary names.
@@ -530,9 +538,15 @@ class TreeCopy:
         else:
             mode = stat.S_IFMT(wanted.mode) | (0o777 if wanted.target else 0o600)
             created, _ = await files.create(
-                parent, partial, mode, uid=owner.uid, gid=owner.gid, rdev=wanted.rdev,
-                target=wanted.target, caller=caller,
-            )  # fmt: skip
+                parent,
+                partial,
+                mode,
+                uid=owner.uid,
+                gid=owner.gid,
+                rdev=wanted.rdev,
+                target=wanted.target,
+                caller=caller,
+            )
         try:
             if stat.S_ISREG(wanted.mode) and wanted.size:
                 await entries.contents(wanted, created)
@@ -559,8 +573,12 @@ class TreeCopy:
             return untouched(wanted, existing)
         owner = (wanted.uid, wanted.gid) if self._caller is None else (existing.uid, existing.gid)
         return (wanted.mode, wanted.size, wanted.mtime_ns, *owner) == (
-            existing.mode, existing.size, existing.mtime_ns, existing.uid, existing.gid,
-        )  # fmt: skip
+            existing.mode,
+            existing.size,
+            existing.mtime_ns,
+            existing.uid,
+            existing.gid,
+        )
 
     # --- hard links
 
@@ -607,9 +625,13 @@ class TreeCopy:
         try:
             if not self._links_of(quota_root):
                 created = await self._files.mkdir(
-                    quota_root.target, self._mark, 0o700, uid=owner.uid, gid=owner.gid,
+                    quota_root.target,
+                    self._mark,
+                    0o700,
+                    uid=owner.uid,
+                    gid=owner.gid,
                     caller=self._caller,
-                )  # fmt: skip
+                )
                 self._set_links(quota_root, created.ino)
             name = b"%x" % wanted.ino
             await self._files.link(ino, self._links_of(quota_root), name, caller=self._caller)

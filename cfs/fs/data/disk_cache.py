@@ -44,9 +44,16 @@ PAUSE_S = 10.0
 _HOLE = bytes(8)
 """Ciphertext practically never contains this, and every unwritten part of a chunk does."""
 _MISCONFIGURED = frozenset(
-    {errno.EACCES, errno.EPERM, errno.ENOENT, errno.ENOTDIR, errno.EEXIST, errno.ELOOP,
-     errno.ENAMETOOLONG}
-)  # fmt: skip
+    {
+        errno.EACCES,
+        errno.EPERM,
+        errno.ENOENT,
+        errno.ENOTDIR,
+        errno.EEXIST,
+        errno.ELOOP,
+        errno.ENAMETOOLONG,
+    }
+)
 _T = TypeVar("_T")
 
 

@@ -36,9 +36,13 @@ class Repacker:
     """The handler of `store.repack`."""
 
     def __init__(
-        self, *, calls: Calls, cluster_map: Callable[[], ClusterMap],
-        refresh: Callable[[], Awaitable[object]], threads: Threads,
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        calls: Calls,
+        cluster_map: Callable[[], ClusterMap],
+        refresh: Callable[[], Awaitable[object]],
+        threads: Threads,
+    ) -> None:
         self.handlers: Mapping[str, Handler] = {"store.repack": self._handle}
         self._client = FragmentClient(calls)
         fragments = Fragments(
@@ -86,11 +90,16 @@ class Repacker:
 
         async def put(index: int) -> None:
             header = PutFragment(
-                segment=request.segment, index=index, data=request.profile.data,
-                parity=request.profile.parity, segment_length=encoded.length, repair=True,
+                segment=request.segment,
+                index=index,
+                data=request.profile.data,
+                parity=request.profile.parity,
+                segment_length=encoded.length,
+                repair=True,
                 raw_bytes=sum(row.raw for row in encoded.rows),
-                sealed_bytes=sum(row.stored for row in encoded.rows), epoch=request.epoch,
-            )  # fmt: skip
+                sealed_bytes=sum(row.stored for row in encoded.rows),
+                epoch=request.epoch,
+            )
             node, fragment = request.nodes[index], encoded.fragments[index]
             try:
                 await self._client.put(node, header, fragment, timeout_s=FRAGMENT_TIMEOUT_S)

@@ -85,8 +85,10 @@ class Tables:
                 node, ref.segment, index, length, timeout_s=READ_TIMEOUT_S
             )
             if (info.data, info.parity, info.segment_length) != (
-                ref.data, ref.parity, ref.segment_length,
-            ):  # fmt: skip
+                ref.data,
+                ref.parity,
+                ref.segment_length,
+            ):
                 raise Corrupt("the segment's profile or length does not match the chunk reference")
             needed = container.table_length(memoryview(head))
             if needed <= length:

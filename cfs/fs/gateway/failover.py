@@ -53,9 +53,12 @@ class Failover:
     """The heartbeats and floating IP addresses of one gateway."""
 
     def __init__(
-        self, services: Sequence[Service],
-        send: Callable[[GatewayHeartbeat], Awaitable[GatewayOrders]], *, version: str,
-    ) -> None:  # fmt: skip
+        self,
+        services: Sequence[Service],
+        send: Callable[[GatewayHeartbeat], Awaitable[GatewayOrders]],
+        *,
+        version: str,
+    ) -> None:
         self.held: dict[str, _Held] = {}
         self._services = services
         self._send = send
@@ -79,9 +82,12 @@ class Failover:
 
     async def _send_heartbeats(self) -> None:
         await run_periodically(
-            self._heartbeat, HEARTBEAT_S, failure_event="gateway_heartbeat_failed", retry_s=RETRY_S,
+            self._heartbeat,
+            HEARTBEAT_S,
+            failure_event="gateway_heartbeat_failed",
+            retry_s=RETRY_S,
             tolerate=(CfsError, OSError),
-        )  # fmt: skip
+        )
 
     async def _enforce_lease(self) -> None:
         while True:
@@ -107,11 +113,14 @@ class Failover:
         sent = trio.current_time()
         orders = await self._send(
             GatewayHeartbeat(
-                version=self._version, held=tuple(self.held), eligible=tuple(usable),
+                version=self._version,
+                held=tuple(self.held),
+                eligible=tuple(usable),
                 services=tuple(replace(r, clients=r.clients[:CLIENTS_MAX]) for r in reports),
-                connections=tuple(connections[:CLIENTS_MAX]), error=self._error,
+                connections=tuple(connections[:CLIENTS_MAX]),
+                error=self._error,
             )
-        )  # fmt: skip
+        )
         async with self._changing:
             self._addresses = orders.addresses
             await self._release_except(orders.granted)

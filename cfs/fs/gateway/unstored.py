@@ -109,9 +109,14 @@ class UnstoredServer:
     """The mount daemon's socket server for reports on uncommitted changes."""
 
     def __init__(
-        self, directory: Path, client: Client, root: int, *,
-        probe: Callable[[], Awaitable[None]], give_up: Callable[[], None],
-    ) -> None:  # fmt: skip
+        self,
+        directory: Path,
+        client: Client,
+        root: int,
+        *,
+        probe: Callable[[], Awaitable[None]],
+        give_up: Callable[[], None],
+    ) -> None:
         self._directory = directory
         self._client = client
         self._root = root
@@ -139,9 +144,12 @@ class UnstoredServer:
             view = view[await connection.send(view) :]
         if command == GIVE_UP:
             _LOG.error(
-                "storing_given_up", bytes=report.size, files=report.count, changes=report.changes,
+                "storing_given_up",
+                bytes=report.size,
+                files=report.count,
+                changes=report.changes,
                 names=[os.fsdecode(name) for name in report.files[:10]],
-            )  # fmt: skip
+            )
             self._give_up()
 
     async def _failure(self) -> CfsError | None:

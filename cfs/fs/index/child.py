@@ -83,8 +83,9 @@ class Child:
         if self._process is None:
             self._process = await trio.lowlevel.open_process(
                 [sys.executable, "-P", "-m", "cfs.fs.index.worker", *self._arguments],
-                stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-            )  # fmt: skip
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+            )
         pipe = self._process.stdio
         assert pipe is not None
         await pipe.send_all(tasks.frame(task))

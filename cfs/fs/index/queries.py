@@ -23,10 +23,18 @@ from cfs.fs.index.tasks import Manifest, Query, Ranking, Search, Sql
 FETCH_ROWS = 2048
 INTEGER_MAX = (1 << 63) - 1
 _NATIVE_TYPES = {
-    "boolean", "varchar", "blob", "float", "double", "decimal",
-    *(sign + name for sign in ("", "u")
-      for name in ("tinyint", "smallint", "integer", "bigint", "hugeint")),
-}  # fmt: skip
+    "boolean",
+    "varchar",
+    "blob",
+    "float",
+    "double",
+    "decimal",
+    *(
+        sign + name
+        for sign in ("", "u")
+        for name in ("tinyint", "smallint", "integer", "bigint", "hugeint")
+    ),
+}
 """The column types that are returned as values. All others are returned as text."""
 _CONDITIONS = {
     "name": "regexp_full_match(name, $name, 's')",
@@ -107,11 +115,14 @@ def _rank(connection: Connection, query: Ranking) -> Consumers:
         raise Refused("the paths are too long for one reply; lower --limit or --depth")
     total, *ranked = [
         Consumer(
-            name=name or path, used=min(used, INTEGER_MAX), size=min(size, INTEGER_MAX),
-            files=files, directories=directories,
+            name=name or path,
+            used=min(used, INTEGER_MAX),
+            size=min(size, INTEGER_MAX),
+            files=files,
+            directories=directories,
         )
         for name, used, size, files, directories in rows
-    ] or [Consumer(name=path)]  # fmt: skip
+    ] or [Consumer(name=path)]
     return Consumers(total=total, rows=tuple(ranked))
 
 

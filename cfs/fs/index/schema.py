@@ -19,9 +19,14 @@ DEPTH_MAX = 2048
 """The deepest directory that fits in PATH_MAX. The cost of paths grows with the depth squared."""
 BLOCK_BYTES = 512
 TYPES = {
-    stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: "symlink", stat.S_IFIFO: "fifo",
-    stat.S_IFSOCK: "socket", stat.S_IFBLK: "block", stat.S_IFCHR: "character",
-}  # fmt: skip
+    stat.S_IFREG: "file",
+    stat.S_IFDIR: "directory",
+    stat.S_IFLNK: "symlink",
+    stat.S_IFIFO: "fifo",
+    stat.S_IFSOCK: "socket",
+    stat.S_IFBLK: "block",
+    stat.S_IFCHR: "character",
+}
 
 Row = dict[str, object]
 
@@ -60,14 +65,22 @@ def _inode_rows(key: bytes, value: bytes | None) -> Iterator[Row]:
     inode = records.INODE.decode(value)
     attr = inode.attr(ino)
     yield {
-        "ino": ino, "live": True, "type": TYPES.get(stat.S_IFMT(attr.mode)),
-        "mode": stat.S_IMODE(attr.mode), "nlink": attr.nlink, "uid": attr.uid, "gid": attr.gid,
+        "ino": ino,
+        "live": True,
+        "type": TYPES.get(stat.S_IFMT(attr.mode)),
+        "mode": stat.S_IMODE(attr.mode),
+        "nlink": attr.nlink,
+        "uid": attr.uid,
+        "gid": attr.gid,
         "size": len(attr.target) or attr.size,
         "used": -(-attr.allocated // BLOCK_BYTES) * BLOCK_BYTES,
-        "atime": attr.atime_ns // 1000, "mtime": attr.mtime_ns // 1000,
-        "ctime": attr.ctime_ns // 1000, "btime": attr.btime_ns // 1000,
-        "parent": attr.parent, "trashed": bool(inode.trashed),
-    }  # fmt: skip
+        "atime": attr.atime_ns // 1000,
+        "mtime": attr.mtime_ns // 1000,
+        "ctime": attr.ctime_ns // 1000,
+        "btime": attr.btime_ns // 1000,
+        "parent": attr.parent,
+        "trashed": bool(inode.trashed),
+    }
 
 
 def _entry_rows(key: bytes, value: bytes | None) -> Iterator[Row]:
@@ -78,9 +91,13 @@ def _entry_rows(key: bytes, value: bytes | None) -> Iterator[Row]:
     for slot in records.ENTRIES.decode(value).slots:
         name = slot.name.decode(errors="backslashreplace")
         yield {
-            "parent": parent, "hash": name_hash, "live": slot.name != ANNEX, "ino": slot.ino,
-            "name": name, "hex_name": None if name.encode() == slot.name else slot.name.hex(),
-        }  # fmt: skip
+            "parent": parent,
+            "hash": name_hash,
+            "live": slot.name != ANNEX,
+            "ino": slot.ino,
+            "name": name,
+            "hex_name": None if name.encode() == slot.name else slot.name.hex(),
+        }
 
 
 _NUMBERS = ("mode", "nlink", "uid", "gid", "size", "used", "atime", "mtime", "ctime", "btime")

@@ -45,9 +45,13 @@ class Index:
     """The file index of one metadata node."""
 
     def __init__(
-        self, *, directory: Path, fetch: Fetch, shard_count: Callable[[], int],
+        self,
+        *,
+        directory: Path,
+        fetch: Fetch,
+        shard_count: Callable[[], int],
         mode: Callable[[], IndexMode],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.last_error = ""
         self._directory = directory
         self._fetch = fetch
@@ -87,13 +91,15 @@ class Index:
         feeder = self._feeder
         manifest = feeder.manifest if feeder else None
         return IndexState(
-            mode=self._mode(), node=node, error=self.last_error,
+            mode=self._mode(),
+            node=node,
+            error=self.last_error,
             state="ready" if manifest else "building" if feeder else "stopped",
             age_s=_age_s(feeder) if feeder and manifest else None,
             disk_bytes=manifest.disk_bytes if manifest else 0,
             scanned_records=feeder.scanned_records if feeder else 0,
             changed_records=feeder.changed_records if feeder else 0,
-        )  # fmt: skip
+        )
 
     async def refresh(self) -> None:
         """Start an update, and wait a limited time for it to finish."""

@@ -59,9 +59,12 @@ class IntegrityCheck:
         self._progress = path / PROGRESS
         command = [sys.executable, "-m", "cfs.fs.kv.examine", str(path)]
         self._process = subprocess.Popen(  # noqa: S603 - this module, by this interpreter
-            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
             text=True,
-        )  # fmt: skip
+        )
         self._output = ""
         self._ended = False
         self._thread: threading.Thread | None = None

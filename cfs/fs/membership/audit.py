@@ -34,10 +34,16 @@ SOURCES_MAX = 100
 def log_action(event: str, action: Action, **more: str) -> None:
     """Write an action to this process's log, with control characters escaped."""
     texts = {
-        "action": action.name, "outcome": action.outcome, "identity": action.identity,
-        "user": action.actor.user, "via": action.actor.via, "address": action.actor.address,
-        "arguments": action.arguments, "detail": action.detail, **more,
-    }  # fmt: skip
+        "action": action.name,
+        "outcome": action.outcome,
+        "identity": action.identity,
+        "user": action.actor.user,
+        "via": action.actor.via,
+        "address": action.actor.address,
+        "arguments": action.arguments,
+        "detail": action.detail,
+        **more,
+    }
     LOG.info(event, **{k: v if v.isprintable() else json.dumps(v) for k, v in texts.items() if v})
 
 

@@ -129,9 +129,12 @@ class MemberTransport(TlsTransport):
         return True
 
     async def _request_renewal(
-        self, identity: Identity, addresses: Addresses, timeout_s: float,
+        self,
+        identity: Identity,
+        addresses: Addresses,
+        timeout_s: float,
         needless: Callable[[root.GetMapReply], bool] = lambda _reply: False,
-    ) -> tuple[bytes, root.EnrolReply] | None:  # fmt: skip
+    ) -> tuple[bytes, root.EnrolReply] | None:
         """Ask the cluster leader for a new certificate, authenticating with the given identity.
 
         Returns the new key and reply, or None if no renewal is needed.

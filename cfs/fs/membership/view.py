@@ -268,8 +268,9 @@ class ClusterView:
             )
             raise Unavailable(
                 f"no metadata node returned the cluster map: {failure}; {advice}",
-                refused=refused, outdated=failure.is_outdated,
-            )  # fmt: skip
+                refused=refused,
+                outdated=failure.is_outdated,
+            )
 
     async def _fetch_from(self, calls: Calls, node: int) -> None:
         """Fetch the changes to the cluster map from one node, or else its entire map."""

@@ -197,9 +197,13 @@ class MetaService:
         if leads and current is None:
             scope = trio.CancelScope()
             leader = ShardLeader(
-                shard=shard, group=group, clock=self._clock, resolve=self.transactions.resolve,
-                belongs=self._belongs, level=self._level,
-            )  # fmt: skip
+                shard=shard,
+                group=group,
+                clock=self._clock,
+                resolve=self.transactions.resolve,
+                belongs=self._belongs,
+                level=self._level,
+            )
             self._shard_leaders[shard] = (leader, scope)
             nursery.start_soon(self._serve_term, leader, scope)
             _LOG.info("shard_led", shard=shard, term=group.term)

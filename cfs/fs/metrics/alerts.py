@@ -120,13 +120,17 @@ _SPECIAL = {
 """Custom expression and summary for the problem kinds whose alerts carry more detail."""
 _SITE_RULES = (
     Rule(
-        name="CfsSiteLagHigh", severity=Severity.CRITICAL, after_s=MINUTE_S,
+        name="CfsSiteLagHigh",
+        severity=Severity.CRITICAL,
+        after_s=MINUTE_S,
         expression=_held(f"max by ({_GROUP}) ({table.SITE_LAG.name})") + f" > {HOUR_S}",
         fact="the secondary site is more than an hour behind",
         action="check cfs site status for the cause",
     ),
     Rule(
-        name="CfsSiteFailover", severity=Severity.WARNING, after_s=0,
+        name="CfsSiteFailover",
+        severity=Severity.WARNING,
+        after_s=0,
         expression=(
             f"max by ({_GROUP}) (max_over_time({table.SITE_TERM.name}[1h])) > "
             f"min by ({_GROUP}) (min_over_time({table.SITE_TERM.name}[1h]))"
@@ -134,7 +138,7 @@ _SITE_RULES = (
         fact="the sites changed roles within the last hour",
         action="cfs admin events shows the failover",
     ),
-)  # fmt: skip
+)
 _PROCESS_RULES = (
     Rule(
         name="CfsNotAnswering",

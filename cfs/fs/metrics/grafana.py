@@ -16,12 +16,17 @@ _SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 _VARIABLES = (
     {"name": "datasource", "label": "Data source", "type": "datasource", "query": "prometheus"},
     {
-        "name": "cluster", "label": "Cluster", "type": "query", "datasource": _SOURCE,
-        "query": f"label_values({table.BUILD.name}, cluster)", "refresh": 2, "includeAll": True,
+        "name": "cluster",
+        "label": "Cluster",
+        "type": "query",
+        "datasource": _SOURCE,
+        "query": f"label_values({table.BUILD.name}, cluster)",
+        "refresh": 2,
+        "includeAll": True,
         "allValue": ".*",  # also matches targets without the label
         "current": {"text": "All", "value": "$__all"},
     },
-)  # fmt: skip
+)
 
 
 def files() -> dict[str, str]:
@@ -31,11 +36,16 @@ def files() -> dict[str, str]:
 
 def _dashboard(name: str, rows: Rows) -> str:
     settings = {
-        "uid": f"cfs-{name}", "title": f"CFS {name}", "tags": ["cfs"], "schemaVersion": 39,
+        "uid": f"cfs-{name}",
+        "title": f"CFS {name}",
+        "tags": ["cfs"],
+        "schemaVersion": 39,
         "time": {"from": "now-7d" if name == "cost" else "now-1h", "to": "now"},
-        "refresh": "30s", "graphTooltip": 1, "templating": {"list": _VARIABLES},
+        "refresh": "30s",
+        "graphTooltip": 1,
+        "templating": {"list": _VARIABLES},
         "links": [{"type": "dashboards", "tags": ["cfs"], "includeVars": True}],
-    }  # fmt: skip
+    }
     panels = (json.dumps({"id": number, **panel}) for number, panel in enumerate(_layout(rows), 1))
     return json.dumps(settings)[:-1] + ', "panels": [\n' + ",\n".join(panels) + "\n]}\n"
 
@@ -59,9 +69,12 @@ def _layout(rows: Rows) -> Iterator[dict[str, Any]]:
 def _panel(panel: Panel) -> dict[str, Any]:
     legend = " ".join(f"{{{{{label}}}}}" for label in ("cluster", *panel.legend))
     target = {
-        "refId": "A", "expr": panel.query, "instant": panel.stat, "range": not panel.stat,
+        "refId": "A",
+        "expr": panel.query,
+        "instant": panel.stat,
+        "range": not panel.stat,
         "legendFormat": legend if panel.legend else f"{legend} total",
-    }  # fmt: skip
+    }
     options: dict[str, Any] = {"tooltip": {"mode": "multi", "sort": "desc"}}
     style: dict[str, Any] = {"min": 0, "custom": {"fillOpacity": 10}}
     if panel.stat:
@@ -69,8 +82,11 @@ def _panel(panel: Panel) -> dict[str, Any]:
         steps = [{"value": value, "color": colour} for value, colour in panel.colours]
         style = {"thresholds": {"mode": "absolute", "steps": steps}}
     return {
-        "type": "stat" if panel.stat else "timeseries", "title": panel.title,
-        "description": panel.description, "datasource": _SOURCE, "targets": [target],
+        "type": "stat" if panel.stat else "timeseries",
+        "title": panel.title,
+        "description": panel.description,
+        "datasource": _SOURCE,
+        "targets": [target],
         "fieldConfig": {"defaults": {"unit": panel.unit, **style}, "overrides": []},
         "options": options,
-    }  # fmt: skip
+    }

@@ -84,9 +84,10 @@ Only the leading metadata node reports the cluster's problems. While there is no
 `CfsNoLeader` fires, and the other alerts keep their last state for up to 30 minutes.
 """
 _URGENCY = {
-    Severity.CRITICAL: "act immediately", Severity.WARNING: "act today",
+    Severity.CRITICAL: "act immediately",
+    Severity.WARNING: "act today",
     Severity.INFO: "do not page",
-}  # fmt: skip
+}
 _METRICS = """
 ## Metrics
 

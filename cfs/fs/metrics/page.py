@@ -67,8 +67,9 @@ class Page:
             if isinstance(value, Histogram):
                 lines += _histogram(metric.name, pairs, value)
             else:
-                lines.append(f"{metric.name}{{{pairs}}} {value}" if pairs
-                             else f"{metric.name} {value}")  # fmt: skip
+                lines.append(
+                    f"{metric.name}{{{pairs}}} {value}" if pairs else f"{metric.name} {value}"
+                )
         return lines
 
 

@@ -50,42 +50,66 @@ COUNTER, GAUGE, HISTOGRAM = Type.COUNTER, Type.GAUGE, Type.HISTOGRAM
 # --- every process
 
 BUILD = Metric(
-    name="cfs_build_info", type=GAUGE, labels=("version", "role"), exported_by=ExportedBy.EVERY,
+    name="cfs_build_info",
+    type=GAUGE,
+    labels=("version", "role"),
+    exported_by=ExportedBy.EVERY,
     meaning="always 1; the labels give the software version and role",
-)  # fmt: skip
+)
 STARTED = Metric(
-    name="process_start_time_seconds", type=GAUGE, unit="seconds", exported_by=ExportedBy.EVERY,
+    name="process_start_time_seconds",
+    type=GAUGE,
+    unit="seconds",
+    exported_by=ExportedBy.EVERY,
     meaning="start time of the process, as a Unix timestamp",
-)  # fmt: skip
+)
 CPU = Metric(
-    name="process_cpu_seconds_total", type=COUNTER, unit="seconds", exported_by=ExportedBy.EVERY,
+    name="process_cpu_seconds_total",
+    type=COUNTER,
+    unit="seconds",
+    exported_by=ExportedBy.EVERY,
     meaning="CPU time used",
-)  # fmt: skip
+)
 MEMORY = Metric(
-    name="process_resident_memory_bytes", type=GAUGE, unit="bytes", exported_by=ExportedBy.EVERY,
+    name="process_resident_memory_bytes",
+    type=GAUGE,
+    unit="bytes",
+    exported_by=ExportedBy.EVERY,
     meaning="resident memory, including mapped files",
-)  # fmt: skip
+)
 OPEN_FILES = Metric(
-    name="process_open_fds", type=GAUGE, exported_by=ExportedBy.EVERY,
+    name="process_open_fds",
+    type=GAUGE,
+    exported_by=ExportedBy.EVERY,
     meaning="open files and sockets",
-)  # fmt: skip
+)
 OPEN_FILES_MAX = Metric(
-    name="process_max_fds", type=GAUGE, exported_by=ExportedBy.EVERY,
+    name="process_max_fds",
+    type=GAUGE,
+    exported_by=ExportedBy.EVERY,
     meaning="limit on open files and sockets",
-)  # fmt: skip
+)
 EPOCH = Metric(
-    name="cfs_map_epoch", type=GAUGE, exported_by=ExportedBy.EVERY,
+    name="cfs_map_epoch",
+    type=GAUGE,
+    exported_by=ExportedBy.EVERY,
     meaning="epoch of the process's cluster map; all processes converge within a second",
-)  # fmt: skip
+)
 NETWORK_EVENTS = Metric(
-    name="cfs_network_events_total", type=COUNTER, labels=("event",), exported_by=ExportedBy.EVERY,
+    name="cfs_network_events_total",
+    type=COUNTER,
+    labels=("event",),
+    exported_by=ExportedBy.EVERY,
     meaning="failed connections and requests",
-)  # fmt: skip
+)
 REQUESTS = Metric(
-    name="cfs_request_seconds", type=HISTOGRAM, unit="seconds", labels=("method",),
+    name="cfs_request_seconds",
+    type=HISTOGRAM,
+    unit="seconds",
+    labels=("method",),
     exported_by=ExportedBy.EVERY,
     meaning="latency of RPC requests served by this process",
-)  # fmt: skip
+)
 RECEIVED = Metric(
     name="cfs_request_received_bytes_total",
     type=COUNTER,
@@ -94,173 +118,271 @@ RECEIVED = Metric(
     meaning="payload received in RPC requests",
 )
 SENT = Metric(
-    name="cfs_request_sent_bytes_total", type=COUNTER, unit="bytes", exported_by=ExportedBy.EVERY,
+    name="cfs_request_sent_bytes_total",
+    type=COUNTER,
+    unit="bytes",
+    exported_by=ExportedBy.EVERY,
     meaning="payload sent in RPC replies",
-)  # fmt: skip
+)
 
 # --- metadata nodes
 
 REPLICAS = Metric(
-    name="cfs_meta_replicas", type=GAUGE, labels=("role",), exported_by=ExportedBy.META,
+    name="cfs_meta_replicas",
+    type=GAUGE,
+    labels=("role",),
+    exported_by=ExportedBy.META,
     meaning="replicas of Raft groups here, by role: `leader`, `follower`, `candidate`, `learner`, "
     "`doubtful` (recovering after losing the end of its log)",
-)  # fmt: skip
+)
 BEHIND = Metric(
-    name="cfs_meta_unapplied_entries", type=GAUGE, exported_by=ExportedBy.META,
+    name="cfs_meta_unapplied_entries",
+    type=GAUGE,
+    exported_by=ExportedBy.META,
     meaning="largest number of committed but unapplied entries in any local Raft group",
-)  # fmt: skip
+)
 LOG_WRITES = Metric(
-    name="cfs_meta_log_write_seconds", type=HISTOGRAM, unit="seconds", exported_by=ExportedBy.META,
+    name="cfs_meta_log_write_seconds",
+    type=HISTOGRAM,
+    unit="seconds",
+    exported_by=ExportedBy.META,
     meaning="latency of write-ahead log syncs; every metadata change waits for one",
-)  # fmt: skip
+)
 LOG = Metric(
-    name="cfs_meta_log_bytes", type=GAUGE, unit="bytes", exported_by=ExportedBy.META,
+    name="cfs_meta_log_bytes",
+    type=GAUGE,
+    unit="bytes",
+    exported_by=ExportedBy.META,
     meaning="size of the write-ahead log",
-)  # fmt: skip
+)
 STATE = Metric(
-    name="cfs_meta_state_bytes", type=GAUGE, unit="bytes", exported_by=ExportedBy.META,
+    name="cfs_meta_state_bytes",
+    type=GAUGE,
+    unit="bytes",
+    exported_by=ExportedBy.META,
     meaning="size of the metadata store",
-)  # fmt: skip
+)
 META_FULL = Metric(
-    name="cfs_meta_disk_full", type=GAUGE, exported_by=ExportedBy.META,
+    name="cfs_meta_disk_full",
+    type=GAUGE,
+    exported_by=ExportedBy.META,
     meaning="1 if the disk has no free space for the log or the metadata store",
-)  # fmt: skip
+)
 PACKED = Metric(
-    name="cfs_meta_packed_chunks_total", type=COUNTER, exported_by=ExportedBy.META,
+    name="cfs_meta_packed_chunks_total",
+    type=COUNTER,
+    exported_by=ExportedBy.META,
     meaning="small files moved from the metadata store into segments",
-)  # fmt: skip
+)
 
 # --- storage nodes
 
 CAPACITY = Metric(
-    name="cfs_storage_capacity_bytes", type=GAUGE, unit="bytes", exported_by=ExportedBy.STORAGE,
+    name="cfs_storage_capacity_bytes",
+    type=GAUGE,
+    unit="bytes",
+    exported_by=ExportedBy.STORAGE,
     meaning="total size of the usable disks",
-)  # fmt: skip
+)
 FREE = Metric(
-    name="cfs_storage_free_bytes", type=GAUGE, unit="bytes", exported_by=ExportedBy.STORAGE,
+    name="cfs_storage_free_bytes",
+    type=GAUGE,
+    unit="bytes",
+    exported_by=ExportedBy.STORAGE,
     meaning="free space for new data, excluding the reserve",
-)  # fmt: skip
+)
 STORED = Metric(
-    name="cfs_storage_stored_bytes", type=GAUGE, unit="bytes", exported_by=ExportedBy.STORAGE,
+    name="cfs_storage_stored_bytes",
+    type=GAUGE,
+    unit="bytes",
+    exported_by=ExportedBy.STORAGE,
     meaning="space used by stored fragments",
-)  # fmt: skip
+)
 FRAGMENTS = Metric(
-    name="cfs_storage_fragments", type=GAUGE, exported_by=ExportedBy.STORAGE,
+    name="cfs_storage_fragments",
+    type=GAUGE,
+    exported_by=ExportedBy.STORAGE,
     meaning="fragments stored",
-)  # fmt: skip
+)
 QUEUED = Metric(
-    name="cfs_storage_queued_bytes", type=GAUGE, unit="bytes", exported_by=ExportedBy.STORAGE,
+    name="cfs_storage_queued_bytes",
+    type=GAUGE,
+    unit="bytes",
+    exported_by=ExportedBy.STORAGE,
     meaning="data queued for writing to the disks",
-)  # fmt: skip
+)
 DISK_WRITES = Metric(
-    name="cfs_storage_write_seconds", type=HISTOGRAM, unit="seconds", labels=("disk",),
+    name="cfs_storage_write_seconds",
+    type=HISTOGRAM,
+    unit="seconds",
+    labels=("disk",),
     exported_by=ExportedBy.STORAGE,
     meaning="latency of writing and syncing a batch of fragments",
-)  # fmt: skip
+)
 DISK_SIZE = Metric(
-    name="cfs_storage_disk_size_bytes", type=GAUGE, unit="bytes", labels=("disk",),
+    name="cfs_storage_disk_size_bytes",
+    type=GAUGE,
+    unit="bytes",
+    labels=("disk",),
     exported_by=ExportedBy.STORAGE,
     meaning="size of a disk",
-)  # fmt: skip
+)
 DISK_FREE = Metric(
-    name="cfs_storage_disk_free_bytes", type=GAUGE, unit="bytes", labels=("disk",),
+    name="cfs_storage_disk_free_bytes",
+    type=GAUGE,
+    unit="bytes",
+    labels=("disk",),
     exported_by=ExportedBy.STORAGE,
     meaning="free space for new data on a disk",
-)  # fmt: skip
+)
 DISK_USABLE = Metric(
-    name="cfs_storage_disk_usable", type=GAUGE, labels=("disk",), exported_by=ExportedBy.STORAGE,
+    name="cfs_storage_disk_usable",
+    type=GAUGE,
+    labels=("disk",),
+    exported_by=ExportedBy.STORAGE,
     meaning="0 if the disk has failed and accepts no writes",
-)  # fmt: skip
+)
 READS_REFUSED = Metric(
-    name="cfs_storage_refused_reads_total", type=COUNTER, exported_by=ExportedBy.STORAGE,
+    name="cfs_storage_refused_reads_total",
+    type=COUNTER,
+    exported_by=ExportedBy.STORAGE,
     meaning="reads refused because of corrupt data, since the node was created",
-)  # fmt: skip
+)
 SCRUBBED = Metric(
-    name="cfs_storage_scrub_finished_timestamp_seconds", type=GAUGE, unit="seconds",
+    name="cfs_storage_scrub_finished_timestamp_seconds",
+    type=GAUGE,
+    unit="seconds",
     exported_by=ExportedBy.STORAGE,
     meaning="Unix timestamp of the last completed scrub, or 0 if there was none",
-)  # fmt: skip
+)
 SCRUB_DAMAGED = Metric(
-    name="cfs_storage_scrub_damaged_total", type=COUNTER, exported_by=ExportedBy.STORAGE,
+    name="cfs_storage_scrub_damaged_total",
+    type=COUNTER,
+    exported_by=ExportedBy.STORAGE,
     meaning="damaged fragments found by scrub, since the node was created",
-)  # fmt: skip
+)
 SCRUB_REPAIRED = Metric(
-    name="cfs_storage_scrub_repaired_total", type=COUNTER, exported_by=ExportedBy.STORAGE,
+    name="cfs_storage_scrub_repaired_total",
+    type=COUNTER,
+    exported_by=ExportedBy.STORAGE,
     meaning="damaged fragments that scrub repaired from other nodes",
-)  # fmt: skip
+)
 TIER_TRAFFIC = Metric(
-    name="cfs_tier_transferred_bytes_total", type=COUNTER, unit="bytes", labels=("direction",),
+    name="cfs_tier_transferred_bytes_total",
+    type=COUNTER,
+    unit="bytes",
+    labels=("direction",),
     exported_by=ExportedBy.STORAGE,
     meaning="traffic with the tier's bucket, by direction: `upload` or `download`",
-)  # fmt: skip
+)
 TIER_FAILURES = Metric(
-    name="cfs_tier_failures_total", type=COUNTER,
+    name="cfs_tier_failures_total",
+    type=COUNTER,
     exported_by=ExportedBy.STORAGE,
     meaning="requests to the tier's bucket that failed despite retries",
-)  # fmt: skip
+)
 
 # --- mounts and gateways
 
 SILENT = Metric(
-    name="cfs_client_silent_seconds", type=GAUGE, unit="seconds", exported_by=ExportedBy.CLIENT,
+    name="cfs_client_silent_seconds",
+    type=GAUGE,
+    unit="seconds",
+    exported_by=ExportedBy.CLIENT,
     meaning="how long file operations have been stalled on metadata or storage nodes, or 0",
-)  # fmt: skip
+)
 DIRTY = Metric(
-    name="cfs_client_dirty_bytes", type=GAUGE, unit="bytes", exported_by=ExportedBy.CLIENT,
+    name="cfs_client_dirty_bytes",
+    type=GAUGE,
+    unit="bytes",
+    exported_by=ExportedBy.CLIENT,
     meaning="data written by programs and not stored yet",
-)  # fmt: skip
+)
 LOST = Metric(
-    name="cfs_client_lost_files", type=GAUGE, exported_by=ExportedBy.CLIENT,
+    name="cfs_client_lost_files",
+    type=GAUGE,
+    exported_by=ExportedBy.CLIENT,
     meaning="files and directories that lost changes during a long disconnection",
-)  # fmt: skip
+)
 CACHED = Metric(
-    name="cfs_client_cached_inodes", type=GAUGE, exported_by=ExportedBy.CLIENT,
+    name="cfs_client_cached_inodes",
+    type=GAUGE,
+    exported_by=ExportedBy.CLIENT,
     meaning="inodes in the client's attribute cache",
-)  # fmt: skip
+)
 CACHE_HITS = Metric(
-    name="cfs_client_cache_hits_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
+    name="cfs_client_cache_hits_total",
+    type=COUNTER,
+    exported_by=ExportedBy.CLIENT,
     meaning="chunks read from the cache",
-)  # fmt: skip
+)
 CACHE_MISSES = Metric(
-    name="cfs_client_cache_misses_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
+    name="cfs_client_cache_misses_total",
+    type=COUNTER,
+    exported_by=ExportedBy.CLIENT,
     meaning="chunks read from storage nodes or the disk cache",
-)  # fmt: skip
+)
 DISK_CACHE_HIT = Metric(
-    name="cfs_disk_cache_hit_bytes_total", type=COUNTER, unit="bytes",
-    exported_by=ExportedBy.CACHE, meaning="ciphertext read from the disk cache",
-)  # fmt: skip
+    name="cfs_disk_cache_hit_bytes_total",
+    type=COUNTER,
+    unit="bytes",
+    exported_by=ExportedBy.CACHE,
+    meaning="ciphertext read from the disk cache",
+)
 DISK_CACHE_MISS = Metric(
-    name="cfs_disk_cache_miss_bytes_total", type=COUNTER, unit="bytes",
-    exported_by=ExportedBy.CACHE, meaning="ciphertext missing or damaged in the disk cache",
-)  # fmt: skip
+    name="cfs_disk_cache_miss_bytes_total",
+    type=COUNTER,
+    unit="bytes",
+    exported_by=ExportedBy.CACHE,
+    meaning="ciphertext missing or damaged in the disk cache",
+)
 DISK_CACHE_WRITTEN = Metric(
-    name="cfs_disk_cache_written_bytes_total", type=COUNTER, unit="bytes",
-    exported_by=ExportedBy.CACHE, meaning="ciphertext added to the disk cache",
-)  # fmt: skip
+    name="cfs_disk_cache_written_bytes_total",
+    type=COUNTER,
+    unit="bytes",
+    exported_by=ExportedBy.CACHE,
+    meaning="ciphertext added to the disk cache",
+)
 DISK_CACHE_DROPPED = Metric(
-    name="cfs_disk_cache_dropped_bytes_total", type=COUNTER, unit="bytes",
-    exported_by=ExportedBy.CACHE, meaning="ciphertext left uncached by a slow, full or failed disk",
-)  # fmt: skip
+    name="cfs_disk_cache_dropped_bytes_total",
+    type=COUNTER,
+    unit="bytes",
+    exported_by=ExportedBy.CACHE,
+    meaning="ciphertext left uncached by a slow, full or failed disk",
+)
 DISK_CACHE_EVICTED = Metric(
-    name="cfs_disk_cache_evicted_bytes_total", type=COUNTER, unit="bytes",
-    exported_by=ExportedBy.CACHE, meaning="space that this process freed in the disk cache",
-)  # fmt: skip
+    name="cfs_disk_cache_evicted_bytes_total",
+    type=COUNTER,
+    unit="bytes",
+    exported_by=ExportedBy.CACHE,
+    meaning="space that this process freed in the disk cache",
+)
 DISK_CACHE_CORRUPT = Metric(
-    name="cfs_disk_cache_corrupt_total", type=COUNTER,
-    exported_by=ExportedBy.CACHE, meaning="cached ranges that failed authentication",
-)  # fmt: skip
+    name="cfs_disk_cache_corrupt_total",
+    type=COUNTER,
+    exported_by=ExportedBy.CACHE,
+    meaning="cached ranges that failed authentication",
+)
 DISK_CACHE_ERRORS = Metric(
-    name="cfs_disk_cache_errors_total", type=COUNTER,
-    exported_by=ExportedBy.CACHE, meaning="I/O errors and timeouts of the cache's disk",
-)  # fmt: skip
+    name="cfs_disk_cache_errors_total",
+    type=COUNTER,
+    exported_by=ExportedBy.CACHE,
+    meaning="I/O errors and timeouts of the cache's disk",
+)
 DISK_CACHE_USED = Metric(
-    name="cfs_disk_cache_used_bytes", type=GAUGE, unit="bytes",
-    exported_by=ExportedBy.CACHE, meaning="size of the disk cache at this process's last write",
-)  # fmt: skip
+    name="cfs_disk_cache_used_bytes",
+    type=GAUGE,
+    unit="bytes",
+    exported_by=ExportedBy.CACHE,
+    meaning="size of the disk cache at this process's last write",
+)
 DISK_CACHE_LIMIT = Metric(
-    name="cfs_disk_cache_limit_bytes", type=GAUGE, unit="bytes",
-    exported_by=ExportedBy.CACHE, meaning="size limit of the disk cache",
-)  # fmt: skip
+    name="cfs_disk_cache_limit_bytes",
+    type=GAUGE,
+    unit="bytes",
+    exported_by=ExportedBy.CACHE,
+    meaning="size limit of the disk cache",
+)
 FETCHED = Metric(
     name="cfs_client_fetched_bytes_total",
     type=COUNTER,
@@ -269,110 +391,161 @@ FETCHED = Metric(
     meaning="data fetched from storage nodes",
 )
 ENGINE_FETCHED = Metric(
-    name="cfs_client_engine_fetched_bytes_total", type=COUNTER, unit="bytes",
+    name="cfs_client_engine_fetched_bytes_total",
+    type=COUNTER,
+    unit="bytes",
     exported_by=ExportedBy.CLIENT,
     meaning="the part of the fetched bytes that the native engine read",
-)  # fmt: skip
+)
 ENGINE_ENCRYPTED = Metric(
-    name="cfs_client_engine_encrypted_bytes_total", type=COUNTER, unit="bytes",
+    name="cfs_client_engine_encrypted_bytes_total",
+    type=COUNTER,
+    unit="bytes",
     exported_by=ExportedBy.CLIENT,
     meaning="written data that the native engine compressed and encrypted",
-)  # fmt: skip
+)
 ENGINE_FAILURES = Metric(
-    name="cfs_client_engine_failures_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
+    name="cfs_client_engine_failures_total",
+    type=COUNTER,
+    exported_by=ExportedBy.CLIENT,
     meaning="fetches that failed in the native engine and were left to Python",
-)  # fmt: skip
+)
 ENGINE_FSYNCS = Metric(
-    name="cfs_client_engine_fsyncs_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
+    name="cfs_client_engine_fsyncs_total",
+    type=COUNTER,
+    exported_by=ExportedBy.CLIENT,
     meaning="small fsyncs that the native engine made durable",
-)  # fmt: skip
+)
 DEGRADED = Metric(
-    name="cfs_client_degraded_reads_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
+    name="cfs_client_degraded_reads_total",
+    type=COUNTER,
+    exported_by=ExportedBy.CLIENT,
     meaning="reads that bypassed a missing, slow or damaged fragment",
-)  # fmt: skip
+)
 CORRUPT = Metric(
-    name="cfs_client_corrupt_fragments_total", type=COUNTER, exported_by=ExportedBy.CLIENT,
+    name="cfs_client_corrupt_fragments_total",
+    type=COUNTER,
+    exported_by=ExportedBy.CLIENT,
     meaning="fragments that arrived corrupt and were reconstructed",
-)  # fmt: skip
+)
 UPLOADED = Metric(
-    name="cfs_client_stored_bytes_total", type=COUNTER, unit="bytes", exported_by=ExportedBy.CLIENT,
+    name="cfs_client_stored_bytes_total",
+    type=COUNTER,
+    unit="bytes",
+    exported_by=ExportedBy.CLIENT,
     meaning="data sent to storage nodes, after deduplication and compression, before coding",
-)  # fmt: skip
+)
 OPERATIONS = Metric(
-    name="cfs_mount_operation_seconds", type=HISTOGRAM, unit="seconds", labels=("operation",),
+    name="cfs_mount_operation_seconds",
+    type=HISTOGRAM,
+    unit="seconds",
+    labels=("operation",),
     exported_by=ExportedBy.MOUNT,
     meaning="latency of FUSE requests; operations served from kernel caches are not counted",
-)  # fmt: skip
+)
 ERRORS = Metric(
-    name="cfs_mount_errors_total", type=COUNTER, labels=("error",), exported_by=ExportedBy.MOUNT,
+    name="cfs_mount_errors_total",
+    type=COUNTER,
+    labels=("error",),
+    exported_by=ExportedBy.MOUNT,
     meaning="failed FUSE requests: `ENOENT` is routine, `EIO` is not",
-)  # fmt: skip
+)
 READ = Metric(
-    name="cfs_mount_read_bytes_total", type=COUNTER, unit="bytes", exported_by=ExportedBy.MOUNT,
+    name="cfs_mount_read_bytes_total",
+    type=COUNTER,
+    unit="bytes",
+    exported_by=ExportedBy.MOUNT,
     meaning="data returned by FUSE reads",
-)  # fmt: skip
+)
 WRITTEN = Metric(
-    name="cfs_mount_written_bytes_total", type=COUNTER, unit="bytes", exported_by=ExportedBy.MOUNT,
+    name="cfs_mount_written_bytes_total",
+    type=COUNTER,
+    unit="bytes",
+    exported_by=ExportedBy.MOUNT,
     meaning="data received in FUSE writes",
-)  # fmt: skip
+)
 S3_REQUESTS = Metric(
-    name="cfs_s3_request_seconds", type=HISTOGRAM, unit="seconds", labels=("method",),
+    name="cfs_s3_request_seconds",
+    type=HISTOGRAM,
+    unit="seconds",
+    labels=("method",),
     exported_by=ExportedBy.S3,
     meaning="latency of S3 requests, until the response starts",
-)  # fmt: skip
+)
 S3_ERRORS = Metric(
-    name="cfs_s3_errors_total", type=COUNTER, labels=("status",), exported_by=ExportedBy.S3,
+    name="cfs_s3_errors_total",
+    type=COUNTER,
+    labels=("status",),
+    exported_by=ExportedBy.S3,
     meaning="S3 requests that were refused or failed",
-)  # fmt: skip
+)
 
 # --- NFS gateways
 
 NFS_REQUESTS = Metric(
-    name="cfs_nfs_request_seconds", type=HISTOGRAM, unit="seconds", labels=("procedure",),
+    name="cfs_nfs_request_seconds",
+    type=HISTOGRAM,
+    unit="seconds",
+    labels=("procedure",),
     exported_by=ExportedBy.NFS,
     meaning="latency of NFS, mount and lock requests",
-)  # fmt: skip
+)
 NFS_ERRORS = Metric(
-    name="cfs_nfs_errors_total", type=COUNTER, labels=("error",),
+    name="cfs_nfs_errors_total",
+    type=COUNTER,
+    labels=("error",),
     exported_by=ExportedBy.NFS,
     meaning="failed requests, by errno; clients retransmit those with `ETIMEDOUT`",
-)  # fmt: skip
+)
 NFS_READ = Metric(
-    name="cfs_nfs_read_bytes_total", type=COUNTER, unit="bytes",
+    name="cfs_nfs_read_bytes_total",
+    type=COUNTER,
+    unit="bytes",
     exported_by=ExportedBy.NFS,
     meaning="file data sent to NFS clients",
-)  # fmt: skip
+)
 NFS_WRITTEN = Metric(
-    name="cfs_nfs_written_bytes_total", type=COUNTER, unit="bytes",
+    name="cfs_nfs_written_bytes_total",
+    type=COUNTER,
+    unit="bytes",
     exported_by=ExportedBy.NFS,
     meaning="file data received from NFS clients",
-)  # fmt: skip
+)
 NFS_RETRANSMISSIONS = Metric(
-    name="cfs_nfs_retransmissions_total", type=COUNTER,
+    name="cfs_nfs_retransmissions_total",
+    type=COUNTER,
     exported_by=ExportedBy.NFS,
     meaning="requests answered from the duplicate request cache",
-)  # fmt: skip
+)
 NFS_MALFORMED = Metric(
-    name="cfs_nfs_malformed_messages_total", type=COUNTER,
+    name="cfs_nfs_malformed_messages_total",
+    type=COUNTER,
     exported_by=ExportedBy.NFS,
     meaning="messages that were too large or were not RPC calls",
-)  # fmt: skip
+)
 NFS_BLOCKED = Metric(
-    name="cfs_nfs_blocked_locks", type=GAUGE,
+    name="cfs_nfs_blocked_locks",
+    type=GAUGE,
     exported_by=ExportedBy.NFS,
     meaning="lock requests that wait for another owner",
-)  # fmt: skip
+)
 
 # --- the whole cluster, as its leader sees it
 
 HEALTH = Metric(
-    name="cfs_cluster_health", type=GAUGE, labels=("health",), exported_by=ExportedBy.LEADER,
+    name="cfs_cluster_health",
+    type=GAUGE,
+    labels=("health",),
+    exported_by=ExportedBy.LEADER,
     meaning="1 for the current cluster health (`ok`, `degraded` or `down`), 0 for the others",
-)  # fmt: skip
+)
 PROBLEMS = Metric(
-    name="cfs_cluster_problems", type=GAUGE, labels=("kind",), exported_by=ExportedBy.LEADER,
+    name="cfs_cluster_problems",
+    type=GAUGE,
+    labels=("kind",),
+    exported_by=ExportedBy.LEADER,
     meaning="number of problems that `cfs status` reports; see [Alerts](#alerts)",
-)  # fmt: skip
+)
 NODES = Metric(
     name="cfs_cluster_node",
     type=GAUGE,
@@ -381,20 +554,26 @@ NODES = Metric(
     meaning="always 1; a node's state is `joining`, `in`, `draining`, `down` or `out`",
 )
 GATEWAY_UP = Metric(
-    name="cfs_gateway_up", type=GAUGE, labels=("name",),
+    name="cfs_gateway_up",
+    type=GAUGE,
+    labels=("name",),
     exported_by=ExportedBy.LEADER,
     meaning="1 if a gateway sends heartbeats, 0 if it is down",
-)  # fmt: skip
+)
 GATEWAY_CLIENTS = Metric(
-    name="cfs_gateway_clients", type=GAUGE, labels=("name", "protocol"),
+    name="cfs_gateway_clients",
+    type=GAUGE,
+    labels=("name", "protocol"),
     exported_by=ExportedBy.LEADER,
     meaning="client addresses connected to a gateway",
-)  # fmt: skip
+)
 GATEWAY_ADDRESSES = Metric(
-    name="cfs_gateway_addresses", type=GAUGE, labels=("name",),
+    name="cfs_gateway_addresses",
+    type=GAUGE,
+    labels=("name",),
     exported_by=ExportedBy.LEADER,
     meaning="service addresses that a gateway serves",
-)  # fmt: skip
+)
 SURVIVES = Metric(
     name="cfs_cluster_survivable_losses",
     type=GAUGE,
@@ -406,27 +585,39 @@ SURVIVES = Metric(
     ),
 )
 TIER_EVICTED = Metric(
-    name="cfs_tier_evicted_bytes", type=GAUGE, unit="bytes",
+    name="cfs_tier_evicted_bytes",
+    type=GAUGE,
+    unit="bytes",
     exported_by=ExportedBy.LEADER,
     meaning="size of the segments that are only in the tier's bucket",
-)  # fmt: skip
+)
 TIER_BUCKET = Metric(
-    name="cfs_tier_bucket_bytes", type=GAUGE, unit="bytes",
+    name="cfs_tier_bucket_bytes",
+    type=GAUGE,
+    unit="bytes",
     exported_by=ExportedBy.LEADER,
     meaning="size of the tier's objects, including those of recalled segments",
-)  # fmt: skip
+)
 LOGICAL = Metric(
-    name="cfs_cluster_logical_bytes", type=GAUGE, unit="bytes", exported_by=ExportedBy.LEADER,
+    name="cfs_cluster_logical_bytes",
+    type=GAUGE,
+    unit="bytes",
+    exported_by=ExportedBy.LEADER,
     meaning="size of all files",
-)  # fmt: skip
+)
 INODES = Metric(
-    name="cfs_cluster_inodes", type=GAUGE, exported_by=ExportedBy.LEADER,
+    name="cfs_cluster_inodes",
+    type=GAUGE,
+    exported_by=ExportedBy.LEADER,
     meaning="files, directories and links",
-)  # fmt: skip
+)
 JOBS = Metric(
-    name="cfs_cluster_jobs", type=GAUGE, labels=("state",), exported_by=ExportedBy.LEADER,
+    name="cfs_cluster_jobs",
+    type=GAUGE,
+    labels=("state",),
+    exported_by=ExportedBy.LEADER,
     meaning="unfinished background jobs; see `cfs admin jobs`",
-)  # fmt: skip
+)
 WORKERS = Metric(
     name="cfs_cluster_worker_failing",
     type=GAUGE,
@@ -435,63 +626,91 @@ WORKERS = Metric(
     meaning="1 if a background worker's last attempt failed",
 )
 INDEX_AGE = Metric(
-    name="cfs_index_age_seconds", type=GAUGE, unit="seconds",
+    name="cfs_index_age_seconds",
+    type=GAUGE,
+    unit="seconds",
     exported_by=ExportedBy.LEADER,
     meaning="how far the file index is behind; absent while it is not in use",
-)  # fmt: skip
+)
 UNTIL_FULL = Metric(
-    name="cfs_forecast_full_seconds", type=GAUGE, unit="seconds",
+    name="cfs_forecast_full_seconds",
+    type=GAUGE,
+    unit="seconds",
     exported_by=ExportedBy.LEADER,
     meaning="estimated time until the disks are full; absent without growth or history",
-)  # fmt: skip
+)
 COST = Metric(
-    name="cfs_cost_monthly", type=GAUGE, labels=("component", "currency"),
+    name="cfs_cost_monthly",
+    type=GAUGE,
+    labels=("component", "currency"),
     exported_by=ExportedBy.LEADER,
     meaning="monthly cost of `disks_used`, `disks_free`, `bucket` and `fixed`, once prices are set",
-)  # fmt: skip
+)
 UNIT_COST = Metric(
-    name="cfs_cost_unit_monthly", type=GAUGE, labels=("basis", "currency"),
+    name="cfs_cost_unit_monthly",
+    type=GAUGE,
+    labels=("basis", "currency"),
     exported_by=ExportedBy.LEADER,
     meaning="monthly cost of one TB of files: of the stored `data` only, or in `total`",
-)  # fmt: skip
+)
 SAVINGS = Metric(
-    name="cfs_cost_saved_monthly", type=GAUGE, labels=("method", "currency"),
+    name="cfs_cost_saved_monthly",
+    type=GAUGE,
+    labels=("method", "currency"),
     exported_by=ExportedBy.LEADER,
     meaning="monthly cost avoided by `deduplication` and `compression`",
-)  # fmt: skip
+)
 BUDGET_COST = Metric(
-    name="cfs_budget_cost_monthly", type=GAUGE, labels=("budget", "currency"),
+    name="cfs_budget_cost_monthly",
+    type=GAUGE,
+    labels=("budget", "currency"),
     exported_by=ExportedBy.LEADER,
     meaning="monthly cost of the files that a budget covers",
-)  # fmt: skip
+)
 BUDGET_LIMIT = Metric(
-    name="cfs_budget_limit_monthly", type=GAUGE, labels=("budget", "currency"),
+    name="cfs_budget_limit_monthly",
+    type=GAUGE,
+    labels=("budget", "currency"),
     exported_by=ExportedBy.LEADER,
     meaning="monthly limit of a budget",
-)  # fmt: skip
+)
 SITE_ROLE = Metric(
-    name="cfs_site_role", type=GAUGE, labels=("role",), exported_by=ExportedBy.LEADER,
+    name="cfs_site_role",
+    type=GAUGE,
+    labels=("role",),
+    exported_by=ExportedBy.LEADER,
     meaning="with a second site, 1 for this site's role: `writes` (primary), `follows` (secondary) "
     "or `aside` (an old primary that waits for failback); 0 for the others",
-)  # fmt: skip
+)
 SITE_TERM = Metric(
-    name="cfs_site_term", type=GAUGE, exported_by=ExportedBy.LEADER,
+    name="cfs_site_term",
+    type=GAUGE,
+    exported_by=ExportedBy.LEADER,
     meaning="the site term, which increases with every failover",
-)  # fmt: skip
+)
 BACKUP_TIME = Metric(
-    name="cfs_backup_last_success_timestamp_seconds", type=GAUGE, unit="seconds",
-    exported_by=ExportedBy.LEADER, labels=("destination", "endpoint"),
+    name="cfs_backup_last_success_timestamp_seconds",
+    type=GAUGE,
+    unit="seconds",
+    exported_by=ExportedBy.LEADER,
+    labels=("destination", "endpoint"),
     meaning="Unix time of the last good full backup; 0 if there is none",
-)  # fmt: skip
+)
 SITE_LAG = Metric(
-    name="cfs_site_lag_seconds", type=GAUGE, unit="seconds", exported_by=ExportedBy.LEADER,
+    name="cfs_site_lag_seconds",
+    type=GAUGE,
+    unit="seconds",
+    exported_by=ExportedBy.LEADER,
     meaning="age of the secondary's recovery point, at both sites; absent until the first copy is "
     "complete",
-)  # fmt: skip
+)
 SITE_RECEIVED = Metric(
-    name="cfs_site_received_bytes_total", type=COUNTER, unit="bytes", exported_by=ExportedBy.LEADER,
+    name="cfs_site_received_bytes_total",
+    type=COUNTER,
+    unit="bytes",
+    exported_by=ExportedBy.LEADER,
     meaning="data and metadata replicated from the other site",
-)  # fmt: skip
+)
 
 TABLE = tuple(value for value in list(globals().values()) if isinstance(value, Metric))
 """The definitions of all Prometheus metrics, in declaration order."""

@@ -292,8 +292,11 @@ def _typed(key: str, hint: Any, value: Any) -> Any:
 
 
 _TYPE_NAMES = {
-    str: "a quoted string", int: "a whole number", float: "a number", bool: "true or false",
-}  # fmt: skip
+    str: "a quoted string",
+    int: "a whole number",
+    float: "a number",
+    bool: "true or false",
+}
 _PARSERS: dict[str, Callable[[str], float]] = {
     "_bytes_per_s": parse_rate,
     "_bytes": parse_size,

@@ -69,9 +69,12 @@ class Endpoint:
 
 
 async def serve(
-    nursery: trio.Nursery, directory: Path, builders: Sequence[Builder], metrics: str = "",
+    nursery: trio.Nursery,
+    directory: Path,
+    builders: Sequence[Builder],
+    metrics: str = "",
     cache: CacheSettings | None = None,
-) -> None:  # fmt: skip
+) -> None:
     """Run a gateway until `nursery` is cancelled, then finish requests and store their data."""
     stopped = trio.Event()
 
@@ -135,9 +138,16 @@ class _S3Service:
         node.collectors.append(partial(clients.s3, meter=meter))
         listen = partial(HttpService.run, host=endpoint.host, port=endpoint.port)
         await serve_s3(
-            node.process, node.files, listen, stopped, tls=endpoint.tls, meter=meter,
-            domains=endpoint.domains, proxies=endpoint.proxies, ready=ready,
-        )  # fmt: skip
+            node.process,
+            node.files,
+            listen,
+            stopped,
+            tls=endpoint.tls,
+            meter=meter,
+            domains=endpoint.domains,
+            proxies=endpoint.proxies,
+            ready=ready,
+        )
 
     def report(self) -> ServiceReport:
         listen = listen_address(self._endpoint.host, self._endpoint.port)
@@ -170,9 +180,11 @@ async def _cluster_certificate(
         return issued
 
     certificate = ClusterCertificate(
-        await names_of(endpoint.host, endpoint.domains), fetch, lambda: process.view.map.authority,
+        await names_of(endpoint.host, endpoint.domains),
+        fetch,
+        lambda: process.view.map.authority,
         process.clock,
-    )  # fmt: skip
+    )
     await nursery.start(certificate.run)
     if refused := [domain for domain in endpoint.domains if domain in certificate.omitted]:
         raise Refused(
@@ -210,11 +222,18 @@ async def serve_embedded(node: ClientNode, sock: socket.socket, stopped: trio.Ev
 
 
 async def serve_s3(
-    process: Process, files: Files, listen: Callable[..., Awaitable[None]], stopped: trio.Event,
-    *, tls: Callable[[], ssl.SSLContext] | None = None, meter: Meter | None = None,
-    stop_s: float = STOP_S, domains: Iterable[str] = (), proxies: Iterable[Network] = (),
+    process: Process,
+    files: Files,
+    listen: Callable[..., Awaitable[None]],
+    stopped: trio.Event,
+    *,
+    tls: Callable[[], ssl.SSLContext] | None = None,
+    meter: Meter | None = None,
+    stop_s: float = STOP_S,
+    domains: Iterable[str] = (),
+    proxies: Iterable[Network] = (),
     ready: Callable[[HttpService], None] = lambda _service: None,
-) -> None:  # fmt: skip
+) -> None:
     """Serve S3 until `stopped`, then allow requests `stop_s` to finish."""
 
     async def fetch() -> Access | None:
@@ -229,13 +248,21 @@ async def serve_s3(
 
     access = AccessTable(fetch, groups)
     gateway = Gateway(
-        files=files, access=access, clock=process.clock, threads=process.threads,
-        entropy=process.entropy, hosts=Hosts(domains), proxies=TrustedProxies(proxies),
-    )  # fmt: skip
+        files=files,
+        access=access,
+        clock=process.clock,
+        threads=process.threads,
+        entropy=process.entropy,
+        hosts=Hosts(domains),
+        proxies=TrustedProxies(proxies),
+    )
     service = HttpService(
-        (meter or Meter()).wrap(gateway.answer), name="s3", refuse=refuse,
-        tls=tls, entropy=process.entropy,
-    )  # fmt: skip
+        (meter or Meter()).wrap(gateway.answer),
+        name="s3",
+        refuse=refuse,
+        tls=tls,
+        entropy=process.entropy,
+    )
     async with trio.open_nursery() as nursery:
         await nursery.start(access.run)
         nursery.start_soon(gateway.expiry.run)

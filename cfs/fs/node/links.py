@@ -66,11 +66,14 @@ class LinkReporter:
             callers[address, transport, reason].append(names.get(remote, ""))
         links = (
             Link(
-                address=address, members=tuple(sorted(set(members) - {""})), transport=transport,
-                connections=len(members), reason=reason,
+                address=address,
+                members=tuple(sorted(set(members) - {""})),
+                transport=transport,
+                connections=len(members),
+                reason=reason,
             )
             for (address, transport, reason), members in sorted(callers.items())
-        )  # fmt: skip
+        )
         return Links(links=tuple(links))
 
     def _incoming(self) -> dict[tuple[str, int], smc_diag.SmcConnection]:

@@ -116,9 +116,11 @@ class MetaNode:
         )
         self.journals = JournalService(self.host, self.service.shard_leader, self._numbers.belongs)
         self.leaders = Leaders(
-            node=node, pool=process.pool, cluster_map=lambda: process.view.map,
+            node=node,
+            pool=process.pool,
+            cluster_map=lambda: process.view.map,
             handlers={**self.service.handlers, **self.journals.handlers},
-        )  # fmt: skip
+        )
         self.service.transactions.leaders = self.leaders
         self.root_server = self._root_office(uploader)
         self.leaders.serve(self.root_server.handlers)

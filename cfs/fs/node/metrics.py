@@ -94,9 +94,13 @@ class MonitoringHandler:
 
 
 async def serve(
-    process: Process, show: Show, health_error: HealthCheck, *, timeout_s: float = 0.0,
+    process: Process,
+    show: Show,
+    health_error: HealthCheck,
+    *,
+    timeout_s: float = 0.0,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
-) -> None:  # fmt: skip
+) -> None:
     """Serve the monitoring routes until cancelled. Raises ProcessError if binding fails.
 
     With `timeout_s`, the task reports itself started immediately and retries for that long, while

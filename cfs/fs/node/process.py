@@ -146,9 +146,13 @@ class Process:
         return None if self._links is None else self._links.totals()
 
     async def observe(
-        self, nursery: trio.Nursery, show: Callable[[Page], None], health_error: Callable[[], str],
-        *, timeout_s: float = 0.0,
-    ) -> None:  # fmt: skip
+        self,
+        nursery: trio.Nursery,
+        show: Callable[[Page], None],
+        health_error: Callable[[], str],
+        *,
+        timeout_s: float = 0.0,
+    ) -> None:
         """Serve `/metrics` and `/health` in `nursery`, if an address is configured."""
         if self.metrics:
             serve = importlib.import_module("cfs.fs.node.metrics").serve  # rarely needed

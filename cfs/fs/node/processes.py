@@ -112,9 +112,14 @@ def alive(pid: int) -> bool:
 
 
 def start(
-    arguments: list[str], directory: Path, output: Path | None, *, timeout_s: float = 60.0,
-    tries: int = 2, environment: Mapping[str, str] | None = None,
-) -> int:  # fmt: skip
+    arguments: list[str],
+    directory: Path,
+    output: Path | None,
+    *,
+    timeout_s: float = 60.0,
+    tries: int = 2,
+    environment: Mapping[str, str] | None = None,
+) -> int:
     """Start `cfs ARGUMENTS` in the background, writing to `output`, and return its pid.
 
     Without `output` it shares this process's output, which is the journal in a systemd unit. A
@@ -139,9 +144,13 @@ def start(
         code = process.poll()
         if code is not None and code < 0 and tries > 1:
             return start(
-                arguments, directory, output, timeout_s=timeout_s, tries=tries - 1,
+                arguments,
+                directory,
+                output,
+                timeout_s=timeout_s,
+                tries=tries - 1,
                 environment=environment,
-            )  # fmt: skip
+            )
         if code is not None:
             why = "see the journal" if output is None else last_line(output)
             raise ProcessError(f"'cfs {' '.join(arguments)}' exited at startup: {why}")

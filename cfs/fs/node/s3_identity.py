@@ -37,9 +37,11 @@ def identity_of(user: str, group: str) -> Identity:
         return {"user": user, "uid": number, "gid": _group(group, number), "groups": ()}
     groups = tuple(os.getgrouplist(entry.pw_name, entry.pw_gid))
     return {
-        "user": entry.pw_name, "uid": entry.pw_uid, "gid": _group(group, entry.pw_gid),
+        "user": entry.pw_name,
+        "uid": entry.pw_uid,
+        "gid": _group(group, entry.pw_gid),
         "groups": groups,
-    }  # fmt: skip
+    }
 
 
 def current_groups(user: str, uid: int) -> tuple[int, ...] | None:

@@ -150,10 +150,18 @@ def _zstandard() -> bool:
 
 
 TESTS: dict[str, Callable[[], bool]] = {
-    "awscrt": _awscrt, "blake3": _blake3, "crc32c": _crc32c, "cryptography": _cryptography,
-    "Crypto": _pycryptodome, "lmdb": _lmdb, "msgspec": _msgspec, "pyeclib": _pyeclib,
-    "pyfastcdc": _pyfastcdc, "zstandard": _zstandard, "cfs_engine": _engine,
-}  # fmt: skip
+    "awscrt": _awscrt,
+    "blake3": _blake3,
+    "crc32c": _crc32c,
+    "cryptography": _cryptography,
+    "Crypto": _pycryptodome,
+    "lmdb": _lmdb,
+    "msgspec": _msgspec,
+    "pyeclib": _pyeclib,
+    "pyfastcdc": _pyfastcdc,
+    "zstandard": _zstandard,
+    "cfs_engine": _engine,
+}
 """The known-answer test of each native library, by module name.
 
 Each raises on a wrong result, and returns False for a slow fallback.

@@ -62,9 +62,11 @@ class ShardProcess(MetaNode):
                 self._identity = new
 
         await run_periodically(
-            step, CERTIFICATE_POLL_S, tolerate=(CfsError, OSError),
+            step,
+            CERTIFICATE_POLL_S,
+            tolerate=(CfsError, OSError),
             failure_event="certificate_not_reloaded",
-        )  # fmt: skip
+        )
 
     async def _report_metrics(self) -> None:
         handler = MonitoringHandler(self.process, self._show, str)

@@ -93,9 +93,12 @@ class ShardSupervisor:
 
         with self._supervised[node.node_id]:
             await run_periodically(
-                run_once, lambda: pause_s, tolerate=(CfsError, OSError),
-                failure_event="shard_process_failed", process=node.name,
-            )  # fmt: skip
+                run_once,
+                lambda: pause_s,
+                tolerate=(CfsError, OSError),
+                failure_event="shard_process_failed",
+                process=node.name,
+            )
         del self._supervised[node.node_id]
         self._changed.set()
 

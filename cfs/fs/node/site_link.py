@@ -88,9 +88,10 @@ def inherited(
 def _reword_for_invitation(message: str) -> str:
     """Reword an error about a join token, from any release, to refer to a site invitation."""
     for word, ours in (
-        ("this token", "this invitation"), ("the token", "the invitation"),
+        ("this token", "this invitation"),
+        ("the token", "the invitation"),
         ("cfs node token", "cfs site invite, at the primary site"),
-    ):  # fmt: skip
+    ):
         message = message.replace(word, ours)
     return message
 

@@ -116,9 +116,11 @@ class StorageNode:
         process = self.process
         await process.observe(nursery, self._show, lambda: nodes.health_error(self._heartbeat))
         repacker = Repacker(
-            calls=process.pool, cluster_map=lambda: process.view.map, refresh=process.view.refresh,
+            calls=process.pool,
+            cluster_map=lambda: process.view.map,
+            refresh=process.view.refresh,
             threads=process.threads,
-        )  # fmt: skip
+        )
         server = await process.listen(
             {
                 **self.service.handlers,
@@ -151,9 +153,13 @@ class StorageNode:
     def _tier_service(self, peers: Peers) -> TierService:
         process = self.process
         tier = TierService(
-            storage=self.service, peers=peers, link=Link(process.leader, process.ports.buckets()),
-            cluster_id=process.member.cluster_id, threads=process.threads, clock=process.clock,
-        )  # fmt: skip
+            storage=self.service,
+            peers=peers,
+            link=Link(process.leader, process.ports.buckets()),
+            cluster_id=process.member.cluster_id,
+            threads=process.threads,
+            clock=process.clock,
+        )
         peers.download = tier.objects.read_whole
         return tier
 

@@ -74,10 +74,14 @@ def run(directory: Path, options: Options, sync: Callable[[], None]) -> Iterator
                 latencies = sorted(latency for job in jobs for latency in job.latencies)
                 count = len(latencies)
                 yield Measurement(
-                    name=name, operations=count, seconds=seconds,
-                    operations_per_s=count / seconds, bytes_per_s=count * size / seconds,
-                    p50_ms=1000 * latencies[count // 2], p99_ms=1000 * latencies[count * 99 // 100],
-                )  # fmt: skip
+                    name=name,
+                    operations=count,
+                    seconds=seconds,
+                    operations_per_s=count / seconds,
+                    bytes_per_s=count * size / seconds,
+                    p50_ms=1000 * latencies[count // 2],
+                    p99_ms=1000 * latencies[count * 99 // 100],
+                )
         finally:
             stopped.set()
 

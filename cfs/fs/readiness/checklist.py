@@ -108,10 +108,11 @@ def _quorum(facts: Facts) -> Verdict:
     left = min(survival.voters_left(status.map, status.nodes).values(), default=0)
     if left < 1:
         return Verdict(
-            Result.FAIL, "the failure of one metadata node would stop the cluster",
+            Result.FAIL,
+            "the failure of one metadata node would stop the cluster",
             "run three metadata nodes: start those that are down, or add machines with "
             "cfs node token --role meta",
-        )  # fmt: skip
+        )
     return Verdict(Result.PASS, f"every Raft group can lose {left} of its metadata nodes")
 
 
@@ -120,9 +121,10 @@ def _domains(facts: Facts) -> Verdict:
     profile = f"{cluster_map.profile.data}+{cluster_map.profile.parity}"
     if not cluster_map.profile.parity:
         return Verdict(
-            Result.FAIL, f"profile {profile} stores data without redundancy",
+            Result.FAIL,
+            f"profile {profile} stores data without redundancy",
             "add storage nodes on other machines, then run cfs admin profile set 2+1",
-        )  # fmt: skip
+        )
     count = len({node.domain for node in _nodes(facts) if node.role == Role.STORAGE})
     if count < cluster_map.profile.total:
         return Verdict(
@@ -141,10 +143,11 @@ def _domains(facts: Facts) -> Verdict:
     for result, units in ((Result.FAIL, machines), (Result.WARN, racks)):
         if critical := [n for n, ids in units.items() if not survival.tolerates(cluster_map, ids)]:
             return Verdict(
-                result, f"single points of failure: {conditions.join_names(critical)}",
+                result,
+                f"single points of failure: {conditions.join_names(critical)}",
                 "spread the nodes over more machines, racks or zones, and give the nodes of one "
                 "machine the same domain: cfs node set NAME --domain ZONE/RACK/HOST",
-            )  # fmt: skip
+            )
     return Verdict(Result.PASS, f"profile {profile} on {count} failure domains; any one may fail")
 
 
@@ -175,9 +178,10 @@ def _certificates(facts: Facts) -> Verdict:
             expiry[member] = max(expiry[member], row.expires_ms)
     if expired := [member for member, at_ms in expiry.items() if at_ms < facts.now_ms]:
         return Verdict(
-            Result.WARN, f"expired, but still renewable: {conditions.join_names(expired)}",
+            Result.WARN,
+            f"expired, but still renewable: {conditions.join_names(expired)}",
             "revoke the members that will not return: cfs node revoke --name NAME",
-        )  # fmt: skip
+        )
     left = format_duration((min(expiry.values(), default=facts.now_ms) - facts.now_ms) / 1000)
     return Verdict(Result.PASS, f"{len(expiry)} members; the first certificate expires in {left}")
 
@@ -256,9 +260,10 @@ def _replication(facts: Facts) -> Verdict:
     site = facts.site
     if not site.peer:
         return Verdict(
-            Result.WARN, "there is no second site, so a disaster loses all changes since a backup",
+            Result.WARN,
+            "there is no second site, so a disaster loses all changes since a backup",
             "add a secondary with cfs site invite, or rely on cfs backup schedule",
-        )  # fmt: skip
+        )
     if site.role == SiteRole.ASIDE:
         return Verdict(Result.FAIL, "the sites have diverged", "run cfs failback")
     if site.paused:

@@ -93,9 +93,16 @@ async def run(process: Process, options: Options, announce: Announce) -> Outcome
     with tempfile.TemporaryDirectory(prefix="cfs-drill-", dir=options.scratch) as scratch:
         announce(f"restoring {total} records into {scratch}")
         restore = partial(
-            restore_node, Path(scratch), backups, manifest, saved, master, node="", log_file="",
+            restore_node,
+            Path(scratch),
+            backups,
+            manifest,
+            saved,
+            master,
+            node="",
+            log_file="",
             show_progress=partial(options.show_progress, total),
-        )  # fmt: skip
+        )
         await trio.to_thread.run_sync(restore)
         rto_s = trio.current_time() - began
         with closing(LmdbStore(Path(scratch, "state"))) as store:
@@ -158,9 +165,13 @@ class _Verifier:
     def __init__(self, process: Process, cipher: ChunkCipher) -> None:
         self._process = process
         self._fetcher = Fetcher(
-            pool=process.pool, cluster_map=lambda: process.view.map, cipher=cipher,
-            threads=process.threads, cache_bytes=0, refresh=process.view.refresh,
-        )  # fmt: skip
+            pool=process.pool,
+            cluster_map=lambda: process.view.map,
+            cipher=cipher,
+            threads=process.threads,
+            cache_bytes=0,
+            refresh=process.view.refresh,
+        )
         self.counts: Counter[str] = Counter()
         self.examples: set[int] = set()
         """The inode numbers of some unreadable files."""
@@ -181,9 +192,12 @@ class _Verifier:
         )
         try:
             _, live = await self._process.leader.begin(
-                group_of(shard), "meta.layout", request,
-                timeout_s=CALL_TIMEOUT_S, attempt_s=CALL_TIMEOUT_S / 3,
-            )  # fmt: skip
+                group_of(shard),
+                "meta.layout",
+                request,
+                timeout_s=CALL_TIMEOUT_S,
+                attempt_s=CALL_TIMEOUT_S / 3,
+            )
         except FsError as error:
             if error.errno in (errno.ENOENT, errno.ESTALE):
                 return "deleted"

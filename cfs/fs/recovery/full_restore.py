@@ -107,10 +107,13 @@ class FullRestore:
         await process.view.refresh()
         session = await self._cluster.call_root("root.session", root.NewSession(client="restore"))
         self._uploader = Uploader(
-            pool=process.pool, cluster_map=self._cluster.map, threads=process.threads,
+            pool=process.pool,
+            cluster_map=self._cluster.map,
+            threads=process.threads,
             cipher=packs.cipher_of({self._versions[v]: k for v, k in body.volume_keys.items()}),
-            session=lambda: session.session, refresh=process.view.refresh,
-        )  # fmt: skip
+            session=lambda: session.session,
+            refresh=process.view.refresh,
+        )
         return state.cursor
 
     async def _advance(
@@ -196,14 +199,24 @@ class FullRestore:
             return extent
         if ref is None:  # reading it fails, and scrub names the file
             return replace(
-                extent, segment=packs.LOST, data=1, at=0, segment_length=SEGMENT_BYTES_MAX,
+                extent,
+                segment=packs.LOST,
+                data=1,
+                at=0,
+                segment_length=SEGMENT_BYTES_MAX,
                 key_version=max(self._versions.values()),
-            )  # fmt: skip
+            )
         return replace(
-            extent, segment=ref.segment, data=ref.data, parity=ref.parity, at=ref.at,
-            segment_length=ref.segment_length, stored=ref.stored, key_version=ref.key_version,
+            extent,
+            segment=ref.segment,
+            data=ref.data,
+            parity=ref.parity,
+            at=ref.at,
+            segment_length=ref.segment_length,
+            stored=ref.stored,
+            key_version=ref.key_version,
             frames=ref.frames,
-        )  # fmt: skip
+        )
 
 
 def _ino_of(key: bytes) -> int:

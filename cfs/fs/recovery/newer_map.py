@@ -102,9 +102,12 @@ def _adopt_revocations(state: Writer, newer: ClusterMap, now_ms: int) -> None:
         key = records.long_key(records.CERTIFICATE_PREFIX, serial)
         # Of a member that joined after the backup, only the serial number is known.
         certificate = records.get(state, CertificateRecord, key) or CertificateRecord(
-            serial=serial, role=Role.CLIENT.value, name=f"unknown-{serial:x}", node_id=0,
+            serial=serial,
+            role=Role.CLIENT.value,
+            name=f"unknown-{serial:x}",
+            node_id=0,
             expires_ms=now_ms + 1000 * LEAF_VALID_S,
-        )  # fmt: skip
+        )
         records.put_certificate(state, msgspec.structs.replace(certificate, revoked=True))
 
 
@@ -115,9 +118,13 @@ def _record_certificate(state: Writer, node: Node, now_ms: int) -> None:
     cluster = records.get(state, ClusterRecord, records.CLUSTER_KEY)
     assert cluster is not None
     certificate = CertificateRecord(
-        serial=node.serial, role=node.role.value, name=node.name, node_id=node.node_id,
-        expires_ms=now_ms + 1000 * LEAF_VALID_S, authority=cluster.authority,
-    )  # fmt: skip
+        serial=node.serial,
+        role=node.role.value,
+        name=node.name,
+        node_id=node.node_id,
+        expires_ms=now_ms + 1000 * LEAF_VALID_S,
+        authority=cluster.authority,
+    )
     records.put_certificate(state, certificate)
 
 

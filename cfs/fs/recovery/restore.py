@@ -156,11 +156,14 @@ def rewrite_root(
         records.put_certificate(
             state,
             CertificateRecord(
-                serial=subject.serial, role=Role.META.value, name=replaced.name,
-                node_id=replaced.node_id, expires_ms=subject.not_after_s * 1000,
+                serial=subject.serial,
+                role=Role.META.value,
+                name=replaced.name,
+                node_id=replaced.node_id,
+                expires_ms=subject.not_after_s * 1000,
                 authority=cluster.authority,
             ),
-        )  # fmt: skip
+        )
     counters = records.get_counters(state)
     epoch = counters.epoch + COUNTER_SKIP
     records.put_counters(
@@ -203,9 +206,14 @@ def _issue_identity(state: MemoryStore, master: bytes, node: Node) -> Identity:
 
 
 def _restore_group(
-    store: LmdbStore, log: Wal, number: int, pages: Iterator[Records], group: dict[str, Any],
-    config: Config, root_state: MemoryStore,
-) -> None:  # fmt: skip
+    store: LmdbStore,
+    log: Wal,
+    number: int,
+    pages: Iterator[Records],
+    group: dict[str, Any],
+    config: Config,
+    root_state: MemoryStore,
+) -> None:
     prefix = pack_slot(number)
     total = arrived = 0
     for page in pages:
@@ -255,7 +263,12 @@ def _write_node_directory(
     home.write_session_key(SystemEntropy().random_bytes(32))
     home.save_map(cluster_map)
     member = Membership(
-        node_id=replaced.node_id, name=replaced.name, role=Role.META, cluster_id=cluster.cluster_id,
-        host=replaced.host, port=replaced.port, domain=replaced.domain,
-    )  # fmt: skip
+        node_id=replaced.node_id,
+        name=replaced.name,
+        role=Role.META,
+        cluster_id=cluster.cluster_id,
+        host=replaced.host,
+        port=replaced.port,
+        domain=replaced.domain,
+    )
     home.write_identity(member, identity)

@@ -124,10 +124,14 @@ class Backup:
         data = json.dumps(manifest | {"check": manifest_checksum(manifest)}, indent=1).encode()
         await self._threaded(self._objects.put, f"manifests/{name}.json", data)
         return {
-            "name": name, "groups": len(groups), "records": self._records,
-            "pieces": self._pieces, "new": self._new, "new_bytes": self._new_bytes,
+            "name": name,
+            "groups": len(groups),
+            "records": self._records,
+            "pieces": self._pieces,
+            "new": self._new,
+            "new_bytes": self._new_bytes,
             "later": sorted(self._later),
-        }  # fmt: skip
+        }
 
     async def _keep_open(self, streams: dict[int, _Stream]) -> None:
         """Send keep-alives on queued or throttled metadata export streams, until cancelled."""
@@ -180,10 +184,13 @@ class Backup:
         self._records += count
         self._pieces += len(names)
         return {
-            "index": head.meta.index, "term": head.meta.term, "level": head.level,
+            "index": head.meta.index,
+            "term": head.meta.term,
+            "level": head.level,
             "digest": digest.hex(),
-            "records": count, "pieces": names,
-        }  # fmt: skip
+            "records": count,
+            "pieces": names,
+        }
 
     async def _put(self, tasks: trio.Nursery, records: Records) -> str:
         """Start writing a backup chunk once the concurrency limit allows, and return its name."""

@@ -21,9 +21,10 @@ IDLE_S = 5.0
 
 
 async def track_encoding(
-    committers: Callable[[], Sequence[Committer]], intended: Callable[[], Encoding | None],
+    committers: Callable[[], Sequence[Committer]],
+    intended: Callable[[], Encoding | None],
     threads: Threads,
-) -> None:  # fmt: skip
+) -> None:
     """Keep the lists current until cancelled. `intended` returns None below feature level 5."""
     pause_s = IDLE_S
 

@@ -476,8 +476,9 @@ def _encode(entry: Entry) -> bytes:
 def _decode(value: bytes) -> Entry:
     if value[0] not in (_VERSION, _STUB_VERSION):
         raise _FORMAT.later(value[0])
-    (_, volume, offset, payload_length, data, parity, segment_length, raw, sealed,
-     written_ns) = _entry.unpack_from(value)  # fmt: skip
+    (_, volume, offset, payload_length, data, parity, segment_length, raw, sealed, written_ns) = (
+        _entry.unpack_from(value)
+    )
     stub_at = len(value) - (payload_length if value[0] == _STUB_VERSION else 0)
     return Entry(
         volume=volume,

@@ -56,10 +56,18 @@ def swap_of(
 ) -> Put:
     """Return the write that replaces a stored fragment with its stub, or the reverse."""
     return Put(
-        segment=SegmentId(segment), index=index, data=entry.data, parity=entry.parity,
-        segment_length=entry.segment_length, raw_bytes=entry.raw_bytes,
-        sealed_bytes=entry.sealed_bytes, repair=True, payload=payload, stub=stub, swap=True,
-    )  # fmt: skip
+        segment=SegmentId(segment),
+        index=index,
+        data=entry.data,
+        parity=entry.parity,
+        segment_length=entry.segment_length,
+        raw_bytes=entry.raw_bytes,
+        sealed_bytes=entry.sealed_bytes,
+        repair=True,
+        payload=payload,
+        stub=stub,
+        swap=True,
+    )
 
 
 def record_of(put: Put, now_ns: int) -> Record:

@@ -124,9 +124,11 @@ class DiskOpener:
         try:
             handle = path.open(False)
             disk_id = read_disk_id(
-                handle.directory, name=handle.name, cluster_id=self._cluster_id,
+                handle.directory,
+                name=handle.name,
+                cluster_id=self._cluster_id,
                 node_id=self._node_id,
-            )  # fmt: skip
+            )
             files = len(handle.directory.names()) if not disk_id else 0
         except FileNotFoundError:
             return DiskProbe(path=path.path), handle
@@ -146,13 +148,20 @@ class DiskOpener:
         try:
             handle = handle or path.open(True)
             disk_id = identify(
-                handle.directory, name=handle.name, cluster_id=self._cluster_id,
-                node_id=self._node_id, entropy=self._entropy,
-            )  # fmt: skip
+                handle.directory,
+                name=handle.name,
+                cluster_id=self._cluster_id,
+                node_id=self._node_id,
+                entropy=self._entropy,
+            )
             disk = Disk(
-                name=handle.name, disk_id=disk_id, directory=handle.directory,
-                open_store=handle.open_store, clock=self._clock, reserve_bytes=self._reserve_bytes,
-            )  # fmt: skip
+                name=handle.name,
+                disk_id=disk_id,
+                directory=handle.directory,
+                open_store=handle.open_store,
+                clock=self._clock,
+                reserve_bytes=self._reserve_bytes,
+            )
         except (OSError, Refused) as error:
             self.failed[path.path] = self._record_error(path, error)
             self._unlock(path, handle)

@@ -64,9 +64,14 @@ def recover(log: VolumeLog, index: FragmentIndex, *, now_ms: int, synced: bool =
     for number in [n for n in log.numbers() if n >= volume]:
         start = offset if number == volume else 0
         last = _replay_volume(
-            log, index, number, start, damage=damage, now_ms=now_ms,
+            log,
+            index,
+            number,
+            start,
+            damage=damage,
+            now_ms=now_ms,
             verify=not rebuild or (number == log.active and not synced),
-        )  # fmt: skip
+        )
         if number == log.active and not synced:
             torn = _end_active(log, index, last, damage)
     index.count_lost(len(damage))

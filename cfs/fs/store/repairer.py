@@ -29,9 +29,15 @@ class FragmentRepairer:
         self._counted = counted
 
     async def repair(
-        self, committer: Committer, segment: bytes, index: int, entry: Entry, detail: str,
-        *, repair: bool,
-    ) -> Finding:  # fmt: skip
+        self,
+        committer: Committer,
+        segment: bytes,
+        index: int,
+        entry: Entry,
+        detail: str,
+        *,
+        repair: bool,
+    ) -> Finding:
         """Return a finding for a damaged fragment, first repairing it if `repair` is set."""
         disk = committer.disk
         repaired = False

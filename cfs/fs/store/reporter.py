@@ -43,8 +43,14 @@ class Reporter:
         """Log scrub findings and queue them for the cluster leader."""
         for finding in findings:
             log = _LOG.warning if finding.repaired else _LOG.error
-            log("scrub_finding", kind=finding.kind, what=finding.key, where=finding.where,
-                detail=finding.detail, repaired=finding.repaired)  # fmt: skip
+            log(
+                "scrub_finding",
+                kind=finding.kind,
+                what=finding.key,
+                where=finding.where,
+                detail=finding.detail,
+                repaired=finding.repaired,
+            )
             self._queue.append(finding)
         self._wake.set()
 

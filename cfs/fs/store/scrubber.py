@@ -157,9 +157,13 @@ class Scrubber:
             if ended or done >= bytes_max:
                 self._reporter.add(findings)
                 return scrub.VerifyReply(
-                    last=after, last_index=after_index, end=ended, fragments=fragments,
-                    bytes_read=done, findings=tuple(findings),
-                )  # fmt: skip
+                    last=after,
+                    last_index=after_index,
+                    end=ended,
+                    fragments=fragments,
+                    bytes_read=done,
+                    findings=tuple(findings),
+                )
 
     # --- handlers
 
@@ -197,10 +201,15 @@ class Scrubber:
             index = committer.disk.index
             for segment, refs in await self._threads.run(index.entries, request.after, limit):
                 chunks.setdefault(segment, []).extend(
-                    Chunk(chunk_id=r.chunk_id, at=r.at, stored=r.stored, raw=r.raw,
-                          key_version=r.key_version)
+                    Chunk(
+                        chunk_id=r.chunk_id,
+                        at=r.at,
+                        stored=r.stored,
+                        raw=r.raw,
+                        key_version=r.key_version,
+                    )
                     for r in refs
-                )  # fmt: skip
+                )
         chosen = sorted(chunks)[:limit]
         return scrub.ListEntriesReply(
             segments=tuple(SegmentEntries(segment=s, chunks=tuple(chunks[s])) for s in chosen),

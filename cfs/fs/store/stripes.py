@@ -92,9 +92,14 @@ class StripeVerifier:
         return result
 
     async def _read(
-        self, stripe: Stripe, location: Location, length: int,
-        good: dict[Location, bytes], bad: dict[Location, str], failed: dict[Location, CfsError],
-    ) -> None:  # fmt: skip
+        self,
+        stripe: Stripe,
+        location: Location,
+        length: int,
+        good: dict[Location, bytes],
+        bad: dict[Location, str],
+        failed: dict[Location, CfsError],
+    ) -> None:
         try:
             fragment = await self._peers.get(location[0], stripe.segment, location[1])
         except NotFound:
@@ -110,9 +115,12 @@ class StripeVerifier:
                 bad[location] = f"it has {len(fragment)} bytes, not {length}"
 
     async def _read_object(
-        self, stripe: Stripe, failed: Mapping[Location, CfsError], good: dict[Location, bytes],
+        self,
+        stripe: Stripe,
+        failed: Mapping[Location, CfsError],
+        good: dict[Location, bytes],
         bad: dict[Location, str],
-    ) -> dict[Location, bytes]:  # fmt: skip
+    ) -> dict[Location, bytes]:
         """Count stubs as good or bad according to their object; return its fragments as node 0."""
         stub = stub_among(failed.values())
         if stub is None:
@@ -138,25 +146,42 @@ class StripeVerifier:
         return list(locations)
 
     async def _report_loss(
-        self, stripe: Stripe, profile: Profile, columns: Mapping[int, bytes],
-        bad: Mapping[Location, str], unknown: set[Location], result: StripeResult,
-    ) -> None:  # fmt: skip
+        self,
+        stripe: Stripe,
+        profile: Profile,
+        columns: Mapping[int, bytes],
+        bad: Mapping[Location, str],
+        unknown: set[Location],
+        result: StripeResult,
+    ) -> None:
         if unknown:
             return  # nodes that do not answer may hold the rest
-        detail = "; ".join(f"fragment {p[1]} on {self._peers.name_of(p[0])}: {w}"
-                         for p, w in bad.items())  # fmt: skip
+        detail = "; ".join(
+            f"fragment {p[1]} on {self._peers.name_of(p[0])}: {w}" for p, w in bad.items()
+        )
         result.findings.append(
             self._finding(
-                stripe, "stripe", -1, "",
+                stripe,
+                "stripe",
+                -1,
+                "",
                 f"{len(columns)} good fragments are left where {profile.data} are needed: its bytes"
                 f" are lost {detail}",
             )
-        )  # fmt: skip
+        )
 
     async def _repair(
-        self, stripe: Stripe, profile: Profile, choice: _Choice, good: Mapping[Location, bytes],
-        bad: Mapping[Location, str], unknown: set[Location], result: StripeResult, *, repair: bool,
-    ) -> None:  # fmt: skip
+        self,
+        stripe: Stripe,
+        profile: Profile,
+        choice: _Choice,
+        good: Mapping[Location, bytes],
+        bad: Mapping[Location, str],
+        unknown: set[Location],
+        result: StripeResult,
+        *,
+        repair: bool,
+    ) -> None:
         for location, detail in bad.items():
             await self._write(stripe, choice, location, detail, result, repair=repair)
         present = {index for _, index in (*good, *bad)}
@@ -209,9 +234,16 @@ class StripeVerifier:
         where = self._peers.name_of(node)
         key = f"fragment {stripe.segment.hex()}.{index} {node}"
         result.findings.append(
-            Finding(kind="fragment", key=key, where=where, detail=detail, repaired=repaired,
-                    segment=stripe.segment, index=index)
-        )  # fmt: skip
+            Finding(
+                kind="fragment",
+                key=key,
+                where=where,
+                detail=detail,
+                repaired=repaired,
+                segment=stripe.segment,
+                index=index,
+            )
+        )
 
     async def _compare(
         self, stripe: Stripe, rows: list[container.Row], result: StripeResult, *, repair: bool
@@ -230,11 +262,17 @@ class StripeVerifier:
             await self._peers.forget_entries(stripe.segment)
         result.findings.append(
             msgspec.structs.replace(
-                self._finding(stripe, "dedupe", -1, "", "dedupe entries name chunks that the"
-                              " segment does not hold there" + "; dropped" * repair),
+                self._finding(
+                    stripe,
+                    "dedupe",
+                    -1,
+                    "",
+                    "dedupe entries name chunks that the"
+                    " segment does not hold there" + "; dropped" * repair,
+                ),
                 repaired=repair,
             )
-        )  # fmt: skip
+        )
 
     def _finding(self, stripe: Stripe, kind: str, number: int, where: str, detail: str) -> Finding:
         name = f"{kind} {stripe.segment.hex()}" + (f" {number}" if number >= 0 else "")

@@ -88,9 +88,11 @@ class _Agent:
     async def _poll(self) -> None:
         record = self._trial.reported
         report = Report(
-            version=self._packages.current(), rollout=record.rollout, state=record.state,
+            version=self._packages.current(),
+            rollout=record.rollout,
+            state=record.state,
             error=record.error,
-        )  # fmt: skip
+        )
         self._order = await self._relay.exchange(report)
         self._silent_since = trio.current_time()
 

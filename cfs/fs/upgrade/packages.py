@@ -115,10 +115,16 @@ class Packages:
         nobody, received = pwd.getpwnam("nobody"), self._downloads / "received"
         with received.open("xb") as output:
             run(
-                *module_command(download.__name__), location, str(bytes_max), stdout=output,
-                user=nobody.pw_uid, group=nobody.pw_gid, extra_groups=(), timeout_s=timeout_s,
+                *module_command(download.__name__),
+                location,
+                str(bytes_max),
+                stdout=output,
+                user=nobody.pw_uid,
+                group=nobody.pw_gid,
+                extra_groups=(),
+                timeout_s=timeout_s,
                 name=f"reading {location} as the user nobody",
-            )  # fmt: skip
+            )
         # A copy, because an unprivileged process could have kept the descriptor and write later.
         shutil.copyfile(received, self._downloads / name)
         received.unlink()

@@ -19,9 +19,15 @@ def run(*command: str | Path, timeout_s: float = QUICK_S, name: str = "", **opti
     options.setdefault("stdout", subprocess.PIPE)
     try:
         done = subprocess.run(  # noqa: S603 - no shell, and the callers validate the arguments
-            command, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, cwd="/", timeout=timeout_s,
-            errors="replace", check=False, **options,
-        )  # fmt: skip
+            command,
+            stdin=subprocess.DEVNULL,
+            stderr=subprocess.PIPE,
+            cwd="/",
+            timeout=timeout_s,
+            errors="replace",
+            check=False,
+            **options,
+        )
     except subprocess.TimeoutExpired:
         raise ProcessError(f"{name} failed: no result within {timeout_s:.0f} s") from None
     except OSError as error:

@@ -70,9 +70,14 @@ class Relay:
         if self._child is None:
             self._identity = identity
             self._child = await trio.lowlevel.open_process(
-                [*module_command(__name__), str(directory)], cwd="/", stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE, user=uid, group=gid, extra_groups=(),
-            )  # fmt: skip
+                [*module_command(__name__), str(directory)],
+                cwd="/",
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                user=uid,
+                group=gid,
+                extra_groups=(),
+            )
         return self._child
 
     async def _stop(self) -> None:
@@ -145,9 +150,11 @@ def _with_roles(report: Report, base: Path) -> Report:
         with contextlib.suppress(NotFound, PermissionError):  # the plan names a missing node
             nodes.append(NodeDirectory(base / role).membership().node_id)
     return msgspec.structs.replace(
-        report, nodes=tuple(nodes), gateway=(base / Role.GATEWAY).exists(),
+        report,
+        nodes=tuple(nodes),
+        gateway=(base / Role.GATEWAY).exists(),
         mounts=(base / Role.CLIENT).exists(),
-    )  # fmt: skip
+    )
 
 
 if __name__ == "__main__":

@@ -104,9 +104,12 @@ class Trial:
 
     def _stage(self, order: Order) -> None:
         record = Record(
-            rollout=order.rollout, state=State.STAGED, version=check_version(order.version),
-            previous=self._packages.current(), timeout_s=order.timeout_s,
-        )  # fmt: skip
+            rollout=order.rollout,
+            state=State.STAGED,
+            version=check_version(order.version),
+            previous=self._packages.current(),
+            timeout_s=order.timeout_s,
+        )
         try:
             self._services.require_version(record.previous)
         except CfsError as error:  # nothing is deleted: a process may be running that version

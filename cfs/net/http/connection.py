@@ -159,10 +159,14 @@ class Connection:
             return False
         finally:
             self._log(
-                request.id, request.method, request.path, response.status,
-                time.perf_counter() - started, sent=self._stream.sent - sent_before,
+                request.id,
+                request.method,
+                request.path,
+                response.status,
+                time.perf_counter() - started,
+                sent=self._stream.sent - sent_before,
                 **({"cut": cut} if cut else {}),
-            )  # fmt: skip
+            )
         if unread and not close:
             close = not await self._skip(body)
         if close:
@@ -252,9 +256,16 @@ class Connection:
     ) -> None:
         log = LOG.info if self._settings.log_level == "info" else LOG.debug
         log(
-            "http_request", service=self._settings.name, id=request_id, method=method, path=path,
-            status=status, ms=round(seconds * 1000, 1), peer=self._peer, **more,
-        )  # fmt: skip
+            "http_request",
+            service=self._settings.name,
+            id=request_id,
+            method=method,
+            path=path,
+            status=status,
+            ms=round(seconds * 1000, 1),
+            peer=self._peer,
+            **more,
+        )
 
 
 async def _run_concurrently(*steps: Callable[[], Awaitable[None]]) -> None:

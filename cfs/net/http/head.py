@@ -39,8 +39,16 @@ class Head:
     """The parsed request line and headers."""
 
     __slots__ = (
-        "chunked", "close", "current", "expects", "headers", "length", "method", "path", "query",
-    )  # fmt: skip
+        "chunked",
+        "close",
+        "current",
+        "expects",
+        "headers",
+        "length",
+        "method",
+        "path",
+        "query",
+    )
 
     def __init__(self, event: h11.Request) -> None:
         """Take an HTTP request's line and headers from the h11 parser's event.

@@ -42,10 +42,16 @@ class Service:
     """
 
     def __init__(
-        self, answer: RequestHandler, *, name: str, refuse: ErrorResponder = plain_text_error,
-        tls: Callable[[], ssl.SSLContext] | None = None, log_level: str = "info",
-        connections_max: int = CONNECTIONS_MAX, entropy: Entropy | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        answer: RequestHandler,
+        *,
+        name: str,
+        refuse: ErrorResponder = plain_text_error,
+        tls: Callable[[], ssl.SSLContext] | None = None,
+        log_level: str = "info",
+        connections_max: int = CONNECTIONS_MAX,
+        entropy: Entropy | None = None,
+    ) -> None:
         self.addresses: list[tuple[str, int]] = []
         """The addresses that the server listens on."""
         self._settings = ServiceSettings(
@@ -63,9 +69,11 @@ class Service:
         self._run_id = (entropy or SystemEntropy()).random_bytes(4).hex().upper()
 
     async def run(
-        self, host: str, port: int,
+        self,
+        host: str,
+        port: int,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Listen and serve until `stop` is called. Cancellation aborts requests in flight.
 
         Raises Unavailable if the address cannot be bound.
@@ -73,9 +81,10 @@ class Service:
         await self.serve(await _listen(host, port), task_status)
 
     async def serve(
-        self, sockets: list[socket.socket],
+        self,
+        sockets: list[socket.socket],
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Serve on non-blocking listening sockets, like `run`, and close them afterwards."""
         self.addresses = [sock.getsockname()[:2] for sock in sockets]
         try:

@@ -29,9 +29,14 @@ class Target(NamedTuple):
 
 
 async def call(
-    target: Target, program: int, version: int, procedure: int, arguments: bytes, *,
+    target: Target,
+    program: int,
+    version: int,
+    procedure: int,
+    arguments: bytes,
+    *,
     one_way: bool = False,
-) -> Decoder:  # fmt: skip
+) -> Decoder:
     """Call a procedure once and return its results. Raises Unavailable, Refused, XdrError.
 
     A `one_way` call has no results, and its server may or may not acknowledge it.

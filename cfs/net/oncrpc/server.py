@@ -62,9 +62,13 @@ class Server:
     """The listeners and connections of one RPC server; its tasks run in `nursery`."""
 
     def __init__(
-        self, nursery: trio.Nursery, dispatcher: Dispatcher, *, message_bytes_max: int,
+        self,
+        nursery: trio.Nursery,
+        dispatcher: Dispatcher,
+        *,
+        message_bytes_max: int,
         is_known: Callable[[str], bool],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Create an ONC RPC server that is not listening yet.
 
         `is_known` tells whether a client address has any access.

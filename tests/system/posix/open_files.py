@@ -16,20 +16,43 @@ import struct
 from tests.system.posix.words import LIBC, Words, checked
 
 _FLAGS = {
-    "r": os.O_RDONLY, "w": os.O_WRONLY, "rw": os.O_RDWR, "creat": os.O_CREAT, "excl": os.O_EXCL,
-    "trunc": os.O_TRUNC, "append": os.O_APPEND, "directory": os.O_DIRECTORY,
-    "nofollow": os.O_NOFOLLOW, "path": os.O_PATH, "tmpfile": os.O_TMPFILE, "sync": os.O_SYNC,
-    "nonblock": os.O_NONBLOCK, "noatime": os.O_NOATIME,
-}  # fmt: skip
-_FALLOCATE = {"keep": 1, "punch": 3, "punch_only": 2, "zero": 16, "zero_keep": 17, "plain": 0,
-              "collapse": 8, "insert": 32}  # fmt: skip
+    "r": os.O_RDONLY,
+    "w": os.O_WRONLY,
+    "rw": os.O_RDWR,
+    "creat": os.O_CREAT,
+    "excl": os.O_EXCL,
+    "trunc": os.O_TRUNC,
+    "append": os.O_APPEND,
+    "directory": os.O_DIRECTORY,
+    "nofollow": os.O_NOFOLLOW,
+    "path": os.O_PATH,
+    "tmpfile": os.O_TMPFILE,
+    "sync": os.O_SYNC,
+    "nonblock": os.O_NONBLOCK,
+    "noatime": os.O_NOATIME,
+}
+_FALLOCATE = {
+    "keep": 1,
+    "punch": 3,
+    "punch_only": 2,
+    "zero": 16,
+    "zero_keep": 17,
+    "plain": 0,
+    "collapse": 8,
+    "insert": 32,
+}
 _WHENCE = {"set": 0, "cur": 1, "end": 2, "data": 3, "hole": 4, "bad": 99}
 _LOCKS = {"r": fcntl.F_RDLCK, "w": fcntl.F_WRLCK, "un": fcntl.F_UNLCK}
 _mmap = LIBC.mmap
 _mmap.restype = ctypes.c_void_p
 _mmap.argtypes = [
-    ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long,
-]  # fmt: skip
+    ctypes.c_void_p,
+    ctypes.c_size_t,
+    ctypes.c_int,
+    ctypes.c_int,
+    ctypes.c_int,
+    ctypes.c_long,
+]
 
 
 class OpenFiles(Words):
@@ -89,10 +112,12 @@ class OpenFiles(Words):
     def do_fallocate(self, fd, mode, offset, length):
         checked(
             LIBC.fallocate(
-                self._fd(fd), _FALLOCATE[mode], ctypes.c_long(int(offset)),
+                self._fd(fd),
+                _FALLOCATE[mode],
+                ctypes.c_long(int(offset)),
                 ctypes.c_long(int(length)),
             )
-        )  # fmt: skip
+        )
 
     def do_copy(self, source, target, length, at, to):
         return str(
@@ -132,9 +157,10 @@ class OpenFiles(Words):
             try:
                 fd = os.open(path, os.O_RDWR)
                 fcntl.fcntl(
-                    fd, fcntl.F_SETLK,
+                    fd,
+                    fcntl.F_SETLK,
                     struct.pack("hhqqi4x", _LOCKS[kind], 0, int(start), int(length), 0),
-                )  # fmt: skip
+                )
             except OSError as error:
                 code = error.errno
             os._exit(code)

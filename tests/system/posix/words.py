@@ -18,9 +18,14 @@ LIBC = ctypes.CDLL(None, use_errno=True)
 _AT_FDCWD = -100
 _RENAME = {"noreplace": 1, "exchange": 2, "both": 3, "whiteout": 4, "unknown": 64}
 _KINDS = {
-    stat.S_IFREG: "file", stat.S_IFDIR: "dir", stat.S_IFLNK: "link", stat.S_IFIFO: "fifo",
-    stat.S_IFSOCK: "socket", stat.S_IFCHR: "chr", stat.S_IFBLK: "blk",
-}  # fmt: skip
+    stat.S_IFREG: "file",
+    stat.S_IFDIR: "dir",
+    stat.S_IFLNK: "link",
+    stat.S_IFIFO: "fifo",
+    stat.S_IFSOCK: "socket",
+    stat.S_IFCHR: "chr",
+    stat.S_IFBLK: "blk",
+}
 _XATTR = {"create": os.XATTR_CREATE, "replace": os.XATTR_REPLACE}
 _TICK_S = 0.012
 """A delay longer than the timestamp granularity of a local file system."""

@@ -49,20 +49,38 @@ def test_the_manual_lists_every_route_under_its_role():
 def test_error_messages_with_file_names_are_hidden_from_viewers(role, mentions):
     text = "cannot read /payroll"
     cluster_map = ClusterMap(
-        epoch=1, cluster_id=b"", name="c", site=0, shard_count=1, profile=Profile(1, 0),
-        key_version=1, nodes=(), groups=(), placement=(),
-    )  # fmt: skip
+        epoch=1,
+        cluster_id=b"",
+        name="c",
+        site=0,
+        shard_count=1,
+        profile=Profile(1, 0),
+        key_version=1,
+        nodes=(),
+        groups=(),
+        placement=(),
+    )
     service = gateways.ServiceReport(protocol="smb", listen="", error=text)
     status = root.Status(
-        map=cluster_map, leader=1, nodes=(), logical_bytes=0, inodes=0, inline_bytes=0, health="ok",
-        problems=(text, text), problem_kinds=("job_failed", "of_a_later_release"),
+        map=cluster_map,
+        leader=1,
+        nodes=(),
+        logical_bytes=0,
+        inodes=0,
+        inline_bytes=0,
+        health="ok",
+        problems=(text, text),
+        problem_kinds=("job_failed", "of_a_later_release"),
         workers=(root.WorkerStatus(name="w", node="n", state=text, last_error=text),),
         gateways=(gateways.GatewayStatus(name="g", state="up", services=(service,), error=text),),
-    )  # fmt: skip
+    )
     job = msgspec.structs.replace(
         example(inspect.type_info(admin.Job)),
-        spec={"path": text}, result={"path": text}, message=text, last_error=text,
-    )  # fmt: skip
+        spec={"path": text},
+        result={"path": text},
+        message=text,
+        last_error=text,
+    )
     cluster = Mock(
         status=AsyncMock(return_value=status), command=AsyncMock(return_value=Mock(jobs=[job]))
     )

@@ -138,9 +138,18 @@ def test_ambiguous_identities_are_listed_instead_of_guessed(identities, resolve,
 
 def test_a_new_cluster_is_found(identities, resolve, tmp_path):
     create(
-        directory=tmp_path / "lib/meta", host="127.0.0.1", port=7001, admin=None, name="c",
-        node="m", domain="", profile="2+1", shards=1, groups=1, log_file="",
-    )  # fmt: skip
+        directory=tmp_path / "lib/meta",
+        host="127.0.0.1",
+        port=7001,
+        admin=None,
+        name="c",
+        node="m",
+        domain="",
+        profile="2+1",
+        shards=1,
+        groups=1,
+        log_file="",
+    )
     assert resolve() == tmp_path / "lib/meta/admin"
 
 

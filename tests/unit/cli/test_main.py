@@ -78,9 +78,13 @@ def test_a_shell_completes_without_importing_commands(line, expected):
     program = "import sys; from cfs.cli import main\ntry: main.main()\nfinally: print(*sys.modules)"
     words = {"COMP_WORDS": line, "COMP_CWORD": str(len(line.split()) - 1)}
     done = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60,
+        [sys.executable, "-c", program],
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=60,
         env={**os.environ, **words, "_CFS_COMPLETE": "complete_bash"},
-    )  # fmt: skip
+    )
     *completions, modules = done.stdout.splitlines()
     assert " ".join(completions) == expected
     assert not {"trio", "cfs.cli.commands.status", "cfs.cli.calls"} & set(modules.split())

@@ -153,9 +153,22 @@ def test_help_ends_with_examples():
 
 
 def test_every_query_command_has_a_json_option():
-    shows = {"check", "diff", "events", "explain", "findings", "jobs", "list", "settings", "show",
-             "status", "top"}  # fmt: skip
-    without = [name for name, command in _walk(top_command(), "cfs")
-               if name.split()[-1] in shows
-               and not any("--json" in p.opts for p in command.params)]  # fmt: skip
+    shows = {
+        "check",
+        "diff",
+        "events",
+        "explain",
+        "findings",
+        "jobs",
+        "list",
+        "settings",
+        "show",
+        "status",
+        "top",
+    }
+    without = [
+        name
+        for name, command in _walk(top_command(), "cfs")
+        if name.split()[-1] in shows and not any("--json" in p.opts for p in command.params)
+    ]
     assert without == []

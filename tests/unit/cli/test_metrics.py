@@ -21,9 +21,14 @@ from cfs.net.usage import Usage
 
 def process(listen):
     return SimpleNamespace(
-        metrics=listen, member=SimpleNamespace(role="client", name="b\u00e4r"), started_ms=1000,
-        view=SimpleNamespace(epoch=3), counters=Counters(), usage=Usage(), entropy=SystemEntropy(),
-    )  # fmt: skip
+        metrics=listen,
+        member=SimpleNamespace(role="client", name="b\u00e4r"),
+        started_ms=1000,
+        view=SimpleNamespace(epoch=3),
+        counters=Counters(),
+        usage=Usage(),
+        entropy=SystemEntropy(),
+    )
 
 
 def send_requests(port, *requests):
@@ -47,10 +52,13 @@ def serve(story, *, health_error="", **options):
             async with trio.open_nursery() as nursery:
                 await nursery.start(
                     lambda task_status: metrics.serve(
-                        process(f"127.0.0.1:{port}"), lambda page: page.put(DIRTY, 12),
-                        lambda: health_error, task_status=task_status, **options,
+                        process(f"127.0.0.1:{port}"),
+                        lambda page: page.put(DIRTY, 12),
+                        lambda: health_error,
+                        task_status=task_status,
+                        **options,
                     )
-                )  # fmt: skip
+                )
                 result = await trio.to_thread.run_sync(story, port)
                 nursery.cancel_scope.cancel()
                 return result
@@ -59,8 +67,14 @@ def serve(story, *, health_error="", **options):
 
 
 def test_only_the_documented_routes_are_served():
-    requests = [("GET", "/metrics"), ("HEAD", "/metrics"), ("GET", "/"), ("GET", "/x"),
-             ("POST", "/health"), ("GET", "/health/")]  # fmt: skip
+    requests = [
+        ("GET", "/metrics"),
+        ("HEAD", "/metrics"),
+        ("GET", "/"),
+        ("GET", "/x"),
+        ("POST", "/health"),
+        ("GET", "/health/"),
+    ]
     answers = serve(lambda port: send_requests(port, *requests))
     assert [status for status, _, _ in answers] == [200, 200, 200, 404, 405, 200]
     assert answers[0][1].startswith("text/plain; version=0.0.4")
@@ -104,10 +118,13 @@ def test_a_new_daemon_waits_for_the_old_one_to_release_the_address():
         async with trio.open_nursery() as nursery:
             await nursery.start(
                 lambda task_status: metrics.serve(
-                    process(f"127.0.0.1:{port}"), lambda _page: None, lambda: "", timeout_s=10,
+                    process(f"127.0.0.1:{port}"),
+                    lambda _page: None,
+                    lambda: "",
+                    timeout_s=10,
                     task_status=task_status,
                 )
-            )  # fmt: skip
+            )
             sock.close()
             await trio.sleep(2 * metrics.RETRY_S)
             ((status, _, _),) = await trio.to_thread.run_sync(

@@ -12,24 +12,45 @@ from cfs.fs.node.daemons import Daemon
 from cfs.fs.node.quantity import ConfigurationError
 
 
-@pytest.mark.parametrize(("text", "view", "startup"), [
-    ("", View(), Startup()),
-    ("defaults,rw,_netdev,nofail,noauto,x-a.b=c,comment=b,allow_other", View(), Startup()),
-    ("root-squash,read-only", View(root_squash=True, read_only=True), Startup()),
-    ("ro,rw,noatime,relatime,suid,nosuid,noexec,exec", View(), Startup()),
-    ("nodiratime,noatime,exclusive,dev", View(noatime=True, exclusive=True, dev=True), Startup()),
-    ('subdir="a,b *",noexec', View(subdir="a,b *"), Startup(noexec=True)),
-    ("nosymfollow,wait=0,seal", View(), Startup(nosymfollow=True, wait_s=0, seal=True)),
-    ("wait=5m", View(), Startup(wait_s=300)),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("text", "view", "startup"),
+    [
+        ("", View(), Startup()),
+        ("defaults,rw,_netdev,nofail,noauto,x-a.b=c,comment=b,allow_other", View(), Startup()),
+        ("root-squash,read-only", View(root_squash=True, read_only=True), Startup()),
+        ("ro,rw,noatime,relatime,suid,nosuid,noexec,exec", View(), Startup()),
+        (
+            "nodiratime,noatime,exclusive,dev",
+            View(noatime=True, exclusive=True, dev=True),
+            Startup(),
+        ),
+        ('subdir="a,b *",noexec', View(subdir="a,b *"), Startup(noexec=True)),
+        ("nosymfollow,wait=0,seal", View(), Startup(nosymfollow=True, wait_s=0, seal=True)),
+        ("wait=5m", View(), Startup(wait_s=300)),
+    ],
+)
 def test_options_are_applied(text, view, startup):
     assert parse(text) == Options(view=view, startup=startup)
 
 
-@pytest.mark.parametrize("option", [
-    "sync", "dirsync", "strictatime", "nodiratime", "lazytime", "mand", "uid=5", "user_id=5",
-    "rootsquash", "root_squash=0", "ro=1", "context=a", "bind",
-])  # fmt: skip
+@pytest.mark.parametrize(
+    "option",
+    [
+        "sync",
+        "dirsync",
+        "strictatime",
+        "nodiratime",
+        "lazytime",
+        "mand",
+        "uid=5",
+        "user_id=5",
+        "rootsquash",
+        "root_squash=0",
+        "ro=1",
+        "context=a",
+        "bind",
+    ],
+)
 def test_other_options_are_refused_unless_the_mount_is_sloppy(option):
     with pytest.raises(ConfigurationError, match=f"option {option} is not supported"):
         parse(f"rw,{option}")
@@ -56,13 +77,16 @@ def test_startup_options_reach_the_daemon_through_the_environment(monkeypatch):
         mount_options.startup_from_environment()
 
 
-@pytest.mark.parametrize(("options", "refused"), [
-    ("ro,noexec,subdir=/a/,user_id=0,group_id=0,default_permissions,allow_other", ""),
-    ("rw", "rw"),
-    ("ro,exclusive,noatime", "noatime, exclusive"),
-    ("ro,subdir=b", "subdir"),
-    ("ro,no_root_squash", "no_root_squash"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("options", "refused"),
+    [
+        ("ro,noexec,subdir=/a/,user_id=0,group_id=0,default_permissions,allow_other", ""),
+        ("rw", "rw"),
+        ("ro,exclusive,noatime", "noatime, exclusive"),
+        ("ro,subdir=b", "subdir"),
+        ("ro,no_root_squash", "no_root_squash"),
+    ],
+)
 def test_a_remount_cannot_change_the_options_of_the_daemon(monkeypatch, options, refused):
     arguments = ["mount", "--foreground", "--read-only", "--root-squash", "--subdir", "a", "/m"]
     daemon = Daemon(pid=0, mountpoint="/m", directory=Path("/c"), arguments=arguments)

@@ -12,10 +12,13 @@ from cfs.core.errors import Refused
 @pytest.mark.parametrize(
     ("first", "other", "are"),
     [
-        ("/", "/home", True), ("/home", "/home", True), ("/home/ann", "/home", True),
-        ("/home", "/homes", False), ("/home/ann", "/home/bob", False),
+        ("/", "/home", True),
+        ("/home", "/home", True),
+        ("/home/ann", "/home", True),
+        ("/home", "/homes", False),
+        ("/home/ann", "/home/bob", False),
     ],
-)  # fmt: skip
+)
 def test_ancestor_and_descendant_paths_are_related(first, other, are):
     assert related(first, other) is related(other, first) is are
 
@@ -23,10 +26,12 @@ def test_ancestor_and_descendant_paths_are_related(first, other, are):
 @pytest.mark.parametrize(
     ("points", "here", "expected"),
     [
-        (["/cfs"], "/", "/cfs"), (["/cfs", "/tmp"], "/tmp", "/tmp"),
-        ([], "/", "'cfs mount'"), (["/cfs", "/mnt"], "/", "mounted at /cfs, /mnt"),
+        (["/cfs"], "/", "/cfs"),
+        (["/cfs", "/tmp"], "/tmp", "/tmp"),
+        ([], "/", "'cfs mount'"),
+        (["/cfs", "/mnt"], "/", "mounted at /cfs, /mnt"),
     ],
-)  # fmt: skip
+)
 def test_the_default_mount_is_the_current_or_the_only_one(monkeypatch, points, here, expected):
     table = [SimpleNamespace(point=point, kind=KIND, root="/", source="cfs:a") for point in points]
     monkeypatch.setattr(mounted, "mounts", lambda: table)

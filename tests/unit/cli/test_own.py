@@ -89,10 +89,13 @@ def test_the_configuration_gives_nothing_away_after_the_first_start(node, privat
     own.own(directory, "nobody")
     (disk / "link").symlink_to(private)
     named = {
-        "absolute": private, "relative": "../../private/etc", "link": disk / "link",
-        "link above": disk / "link/..", "missing": private / "new",
+        "absolute": private,
+        "relative": "../../private/etc",
+        "link": disk / "link",
+        "link above": disk / "link/..",
+        "missing": private / "new",
         "proc": f"/proc/1/root{private}",
-    }  # fmt: skip
+    }
     configure(directory, named[way])
     before = rights(private.parent)
     own.own(directory, "nobody")

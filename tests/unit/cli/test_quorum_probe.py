@@ -17,8 +17,9 @@ from cfs.core.errors import DeadlineExceeded, Unavailable
 WAIT_S = 20.0
 
 
-def ask(offline: set[int], *, voters: tuple[int, ...] = (1, 2, 3), answer_s: float = 99.0,
-        **detail: Any) -> tuple[Any, float]:  # fmt: skip
+def ask(
+    offline: set[int], *, voters: tuple[int, ...] = (1, 2, 3), answer_s: float = 99.0, **detail: Any
+) -> tuple[Any, float]:
     """Call a cluster with some metadata nodes offline; return the result and elapsed time."""
 
     async def leader(_method: str, _request: Any, *, timeout_s: float) -> str:
@@ -36,10 +37,11 @@ def ask(offline: set[int], *, voters: tuple[int, ...] = (1, 2, 3), answer_s: flo
         leader=SimpleNamespace(call=leader),
         pool=SimpleNamespace(call=call, starting=nullcontext),
         view=SimpleNamespace(
-            epoch=1, name_of="m{}".format,
+            epoch=1,
+            name_of="m{}".format,
             map=SimpleNamespace(groups=(ShardPlacement(group=0, voters=voters),)),
         ),
-    )  # fmt: skip
+    )
 
     async def main() -> tuple[Any, float]:
         try:

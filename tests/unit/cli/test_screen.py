@@ -46,10 +46,23 @@ def test_a_name_cannot_control_the_terminal():
 
 def test_a_progress_line_shows_names_as_they_are(capsys):
     job = Job(
-        id=1, kind="scrub", state="running", done=1, total=2, unit="files", speed=0, eta_s=None,
-        rate=0, findings=0, message="at [id]/a[/b]", last_error=HOSTILE, started_by="me",
-        started_ms=0, updated_ms=0, result={},
-    )  # fmt: skip
+        id=1,
+        kind="scrub",
+        state="running",
+        done=1,
+        total=2,
+        unit="files",
+        speed=0,
+        eta_s=None,
+        rate=0,
+        findings=0,
+        message="at [id]/a[/b]",
+        last_error=HOSTILE,
+        started_by="me",
+        started_ms=0,
+        updated_ms=0,
+        result={},
+    )
     bar = Bar()
     bar(job)
     bar.stop()
@@ -82,9 +95,11 @@ with Live(refresh_per_second=1) as live:
 """
     controller, terminal = pty.openpty()
     subprocess.run(
-        [sys.executable, "-c", program], stdout=terminal, check=True,
+        [sys.executable, "-c", program],
+        stdout=terminal,
+        check=True,
         env={**os.environ, "TERM": "xterm"},
-    )  # fmt: skip
+    )
     os.close(terminal)
     seen = os.read(controller, 1 << 16).decode()
     os.close(controller)

@@ -31,9 +31,11 @@ trio.run(serve_to_the_end, serve, lambda: None, lambda: print("given up", flush=
 @pytest.mark.parametrize("when", ["starting", "serving"])
 def test_signals_are_deferred_until_everything_is_stored(when):
     process = subprocess.Popen(
-        [sys.executable, "-c", DAEMON, when], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+        [sys.executable, "-c", DAEMON, when],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
         text=True,
-    )  # fmt: skip
+    )
     try:
         assert process.stdout.readline() == "up\n"
         os.kill(process.pid, signal.SIGTERM)
@@ -48,9 +50,12 @@ def test_signals_are_deferred_until_everything_is_stored(when):
 
 def test_repeated_ctrl_c_aborts_the_write_back():
     process = subprocess.Popen(
-        [sys.executable, "-c", DAEMON, "serving"], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE, text=True,
-    )  # fmt: skip
+        [sys.executable, "-c", DAEMON, "serving"],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    )
     try:
         assert process.stdout.readline() == "up\n"
         os.kill(process.pid, signal.SIGINT)

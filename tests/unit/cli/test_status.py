@@ -27,33 +27,54 @@ PROBLEM = f"{MARKUP}: start storage nodes that were stopped, for the sake of eve
 def status(*names: str, down: frozenset[int] = frozenset(), warning: str = "") -> Status:
     nodes = tuple(
         Node(
-            node_id=number, name=name, role=Role.STORAGE, host="storage.example.org", port=7101,
+            node_id=number,
+            name=name,
+            role=Role.STORAGE,
+            host="storage.example.org",
+            port=7101,
             domain=f"zone1/rack{number}/{number}",
             state=NodeState.DOWN if number in down else NodeState.IN,
         )
         for number, name in enumerate(names)
-    )  # fmt: skip
+    )
     store = StoreStat(free=1234 << 30, allocated=56 << 20, warnings=(warning,) if warning else ())
     return Status(
         map=ClusterMap(
-            epoch=1234, cluster_id=b"", name="office", site=1, shard_count=8, profile=Profile(4, 2),
-            key_version=1, nodes=nodes, groups=(), placement=(),
+            epoch=1234,
+            cluster_id=b"",
+            name="office",
+            site=1,
+            shard_count=8,
+            profile=Profile(4, 2),
+            key_version=1,
+            nodes=nodes,
+            groups=(),
+            placement=(),
         ),
         leader=1,
         nodes=tuple(
             NodeStatus(
-                node_id=n.node_id, name=n.name, role="storage", address=f"{n.host}:{n.port}",
-                state=n.state.value, seen_ms_ago=5,
+                node_id=n.node_id,
+                name=n.name,
+                role="storage",
+                address=f"{n.host}:{n.port}",
+                state=n.state.value,
+                seen_ms_ago=5,
                 heartbeat=Heartbeat(
                     node_id=1, epoch=1, started_ms=1, rss_anon=9 << 20, store=store
                 ),
             )
             for n in nodes
         ),
-        logical_bytes=1 << 40, inodes=3, inline_bytes=4, health="degraded", problems=(PROBLEM,),
+        logical_bytes=1 << 40,
+        inodes=3,
+        inline_bytes=4,
+        health="degraded",
+        problems=(PROBLEM,),
         workers=(WorkerStatus(name=MARKUP, node="m", state="idle", last_error=MARKUP),),
-        survives=1, meta_survives=0,
-    )  # fmt: skip
+        survives=1,
+        meta_survives=0,
+    )
 
 
 def printed(cluster: Status, width: int) -> list[str]:

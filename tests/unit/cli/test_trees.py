@@ -33,8 +33,10 @@ def test_differences_are_reported_and_the_roots_are_looked_up_once(
     monkeypatch.setattr(os, "scandir", scandir)
     before = sorted(Path("/proc/self/fd").iterdir())
     assert list(differences(tmp_path / "old", tmp_path / "new")) == [
-        Change("+", "/d0/other"), Change("M", "/d1/other"), Change("-", "/d2/same"),
-    ]  # fmt: skip
+        Change("+", "/d0/other"),
+        Change("M", "/d1/other"),
+        Change("-", "/d2/same"),
+    ]
     assert len(listed) == 8
     assert all(path.startswith("/proc/self/fd/") for path in listed)
     assert sorted(Path("/proc/self/fd").iterdir()) == before

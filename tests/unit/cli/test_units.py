@@ -28,12 +28,15 @@ def settings(role):
     return dict(line.split("=", 1) for line in lines if "=" in line and not line.startswith("#"))
 
 
-@pytest.mark.parametrize(("role", "longest_stop_s"), [
-    ("meta", stopping.SIGNAL_DELAY_S + stopping.FLUSH_TIMEOUT_S + process.BEFORE_STOP_S),
-    ("storage", stopping.SIGNAL_DELAY_S + stopping.FLUSH_TIMEOUT_S),
-    ("gateway", gateway_node.STOP_S + Limits().timeout_s),
-    ("mount", umount.DISCONNECT_S + umount.STALL_TIMEOUT_S),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("role", "longest_stop_s"),
+    [
+        ("meta", stopping.SIGNAL_DELAY_S + stopping.FLUSH_TIMEOUT_S + process.BEFORE_STOP_S),
+        ("storage", stopping.SIGNAL_DELAY_S + stopping.FLUSH_TIMEOUT_S),
+        ("gateway", gateway_node.STOP_S + Limits().timeout_s),
+        ("mount", umount.DISCONNECT_S + umount.STALL_TIMEOUT_S),
+    ],
+)
 def test_units_wait_for_readiness_never_give_up_and_allow_a_whole_stop(role, longest_stop_s):
     unit = settings(role)
     assert (unit["Type"], unit["StartLimitIntervalSec"]) == ("notify", "0")
@@ -50,13 +53,16 @@ def test_the_mount_unit_seals_its_directory_and_allows_a_whole_start_and_reload(
     assert int(unit["TimeoutStartSec"]) > longest_s
 
 
-@pytest.mark.parametrize(("error", "up_after_s", "ends_after_s"), [
-    (Unavailable("no node listens"), 15, 15),
-    (DeadlineExceeded("no leader"), 50, 50),
-    (Unavailable("no node listens"), 1000, 60),
-    (Unavailable("revoked", refused=True), 1000, 0),
-    (DeadlineExceeded("too old", outdated=True), 1000, 0),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("error", "up_after_s", "ends_after_s"),
+    [
+        (Unavailable("no node listens"), 15, 15),
+        (DeadlineExceeded("no leader"), 50, 50),
+        (Unavailable("no node listens"), 1000, 60),
+        (Unavailable("revoked", refused=True), 1000, 0),
+        (DeadlineExceeded("too old", outdated=True), 1000, 0),
+    ],
+)
 def test_a_mount_waits_for_a_late_cluster_unless_it_is_rejected(error, up_after_s, ends_after_s):
     async def probe():
         if trio.current_time() < up_after_s:
@@ -73,25 +79,31 @@ def test_a_mount_waits_for_a_late_cluster_unless_it_is_rejected(error, up_after_
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-@pytest.mark.parametrize(("group", "unit"), [
-    ("/system.slice/cfs-mount.service", "cfs-mount.service"),
-    ("/system.slice/srv-a\\x2db.mount", "srv-a\\x2db.mount"),
-    ("/user.slice/user-0.slice/session-4.scope", ""),
-    ("/user.slice/user-5.slice/user@5.service/app.slice/a.service", ""),
-    ("/", ""),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("group", "unit"),
+    [
+        ("/system.slice/cfs-mount.service", "cfs-mount.service"),
+        ("/system.slice/srv-a\\x2db.mount", "srv-a\\x2db.mount"),
+        ("/user.slice/user-0.slice/session-4.scope", ""),
+        ("/user.slice/user-5.slice/user@5.service/app.slice/a.service", ""),
+        ("/", ""),
+    ],
+)
 def test_the_unit_of_a_process_is_found(monkeypatch, group, unit):
     monkeypatch.setattr(units, "_control_groups", lambda _: {units.CGROUPS: group})
     assert units.unit_of(1) == unit
 
 
-@pytest.mark.parametrize(("daemon_unit", "own_unit", "main_pid", "steps"), [
-    ("cfs-mount.service", "", "-1", ["reload"]),
-    ("", "", "-1", ["reload"]),  # an earlier release has moved the main process out of the unit
-    ("cfs-mount.service", "cfs-mount.service", "-1", ["start"]),
-    ("data.mount", "", "5", ["enter", "start"]),
-    ("", "", "5", ["start"]),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("daemon_unit", "own_unit", "main_pid", "steps"),
+    [
+        ("cfs-mount.service", "", "-1", ["reload"]),
+        ("", "", "-1", ["reload"]),  # an earlier release has moved the main process out of the unit
+        ("cfs-mount.service", "cfs-mount.service", "-1", ["start"]),
+        ("data.mount", "", "5", ["enter", "start"]),
+        ("", "", "5", ["start"]),
+    ],
+)
 def test_the_successor_starts_in_the_unit(monkeypatch, daemon_unit, own_unit, main_pid, steps):
     old = Daemon(pid=-1, mountpoint="/m", directory=Path("/c"), arguments=["mount"])
     properties = {"MainPID": main_pid, "ExecReload": "{ argv[]=/bin/cfs remount /m ; }"}

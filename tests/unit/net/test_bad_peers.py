@@ -18,7 +18,7 @@ from networld import (
     statfs,
     tls_make,
     until,
-)  # fmt: skip
+)
 
 from cfs.core.api import meta
 from cfs.core.api.methods import BY_NAME

@@ -103,10 +103,22 @@ def test_messages_of_every_method(table: dict[int, object]) -> None:
 
 
 @seeded
-@given(damaged(pack(meta.Mutate(shard=0, session=1, first_seq=1, acked=1, ops=(
-    meta.Commit(ino=5, extents=(meta.Extent(offset=0, length=9),), size=9),
-    meta.Rename(parent=1, name=b"a", new_parent=2, new_name=b"b"),
-)))))  # fmt: skip
+@given(
+    damaged(
+        pack(
+            meta.Mutate(
+                shard=0,
+                session=1,
+                first_seq=1,
+                acked=1,
+                ops=(
+                    meta.Commit(ino=5, extents=(meta.Extent(offset=0, length=9),), size=9),
+                    meta.Rename(parent=1, name=b"a", new_parent=2, new_name=b"b"),
+                ),
+            )
+        )
+    )
+)
 def test_damaged_operations(data: bytes) -> None:
     _read(msgspec.msgpack.Decoder(meta.Mutate).decode, data, UNREADABLE)
 

@@ -10,21 +10,29 @@ from cfs.net.frame import HEADER_BYTES, Header, Kind, encode, parse_header
 
 GOLDEN = bytes.fromhex(
     "43465301"  # CFS, version 1
-    "02" "00" "001b"  # request, no flags, meta.statfs
+    "02"
+    "00"
+    "001b"  # request, no flags, meta.statfs
     "0000000000000007"  # id
-    "00000002" "00000005"  # lengths
+    "00000002"
+    "00000005"  # lengths
     "0000000000000009"  # epoch
     "000003e8"  # deadline
     "40e4fe09"  # crc32c of the above
     "9103"  # [3]
-)  # fmt: skip
+)
 
 
 def sample():
     return encode(
-        Kind.REQUEST, meta.StatFs(shard=3), method=27, request=7, payload_bytes=5, epoch=9,
+        Kind.REQUEST,
+        meta.StatFs(shard=3),
+        method=27,
+        request=7,
+        payload_bytes=5,
+        epoch=9,
         deadline_ms=1000,
-    )  # fmt: skip
+    )
 
 
 def test_golden_bytes():

@@ -14,8 +14,10 @@ from cfs.net.pool import Pool
 @pytest.mark.parametrize("seed", [1, 2])
 def test_every_payload_arrives_intact_under_backpressure(seed):
     chance = random.Random(seed)
-    sizes = [chance.choice((0, 10, 300, 5_000, 16_384, 40_000, 131_000, 300_000, 2_000_000))
-             for _ in range(300)]  # fmt: skip
+    sizes = [
+        chance.choice((0, 10, 300, 5_000, 16_384, 40_000, 131_000, 300_000, 2_000_000))
+        for _ in range(300)
+    ]
 
     async def round_trip(pool, n, size):
         payload = bytes([n % 251]) * size

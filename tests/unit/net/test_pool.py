@@ -315,9 +315,11 @@ def test_a_pool_that_is_ending_is_unavailable(turns: int) -> None:
 
     async def main() -> None:
         pool = Pool(
-            transport=memory_make()("client", "c1"), resolve=lambda _node: (HOST, 1),
-            epoch=lambda: 1, on_epoch=lambda _epoch: None,
-        )  # fmt: skip
+            transport=memory_make()("client", "c1"),
+            resolve=lambda _node: (HOST, 1),
+            epoch=lambda: 1,
+            on_epoch=lambda _epoch: None,
+        )
 
         async def post(node: int) -> None:
             for _ in range(turns):

@@ -25,9 +25,11 @@ def test_a_flaky_test_is_reported_and_still_fails_the_run(tmp_path, monkeypatch)
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("PYTEST_XDIST_WORKER", raising=False)
     for name, value in {
-        "CACHE_HIT": "true", "PYTHONPATH": str(TOP), "PYTEST_PLUGINS": "tools.ci.results",
+        "CACHE_HIT": "true",
+        "PYTHONPATH": str(TOP),
+        "PYTEST_PLUGINS": "tools.ci.results",
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
-    }.items():  # fmt: skip
+    }.items():
         monkeypatch.setenv(name, value)
     for directory in ("tests/unit", "dist"):
         Path(directory).mkdir(parents=True)

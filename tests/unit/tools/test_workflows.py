@@ -53,9 +53,13 @@ def make(tmp_path):
     (tmp_path / "gh").chmod(0o755)
     environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "RELEASE_KEY": "key"}
     return lambda target, **variables: subprocess.run(
-        ["make", "-sf", TOP / "tools/targets.mk", target], cwd=tmp_path,
-        env=environment | variables, capture_output=True, text=True, check=False,
-    )  # fmt: skip
+        ["make", "-sf", TOP / "tools/targets.mk", target],
+        cwd=tmp_path,
+        env=environment | variables,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
 
 
 @pytest.mark.parametrize("name", ["a.deb", "unlisted.deb", "SHA256SUMS", "SHA256SUMS.sig"])

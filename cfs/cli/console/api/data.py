@@ -96,9 +96,14 @@ async def list_backups(call: Call, _request: Input) -> Backups:
     status = await call.command(admin.BackupStatus())
     destinations = [
         Backup(
-            location=d.location, taken_ms=d.taken_ms, every_s=d.every_s, stale=d.stale,
-            running=d.running, failing=bool(d.error), error=call.private(d.error),
+            location=d.location,
+            taken_ms=d.taken_ms,
+            every_s=d.every_s,
+            stale=d.stale,
+            running=d.running,
+            failing=bool(d.error),
+            error=call.private(d.error),
         )
         for d in status.destinations
-    ]  # fmt: skip
+    ]
     return Backups(destinations=destinations, restoring=bool(status.restoring))

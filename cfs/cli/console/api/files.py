@@ -143,11 +143,14 @@ async def list_snapshots(call: Call, _request: Input) -> Snapshots:
     reply = await call.cluster.process.leader.call("root.snapshots", GetSnapshots())
     snapshots = [
         Snapshot(
-            name=s.name, path=s.path, created_ms=s.created_ms, schedule=s.schedule.split("/")[0],
+            name=s.name,
+            path=s.path,
+            created_ms=s.created_ms,
+            schedule=s.schedule.split("/")[0],
             local=is_local(s.epoch),
         )
         for s in sorted(reply.snapshots, key=lambda s: -s.created_ms)
-    ]  # fmt: skip
+    ]
     schedules = (await call.command(admin.ScheduleList())).schedules
     return Snapshots(snapshots=snapshots, schedules=schedules)
 
@@ -210,11 +213,16 @@ async def restore_from_snapshot(call: Call, request: Rollback) -> admin.JobId:
             raise NotFound(f"the directory of {request.path} no longer exists; restore that")
         job = await files.take_tree(
             CloneTree(
-                source=source.ino, parent=parent.ino, name=names[-1] if names else b"",
-                path=stored_path(request.path), restore=True, remove=not request.keep_new,
-                caller=None, started_by=f"{call.actor.user} ({call.actor.via})",
+                source=source.ino,
+                parent=parent.ino,
+                name=names[-1] if names else b"",
+                path=stored_path(request.path),
+                restore=True,
+                remove=not request.keep_new,
+                caller=None,
+                started_by=f"{call.actor.user} ({call.actor.via})",
             )
-        )  # fmt: skip
+        )
     return admin.JobId(id=job["id"])
 
 
@@ -231,13 +239,16 @@ async def list_trash(call: Call, request: TrashSearch) -> Trash:
     search = request.search.casefold()
     matches = [
         Deleted(
-            path=tree[0].path, type=_type(tree[0].mode), entries=len(tree),
+            path=tree[0].path,
+            type=_type(tree[0].mode),
+            entries=len(tree),
             size=sum(entry.size for entry in tree if not entry.is_directory),
-            removed_ms=tree[0].removed_ns // 1_000_000, partial=tree[0].path == trash.cut,
+            removed_ms=tree[0].removed_ns // 1_000_000,
+            partial=tree[0].path == trash.cut,
         )
         for tree in map(trash.tree, trash.tops.values())
         if any(search in entry.path.casefold() for entry in tree)
-    ]  # fmt: skip
+    ]
     newest = heapq.nlargest(ROWS_MAX, matches, key=lambda deleted: deleted.removed_ms)
     truncated = len(matches) > ROWS_MAX or not trash.complete
     return Trash(keep_s=keep_s, entries=newest, truncated=truncated)
@@ -307,6 +318,9 @@ def _type(mode: int) -> FileType:
 
 def _file(name: str, attr: Attr) -> File:
     return File(
-        name=name, type=_type(attr.mode), size=attr.size, uid=attr.uid,
+        name=name,
+        type=_type(attr.mode),
+        size=attr.size,
+        uid=attr.uid,
         modified_ms=attr.mtime_ns // 1_000_000,
-    )  # fmt: skip
+    )

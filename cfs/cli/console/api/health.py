@@ -18,18 +18,42 @@ from cfs.fs.root.cluster.health import kinds
 routes = Routes()
 _KINDS = {kind.name: kind for kind in kinds.KINDS}
 _UNKNOWN = kinds.Kind(
-    name="unknown", severity=kinds.WARNING, fact="the cluster reports a problem",
+    name="unknown",
+    severity=kinds.WARNING,
+    fact="the cluster reports a problem",
     action="run cfs status",
-)  # fmt: skip
-_WITHOUT_FILE_NAMES = frozenset({
-    kinds.SHARD_SILENT, kinds.QUORUM_LOST, kinds.GROUP_STUCK, kinds.WRITES_WAIT,
-    kinds.DATA_UNREADABLE, kinds.STORAGE_FULL, kinds.META_DISK_FULL, kinds.DATA_BARE,
-    kinds.DATA_THINNER, kinds.METADATA_BARE, kinds.CERTIFICATE_ENDING, kinds.NODE_DOWN,
-    kinds.NODE_OUT, kinds.NODE_UNHEARD, kinds.NODE_NOT_STARTED, kinds.NODE_UNREACHABLE,
-    kinds.CLOCK_WRONG, kinds.VERSIONS_DIFFER, kinds.REPLICA_LATE, kinds.DISK_MISSING,
-    kinds.DISK_CRITICAL, kinds.DISK_FILLING, kinds.FRAGMENTS_LOST, kinds.READS_REFUSED,
-    kinds.NODE_EMPTY, kinds.ADDRESS_UNSERVED, kinds.GATEWAY_DOWN,
-})  # fmt: skip
+)
+_WITHOUT_FILE_NAMES = frozenset(
+    {
+        kinds.SHARD_SILENT,
+        kinds.QUORUM_LOST,
+        kinds.GROUP_STUCK,
+        kinds.WRITES_WAIT,
+        kinds.DATA_UNREADABLE,
+        kinds.STORAGE_FULL,
+        kinds.META_DISK_FULL,
+        kinds.DATA_BARE,
+        kinds.DATA_THINNER,
+        kinds.METADATA_BARE,
+        kinds.CERTIFICATE_ENDING,
+        kinds.NODE_DOWN,
+        kinds.NODE_OUT,
+        kinds.NODE_UNHEARD,
+        kinds.NODE_NOT_STARTED,
+        kinds.NODE_UNREACHABLE,
+        kinds.CLOCK_WRONG,
+        kinds.VERSIONS_DIFFER,
+        kinds.REPLICA_LATE,
+        kinds.DISK_MISSING,
+        kinds.DISK_CRITICAL,
+        kinds.DISK_FILLING,
+        kinds.FRAGMENTS_LOST,
+        kinds.READS_REFUSED,
+        kinds.NODE_EMPTY,
+        kinds.ADDRESS_UNSERVED,
+        kinds.GATEWAY_DOWN,
+    }
+)
 """The problems whose messages a viewer sees. For all others it sees the general description."""
 
 
@@ -152,10 +176,14 @@ def _problem(call: Call, message: str, kind: kinds.Kind) -> Problem:
 
 def _node(status: root.NodeStatus, domain: str, leader: int) -> Node:
     node = Node(
-        name=status.name, role=status.role, state=status.state, domain=domain,
-        address=status.address, root_leader=status.node_id == leader,
+        name=status.name,
+        role=status.role,
+        state=status.state,
+        domain=domain,
+        address=status.address,
+        root_leader=status.node_id == leader,
         seen_ms_ago=status.seen_ms_ago,
-    )  # fmt: skip
+    )
     if (beat := status.heartbeat) is None:
         return node
     disks = tuple(
@@ -163,10 +191,14 @@ def _node(status: root.NodeStatus, domain: str, leader: int) -> Node:
         for disk in (beat.store.disks if beat.store else ())
     )
     return replace(
-        node, version=beat.version, memory=beat.rss_anon, disks=disks, replicas=len(beat.groups),
+        node,
+        version=beat.version,
+        memory=beat.rss_anon,
+        disks=disks,
+        replicas=len(beat.groups),
         leads=sum(group.role == "leader" for group in beat.groups),
         stored=beat.store.allocated if beat.store else beat.meta_state_bytes,
-    )  # fmt: skip
+    )
 
 
 def _worker(call: Call, worker: root.WorkerStatus) -> Worker:

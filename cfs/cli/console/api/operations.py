@@ -171,15 +171,24 @@ async def change_setting(call: Call, request: Setting) -> admin.Settings:
 def _job(call: Call, job: admin.Job) -> admin.Job:
     """Remove a job's parameters, which may hold secrets, and for a viewer all free text."""
     return replace(
-        job, spec=None, message=call.private(job.message), last_error=call.private(job.last_error),
+        job,
+        spec=None,
+        message=call.private(job.message),
+        last_error=call.private(job.last_error),
         result=job.result if call.may("operator") else {},
-    )  # fmt: skip
+    )
 
 
 def _site(call: Call, site: admin.SiteStatusReply) -> Site:
     roles = {"writes": "primary", "follows": "secondary", "aside": "diverged"}
     return Site(
-        name=site.name, role=roles.get(site.role, site.role), peer=site.peer, lag_ms=site.behind_ms,
-        recovery_point_ms=site.moment_ms, paused=site.paused, full=site.full, rate=site.rate,
+        name=site.name,
+        role=roles.get(site.role, site.role),
+        peer=site.peer,
+        lag_ms=site.behind_ms,
+        recovery_point_ms=site.moment_ms,
+        paused=site.paused,
+        full=site.full,
+        rate=site.rate,
         summary=call.private(site.summary),
-    )  # fmt: skip
+    )

@@ -103,7 +103,7 @@ class File:
         "version",
         "window",
         "written_ns",
-    )  # fmt: skip
+    )
 
     def __init__(self, inode: Inode) -> None:
         self.ino = inode.ino

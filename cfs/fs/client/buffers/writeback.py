@@ -137,9 +137,15 @@ class Writeback:
                 file.synced_epoch = epoch
 
     async def flush(
-        self, file: File, deadline: float, *, synced: bool = False, hold_tail: bool = False,
-        for_recall: bool = False, follow: PiggybackedSetAttr | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        file: File,
+        deadline: float,
+        *,
+        synced: bool = False,
+        hold_tail: bool = False,
+        for_recall: bool = False,
+        follow: PiggybackedSetAttr | None = None,
+    ) -> None:
         """Upload and commit all data written to a file before the call.
 
         With `hold_tail`, a partial last chunk may stay dirty.
@@ -182,9 +188,14 @@ class Writeback:
             raise
 
     async def flush_held(
-        self, file: File, deadline: float, *, synced: bool = False, hold_tail: bool = False,
+        self,
+        file: File,
+        deadline: float,
+        *,
+        synced: bool = False,
+        hold_tail: bool = False,
         follow: PiggybackedSetAttr | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Flush a file's dirty data; the caller holds the file's flush lock.
 
         Returns early if the WRITE lease is lost.
@@ -453,9 +464,11 @@ class Writeback:
             return shard.data.enqueue(_commit(file, self._inline(taken)))
 
         name = JournalId(
-            session=self._session.id, opened=shard.opened, ino=file.ino,
+            session=self._session.id,
+            opened=shard.opened,
+            ino=file.ino,
             data_version=file.base_version,
-        )  # fmt: skip
+        )
         journal = file.journal = Journal(name, at=shard.at, router=self._router, commit=commit)
         file.flush_lock.acquire_nowait()
         file.flush_lock.on_wanted = journal.close
@@ -562,9 +575,12 @@ class Writeback:
 def _commit(file: File, extents: list[Extent], size: int | None = None) -> meta.Commit:
     """Build a commit with the file's current times, which may have been set since the write."""
     return meta.Commit(
-        ino=file.ino, extents=tuple(extents), size=size, mtime_ns=file.mtime_ns,
+        ino=file.ino,
+        extents=tuple(extents),
+        size=size,
+        mtime_ns=file.mtime_ns,
         ctime_ns=file.written_ns,
-    )  # fmt: skip
+    )
 
 
 def _has_queued_changes(file: File) -> bool:

@@ -42,9 +42,14 @@ class Cache:
     """One client's cache of attributes and directory entries."""
 
     def __init__(
-        self, inodes: Inodes, session: Session, leases: Leases, fences: Fences, limits: Limits,
+        self,
+        inodes: Inodes,
+        session: Session,
+        leases: Leases,
+        fences: Fences,
+        limits: Limits,
         in_flight: InFlight,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.inodes = self._inodes = inodes
         inodes.shrink = self._shrink
         self._session = session

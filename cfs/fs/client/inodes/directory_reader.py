@@ -55,9 +55,15 @@ class DirectoryReader:
         with self._fences.request() as token:
             while True:
                 request = meta.ReadDir(
-                    shard=inode.shard, session=self._session.id, ino=ino, cookie=cookie,
-                    limit=PAGE_ENTRIES, lease=not large, ahead=ahead, plain=large,
-                )  # fmt: skip
+                    shard=inode.shard,
+                    session=self._session.id,
+                    ino=ino,
+                    cookie=cookie,
+                    limit=PAGE_ENTRIES,
+                    lease=not large,
+                    ahead=ahead,
+                    plain=large,
+                )
                 reply: meta.ReadDirReply = await self._session.read(
                     inode.shard, "meta.readdir", request, deadline=deadline
                 )

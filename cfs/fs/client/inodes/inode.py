@@ -48,11 +48,36 @@ class Inode:
     """The client's cached state for one inode."""
 
     __slots__ = (
-        "atime_ns", "attr", "backoff", "barred", "changing", "complete", "entries", "epoch", "file",
-        "folded", "ino", "lease_batch", "listing", "local_only", "locks", "modes", "newer",
-        "parent", "pending", "pins", "predictor", "prefetch", "recall", "shard", "strides",
-        "taking", "uses", "xattr_names", "xattrs",
-    )  # fmt: skip
+        "atime_ns",
+        "attr",
+        "backoff",
+        "barred",
+        "changing",
+        "complete",
+        "entries",
+        "epoch",
+        "file",
+        "folded",
+        "ino",
+        "lease_batch",
+        "listing",
+        "local_only",
+        "locks",
+        "modes",
+        "newer",
+        "parent",
+        "pending",
+        "pins",
+        "predictor",
+        "prefetch",
+        "recall",
+        "shard",
+        "strides",
+        "taking",
+        "uses",
+        "xattr_names",
+        "xattrs",
+    )
 
     def __init__(self, ino: int) -> None:
         self.ino = ino

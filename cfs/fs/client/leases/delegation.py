@@ -47,9 +47,16 @@ class Delegations:
     """Acquires and tracks the exclusive leases that allow operations to be applied locally."""
 
     def __init__(
-        self, *, session: Session, leases: Leases, fences: Fences, cache: Cache,
-        ownership: Ownership, limits: Limits, invalidate_kernel: Callable[[int], None],
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        session: Session,
+        leases: Leases,
+        fences: Fences,
+        cache: Cache,
+        ownership: Ownership,
+        limits: Limits,
+        invalidate_kernel: Callable[[int], None],
+    ) -> None:
         self.failed: dict[int, FsError] = {}
         """Errors for changes lost when the client's session expired, by directory.
 
@@ -68,9 +75,14 @@ class Delegations:
         self._retained: OrderedDict[int, None] = OrderedDict()
         self.reader = DirectoryReader(session, fences, cache, limits)
         self.entries = EntryLeases(
-            session=session, fences=fences, cache=cache, ownership=ownership, reader=self.reader,
-            owned=self.owned, keep=self.keep,
-        )  # fmt: skip
+            session=session,
+            fences=fences,
+            cache=cache,
+            ownership=ownership,
+            reader=self.reader,
+            owned=self.owned,
+            keep=self.keep,
+        )
         self._numbers: dict[int, tuple[int, int]] = {}
         self._reserving: dict[int, trio.Lock] = {}
 

@@ -43,10 +43,16 @@ class EntryLeases:
     """
 
     def __init__(
-        self, *, session: Session, fences: Fences, cache: Cache, ownership: Ownership,
+        self,
+        *,
+        session: Session,
+        fences: Fences,
+        cache: Cache,
+        ownership: Ownership,
         reader: DirectoryReader,
-        owned: Callable[[int], Inode | None], keep: Callable[[int], None],
-    ) -> None:  # fmt: skip
+        owned: Callable[[int], Inode | None],
+        keep: Callable[[int], None],
+    ) -> None:
         self._session = session
         self._cache = cache
         self._inodes = cache.inodes
@@ -189,9 +195,14 @@ class EntryLeases:
         """
         with self._fences.request() as token:
             request = meta.ReadDir(
-                shard=inode.shard, session=self._session.id, ino=inode.ino,
-                cookie=cookie_of(start), limit=PAGE_ENTRIES, lease=False, plain=True,
-            )  # fmt: skip
+                shard=inode.shard,
+                session=self._session.id,
+                ino=inode.ino,
+                cookie=cookie_of(start),
+                limit=PAGE_ENTRIES,
+                lease=False,
+                plain=True,
+            )
             reply: meta.ReadDirReply = await self._session.read(
                 inode.shard, "meta.readdir", request, deadline=deadline
             )

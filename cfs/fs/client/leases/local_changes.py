@@ -57,10 +57,21 @@ class LocalChanges:
     """The metadata operations that can complete without a round trip to the shard."""
 
     def __init__(
-        self, *, session: Session, leases: Leases, fences: Fences, cache: Cache,
-        ownership: Ownership, writeback: Writeback, queue: Queue, delegations: Delegations,
-        quotas: Quotas, clock: WallClock, xattr_names: XattrNames, unlinked: Unlinked,
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        session: Session,
+        leases: Leases,
+        fences: Fences,
+        cache: Cache,
+        ownership: Ownership,
+        writeback: Writeback,
+        queue: Queue,
+        delegations: Delegations,
+        quotas: Quotas,
+        clock: WallClock,
+        xattr_names: XattrNames,
+        unlinked: Unlinked,
+    ) -> None:
         self._session = session
         self._leases = leases
         self._fences = fences
@@ -121,10 +132,13 @@ class LocalChanges:
         attr = Attr(
             ino=ino,
             **change.initial_fields(
-                now, **change.inherit(directory, op), rdev=op.rdev, target=op.target,
+                now,
+                **change.inherit(directory, op),
+                rdev=op.rdev,
+                target=op.target,
                 parent=op.parent if is_directory else 0,
             ),
-        )  # fmt: skip
+        )
         created = self._inodes[ino]
         self._leases.created(created)
         created.attr = attr
@@ -236,9 +250,14 @@ class LocalChanges:
         return self._remove(lane, inode, entry, op, subdirectories=-1)
 
     def _remove(
-        self, lane: Lane, inode: Inode, entry: CachedEntry, op: meta.Unlink | meta.Rmdir, *,
+        self,
+        lane: Lane,
+        inode: Inode,
+        entry: CachedEntry,
+        op: meta.Unlink | meta.Rmdir,
+        *,
         subdirectories: int,
-    ) -> bool | None:  # fmt: skip
+    ) -> bool | None:
         target = self._removable(entry.ino, lane)
         if target is None:
             return None
@@ -301,9 +320,13 @@ class LocalChanges:
         replaced = None if entry is None else self._replaceable(source, entry, lane)
         if op.caller is not None and (entry is None or replaced is not None):
             access.may_rename(
-                op.caller, cached_attr(old), cached_attr(new), cached_attr(moved),
-                None if replaced is None else cached_attr(replaced), crosses=old is not new,
-            )  # fmt: skip
+                op.caller,
+                cached_attr(old),
+                cached_attr(new),
+                cached_attr(moved),
+                None if replaced is None else cached_attr(replaced),
+                crosses=old is not new,
+            )
         overwritten = entry.ino if entry is not None else 0
         if (overwritten and replaced is None) or not (
             self._queue_commit(source.ino) and self._may_drop(overwritten)

@@ -185,9 +185,13 @@ class LockTable:
                 await self._ownership.acquire(file, deadline)
             epoch = file.inode.epoch
             request = meta.GetLock(
-                shard=file.inode.shard, session=self._session.id, ino=ino, owner=0,
-                kind=int(LockKind.WRITE), others=True,
-            )  # fmt: skip
+                shard=file.inode.shard,
+                session=self._session.id,
+                ino=ino,
+                owner=0,
+                kind=int(LockKind.WRITE),
+                others=True,
+            )
             with self._fences.request() as token:
                 reply: meta.GetLockReply = await self._session.read(
                     file.inode.shard, "meta.getlock", request, deadline=deadline
@@ -242,9 +246,15 @@ def restoring(op: Lock, ranges: tuple[Range, ...]) -> Iterator[Lock]:
 
     def piece(start: int, end: int, kind: int, pid: int) -> Lock:
         return Lock(
-            ino=op.ino, owner=op.owner, kind=kind, start=start, end=end, pid=pid, flock=op.flock,
+            ino=op.ino,
+            owner=op.owner,
+            kind=kind,
+            start=start,
+            end=end,
+            pid=pid,
+            flock=op.flock,
             held=op.held,
-        )  # fmt: skip
+        )
 
     for r in ranges:
         low, high = max(r.start, op.start), min(r.end, op.end)

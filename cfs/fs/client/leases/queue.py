@@ -114,9 +114,12 @@ class Queue:
         if failure is not None:
             self.lost_count += 1
             LOG.error(
-                "operation_lost", operation=type(op).__name__, inos=about, what=describe(op),
+                "operation_lost",
+                operation=type(op).__name__,
+                inos=about,
+                what=describe(op),
                 error=str(failure),
-            )  # fmt: skip
+            )
         attrs = {} if waiting.result is None else {a.ino: a for a in waiting.result.attrs}
         if failure is None:
             for ino, attr in attrs.items():

@@ -98,9 +98,19 @@ class PendingOp:
     """A queued or in-flight metadata operation and, once it completes, its result."""
 
     __slots__ = (
-        "abandoned", "at", "chained", "done", "error", "inos", "on_reply", "op", "result", "size",
-        "unleased", "withdrawn",
-    )  # fmt: skip
+        "abandoned",
+        "at",
+        "chained",
+        "done",
+        "error",
+        "inos",
+        "on_reply",
+        "op",
+        "result",
+        "size",
+        "unleased",
+        "withdrawn",
+    )
 
     def __init__(
         self, op: Any, *, chained: bool = False, on_reply: Callable[[PendingOp], None] | None = None

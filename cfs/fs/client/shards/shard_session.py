@@ -13,9 +13,21 @@ class ShardSession:
     """The state of the client's session in one metadata shard."""
 
     __slots__ = (
-        "at", "data", "deferred_drops", "drops", "full", "limits", "loaded", "names", "opened",
-        "opening", "shard", "term_s", "trash", "trust_until",
-    )  # fmt: skip
+        "at",
+        "data",
+        "deferred_drops",
+        "drops",
+        "full",
+        "limits",
+        "loaded",
+        "names",
+        "opened",
+        "opening",
+        "shard",
+        "term_s",
+        "trash",
+        "trust_until",
+    )
 
     def __init__(self, shard: int, data: Lane, names: Lane) -> None:
         self.shard = shard

@@ -110,8 +110,12 @@ def call_own_mount(statement: str, path: str) -> bool:
     quiet = subprocess.DEVNULL
     result = subprocess.run(  # noqa: S603 this interpreter and a fixed statement
         [sys.executable, "-I", "-S", "-c", program, path],
-        stdin=quiet, stdout=quiet, stderr=quiet, check=False, start_new_session=True,
-    )  # fmt: skip
+        stdin=quiet,
+        stdout=quiet,
+        stderr=quiet,
+        check=False,
+        start_new_session=True,
+    )
     return result.returncode == 0
 
 
@@ -167,9 +171,13 @@ def detach(mountpoint: str, *, lazily: bool = False) -> None:
         return
     command = ["fusermount3", "-u", *(["-z"] if lazily else []), "--", mountpoint]
     result = subprocess.run(  # noqa: S603 a path
-        command, env={**os.environ, "LC_ALL": "C"}, check=False, capture_output=True, text=True,
+        command,
+        env={**os.environ, "LC_ALL": "C"},
+        check=False,
+        capture_output=True,
+        text=True,
         errors="replace",
-    )  # fmt: skip
+    )
     if result.returncode:
         stderr = result.stderr.strip()
         if stderr.endswith(_BUSY):

@@ -110,9 +110,12 @@ class Callers:
     """Resolves and caches the credentials of the processes that use a mount."""
 
     def __init__(
-        self, *, squash: bool = False, groups: Callable[[int], tuple[int, ...]] = groups_of,
+        self,
+        *,
+        squash: bool = False,
+        groups: Callable[[int], tuple[int, ...]] = groups_of,
         now: Callable[[], float] = time.monotonic,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.squash = squash
         self._groups = groups
         self._now = now

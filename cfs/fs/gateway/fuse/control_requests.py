@@ -104,10 +104,16 @@ async def _execute(
         return await _copy_from_trash(files, attr, directory, request.name, caller)
     return await files.take_tree(
         CloneTree(
-            source=source, parent=directory, name=request.name, path=request.path,
-            restore=request.restore, remove=request.remove, caller=caller, rate=request.rate,
+            source=source,
+            parent=directory,
+            name=request.name,
+            path=request.path,
+            restore=request.restore,
+            remove=request.remove,
+            caller=caller,
+            rate=request.rate,
         )
-    )  # fmt: skip
+    )
 
 
 async def _compare(

@@ -28,9 +28,18 @@ class Inodes:
     """The daemon's record of the kernel's inode cache, by inode number."""
 
     __slots__ = (
-        "_counts", "_kept", "_owners", "_readers", "_root", "ends", "on_forget", "reowned",
-        "sticky", "tainted", "writes_back",
-    )  # fmt: skip
+        "_counts",
+        "_kept",
+        "_owners",
+        "_readers",
+        "_root",
+        "ends",
+        "on_forget",
+        "reowned",
+        "sticky",
+        "tainted",
+        "writes_back",
+    )
 
     def __init__(self, root: int = 1) -> None:
         self._root = root

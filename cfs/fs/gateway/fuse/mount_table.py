@@ -52,10 +52,14 @@ def _parsed(table: bytes) -> Iterator[Mount]:
         fields, type_fields = head.split(b" "), tail.split(b" ")
         if len(fields) > 4 and len(type_fields) > 1:
             yield Mount(
-                number=int(fields[0]), parent=int(fields[1]), device=fields[2].decode(),
-                root=_path(fields[3]), point=_path(fields[4]),
-                kind=_path(type_fields[0]), source=_path(type_fields[1]),
-            )  # fmt: skip
+                number=int(fields[0]),
+                parent=int(fields[1]),
+                device=fields[2].decode(),
+                root=_path(fields[3]),
+                point=_path(fields[4]),
+                kind=_path(type_fields[0]),
+                source=_path(type_fields[1]),
+            )
 
 
 def _path(field: bytes) -> str:

@@ -124,9 +124,15 @@ class Permissions:
         return attr is not None and self._is_current(attr, mode)
 
     async def as_owner(
-        self, origin: Origin, ino: int, change: Callable[[Caller | None], Awaitable[_T]], *,
-        mode: int | None = None, uid: int | None = None, gid: int | None = None,
-    ) -> _T:  # fmt: skip
+        self,
+        origin: Origin,
+        ino: int,
+        change: Callable[[Caller | None], Awaitable[_T]],
+        *,
+        mode: int | None = None,
+        uid: int | None = None,
+        gid: int | None = None,
+    ) -> _T:
         """Make an inode change reserved for the owner, such as chmod, for a FUSE request's user.
 
         `change` receives the credentials that must be checked.
@@ -206,9 +212,14 @@ class Permissions:
         return names - trusted
 
     async def change_xattr(
-        self, origin: Origin, ino: int, name: bytes,
-        change: Callable[[Caller | None], Awaitable[None]], *, drops_group_id: bool | None = False,
-    ) -> None:  # fmt: skip
+        self,
+        origin: Origin,
+        ino: int,
+        name: bytes,
+        change: Callable[[Caller | None], Awaitable[None]],
+        *,
+        drops_group_id: bool | None = False,
+    ) -> None:
         """Change an extended attribute with the permissions of a FUSE request's user.
 
         `change` receives the credentials that must be checked.
@@ -226,7 +237,9 @@ class Permissions:
             ):
                 mode = stat.S_IMODE(attr.mode) & ~stat.S_ISGID
                 await self.as_owner(
-                    origin, ino, lambda by: self._files.setattr(ino, mode=mode, caller=by),
+                    origin,
+                    ino,
+                    lambda by: self._files.setattr(ino, mode=mode, caller=by),
                     mode=mode,
-                )  # fmt: skip
+                )
         await self.as_owner(origin, ino, change)

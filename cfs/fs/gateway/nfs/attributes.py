@@ -25,8 +25,10 @@ _READ, _LOOKUP, _MODIFY, _EXTEND, _DELETE, _EXECUTE = 1, 2, 4, 8, 16, 32
 _CHANGE = _MODIFY | _EXTEND | _DELETE
 _FILE_RIGHTS = (_READ, access.READ), (_MODIFY | _EXTEND, access.WRITE), (_EXECUTE, access.SEARCH)
 _DIRECTORY_RIGHTS = (
-    (_READ, access.READ), (_LOOKUP, access.SEARCH), (_CHANGE, access.WRITE | access.SEARCH),
-)  # fmt: skip
+    (_READ, access.READ),
+    (_LOOKUP, access.SEARCH),
+    (_CHANGE, access.WRITE | access.SEARCH),
+)
 _TRANSFER = TRANSFER_BYTES, TRANSFER_BYTES, 4096
 """The maximum, preferred and preferred-multiple I/O sizes in the NFS FSINFO reply."""
 _PROPERTIES = 0x1B

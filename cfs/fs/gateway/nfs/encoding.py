@@ -22,18 +22,43 @@ OK = FALSE
 NOT_SYNC, TOO_SMALL, BAD_TYPE = errno.ETIME, errno.EMSGSIZE, errno.EPROTOTYPE
 """The errno values that stand for NFS errors without a POSIX counterpart."""
 STATUS = {
-    errno.EPERM: 1, errno.ENOENT: 2, errno.EIO: 5, errno.ENXIO: 6, errno.EACCES: 13,
-    errno.EEXIST: 17, errno.EXDEV: 18, errno.ENODEV: 19, errno.ENOTDIR: 20, errno.EISDIR: 21,
-    errno.EINVAL: 22, errno.EFBIG: 27, errno.ENOSPC: 28, errno.EROFS: 30, errno.EMLINK: 31,
-    errno.ENAMETOOLONG: 63, errno.ENOTEMPTY: 66, errno.EDQUOT: 69, errno.ESTALE: 70,
-    errno.EBADF: 10_001, NOT_SYNC: 10_002, errno.EOPNOTSUPP: 10_004, TOO_SMALL: 10_005,
-    BAD_TYPE: 10_007, errno.EAGAIN: 10_008, errno.EBUSY: 13,
-}  # fmt: skip
+    errno.EPERM: 1,
+    errno.ENOENT: 2,
+    errno.EIO: 5,
+    errno.ENXIO: 6,
+    errno.EACCES: 13,
+    errno.EEXIST: 17,
+    errno.EXDEV: 18,
+    errno.ENODEV: 19,
+    errno.ENOTDIR: 20,
+    errno.EISDIR: 21,
+    errno.EINVAL: 22,
+    errno.EFBIG: 27,
+    errno.ENOSPC: 28,
+    errno.EROFS: 30,
+    errno.EMLINK: 31,
+    errno.ENAMETOOLONG: 63,
+    errno.ENOTEMPTY: 66,
+    errno.EDQUOT: 69,
+    errno.ESTALE: 70,
+    errno.EBADF: 10_001,
+    NOT_SYNC: 10_002,
+    errno.EOPNOTSUPP: 10_004,
+    TOO_SMALL: 10_005,
+    BAD_TYPE: 10_007,
+    errno.EAGAIN: 10_008,
+    errno.EBUSY: 13,
+}
 """The NFSv3 status code for each errno."""
 FILE_TYPES = {
-    stat.S_IFREG: 1, stat.S_IFDIR: 2, stat.S_IFBLK: 3, stat.S_IFCHR: 4, stat.S_IFLNK: 5,
-    stat.S_IFSOCK: 6, stat.S_IFIFO: 7,
-}  # fmt: skip
+    stat.S_IFREG: 1,
+    stat.S_IFDIR: 2,
+    stat.S_IFBLK: 3,
+    stat.S_IFCHR: 4,
+    stat.S_IFLNK: 5,
+    stat.S_IFSOCK: 6,
+    stat.S_IFIFO: 7,
+}
 _FATTR = struct.Struct(">5I2Q2I2Q6I")
 _WCC_ATTR = struct.Struct(">Q4I")
 _SECOND_NS = 10**9
@@ -93,10 +118,21 @@ def fattr(attr: Attr, fsid: int) -> bytes:
     if attr.ino >= SNAPSHOT_BIT and not slot_of(attr.ino):
         mtime_ns = ctime_ns = time.time_ns()  # or clients would cache `.snapshots` for ever
     return _FATTR.pack(
-        FILE_TYPES[attr.mode & 0o170000], attr.mode & 0o7777, attr.nlink, attr.uid, attr.gid,
-        attr.size, attr.allocated, os.major(attr.rdev), os.minor(attr.rdev), fsid, attr.ino,
-        *nfs_time(attr.atime_ns), *nfs_time(mtime_ns), *nfs_time(ctime_ns),
-    )  # fmt: skip
+        FILE_TYPES[attr.mode & 0o170000],
+        attr.mode & 0o7777,
+        attr.nlink,
+        attr.uid,
+        attr.gid,
+        attr.size,
+        attr.allocated,
+        os.major(attr.rdev),
+        os.minor(attr.rdev),
+        fsid,
+        attr.ino,
+        *nfs_time(attr.atime_ns),
+        *nfs_time(mtime_ns),
+        *nfs_time(ctime_ns),
+    )
 
 
 def post_op(attr: Attr | None, fsid: int) -> bytes:

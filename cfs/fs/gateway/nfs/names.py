@@ -171,18 +171,31 @@ class Names:
         return await self._make(call.fingerprint(), *arguments)
 
     async def _make(
-        self, request_id: bytes, parent: Target, name: bytes, kind: int, new: NewAttributes, *,
-        path: bytes = b"", rdev: int = 0,
-    ) -> bytes:  # fmt: skip
+        self,
+        request_id: bytes,
+        parent: Target,
+        name: bytes,
+        kind: int,
+        new: NewAttributes,
+        *,
+        path: bytes = b"",
+        rdev: int = 0,
+    ) -> bytes:
         files, caller = self._files, parent.caller
         private = 0o700 if kind == stat.S_IFDIR else 0o600
         created = await _once(
             files.create(
-                parent.attr.ino, name, kind | (private if new.mode is None else new.mode),
-                uid=caller.uid, gid=caller.gid, rdev=rdev, target=path, caller=caller,
+                parent.attr.ino,
+                name,
+                kind | (private if new.mode is None else new.mode),
+                uid=caller.uid,
+                gid=caller.gid,
+                rdev=rdev,
+                target=path,
+                caller=caller,
                 request_id=request_id,
             )
-        )  # fmt: skip
+        )
         attr = (
             created[0][0] if created else await files.lookup(parent.attr.ino, name, caller=caller)
         )

@@ -69,10 +69,14 @@ class Status(enum.IntEnum):
 
 
 _STATUS = {
-    errno.ENOLCK: Status.DENIED_NOLOCKS, errno.EDEADLK: Status.DEADLCK, errno.EROFS: Status.ROFS,
-    errno.ESTALE: Status.STALE_FH, errno.ENOENT: Status.STALE_FH, errno.EBADF: Status.STALE_FH,
+    errno.ENOLCK: Status.DENIED_NOLOCKS,
+    errno.EDEADLK: Status.DEADLCK,
+    errno.EROFS: Status.ROFS,
+    errno.ESTALE: Status.STALE_FH,
+    errno.ENOENT: Status.STALE_FH,
+    errno.EBADF: Status.STALE_FH,
     errno.EFBIG: Status.FBIG,
-}  # fmt: skip
+}
 
 
 class _Named(NamedTuple):
@@ -218,9 +222,14 @@ class LockManager:
         if start > OFFSET_MAX:
             raise FsError(errno.EFBIG)
         op = Lock(
-            ino=ino, host=host_id(call.origin.address, name), owner=pid, pid=pid, kind=int(kind),
-            start=start, end=min(start + length - 1, OFFSET_MAX) if length else OFFSET_MAX,
-        )  # fmt: skip
+            ino=ino,
+            host=host_id(call.origin.address, name),
+            owner=pid,
+            pid=pid,
+            kind=int(kind),
+            start=start,
+            end=min(start + length - 1, OFFSET_MAX) if length else OFFSET_MAX,
+        )
         return _Named(op, handle, bytes(rest[: len(rest) - len(arguments.rest())]))
 
     async def _check(self, call: Call, handle: bytes, *, changes: bool) -> None:

@@ -41,9 +41,14 @@ class NfsService:
     locks: nlm.LockManager
 
     def __init__(
-        self, files: Files, fetch: Callable[[], Awaitable[Exports]], *, host: str, port: int,
+        self,
+        files: Files,
+        fetch: Callable[[], Awaitable[Exports]],
+        *,
+        host: str,
+        port: int,
         portmapper: bool,
-    ) -> None:  # fmt: skip
+    ) -> None:
         assert not files.client.limits.delegate
         files.client.ownership.losses_are_final = False
         self.meter: RequestMeter[str] = RequestMeter()
@@ -86,10 +91,11 @@ class NfsService:
 
     def report(self) -> ServiceReport:
         return ServiceReport(
-            protocol="nfs", listen=listen_address(self._host, self._ports[0]),
+            protocol="nfs",
+            listen=listen_address(self._host, self._ports[0]),
             clients=tuple(sorted(filter(self._is_client, self.server.clients))),
             error=self.last_error,
-        )  # fmt: skip
+        )
 
     async def address_gained(self, address: str) -> None:
         self.server.resume(address)
@@ -149,10 +155,15 @@ class NfsService:
                 raise refused from None
             tasks.start_soon(
                 partial(
-                    run_periodically, registration.register, REGISTER_S, wait_first=True,
-                    failure_event="rpcbind_registration_failed", retry_s=1.0, worker=self,
+                    run_periodically,
+                    registration.register,
+                    REGISTER_S,
+                    wait_first=True,
+                    failure_event="rpcbind_registration_failed",
+                    retry_s=1.0,
+                    worker=self,
                 )
-            )  # fmt: skip
+            )
         else:
             self._ports.append(portmap.PORT)
 

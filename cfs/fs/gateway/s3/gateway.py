@@ -62,9 +62,16 @@ class Gateway:
     """Serves the S3 API through one file system client."""
 
     def __init__(
-        self, *, files: Files, access: AccessTable, clock: WallClock, threads: Threads,
-        entropy: Entropy, hosts: Hosts | None = None, proxies: TrustedProxies | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        files: Files,
+        access: AccessTable,
+        clock: WallClock,
+        threads: Threads,
+        entropy: Entropy,
+        hosts: Hosts | None = None,
+        proxies: TrustedProxies | None = None,
+    ) -> None:
         self._access = access
         self._hosts = hosts or Hosts()
         self._proxies = proxies or TrustedProxies()

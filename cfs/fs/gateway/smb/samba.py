@@ -91,13 +91,25 @@ class Samba:
         self._table = table
         await self._run("net", "setlocalsid", self._sid)  # users keep their SIDs at a failover
         command = [
-            sys.executable, "-I", "-S", watchdog.__file__, str(device), SMBD, "--foreground",
-            "--no-process-group", "--debug-stdout", f"--configfile={configuration.file}",
-        ]  # fmt: skip
+            sys.executable,
+            "-I",
+            "-S",
+            watchdog.__file__,
+            str(device),
+            SMBD,
+            "--foreground",
+            "--no-process-group",
+            "--debug-stdout",
+            f"--configfile={configuration.file}",
+        ]
         self._process = await trio.lowlevel.open_process(
-            command, stdin=subprocess.PIPE, env=configuration.environment(), cwd="/",
-            pass_fds=[device], start_new_session=True,
-        )  # fmt: skip
+            command,
+            stdin=subprocess.PIPE,
+            env=configuration.environment(),
+            cwd="/",
+            pass_fds=[device],
+            start_new_session=True,
+        )
         host = configuration.host or "127.0.0.1"
         with trio.move_on_after(START_S):
             while self.running:
@@ -164,9 +176,13 @@ class Samba:
         configuration = self._configuration
         with trio.move_on_after(TOOL_S):
             result = await trio.run_process(
-                [program, f"--configfile={configuration.file}", *arguments], check=False, cwd="/",
-                env=configuration.environment(), capture_stdout=True, capture_stderr=True,
-            )  # fmt: skip
+                [program, f"--configfile={configuration.file}", *arguments],
+                check=False,
+                cwd="/",
+                env=configuration.environment(),
+                capture_stdout=True,
+                capture_stderr=True,
+            )
             if result.returncode:
                 message = " ".join(result.stderr.decode(errors="replace").split())
                 raise SambaError(f"{program} exited with status {result.returncode}: {message}")

@@ -53,9 +53,13 @@ class SmbService:
     """Serves the cluster's SMB shares; a `cfs.fs.gateway.service.Service`."""
 
     def __init__(
-        self, *, files: Files, configuration: Configuration, cluster: ClusterMap,
+        self,
+        *,
+        files: Files,
+        configuration: Configuration,
+        cluster: ClusterMap,
         poll: Callable[[Poll], Awaitable[PollReply]],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Prepare the SMB service, which takes sole ownership of the given file system client.
 
         It closes `files` at the end.
@@ -139,9 +143,12 @@ class SmbService:
         self, mounted: Mountpoint, *, task_status: trio.TaskStatus[None]
     ) -> None:
         await serve_mount(
-            self._files, mounted.path, options=self._options, attached=mounted,
+            self._files,
+            mounted.path,
+            options=self._options,
+            attached=mounted,
             task_status=task_status,
-        )  # fmt: skip
+        )
         await trio.lowlevel.checkpoint()
         raise SambaError(f"{mounted.path} was unmounted under Samba; start the gateway again")
 
@@ -150,9 +157,14 @@ class SmbService:
     ) -> None:
         poll = partial(run_periodically, self._poll, POLL_S, failure_event="smb_poll_failed")
         supervise = partial(
-            run_periodically, partial(self._supervise, device), SUPERVISE_S, retry_s=RESTART_S,
-            failure_event="samba_failed", tolerate=(CfsError, OSError), worker=self,
-        )  # fmt: skip
+            run_periodically,
+            partial(self._supervise, device),
+            SUPERVISE_S,
+            retry_s=RESTART_S,
+            failure_event="samba_failed",
+            tolerate=(CfsError, OSError),
+            worker=self,
+        )
         try:
             await self._supervise(device)
             started()

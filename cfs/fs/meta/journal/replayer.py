@@ -193,7 +193,9 @@ class Replayer:
                 if self._group.config != config:
                     raise Unavailable(f"the voters of group {group} have changed")
                 _LOG.warning(
-                    "journals_wait_for_voters", group=group, action="start these metadata nodes",
+                    "journals_wait_for_voters",
+                    group=group,
+                    action="start these metadata nodes",
                     missing=[node for node in voters if node not in replies],
-                )  # fmt: skip
+                )
         return [record for reply in replies.values() for record in reply.records]

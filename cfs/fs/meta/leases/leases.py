@@ -43,8 +43,15 @@ class Session:
     """A metadata shard leader's in-memory state for one client session."""
 
     __slots__ = (
-        "doomed", "opened", "owner", "peer", "read", "reconnected", "renewed_at", "session",
-    )  # fmt: skip
+        "doomed",
+        "opened",
+        "owner",
+        "peer",
+        "read",
+        "reconnected",
+        "renewed_at",
+        "session",
+    )
 
     def __init__(self, session: int, peer: Peer, now: float) -> None:
         self.session = session

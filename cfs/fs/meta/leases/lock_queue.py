@@ -61,9 +61,21 @@ class Waiter:
     """A client's blocking request for a file lock, waiting in the queue."""
 
     __slots__ = (
-        "asking", "deadlocked", "end", "event", "flock", "ino", "kind", "leave_at", "owner",
-        "recalled", "session", "since", "start", "ticket",
-    )  # fmt: skip
+        "asking",
+        "deadlocked",
+        "end",
+        "event",
+        "flock",
+        "ino",
+        "kind",
+        "leave_at",
+        "owner",
+        "recalled",
+        "session",
+        "since",
+        "start",
+        "ticket",
+    )
 
     def __init__(self, request: LockWait, now: float) -> None:
         self.session = request.session
@@ -91,9 +103,14 @@ class Waiter:
     def requested_lock(self) -> LockHolder:
         """The file lock that this waiter requests."""
         return LockHolder(
-            session=self.session, owner=self.owner, start=self.start, end=self.end, kind=self.kind,
-            pid=0, flock=self.flock,
-        )  # fmt: skip
+            session=self.session,
+            owner=self.owner,
+            start=self.start,
+            end=self.end,
+            kind=self.kind,
+            pid=0,
+            flock=self.flock,
+        )
 
     def expired(self, now: float) -> bool:
         """Return whether the lock waiter's queue position has expired."""
@@ -183,9 +200,15 @@ class LockQueue:
         state, ino, session = self._group.state, request.ino, request.session
         if not request.others:
             conflicts = read.conflicting_locks(
-                state, ino, session, request.owner, request.start, request.end, request.kind,
+                state,
+                ino,
+                session,
+                request.owner,
+                request.start,
+                request.end,
+                request.kind,
                 flock=request.flock,
-            )  # fmt: skip
+            )
             return next(conflicts, None)
         now = trio.current_time()
         requested = (
@@ -317,9 +340,15 @@ class LockQueue:
 
     def _holders(self, waiter: Waiter) -> Iterator[LockHolder]:
         return read.conflicting_locks(
-            self._group.state, waiter.ino, waiter.session, waiter.owner, waiter.start, waiter.end,
-            waiter.kind, flock=waiter.flock,
-        )  # fmt: skip
+            self._group.state,
+            waiter.ino,
+            waiter.session,
+            waiter.owner,
+            waiter.start,
+            waiter.end,
+            waiter.kind,
+            flock=waiter.flock,
+        )
 
     def _is_held(self, waiter: Waiter) -> bool:
         return next(self._holders(waiter), None) is not None

@@ -297,9 +297,11 @@ class CatchUp:
 
     async def _abandon(self, group: Group, error: Exception) -> None:
         _LOG.warning(
-            "backlog_dropped", group=group.group, error=str(error),
+            "backlog_dropped",
+            group=group.group,
+            error=str(error),
             advice="lagging replicas need another snapshot: check this node's disk",
-        )  # fmt: skip
+        )
         self._retentions.pop(group, None)
         await self._close(group)
 

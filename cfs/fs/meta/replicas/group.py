@@ -60,9 +60,13 @@ class Group:
     """A replica of a Raft group. `state` is the applied state, consistent between awaits."""
 
     def __init__(
-        self, host: Host, machine: Machine, commands: StateMachine, state: GroupState,
+        self,
+        host: Host,
+        machine: Machine,
+        commands: StateMachine,
+        state: GroupState,
         journals: Mapping[int, JournalRecord],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.group = state.group
         self.state: GroupState = state
         self.machine = machine

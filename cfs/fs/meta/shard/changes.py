@@ -39,9 +39,12 @@ def page(state: GroupState, request: GetChanges) -> Changes:
         ([], None) if request.scan_from is None else _scan(state, request.scan_from)
     )
     return Changes(
-        scanned=tuple(scanned), changed=tuple(changed.items()), position=request.position + taken,
-        scan_from=scan_from, more=scan_from is not None or taken < len(keys),
-    )  # fmt: skip
+        scanned=tuple(scanned),
+        changed=tuple(changed.items()),
+        position=request.position + taken,
+        scan_from=scan_from,
+        more=scan_from is not None or taken < len(keys),
+    )
 
 
 def _scan(state: GroupState, start: bytes) -> tuple[list[tuple[bytes, bytes]], bytes | None]:

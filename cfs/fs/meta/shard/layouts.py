@@ -67,9 +67,13 @@ def _xattr(leader: ShardLeader, ino: int, name: bytes) -> bytes | None:
 
 
 def _granted(
-    leader: ShardLeader, session: Session | None, attr: meta.Attr, extents: tuple[meta.Extent, ...],
-    end: int, modes: int,
-) -> meta.LayoutReply:  # fmt: skip
+    leader: ShardLeader,
+    session: Session | None,
+    attr: meta.Attr,
+    extents: tuple[meta.Extent, ...],
+    end: int,
+    modes: int,
+) -> meta.LayoutReply:
     """Build the reply with a file's extent map, granting the requested leases if possible."""
     lease = leader.grant(session, attr.ino, modes)
     return meta.LayoutReply(

@@ -102,10 +102,15 @@ class ShardLeader:
     """Serves a metadata shard for one term of this node's leadership."""
 
     def __init__(
-        self, *, shard: int, group: Group, clock: WallClock, resolve: Resolve,
+        self,
+        *,
+        shard: int,
+        group: Group,
+        clock: WallClock,
+        resolve: Resolve,
         belongs: Belongs = lambda _session, _role, _name: True,
         level: Callable[[], int] = lambda: levels.OLDEST,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Set up the state for leading one metadata shard during one Raft term.
 
         `level` returns the cluster's feature level, as far as this node knows.
@@ -501,9 +506,12 @@ class ShardLeader:
         status = read.session(state, session)
         applied, opened = (status.applied, status.opened_hlc) if status else (0, 0)
         return meta.OpenSessionReply(
-            term_ms=TERM_MS, applied_seq=applied, lost=tuple(lost), opened=opened,
+            term_ms=TERM_MS,
+            applied_seq=applied,
+            lost=tuple(lost),
+            opened=opened,
             trash=is_enabled(state),
-        )  # fmt: skip
+        )
 
     def check_owner(self, session: int, peer: Any) -> None:
         """Raise Refused if a client session is known to belong to another member."""
@@ -520,8 +528,10 @@ class ShardLeader:
         owner = peer.role, peer.name
         count = sum(entry.owner == owner for entry in self.table.sessions.values())
         if count >= BOUNDS.sessions and peer.role != Role.META:
-            raise Refused(f"{peer.role} {peer.name} has {count} sessions open, the limit for one "
-            "member: stop some of its mounts and programs, or wait a minute")  # fmt: skip
+            raise Refused(
+                f"{peer.role} {peer.name} has {count} sessions open, the limit for one "
+                "member: stop some of its mounts and programs, or wait a minute"
+            )
 
     def renew(self, session: int, peer: Any, drop: Iterable[Held]) -> bool:
         """Renew a client session; return False if it is unknown or expiring. Raises Refused."""

@@ -64,9 +64,11 @@ def find(leader: ShardLeader, request: FindTrash) -> Any:
             inos = trash_index.find(state, request.owner, request.name_hash, request.after, limit)
         rows = [row for ino in inos if (row := entry_of(state, ino)) is not None]
         return FindTrashReply(
-            entries=_entries(state, rows), end=len(inos) < limit or not rows,
-            indexed=trash_index.is_complete(state), total=size(state),
-        )  # fmt: skip
+            entries=_entries(state, rows),
+            end=len(inos) < limit or not rows,
+            indexed=trash_index.is_complete(state),
+            total=size(state),
+        )
 
     return leader.serve_read(now)
 

@@ -101,9 +101,11 @@ def _walk(layer: Layer, start: bytes, end: bytes, *, reverse: bool) -> Iterator[
 
 
 def _over(
-    upper: Iterator[_Tagged], lower: Iterator[tuple[bytes, bytes]] | Iterator[_Tagged], *,
+    upper: Iterator[_Tagged],
+    lower: Iterator[tuple[bytes, bytes]] | Iterator[_Tagged],
+    *,
     reverse: bool,
-) -> Iterator[_Tagged]:  # fmt: skip
+) -> Iterator[_Tagged]:
     """Merge two sorted key-value iterators; for equal keys, the upper layer's value wins."""
     high = next(upper, None)
     low: _Tagged | None = next(lower, None)

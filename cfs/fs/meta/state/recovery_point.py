@@ -26,9 +26,13 @@ class Outgoing:
     """An outgoing stream of a recovery point's records; `next_piece` and `close` block."""
 
     def __init__(
-        self, store: ViewableStore, group: int, before: Changes, keys: Iterable[bytes] | None,
+        self,
+        store: ViewableStore,
+        group: int,
+        before: Changes,
+        keys: Iterable[bytes] | None,
         after: bytes = b"",
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Open an LMDB read transaction from which to export metadata to the peer site.
 
         `keys` lists the keys to send, in order; None sends all. A key `after` continues an

@@ -101,9 +101,12 @@ async def _plan_mkdir(space: Namespace, op: meta.Create, home: int) -> Plan:
     result.add_in(home, MakeInode(parent=op.parent, **change.inherit(parent, op)))
     # The coordinator fills in the inode number after the prepare.
     attach = Attach(
-        parent=op.parent, name=op.name, ino=0, kind=stat.S_IFDIR,
+        parent=op.parent,
+        name=op.name,
+        ino=0,
+        kind=stat.S_IFDIR,
         heritage=change.heritage(parent),
-    )  # fmt: skip
+    )
     result.add(op.parent, attach)
     return result
 
@@ -116,10 +119,14 @@ async def _check_removal(space: Namespace, op: meta.Unlink | meta.Rmdir, ino: in
 async def _check_move(space: Namespace, op: meta.Rename, moved: int, replaced: int) -> None:
     if op.caller is not None:
         access.may_rename(
-            op.caller, await space.attr(op.parent), await space.attr(op.new_parent),
-            await space.attr(moved), await space.attr(replaced) if replaced else None,
-            crosses=op.parent != op.new_parent, exchange=bool(op.flags & EXCHANGE),
-        )  # fmt: skip
+            op.caller,
+            await space.attr(op.parent),
+            await space.attr(op.new_parent),
+            await space.attr(moved),
+            await space.attr(replaced) if replaced else None,
+            crosses=op.parent != op.new_parent,
+            exchange=bool(op.flags & EXCHANGE),
+        )
 
 
 async def _trees(space: Namespace, op: meta.Rename, moved: int) -> tuple[int, int]:

@@ -91,9 +91,14 @@ class ApiTokenCommands:
             token_id = self._entropy.random_bytes(8).hex()
             secret = self._new_secret(token_id)
             token = StoredToken(
-                token_id=token_id, name=request.name, role=request.role, digest=_digest(secret),
-                created_ms=now_ms, expires_ms=now_ms + request.valid_s * 1000, link=request.link,
-            )  # fmt: skip
+                token_id=token_id,
+                name=request.name,
+                role=request.role,
+                digest=_digest(secret),
+                created_ms=now_ms,
+                expires_ms=now_ms + request.valid_s * 1000,
+                link=request.link,
+            )
             await self._store(tokens, token)
         return admin.ApiSecret(token=self._row(token), secret=secret)
 
@@ -139,10 +144,14 @@ class ApiTokenCommands:
 
     def _row(self, token: StoredToken) -> admin.ApiToken:
         return admin.ApiToken(
-            token_id=token.token_id, name=token.name, role=token.role, link=token.link,
-            created_ms=token.created_ms, expires_ms=token.expires_ms,
+            token_id=token.token_id,
+            name=token.name,
+            role=token.role,
+            link=token.link,
+            created_ms=token.created_ms,
+            expires_ms=token.expires_ms,
             state=token.state(self._replica.now_ms()),
-        )  # fmt: skip
+        )
 
     def _read(self) -> list[StoredToken]:
         return read_tokens(self._vault, self._replica.state)

@@ -40,9 +40,10 @@ ADDRESSES_MAX = 64
 GATEWAYS_MAX = 256
 DOMAINS_MAX = 256
 _FORMAT = Format(
-    "the list of gateways and service addresses", "service addresses are not served",
+    "the list of gateways and service addresses",
+    "service addresses are not served",
     levels=(GATEWAYS_LEVEL,),
-)  # fmt: skip
+)
 
 
 class Registry(msgspec.Struct, frozen=True, array_like=True):
@@ -81,9 +82,12 @@ class Gateways:
                 return GatewayStatus(name=name, state=state)
             last = leases.gateways[name].heartbeat
             return GatewayStatus(
-                name=name, state="up", version=last.version, services=last.services,
+                name=name,
+                state="up",
+                version=last.version,
+                services=last.services,
                 error=last.error,
-            )  # fmt: skip
+            )
 
         return tuple(map(gateway, registry.names)), tuple(
             AddressStatus(address=a, gateway=leases.server_of(now, a)) for a in registry.addresses

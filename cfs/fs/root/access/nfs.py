@@ -61,11 +61,15 @@ class NfsCommands:
             raise Refused(f"{path} is not a directory: export the directory that contains it")
         added = tuple(
             Export(
-                path=path, ino=ino, network=network, read_only=request.read_only,
-                squash=request.squash, insecure_ports=request.insecure_ports,
+                path=path,
+                ino=ino,
+                network=network,
+                read_only=request.read_only,
+                squash=request.squash,
+                insecure_ports=request.insecure_ports,
             )
             for network in networks
-        )  # fmt: skip
+        )
         async with self._vault.changing:
             table = read_exports(self._vault, await self._replica.read())
             if any(e.path == path and e.ino != ino for e in table.exports):

@@ -78,9 +78,12 @@ class SmbCommands:
 
     async def _add_user(self, request: admin.SmbUserAdd, _by: str) -> admin.SmbChange:
         user = smb.User(
-            name=request.name, uid=request.uid, gid=request.gid, groups=request.groups,
+            name=request.name,
+            uid=request.uid,
+            gid=request.gid,
+            groups=request.groups,
             nt_hash=request.secret,
-        )  # fmt: skip
+        )
         return await self._change(lambda table: with_user(table, user))
 
     async def _remove_user(self, request: admin.SmbUserRemove, _by: str) -> admin.Done:

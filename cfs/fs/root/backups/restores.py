@@ -45,9 +45,15 @@ class Restores:
     """Begins, tracks and finishes the restore of a whole file system."""
 
     def __init__(
-        self, *, replica: RootReplica, vault: Vault, catalog: Catalog, shards: AllShards,
-        limits: Quotas, jobs: Jobs,
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        replica: RootReplica,
+        vault: Vault,
+        catalog: Catalog,
+        shards: AllShards,
+        limits: Quotas,
+        jobs: Jobs,
+    ) -> None:
         self._replica = replica
         self._vault = vault
         self._catalog = catalog

@@ -50,9 +50,16 @@ class BackupScheduler:
     """Stores backup schedules and carries them out."""
 
     def __init__(
-        self, *, replica: RootReplica, catalog: Catalog, service: BackupService, jobs: Jobs,
-        shards: Shards, view: ClusterView, calls: Calls,
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        replica: RootReplica,
+        catalog: Catalog,
+        service: BackupService,
+        jobs: Jobs,
+        shards: Shards,
+        view: ClusterView,
+        calls: Calls,
+    ) -> None:
         self._replica = replica
         self._catalog = catalog
         self._service = service
@@ -166,13 +173,20 @@ def _parse(request: admin.BackupSchedule) -> Schedule:
     if not Path(request.location).is_absolute():
         parse_url(request.location)
         account = Account(
-            endpoint=request.endpoint, region=request.region, key_id=request.key_id,
-            secret=request.secret, token=request.token, ca_certificate=request.ca_certificate,
-        )  # fmt: skip
+            endpoint=request.endpoint,
+            region=request.region,
+            key_id=request.key_id,
+            secret=request.secret,
+            token=request.token,
+            ca_certificate=request.ca_certificate,
+        )
     return Schedule(
-        every_s=request.every_s, keep=request.keep, full_every_s=request.full_every_s,
-        rate=request.rate, account=account,
-    )  # fmt: skip
+        every_s=request.every_s,
+        keep=request.keep,
+        full_every_s=request.full_every_s,
+        rate=request.rate,
+        account=account,
+    )
 
 
 async def _open(target: api.Target, schedule: Schedule) -> Objects:

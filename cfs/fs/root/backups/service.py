@@ -41,9 +41,14 @@ class BackupService:
     """Handles the RPC methods of backups and restores on the root leader."""
 
     def __init__(
-        self, *, replica: RootReplica, vault: Vault, catalog: Catalog, worker: Snapshots,
+        self,
+        *,
+        replica: RootReplica,
+        vault: Vault,
+        catalog: Catalog,
+        worker: Snapshots,
         restores: Restores,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._replica = replica
         self._vault = vault
         self._catalog = catalog
@@ -139,15 +144,20 @@ class BackupService:
         contents, master = self._catalog.read(), fingerprint(self._vault.master_key)
         rows = tuple(
             admin.BackupDestination(
-                location=d.target.location, endpoint=d.target.endpoint, number=d.number,
-                taken_ms=d.taken_ms, max_age_s=d.max_age_s, error=d.error,
-                stale=d.is_stale(self._replica.now_ms()), running=self.is_running(d.target),
+                location=d.target.location,
+                endpoint=d.target.endpoint,
+                number=d.number,
+                taken_ms=d.taken_ms,
+                max_age_s=d.max_age_s,
+                error=d.error,
+                stale=d.is_stale(self._replica.now_ms()),
+                running=self.is_running(d.target),
                 every_s=d.schedule.every_s if d.schedule else 0,
                 keep=d.schedule.keep if d.schedule else {},
                 needs_old_key={key: span for key, span in d.masters.items() if key != master},
             )
             for d in contents.destinations
-        )  # fmt: skip
+        )
         return admin.BackupDestinations(destinations=rows, restoring=contents.restoring)
 
     async def _forget(self, request: admin.BackupForget, _by: str) -> admin.Done:

@@ -73,9 +73,12 @@ class AuditLog:
         if admin.BY_NAME[name].request is admin.AuditNote:
             name, arguments = str(arguments.get("action")), arguments.get("arguments", {})
         action = Action(
-            name=name, outcome=audit.STARTED, identity=context.peer.name,
-            actor=message.actor or audit.Actor(), arguments=audit.describe(arguments),
-        )  # fmt: skip
+            name=name,
+            outcome=audit.STARTED,
+            identity=context.peer.name,
+            actor=message.actor or audit.Actor(),
+            arguments=audit.describe(arguments),
+        )
         return replace(action, request=await self._append(action))
 
     async def _end(self, action: Action) -> None:
@@ -108,8 +111,10 @@ class AuditLog:
         after = head.last - limit if request.after is None else min(request.after, head.last)
         return admin.AuditPage(
             entries=read_entries(self._replica.state, max(after, 0), limit),
-            first=head.first, last=head.last, digest=head.digest.hex(),
-        )  # fmt: skip
+            first=head.first,
+            last=head.last,
+            digest=head.digest.hex(),
+        )
 
     async def _note(self, _request: admin.AuditNote, _by: str) -> admin.Done:
         return admin.Done()

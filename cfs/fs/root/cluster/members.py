@@ -59,10 +59,15 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def next_step(
-    *, me: int, config: Config, wanted: ShardPlacement, caught_up: frozenset[int],
-    up: frozenset[int], avoid: frozenset[int] = frozenset(),
+    *,
+    me: int,
+    config: Config,
+    wanted: ShardPlacement,
+    caught_up: frozenset[int],
+    up: frozenset[int],
+    avoid: frozenset[int] = frozenset(),
     parents: Mapping[int, int] = MappingProxyType({}),
-) -> Step | None:  # fmt: skip
+) -> Step | None:
     """Return the next membership change or leadership transfer for a Raft group led here.
 
     Returns None if there is nothing to do now.
@@ -213,9 +218,14 @@ class Members:
             # A preferred voter with a full disk would only hand the group back.
             full = self._host.disk_space.full_peers.intersection(wanted.voters[:1])
             step = next_step(
-                me=self._me, config=group.config, wanted=wanted, caught_up=caught_up, up=up - full,
-                avoid=self._view.avoid_leaders, parents=parents,
-            )  # fmt: skip
+                me=self._me,
+                config=group.config,
+                wanted=wanted,
+                caught_up=caught_up,
+                up=up - full,
+                avoid=self._view.avoid_leaders,
+                parents=parents,
+            )
             if step is None:
                 continue
             if len(self._busy) + len(due) >= CHANGES_AT_ONCE:
@@ -238,8 +248,9 @@ class Members:
                     _LOG.info("leadership_transfer", group=number, to=step.transfer)
                     await group.transfer(step.transfer)
                 else:
-                    _LOG.info("members_change", group=number, voters=step.voters,
-                              learners=step.learners)  # fmt: skip
+                    _LOG.info(
+                        "members_change", group=number, voters=step.voters, learners=step.learners
+                    )
                     await group.change_config(step.voters, step.learners)
             self._worker.last_error = ""
         except CfsError as error:

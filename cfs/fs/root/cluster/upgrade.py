@@ -54,9 +54,13 @@ def upgrade_status(level: int, nodes: Iterable[NodeStatus]) -> UpgradeProgress:
             behind.append(node.name)
         mounts |= dict.fromkeys(beat.older_mounts)
     return UpgradeProgress(
-        level=level, newest=newest, older=tuple(older), away=tuple(offline), mounts=tuple(mounts),
+        level=level,
+        newest=newest,
+        older=tuple(older),
+        away=tuple(offline),
+        mounts=tuple(mounts),
         behind=tuple(behind),
-    )  # fmt: skip
+    )
 
 
 def unfinished_steps(status: UpgradeProgress, *, age_ms: int) -> tuple[Problem, ...]:

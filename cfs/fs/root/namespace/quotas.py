@@ -54,9 +54,15 @@ class Quotas:
     """Divides quota limits into per-shard caps and monitors soft limits."""
 
     def __init__(
-        self, *, replica: RootReplica, view: ClusterView, shards: Shards, clock: WallClock,
-        while_frozen: WhileFrozen, worker: Worker,
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        replica: RootReplica,
+        view: ClusterView,
+        shards: Shards,
+        clock: WallClock,
+        while_frozen: WhileFrozen,
+        worker: Worker,
+    ) -> None:
         self._replica = replica
         self._view = view
         self._shards = shards
@@ -213,9 +219,14 @@ class Quotas:
         return self._view.map.shard_count
 
     async def _set(
-        self, domain: Domain, caps: Sequence[Cap], *, version: int = 0, epoch: int = 0,
+        self,
+        domain: Domain,
+        caps: Sequence[Cap],
+        *,
+        version: int = 0,
+        epoch: int = 0,
         known: Sequence[CappedRow] = (),
-    ) -> Sequence[CappedRow]:  # fmt: skip
+    ) -> Sequence[CappedRow]:
         """Set every shard's share of one quota; return each shard's resulting usage and limits.
 
         Shards whose `known` caps are already correct are skipped.
@@ -284,9 +295,12 @@ def add_up(usage: dict[Domain, tuple[int, int, int]], rows: Sequence[totals.Usag
 
 
 def _caps(
-    domain: Domain, limits: tuple[int, int], rows: Sequence[CappedRow], shard: int = -1,
+    domain: Domain,
+    limits: tuple[int, int],
+    rows: Sequence[CappedRow],
+    shard: int = -1,
     want: QuotaNeed | None = None,
-) -> list[Cap]:  # fmt: skip
+) -> list[Cap]:
     need = (0, 0) if want is None else (want.bytes, want.inodes)
     by_bytes = quotas.share(limits[0], [r.bytes + r.held for r in rows], shard, need[0])
     by_inodes = quotas.share(limits[1], [r.inodes + r.promised for r in rows], shard, need[1])

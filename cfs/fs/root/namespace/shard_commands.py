@@ -25,9 +25,14 @@ class ShardCommands:
     """Handles `cfs admin shards` on the root leader."""
 
     def __init__(
-        self, *, replica: RootReplica, view: ClusterView, shards: Shards, jobs: Jobs,
+        self,
+        *,
+        replica: RootReplica,
+        view: ClusterView,
+        shards: Shards,
+        jobs: Jobs,
         nodes: Callable[[], Iterable[NodeStatus]],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._replica = replica
         self._view = view
         self._shards = shards

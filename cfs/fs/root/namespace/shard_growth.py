@@ -81,9 +81,13 @@ class ShardGrowth:
         self.busy = False
         """Whether garbage collection must wait."""
         self.kind = JobKind(
-            name=KIND, run=self._run, unit="shards", key=lambda _spec: KIND, check=self._check,
+            name=KIND,
+            run=self._run,
+            unit="shards",
+            key=lambda _spec: KIND,
+            check=self._check,
             check_control=_check_control,
-        )  # fmt: skip
+        )
 
     async def start(self, count: int) -> None:
         """Start growing to the other site's number of shards, unless a job exists already."""

@@ -102,8 +102,10 @@ class TreeJobs:
                 JobKind(name=name, run=self.run, unit="entries", rate=RATE, key=_key, check=_check)
             )
         self.handlers: Mapping[str, Handler] = {
-            "root.take": self._take, "root.job": self._job, "root.job_control": self._control,
-        }  # fmt: skip
+            "root.take": self._take,
+            "root.job": self._job,
+            "root.job_control": self._control,
+        }
 
     def begin(self, nursery: trio.Nursery) -> None:
         """Set the nursery for internal clients, which must outlive a cancelled job."""
@@ -148,11 +150,16 @@ class TreeJobs:
                     await quotas.restore(former, directory, anywhere=caller is None)
 
             copy = TreeCopy(
-                files, restore=spec.restore, remove=spec.remove, caller=caller,
-                mark=b"%d-%d" % (job.number, files.client.session.id), pace=context.pace,
+                files,
+                restore=spec.restore,
+                remove=spec.remove,
+                caller=caller,
+                mark=b"%d-%d" % (job.number, files.client.session.id),
+                pace=context.pace,
                 working=lambda number: number != job.number and self._is_active(number),
-                never_in_place=files.beside_exclusive, restore_quota=restore_quota,
-            )  # fmt: skip
+                never_in_place=files.beside_exclusive,
+                restore_quota=restore_quota,
+            )
 
             async def count_entries() -> None:
                 context.total = await count(files, spec.source, caller)
@@ -175,9 +182,12 @@ class TreeJobs:
         done = copy.cursor.done
         context.total = context.done
         return {
-            "files": done.files, "bytes": done.size, "directories": done.directories,
-            "removed": done.removed, "unchanged": done.unchanged,
-        }  # fmt: skip
+            "files": done.files,
+            "bytes": done.size,
+            "directories": done.directories,
+            "removed": done.removed,
+            "unchanged": done.unchanged,
+        }
 
     @staticmethod
     async def _checkpoint(files: Files, copy: TreeCopy, context: JobContext) -> None:
@@ -203,9 +213,12 @@ class TreeJobs:
             raise Unavailable("the connection of the job to its own cluster was lost")
 
     async def _run_client(
-        self, finished: trio.Event, lost: trio.CancelScope,
-        *, task_status: trio.TaskStatus[Files | CfsError],
-    ) -> None:  # fmt: skip
+        self,
+        finished: trio.Event,
+        lost: trio.CancelScope,
+        *,
+        task_status: trio.TaskStatus[Files | CfsError],
+    ) -> None:
         started = False
         try:
             async with open_tasks() as nursery:
@@ -231,10 +244,14 @@ class TreeJobs:
         self._replica.require()
         caller = request.caller
         spec = TreeSpec(
-            source=request.source, parent=request.parent, name=request.name, path=request.path,
-            restore=request.restore, remove=request.remove,
+            source=request.source,
+            parent=request.parent,
+            name=request.name,
+            path=request.path,
+            restore=request.restore,
+            remove=request.remove,
             caller=(caller.uid, caller.gid, caller.groups) if caller is not None else None,
-        )  # fmt: skip
+        )
         for job in self._jobs.active(_kind(spec)):
             if _spec(job.spec) == spec:  # a retry after a lost reply, or a request to reattach
                 return root.AdminReply(value={"id": job.number})

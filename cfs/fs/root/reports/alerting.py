@@ -35,9 +35,11 @@ RESOLVE_S = 30.0
 DETAILS_MAX = 10
 
 NO_LEADER = Kind(
-    name="no_leader", severity=Severity.CRITICAL, fact="the cluster has no root leader",
+    name="no_leader",
+    severity=Severity.CRITICAL,
+    fact="the cluster has no root leader",
     action="start the metadata nodes, and check the network between them",
-)  # fmt: skip
+)
 TEST = Kind(
     name="test", severity=Severity.INFO, fact="this is a test of the webhook", action="ignore it"
 )
@@ -56,10 +58,15 @@ class Alerter:
     """Runs on every metadata node, and handles the webhook commands on the leader."""
 
     def __init__(
-        self, *, node: str, replica: RootReplica, settings: Stored[Settings],
-        notified: Stored[Notified], problems: Callable[[], Awaitable[Sequence[Problem]]],
+        self,
+        *,
+        node: str,
+        replica: RootReplica,
+        settings: Stored[Settings],
+        notified: Stored[Notified],
+        problems: Callable[[], Awaitable[Sequence[Problem]]],
         undecided: Callable[[], Collection[Kind]],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Create the alerter; `undecided` lists the kinds that this leader has yet to check."""
         self.last_error = ""
         self._node = node
@@ -73,9 +80,10 @@ class Alerter:
         self._leader_seen_at = 0.0
         self._no_leader: Alert | None = None
         self.table: Table = {
-            admin.WebhookSet: self._set, admin.WebhookShow: self._show,
+            admin.WebhookSet: self._set,
+            admin.WebhookShow: self._show,
             admin.WebhookTest: self._test,
-        }  # fmt: skip
+        }
 
     async def run(self) -> None:
         """Send alerts until cancelled."""
@@ -166,9 +174,10 @@ class Alerter:
         settings, sent = self._settings.get(), self._notified.get()
         return WebhookState(
             origin=settings.webhook_url and webhook.origin(settings.webhook_url),
-            severity=settings.webhook_severity, error=self.last_error,
+            severity=settings.webhook_severity,
+            error=self.last_error,
             firing=tuple(kind.alert for kind in kinds.KINDS if kind.name in sent.started_ms),
-        )  # fmt: skip
+        )
 
     async def _test(self, _request: admin.WebhookTest, by: str) -> WebhookState:
         url = self._settings.get().webhook_url
@@ -186,20 +195,28 @@ def payload(cluster: str, alerts: Sequence[Alert], now_ms: int) -> bytes:
         lines.append(
             f"{cluster}: {kind.alert} ({kind.severity if firing else 'resolved'}): {summary}"
         )
-        entries.append({
-            "status": "firing" if firing else "resolved",
-            "labels": {"alertname": kind.alert, "severity": kind.severity, "cluster": cluster},
-            "annotations": {"summary": summary, "description": kind.action},
-            "startsAt": _time(started_ms),
-            "endsAt": "0001-01-01T00:00:00Z" if firing else _time(now_ms),
-        })  # fmt: skip
-    return msgspec.json.encode({
-        "version": "4", "receiver": "cfs", "groupKey": cluster,
-        "commonLabels": {"cluster": cluster},
-        "status": "firing" if any(alert.firing for alert in alerts) else "resolved",
-        "alerts": entries,
-        "text": html.escape("\n".join(lines), quote=False),  # <...> is a link or mention in Slack
-    })  # fmt: skip
+        entries.append(
+            {
+                "status": "firing" if firing else "resolved",
+                "labels": {"alertname": kind.alert, "severity": kind.severity, "cluster": cluster},
+                "annotations": {"summary": summary, "description": kind.action},
+                "startsAt": _time(started_ms),
+                "endsAt": "0001-01-01T00:00:00Z" if firing else _time(now_ms),
+            }
+        )
+    return msgspec.json.encode(
+        {
+            "version": "4",
+            "receiver": "cfs",
+            "groupKey": cluster,
+            "commonLabels": {"cluster": cluster},
+            "status": "firing" if any(alert.firing for alert in alerts) else "resolved",
+            "alerts": entries,
+            "text": html.escape(
+                "\n".join(lines), quote=False
+            ),  # <...> is a link or mention in Slack
+        }
+    )
 
 
 def _time(at_ms: int) -> datetime:

@@ -54,8 +54,10 @@ class Costs:
         self._wake = trio.Event()
         self._pause_s = 0.0
         self.table: Table = {
-            admin.Cost: self._cost, admin.PricesSet: self._set, admin.PricesShow: self._show,
-        }  # fmt: skip
+            admin.Cost: self._cost,
+            admin.PricesSet: self._set,
+            admin.PricesShow: self._show,
+        }
 
     async def run(self) -> None:
         """Check the budgets until cancelled."""

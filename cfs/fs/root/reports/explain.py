@@ -31,9 +31,14 @@ CALL_TIMEOUT_S = 5.0
 STORE_S = 2.0
 SLOW_MS = 500
 _KINDS = {
-    stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: "link", stat.S_IFIFO: "pipe",
-    stat.S_IFSOCK: "socket", stat.S_IFCHR: "device", stat.S_IFBLK: "device",
-}  # fmt: skip
+    stat.S_IFREG: "file",
+    stat.S_IFDIR: "directory",
+    stat.S_IFLNK: "link",
+    stat.S_IFIFO: "pipe",
+    stat.S_IFSOCK: "socket",
+    stat.S_IFCHR: "device",
+    stat.S_IFBLK: "device",
+}
 
 
 class _Segment(msgspec.Struct, kw_only=True):
@@ -64,9 +69,11 @@ class Explainer:
         held = insight.GetHoldersReply(holders=())
         if not snapshot:
             held = await self._shards.call(
-                group_of(shard), "meta.holders", insight.GetHolders(shard=shard, ino=ino),
+                group_of(shard),
+                "meta.holders",
+                insight.GetHolders(shard=shard, ino=ino),
                 timeout_s=CALL_TIMEOUT_S,
-            )  # fmt: skip
+            )
         report = Explained(
             ino=ino,
             kind=_KINDS[stat.S_IFMT(attr.mode)],
@@ -119,9 +126,10 @@ class Explainer:
                 if extent.kind is meta.ExtentKind.CHUNK:
                     state = segments.setdefault(
                         extent.segment,
-                        _Segment(data=extent.data, parity=extent.parity,
-                                 length=extent.segment_length),
-                    )  # fmt: skip
+                        _Segment(
+                            data=extent.data, parity=extent.parity, length=extent.segment_length
+                        ),
+                    )
                     state.bytes_here += extent.length
                     state.extents += 1
             at = reply.end

@@ -34,18 +34,26 @@ class FileCommands:
     """Handles queries of the file index on the root leader."""
 
     def __init__(
-        self, *, node: str, directory: Path, replica: RootReplica, shards: Shards,
-        nodes: Callable[[], Iterable[NodeStatus]], settings: Stored[Settings],
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        node: str,
+        directory: Path,
+        replica: RootReplica,
+        shards: Shards,
+        nodes: Callable[[], Iterable[NodeStatus]],
+        settings: Stored[Settings],
+    ) -> None:
         self._node = node
         self._replica = replica
         self._shards = shards
         self._nodes = nodes
         self._settings = settings
         self.index = Index(
-            directory=directory, fetch=self._fetch, mode=lambda: settings.get().index_mode,
+            directory=directory,
+            fetch=self._fetch,
+            mode=lambda: settings.get().index_mode,
             shard_count=lambda: replica.cluster().shard_count,
-        )  # fmt: skip
+        )
         self.table: Table = {
             admin.Query: self._query,
             admin.QueryPage: self._page,
@@ -64,9 +72,11 @@ class FileCommands:
 
     async def _find(self, request: admin.Find, _by: str) -> Rows:
         search = tasks.Search(
-            path=request.path, where=request.where, largest_first=request.largest_first,
+            path=request.path,
+            where=request.where,
+            largest_first=request.largest_first,
             limit=request.limit,
-        )  # fmt: skip
+        )
         return await self.index.query(search, Rows, timeout_s=request.timeout_s)
 
     async def _top_users(self, request: admin.TopUsers, _by: str) -> Consumers:
@@ -77,9 +87,12 @@ class FileCommands:
 
     async def _top_dirs(self, request: admin.TopDirs, _by: str) -> Consumers:
         ranking = tasks.Ranking(
-            by="directory", path=request.path, limit=request.limit, depth=request.depth,
+            by="directory",
+            path=request.path,
+            limit=request.limit,
+            depth=request.depth,
             where=request.where,
-        )  # fmt: skip
+        )
         return await self.index.query(ranking, Consumers, timeout_s=request.timeout_s)
 
     async def _status(self, _request: admin.IndexStatus, _by: str) -> IndexState:

@@ -53,9 +53,10 @@ class Forecaster:
         """Record samples until cancelled."""
         self.latest = None
         await run_periodically(
-            self._record, lambda: POLL_S if self.latest else RETRY_S,
+            self._record,
+            lambda: POLL_S if self.latest else RETRY_S,
             failure_event="capacity_not_recorded",
-        )  # fmt: skip
+        )
 
     def problems(self) -> Iterator[Problem]:
         """Yield a problem if the disks will be full soon."""
@@ -113,6 +114,9 @@ def extrapolate(samples: Sequence[Sample], now: Sample, window_ms: int) -> Forec
     full_ms = now.at_ms + round(days_left * DAY_MS)
     date = datetime.fromtimestamp(full_ms / 1000, UTC).date()
     return report(
-        state="growing", growth_per_day=growth, days_left=days_left, full_ms=full_ms,
+        state="growing",
+        growth_per_day=growth,
+        days_left=days_left,
+        full_ms=full_ms,
         summary=f"{basis}, the cluster will be full in {days_left:.1f} days, on {date}",
-    )  # fmt: skip
+    )

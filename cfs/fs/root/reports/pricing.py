@@ -57,14 +57,18 @@ def summarise(prices: Prices, space: Space, files: Consumer, inline_bytes: int) 
     if space.bucket and prices.bucket_tb_month is None:
         warnings.append("the bucket tier holds data: add bucket_tb_month to the price file")
     return CostReport(
-        currency=prices.currency, per_day=total / MONTH_DAYS, per_month=total,
-        per_tb_month=_per_tb(total, files.used), data_per_tb_month=_per_tb(data, files.used),
-        components=components, warnings=tuple(warnings),
+        currency=prices.currency,
+        per_day=total / MONTH_DAYS,
+        per_month=total,
+        per_tb_month=_per_tb(total, files.used),
+        data_per_tb_month=_per_tb(data, files.used),
+        components=components,
+        warnings=tuple(warnings),
         savings=(
             row("deduplication", max(0, written - space.deduplicated), stored_rate),
             row("compression", max(0, space.deduplicated - space.compressed), stored_rate),
         ),
-    )  # fmt: skip
+    )
 
 
 def row(name: str, size: int, tb_month: float | None) -> CostRow:

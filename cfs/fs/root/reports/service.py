@@ -32,29 +32,46 @@ class Reports:
     """The reporting services of one metadata node."""
 
     def __init__(
-        self, *, node: str, directory: Path, replica: RootReplica, vault: Vault, shards: Shards,
+        self,
+        *,
+        node: str,
+        directory: Path,
+        replica: RootReplica,
+        vault: Vault,
+        shards: Shards,
         status: StatusBuilder,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._node = node
         self._replica = replica
         self._status = status
         self._settings = settings = Stored(Settings, replica, vault)
         files = FileCommands(
-            node=node, directory=directory / INDEX_DIRECTORY, replica=replica, shards=shards,
-            nodes=status.nodes, settings=settings,
-        )  # fmt: skip
+            node=node,
+            directory=directory / INDEX_DIRECTORY,
+            replica=replica,
+            shards=shards,
+            nodes=status.nodes,
+            settings=settings,
+        )
         self.index = files.index
         self.costs = Costs(self.index, settings, status.build)
         self.forecaster = Forecaster(
             replica, Stored(History, replica, vault), lambda: space.measure(status.nodes())
         )
         self._alerter = Alerter(
-            node=node, replica=replica, settings=settings, problems=self._all_problems,
-            notified=Stored(Notified, replica, vault), undecided=self._undecided,
-        )  # fmt: skip
+            node=node,
+            replica=replica,
+            settings=settings,
+            problems=self._all_problems,
+            notified=Stored(Notified, replica, vault),
+            undecided=self._undecided,
+        )
         self.table: Table = {
-            **files.table, **self.costs.table, **self.forecaster.table, **self._alerter.table,
-        }  # fmt: skip
+            **files.table,
+            **self.costs.table,
+            **self.forecaster.table,
+            **self._alerter.table,
+        }
         status.note_sources.append(self._problems)
 
     async def run(self) -> None:
@@ -73,9 +90,12 @@ class Reports:
             index = self.index.state(self._node)
             if index.state != "stopped" or index.error:
                 yield WorkerStatus(
-                    name="index", node=self._node, state=index.state, last_error=index.error,
+                    name="index",
+                    node=self._node,
+                    state=index.state,
+                    last_error=index.error,
                     progress=f"{index.scanned_records + index.changed_records:,} records read",
-                )  # fmt: skip
+                )
 
     async def _lead(self) -> None:
         """Run the leader's services. They survive a re-election, which saves a rebuild."""

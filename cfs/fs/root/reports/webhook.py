@@ -61,9 +61,12 @@ async def post(url: str, body: bytes) -> None:
 async def _exchange(url: SplitResult, body: bytes) -> int:
     assert url.hostname
     headers = [
-        ("Host", _authority(url)), ("User-Agent", "cfs"), ("Connection", "close"),
-        ("Content-Type", "application/json"), ("Content-Length", str(len(body))),
-    ]  # fmt: skip
+        ("Host", _authority(url)),
+        ("User-Agent", "cfs"),
+        ("Connection", "close"),
+        ("Content-Type", "application/json"),
+        ("Content-Length", str(len(body))),
+    ]
     if url.username is not None:
         login = unquote_to_bytes(f"{url.username}:{url.password or ''}")
         headers.append(("Authorization", f"Basic {base64.b64encode(login).decode()}"))

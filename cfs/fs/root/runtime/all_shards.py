@@ -78,10 +78,12 @@ class AllShards:
         """Run one stage of the snapshot protocol on every metadata shard."""
         await self.each(
             lambda shard: self._shards.call(
-                group_of(shard), "meta.snapshot", RunStage(shard=shard, epoch=epoch, stage=stage),
+                group_of(shard),
+                "meta.snapshot",
+                RunStage(shard=shard, epoch=epoch, stage=stage),
                 timeout_s=timeout_s,
             )
-        )  # fmt: skip
+        )
 
 
 async def repeat(

@@ -28,11 +28,22 @@ from cfs.net.token import TOKEN_VALID_S, issue_token
 
 TOKEN_VALID_S_MAX = 30 * 86_400
 PRIMARY_ONLY = (
-    admin.SmbShareAdd, admin.SmbShareRemove, admin.SmbUserAdd, admin.SmbUserRemove,
-    admin.NfsExportAdd, admin.NfsExportRemove,
-    admin.KeyRotate, admin.QuotaRemove, admin.QuotaSet, admin.TrashKeep, admin.S3KeyCreate,
-    admin.S3KeyRemove, admin.S3BucketSet, admin.S3BucketRemove, admin.S3DefaultsSet,
-)  # fmt: skip
+    admin.SmbShareAdd,
+    admin.SmbShareRemove,
+    admin.SmbUserAdd,
+    admin.SmbUserRemove,
+    admin.NfsExportAdd,
+    admin.NfsExportRemove,
+    admin.KeyRotate,
+    admin.QuotaRemove,
+    admin.QuotaSet,
+    admin.TrashKeep,
+    admin.S3KeyCreate,
+    admin.S3KeyRemove,
+    admin.S3BucketSet,
+    admin.S3BucketRemove,
+    admin.S3DefaultsSet,
+)
 """Commands that change settings which a secondary site replicates from its primary."""
 _SETTABLE = (NodeState.IN, NodeState.DRAINING, NodeState.OUT)
 
@@ -294,10 +305,14 @@ class AdminCommands:
         now_ms = self._now_ms()
         await self._replica.propose(
             commands.IssueCertificate(
-                serial=serial, role=Role.CLIENT.value, name=f"unknown-{serial:x}", node_id=0,
-                expires_ms=now_ms + KEPT_MS, now_ms=max(1, now_ms - KEPT_MS),
+                serial=serial,
+                role=Role.CLIENT.value,
+                name=f"unknown-{serial:x}",
+                node_id=0,
+                expires_ms=now_ms + KEPT_MS,
+                now_ms=max(1, now_ms - KEPT_MS),
             )
-        )  # fmt: skip
+        )
 
     async def _ca_rotate(self, _request: admin.CaRotate, _by: str) -> admin.Version:
         """Create the next CA and add it to the trust bundle; the current CA still issues."""

@@ -138,8 +138,9 @@ class RootLeadership:
 
     async def _announce_leader(self) -> None:
         name = self._directory.membership().name
-        await self._replica.propose(commands.NoteEvent(kind="leader", text=f"{name} leads the root"
-                                                       " group"))  # fmt: skip
+        await self._replica.propose(
+            commands.NoteEvent(kind="leader", text=f"{name} leads the root group")
+        )
 
     async def _create_cluster(self) -> None:
         genesis = await self._threads.run(self._directory.genesis)

@@ -118,9 +118,15 @@ class Chunks:
             lost = hashlib.blake2b(extent.chunk_id, digest_size=len(extent.segment)).digest()
             return replace(extent, segment=lost)
         return replace(
-            extent, segment=ref.segment, data=ref.data, parity=ref.parity,
-            segment_length=ref.segment_length, at=ref.at, stored=ref.stored, frames=ref.frames,
-        )  # fmt: skip
+            extent,
+            segment=ref.segment,
+            data=ref.data,
+            parity=ref.parity,
+            segment_length=ref.segment_length,
+            at=ref.at,
+            stored=ref.stored,
+            frames=ref.frames,
+        )
 
     async def _copy(self, extents: Iterable[Extent]) -> None:
         wanted = {

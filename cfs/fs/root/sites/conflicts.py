@@ -103,13 +103,14 @@ class Conflicts:
             conflicts=tuple((spelled(entry.path), spelled(entry.beside)) for entry in entries),
             details=tuple(
                 admin.ConflictDetail(
-                    change=entry.change, reason=entry.reason,
+                    change=entry.change,
+                    reason=entry.reason,
                     application="" if entry.application is None else spelled(entry.application),
                 )
                 for entry in entries
             ),
             cursor=cursor,
-        )  # fmt: skip
+        )
 
     async def _open(self, stored: Sequence[Conflict]) -> list[Conflict]:
         """Return the unresolved failback conflicts: those whose conflict copy is still in place."""

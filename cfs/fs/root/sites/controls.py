@@ -25,10 +25,13 @@ class Controls:
     """
 
     def __init__(
-        self, *, replica: RootReplica, follower: Follower,
+        self,
+        *,
+        replica: RootReplica,
+        follower: Follower,
         announce: Callable[[str], Awaitable[object]],
         status: Callable[[], Awaitable[admin.SiteStatusReply]],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._replica = replica
         self._follower = follower
         self._announce = announce

@@ -83,10 +83,18 @@ class Failback:
     """Runs the failback job and its dry run on the root Raft leader."""
 
     def __init__(
-        self, *, replica: RootReplica, connect: Connect, snapshots: Snapshots, jobs: Jobs,
-        client: Client, site_state: SiteState, conflicts: Conflicts, settings: Settings,
+        self,
+        *,
+        replica: RootReplica,
+        connect: Connect,
+        snapshots: Snapshots,
+        jobs: Jobs,
+        client: Client,
+        site_state: SiteState,
+        conflicts: Conflicts,
+        settings: Settings,
         take_keys: Callable[[Link], Awaitable[object]],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Set up the job that returns the primary role to the original site after a failover.
 
         `take_keys` copies the other site's missing volume keys.
@@ -106,9 +114,12 @@ class Failback:
             name=KIND, run=self.run, unit="entries", key=lambda _spec: KIND, check=self._check
         )
         self.plan_kind = JobKind(
-            name=PLAN_KIND, run=self.plan, unit="entries", key=lambda _spec: PLAN_KIND,
+            name=PLAN_KIND,
+            run=self.plan,
+            unit="entries",
+            key=lambda _spec: PLAN_KIND,
             check=self._check,
-        )  # fmt: skip
+        )
         self.table: Table = {admin.SiteFailback: self._begin}
         self.handlers: dict[str, Handler] = {"site.give": self._handle_remote_request}
 
@@ -195,9 +206,12 @@ class Failback:
         )
         job = self._jobs.find(number)
         return FailbackProgress(
-            job=job.number, state=job.state, message=job.message, error=job.last_error,
+            job=job.number,
+            state=job.state,
+            message=job.message,
+            error=job.last_error,
             plan=job.result if request.dry_run else {},
-        )  # fmt: skip
+        )
 
     # --- execution
 
@@ -252,9 +266,12 @@ class Failback:
         """
         spec = msgspec.convert(job.spec, Spec)
         request = RequestFailback(
-            job=number, dry_run=job.kind == PLAN_KIND, no_merge=spec.no_merge,
-            independent=spec.independent, rate=job.rate,
-        )  # fmt: skip
+            job=number,
+            dry_run=job.kind == PLAN_KIND,
+            no_merge=spec.no_merge,
+            independent=spec.independent,
+            rate=job.rate,
+        )
         reply: FailbackProgress = await link.call("site.give", request)
         if reply.state in (JobState.FAILED, JobState.CANCELLED):
             raise Refused(
@@ -310,19 +327,27 @@ class Failback:
 
         async with self._client() as here, open_tasks() as nursery:
             yield Merging(
-                there=await link.client(nursery), here=here, slot=self._common(site).epoch % SLOTS,
-                mark=mark_of(remote.name, site.term), note=note, pace=context.pace,
+                there=await link.client(nursery),
+                here=here,
+                slot=self._common(site).epoch % SLOTS,
+                mark=mark_of(remote.name, site.term),
+                note=note,
+                pace=context.pace,
                 took=context.advance,
-            )  # fmt: skip
+            )
             nursery.cancel_scope.cancel()
 
     async def _reconcile(
         self, link: Link, remote: Site, site: SiteRecord, *, merge: bool, commit: bool = False
     ) -> Outcome:
         return await self._settings.reconcile(
-            link, remote, term=site.term, promoted_ms=self._common(site).created_ms, merge=merge,
+            link,
+            remote,
+            term=site.term,
+            promoted_ms=self._common(site).created_ms,
+            merge=merge,
             commit=commit,
-        )  # fmt: skip
+        )
 
     def _common(self, site: SiteRecord) -> Snapshot:
         for snapshot in snapshots.ready(self._replica.state):
@@ -375,6 +400,9 @@ def _report(site: str, plan: Plan, settings: Outcome | None) -> dict[str, Any]:
             break
         rows.append(row)
     return {
-        "site": site, "merge_count": len(merged), "conflict_count": len(aside), "changes": rows,
+        "site": site,
+        "merge_count": len(merged),
+        "conflict_count": len(aside),
+        "changes": rows,
         "settings": settings.carried if settings else [],
-    }  # fmt: skip
+    }

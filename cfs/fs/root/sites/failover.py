@@ -64,10 +64,17 @@ class Failover:
     """Handles failover and the site status, invite and forget commands on the root Raft leader."""
 
     def __init__(
-        self, *, replica: RootReplica, follower: Follower, connect: Connect, site_state: SiteState,
-        forget: Callable[[], Awaitable[None]], administer: Administer, conflicts: Conflicts,
+        self,
+        *,
+        replica: RootReplica,
+        follower: Follower,
+        connect: Connect,
+        site_state: SiteState,
+        forget: Callable[[], Awaitable[None]],
+        administer: Administer,
+        conflicts: Conflicts,
         remember_settings: Callable[[int], Awaitable[None]],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Set up the handlers of failover and the other site administration commands.
 
         `forget` deletes the link to the other site; `administer` runs an admin command.
@@ -99,11 +106,18 @@ class Failover:
                 name=name, role=SiteRole.WRITES.value, peer="", summary=summary
             )
         return admin.SiteStatusReply(
-            name=name, role=current.role, peer=current.peer, term=current.term,
-            moment_ms=current.moment_ms, arrived_ms=current.arrived_ms,
+            name=name,
+            role=current.role,
+            peer=current.peer,
+            term=current.term,
+            moment_ms=current.moment_ms,
+            arrived_ms=current.arrived_ms,
             behind_ms=self._replica.now_ms() - current.moment_ms if current.moment else None,
-            paused=bool(state.paused_at), rate=state.rate, full=state.full, summary=summary,
-        )  # fmt: skip
+            paused=bool(state.paused_at),
+            rate=state.rate,
+            full=state.full,
+            summary=summary,
+        )
 
     async def _invite(self, request: admin.SiteInvite, _by: str) -> admin.Token:
         """Create an invitation for a secondary site, unless a different one exists."""

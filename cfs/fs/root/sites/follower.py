@@ -103,12 +103,21 @@ class Follower:
     """Replicates from the primary site; runs on the secondary's root Raft leader."""
 
     def __init__(
-        self, *, replica: RootReplica, shards: Shards, all_shards: AllShards, vault: Vault,
-        connect: Connect, data: DataPath, worker: Worker, invite: Callable[[], Awaitable[str]],
-        site_state: SiteState, capacity: Callable[[], int | None],
+        self,
+        *,
+        replica: RootReplica,
+        shards: Shards,
+        all_shards: AllShards,
+        vault: Vault,
+        connect: Connect,
+        data: DataPath,
+        worker: Worker,
+        invite: Callable[[], Awaitable[str]],
+        site_state: SiteState,
+        capacity: Callable[[], int | None],
         raise_level: Callable[[int], Awaitable[object]] | None = None,
         match_shards: Callable[[int], Awaitable[None]] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Create the worker that replicates from the primary site.
 
         `invite` creates an invitation to this site, `capacity` returns its size (see `_fits`),
@@ -324,9 +333,13 @@ class Follower:
         before = read_replication(self._replica.state).evicted_moment
         await self._replica.propose(commands.SetReplication(evicted_moment=site.moment))
         released = await space.evict(
-            link, self._shards, shard_count=point.shard_count, mark=point.number,
-            since=site.moment, number=self._begin_pass(),
-        )  # fmt: skip
+            link,
+            self._shards,
+            shard_count=point.shard_count,
+            mark=point.number,
+            since=site.moment,
+            number=self._begin_pass(),
+        )
         if released:
             text = f"out of space: released the data of files that {site.peer} has deleted"
             await self._replica.propose(commands.NoteEvent(kind="site", text=text))
@@ -385,9 +398,10 @@ class Follower:
                     "that should be primary"
                 )
             if site.handed not in (0, remote.moment):
-                await self._site_state.change(site, msgspec.structs.replace(
-                    site, role=SiteRole.ASIDE, term=remote.term, handed=0
-                ))  # fmt: skip
+                await self._site_state.change(
+                    site,
+                    msgspec.structs.replace(site, role=SiteRole.ASIDE, term=remote.term, handed=0),
+                )
                 raise Refused(
                     f"{remote.name} was promoted without this site's last changes: run "
                     f"cfs failback at {remote.name}"
@@ -427,10 +441,16 @@ class Follower:
         async with self._deciding:
             if not self._urgent:
                 self._check_pause()
-            await self._site_state.change(site, msgspec.structs.replace(
-                site, showing=point.number, moment_ms=requested_ms, handed=0,
-                arrived_ms=site.arrived_ms or requested_ms,
-            ))  # fmt: skip
+            await self._site_state.change(
+                site,
+                msgspec.structs.replace(
+                    site,
+                    showing=point.number,
+                    moment_ms=requested_ms,
+                    handed=0,
+                    arrived_ms=site.arrived_ms or requested_ms,
+                ),
+            )
         await self._mirror(point)
         published = await self.finish()
         self.busy = self._site_state.observed.full = False
@@ -606,8 +626,10 @@ class Follower:
         if lacking:
             self._checkpoints.discard(shard)
             self._unreadable[shard] |= lacking  # the next pass skips their data
-            raise Corrupt("the data of some files cannot be read at the other site: run cfs admin "
-            "scrub there to list them")  # fmt: skip
+            raise Corrupt(
+                "the data of some files cannot be read at the other site: run cfs admin "
+                "scrub there to list them"
+            )
         await save(mark=number, after=b"", lacking=chunks.lacking)
 
     async def _stage(
@@ -647,10 +669,12 @@ class Follower:
     async def _mirror(self, point: RecoveryPoint) -> None:
         await self._replica.propose(
             commands.Mirror(
-                records=point.records, next_snapshot=point.next_snapshot,
-                quota_version=point.quota_version, quota_base=point.quota_base,
+                records=point.records,
+                next_snapshot=point.next_snapshot,
+                quota_version=point.quota_version,
+                quota_base=point.quota_base,
             )
-        )  # fmt: skip
+        )
 
     # --- publishing
 

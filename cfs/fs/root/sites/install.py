@@ -56,10 +56,22 @@ LOCKS_MAX = 256
 Each costs several round trips.
 """
 LOCK_OWNER = 1
-REFUSALS = frozenset({
-    errno.EPERM, errno.EACCES, errno.EDQUOT, errno.EEXIST, errno.ENOENT, errno.ENOTDIR,
-    errno.EISDIR, errno.ENOTEMPTY, errno.EXDEV, errno.EMLINK, errno.EBUSY, errno.ENODATA,
-})  # fmt: skip
+REFUSALS = frozenset(
+    {
+        errno.EPERM,
+        errno.EACCES,
+        errno.EDQUOT,
+        errno.EEXIST,
+        errno.ENOENT,
+        errno.ENOTDIR,
+        errno.EISDIR,
+        errno.ENOTEMPTY,
+        errno.EXDEV,
+        errno.EMLINK,
+        errno.EBUSY,
+        errno.ENODATA,
+    }
+)
 """The errors that fail only one set of failback changes; any other fails the whole job."""
 _BUILDING, _SWAPPING, _UNDONE, _INSTALLED = b"building", b"swapping", b"undone", b"installed"
 _T = TypeVar("_T")
@@ -140,9 +152,14 @@ class Installer:
             await self._conclude(journal, phase, steps)
 
     async def install(
-        self, wanted: Sequence[Change], *, base: Tree, source: Tree, watched: Watched,
+        self,
+        wanted: Sequence[Change],
+        *,
+        base: Tree,
+        source: Tree,
+        watched: Watched,
         reuse: copying.Reuse | None = None,
-    ) -> str:  # fmt: skip
+    ) -> str:
         """Replace files with the versions that failback chose, unless they were modified since.
 
         The `wanted` paths get their `source` versions if they still match `base`.
@@ -294,9 +311,11 @@ class Installer:
             is not None
         }
         wanted = Permissions(
-            pick(now.mode, old.mode, new.mode), pick(now.uid, old.uid, new.uid),
-            pick(now.gid, old.gid, new.gid), xattrs,
-        )  # fmt: skip
+            pick(now.mode, old.mode, new.mode),
+            pick(now.uid, old.uid, new.uid),
+            pick(now.gid, old.gid, new.gid),
+            xattrs,
+        )
         await copying.set_permissions(self._files, ino, wanted)
 
     async def _verify(self, steps: list[Step], base: Tree, watched: Watched) -> None:

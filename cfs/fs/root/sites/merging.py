@@ -75,9 +75,16 @@ class Merging:
     """One merge of the old primary's tree into the promoted site."""
 
     def __init__(
-        self, *, there: Files, here: Files, slot: int, mark: str, note: Callable[[str], None],
-        pace: Pace, took: Callable[[int], None],
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        there: Files,
+        here: Files,
+        slot: int,
+        mark: str,
+        note: Callable[[str], None],
+        pace: Pace,
+        took: Callable[[int], None],
+    ) -> None:
         """Set up a merge from the old primary (`there`) into the promoted site (`here`).
 
         `slot` identifies their common snapshot.
@@ -103,9 +110,12 @@ class Merging:
         """
         self._note("comparing the trees of both sites")
         return await make_plan(
-            common=self._common, old_primary=self._old_primary, promoted=promoted or self._live,
-            options=options, pace=self._pace,
-        )  # fmt: skip
+            common=self._common,
+            old_primary=self._old_primary,
+            promoted=promoted or self._live,
+            options=options,
+            pace=self._pace,
+        )
 
     async def run(
         self, options: Options, snapshots: SnapshotAccess, settings: Sequence[Entry] = ()
@@ -234,9 +244,12 @@ class Merging:
             if wanted and not reason:
                 self._note(f"merging {spelled(wanted[0].path)}")
                 reason = await installer.install(
-                    wanted, base=promoted, source=kept, watched=self._watched(plan, unit),
+                    wanted,
+                    base=promoted,
+                    source=kept,
+                    watched=self._watched(plan, unit),
                     reuse=partial(self._reuse, {item.path: item.new for item in wanted}, kept),
-                )  # fmt: skip
+                )
             if reason:
                 entries += [
                     self._aside.entry_for(change, reason, plan.application_at(change.path))

@@ -97,9 +97,14 @@ class Resolving:
                     source = self._kept(files, aside)
                     whole = [_parsed(path, entries) for path in request.paths if request.whole]
                     done = await apply(
-                        aside, entries, whole, installer, base=await self._keep(files, before),
-                        source=source, pace=context.pace,
-                    )  # fmt: skip
+                        aside,
+                        entries,
+                        whole,
+                        installer,
+                        base=await self._keep(files, before),
+                        source=source,
+                        pace=context.pace,
+                    )
                 await aside.close(done)
                 await aside.tidy(snapshot_names(aside.mark, "").common)
                 await aside.remove_if_empty()
@@ -118,9 +123,11 @@ class Resolving:
                 f"from {spelled(aside.path)}/tree, then run cfs site discard"
             )
         return KeptTree(
-            files, snapshot_ino(kept.epoch % SLOTS, kept.scope),
-            None if common is None else Tree.of_snapshot(files, common.epoch % SLOTS), names.common,
-        )  # fmt: skip
+            files,
+            snapshot_ino(kept.epoch % SLOTS, kept.scope),
+            None if common is None else Tree.of_snapshot(files, common.epoch % SLOTS),
+            names.common,
+        )
 
     async def _keep(self, files: Files, before: str) -> Tree:
         """Take a snapshot of the live tree."""
@@ -134,9 +141,15 @@ class Resolving:
 
 
 async def apply(
-    aside: SetAside, entries: Sequence[Entry], whole: Sequence[bytes], installer: Installer, *,
-    base: Tree, source: Tree, pace: Pace,
-) -> list[Entry]:  # fmt: skip
+    aside: SetAside,
+    entries: Sequence[Entry],
+    whole: Sequence[bytes],
+    installer: Installer,
+    *,
+    base: Tree,
+    source: Tree,
+    pace: Pace,
+) -> list[Entry]:
     """Replace conflicting paths with the old primary's versions.
 
     The paths are those of `entries` and `whole`.

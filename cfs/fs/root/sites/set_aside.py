@@ -190,9 +190,12 @@ class SetAside:
         if change.new is not None and change.new.protection is not None:
             reason += "; the copy lacks the chattr or Object Lock protection of the original"
         return Entry(
-            path=change.path, change=change.kind, reason=reason, application=application,
+            path=change.path,
+            change=change.kind,
+            reason=reason,
+            application=application,
             beside=self.path + b"/tree" + change.path if is_file else b"",
-        )  # fmt: skip
+        )
 
     async def page(self, number: int) -> list[Entry] | None:
         """Return one page of a failback's unresolved conflicts, or None after the last page."""

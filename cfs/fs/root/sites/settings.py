@@ -217,9 +217,11 @@ def _described(records: Records) -> dict[str, str]:
         descriptions[f"schedule:{schedule.path}"] = ", ".join(f"{n} {period}" for period, n in kept)
     for quota in quotas.read_all(state):
         limits = {
-            "bytes": quota.bytes_hard, "soft bytes": quota.bytes_soft,
-            "inodes": quota.inodes_hard, "soft inodes": quota.inodes_soft,
-        }  # fmt: skip
+            "bytes": quota.bytes_hard,
+            "soft bytes": quota.bytes_soft,
+            "inodes": quota.inodes_hard,
+            "soft inodes": quota.inodes_soft,
+        }
         if quota.phase != quotas.QuotaPhase.CLEARING:
             text = "".join(f"{n} {unit}, " for unit, n in limits.items() if n != UNLIMITED)
             name = f"quota:{NAMES[quota.domain.kind]}:{quota.name}"

@@ -37,11 +37,17 @@ class Source:
     """Handles the `site.*` RPC methods on the root Raft leader."""
 
     def __init__(
-        self, *, replica: RootReplica, shards: AllShards, snapshots: Snapshots,
-        enrol: Callable[[str], Awaitable[None]], can_call: Callable[[Reader], bool],
-        connect: Connect, site_state: SiteState,
+        self,
+        *,
+        replica: RootReplica,
+        shards: AllShards,
+        snapshots: Snapshots,
+        enrol: Callable[[str], Awaitable[None]],
+        can_call: Callable[[Reader], bool],
+        connect: Connect,
+        site_state: SiteState,
         add_shards: Callable[[int], Awaitable[None]] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Build the dispatch table of the RPCs that the remote replication site calls.
 
         `enrol` enrols this site with the other one by its invitation, and `can_call` returns
@@ -133,10 +139,18 @@ class Source:
         if current is None:
             return site.Site(name=name, role=SiteRole.WRITES, term=1, can_call=can_call, rate=rate)
         return site.Site(
-            name=name, role=current.role, term=current.term, moment=current.moment,
-            moment_ms=current.moment_ms, can_call=can_call, safe_failback=True,
-            paused=is_paused(state), rate=rate, full=observed.full, trouble=observed.trouble,
-        )  # fmt: skip
+            name=name,
+            role=current.role,
+            term=current.term,
+            moment=current.moment,
+            moment_ms=current.moment_ms,
+            can_call=can_call,
+            safe_failback=True,
+            paused=is_paused(state),
+            rate=rate,
+            full=observed.full,
+            trouble=observed.trouble,
+        )
 
     async def _yield(
         self, context: Context, request: site.Demote, _payload: Any
@@ -154,9 +168,14 @@ class Source:
             if current is not None and (current.role != SiteRole.WRITES or current.opening):
                 raise Refused("this site is not the primary, so it has nothing to hand over")
             record = SiteRecord(
-                role=SiteRole.FOLLOWS, peer=peer, term=request.term, moment=number,
-                moment_ms=now_ms, arrived_ms=now_ms, handed=number,
-            )  # fmt: skip
+                role=SiteRole.FOLLOWS,
+                peer=peer,
+                term=request.term,
+                moment=number,
+                moment_ms=now_ms,
+                arrived_ms=now_ms,
+                handed=number,
+            )
 
             async def act() -> None:
                 await self._shards.command(shard_commands.Follow(), timeout_s=COMMAND_S)

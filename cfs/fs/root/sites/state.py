@@ -40,10 +40,14 @@ class SiteState:
     """Reads and changes this site's replication role on the root Raft leader."""
 
     def __init__(
-        self, *, replica: RootReplica, shards: AllShards, snapshots: Snapshots,
+        self,
+        *,
+        replica: RootReplica,
+        shards: AllShards,
+        snapshots: Snapshots,
         observed: replication_lag.Observed | None = None,
         announce: Callable[[str], Awaitable[object]] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Set up access to this site's replication role.
 
         `announce` records a change of roles as an event.
@@ -95,10 +99,15 @@ class SiteState:
         """
         diverged = was.role == SiteRole.ASIDE  # its state is no recovery point of the other site
         record = msgspec.structs.replace(
-            was, role=SiteRole.WRITES, term=term, showing=0, handed=0, common=0,
+            was,
+            role=SiteRole.WRITES,
+            term=term,
+            showing=0,
+            handed=0,
+            common=0,
             moment=0 if diverged else was.moment,
             opening=PromotionPhase.ALONE if alone and not diverged else PromotionPhase.DECIDED,
-        )  # fmt: skip
+        )
         await self.change(was, record)
         _LOG.warning("site_took_over", term=term, from_=was.peer)
         return await self.open()

@@ -66,8 +66,11 @@ class Inventory:
         written_s = entry.written_ns // 1_000_000_000
         read_s = self._now_s if segment in self._just_read else disk.index.last_read_s(segment)
         return TierRow(
-            segment=segment, index=index, profile=Profile(entry.data, entry.parity),
-            segment_length=entry.segment_length, tiered=bool(entry.stub),
+            segment=segment,
+            index=index,
+            profile=Profile(entry.data, entry.parity),
+            segment_length=entry.segment_length,
+            tiered=bool(entry.stub),
             age_s=max(0, self._now_s - written_s),
             idle_s=max(0, self._now_s - max(written_s, read_s)),
-        )  # fmt: skip
+        )

@@ -126,7 +126,11 @@ class Link:
 def _account(target: Target) -> Account:
     credentials = target.credentials
     return Account(
-        endpoint=target.endpoint, region=target.region, ca_certificate=target.ca_certificate,
-        key_id=credentials.key_id, secret=credentials.secret, token=credentials.token,
+        endpoint=target.endpoint,
+        region=target.region,
+        ca_certificate=target.ca_certificate,
+        key_id=credentials.key_id,
+        secret=credentials.secret,
+        token=credentials.token,
         metadata_endpoint=credentials.metadata_endpoint,
-    )  # fmt: skip
+    )

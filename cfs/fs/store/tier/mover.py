@@ -32,9 +32,14 @@ class Mover:
     """Moves one segment per call between the disks and the bucket."""
 
     def __init__(
-        self, *, committers: Callable[[], Sequence[Committer]], peers: Peers, link: Link,
-        objects: Objects, threads: Threads,
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        committers: Callable[[], Sequence[Committer]],
+        peers: Peers,
+        link: Link,
+        objects: Objects,
+        threads: Threads,
+    ) -> None:
         self._committers = committers
         self._peers = peers
         self._link = link

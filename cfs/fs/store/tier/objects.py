@@ -52,9 +52,10 @@ class Objects:
         name = _name(stub.tier_id, segment)
         start, size = stub.covering(at, length)
         data = await self._link.run(
-            "download", self._link.config.target,
+            "download",
+            self._link.config.target,
             lambda bucket: bucket.get_range(name, start, size, partial(stub.matches, start)),
-        )  # fmt: skip
+        )
         self.downloaded_bytes += size
         return data[at - start : at - start + length]
 
@@ -110,8 +111,9 @@ class Objects:
         await self.check_owner(config)
         await run_all(
             lambda segment: self._link.run("deletion", config.target, partial(delete, segment)),
-            segments, at_once=DELETES_AT_ONCE,
-        )  # fmt: skip
+            segments,
+            at_once=DELETES_AT_ONCE,
+        )
         return ObjectSizes(sizes=sizes)
 
     async def claim(self, request: Claim) -> bytes:

@@ -40,9 +40,15 @@ class TierService:
     """The tiering handlers of a storage node."""
 
     def __init__(
-        self, *, storage: StorageService, peers: Peers, link: Link, cluster_id: bytes,
-        threads: Threads, clock: WallClock,
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        storage: StorageService,
+        peers: Peers,
+        link: Link,
+        cluster_id: bytes,
+        threads: Threads,
+        clock: WallClock,
+    ) -> None:
         self.objects = Objects(link, cluster_id)
         self._storage = storage
         self._peers = peers
@@ -50,9 +56,12 @@ class TierService:
         self._threads = threads
         self._clock = clock
         self._mover = mover = Mover(
-            committers=storage.committers, peers=peers, link=link, objects=self.objects,
+            committers=storage.committers,
+            peers=peers,
+            link=link,
+            objects=self.objects,
             threads=threads,
-        )  # fmt: skip
+        )
         self._reading = trio.CapacityLimiter(READS_AT_ONCE)
         self._counts = ReadCounts()
         self._hot, self._unreadable = SegmentQueue(), SegmentQueue()
@@ -78,10 +87,12 @@ class TierService:
         if not self._link.config.revision:
             return stat
         counters = replace(
-            stat.tier or tier.TierStat(), failures=self._link.failures, error=self._link.error,
+            stat.tier or tier.TierStat(),
+            failures=self._link.failures,
+            error=self._link.error,
             uploaded_bytes=self.objects.uploaded_bytes,
             downloaded_bytes=self.objects.downloaded_bytes,
-        )  # fmt: skip
+        )
         return replace(stat, tier=counters)
 
     async def accepts(self, stub: Stub) -> bool:

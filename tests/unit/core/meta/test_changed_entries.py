@@ -38,9 +38,15 @@ def test_pages_add_up_to_the_difference_of_two_listings(
             machine.world.one(0, (TakeLocalSnapshot if local else TakeSnapshot)(epoch=epoch))
     for base, later in itertools.combinations(listings, 2):
         replies = pages(
-            changed_inodes.compare_entries, kv, CompareEntries, b"", session=0, ino=1, base=base,
+            changed_inodes.compare_entries,
+            kv,
+            CompareEntries,
+            b"",
+            session=0,
+            ino=1,
+            base=base,
             later=later,
-        )  # fmt: skip
+        )
         expected = {name for _, _, name in listings[base] ^ listings[later]}
         assert sorted(name for reply in replies for name in reply.names) == sorted(expected) != []
         inos = frozenset(ino for ino, _, _ in listings[base])

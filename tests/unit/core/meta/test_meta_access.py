@@ -28,8 +28,12 @@ from cfs.core.meta import access, acl, read
 from tests.model.shard_world import DIR, LNK, REG, World, check
 
 OWNER, MEMBER, SUPPLEMENTARY, STRANGER, ROOT = (
-    Caller(10, 20), Caller(11, 20), Caller(12, 30, (20,)), Caller(13, 30), Caller(0, 0),
-)  # fmt: skip
+    Caller(10, 20),
+    Caller(11, 20),
+    Caller(12, 30, (20,)),
+    Caller(13, 30),
+    Caller(0, 0),
+)
 CHR, FIFO = 0o020000, 0o010000
 
 
@@ -67,9 +71,14 @@ class Tree(World):
 
 def new(tree: Tree, caller: Caller, mode: int = REG | 0o644, **more: Any) -> Create:
     return Create(
-        parent=tree.d, name=b"n", mode=mode, uid=more.pop("uid", caller.uid),
-        gid=more.pop("gid", caller.gid), caller=caller, **more,
-    )  # fmt: skip
+        parent=tree.d,
+        name=b"n",
+        mode=mode,
+        uid=more.pop("uid", caller.uid),
+        gid=more.pop("gid", caller.gid),
+        caller=caller,
+        **more,
+    )
 
 
 NAMES = {

@@ -30,9 +30,23 @@ def lists(draw: st.DrawFn) -> acl.Acl:
 
 def inode(mode: int, uid: int, gid: int, stored: bytes = b"") -> Attr:
     return Attr(
-        ino=9, mode=mode, nlink=1, uid=uid, gid=gid, rdev=0, size=0, allocated=0, atime_ns=0,
-        mtime_ns=0, ctime_ns=0, btime_ns=0, generation=0, version=1, data_version=1, acl=stored,
-    )  # fmt: skip
+        ino=9,
+        mode=mode,
+        nlink=1,
+        uid=uid,
+        gid=gid,
+        rdev=0,
+        size=0,
+        allocated=0,
+        atime_ns=0,
+        mtime_ns=0,
+        ctime_ns=0,
+        btime_ns=0,
+        generation=0,
+        version=1,
+        data_version=1,
+        acl=stored,
+    )
 
 
 def naive(sample: acl.Acl, uid: int, gid: int, caller: Caller, want: int) -> bool:

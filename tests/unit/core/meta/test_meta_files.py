@@ -43,8 +43,11 @@ def test_sparse_growth_is_one_hole() -> None:
     commit(world, ino, chunk(10 << 40, 10, 1))
     commit(world, ino, chunk(MAX - 5, 5, 2))
     assert [(e.offset, e.length) for e in layout(world, ino)] == [
-        (0, 10 << 40), (10 << 40, 10), ((10 << 40) + 10, MAX - 15 - (10 << 40)), (MAX - 5, 5),
-    ]  # fmt: skip
+        (0, 10 << 40),
+        (10 << 40, 10),
+        ((10 << 40) + 10, MAX - 15 - (10 << 40)),
+        (MAX - 5, 5),
+    ]
     check(world)
     attr = world.op(SetAttr(ino=ino, size=(10 << 40) + 3))[0]
     assert attr.allocated == 3
@@ -172,8 +175,17 @@ def test_packing_changes_where_bytes_are_and_nothing_else() -> None:
     first, second = read.inline_candidates(kv, world.time_ns + 10, 10)
     assert first.inline_id < second.inline_id
     assert read.inline_candidates(kv, second.inline_id, 10) == (first,)
-    ref = ChunkRef(chunk_id=first.chunk_id, segment=segment(6), data=2, parity=1,
-                   segment_length=500, at=3, stored=20, raw=first.raw, key_version=2)  # fmt: skip
+    ref = ChunkRef(
+        chunk_id=first.chunk_id,
+        segment=segment(6),
+        data=2,
+        parity=1,
+        segment_length=500,
+        at=3,
+        stored=20,
+        raw=first.raw,
+        key_version=2,
+    )
     wrong = Pack(ino=ino, replacements=((second.inline_id, ref),))
     with pytest.raises(FsError):
         world.one(0, wrong)

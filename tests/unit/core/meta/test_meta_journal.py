@@ -20,9 +20,11 @@ from tests.unit.core.meta.test_meta_files import commit, file, layout
 def records(world: World, ino: int, *extents: Extent) -> list[JournalRecord]:
     kv = world.kvs[0]
     name = JournalId(
-        session=SESSION, opened=read.session(kv, SESSION).opened_hlc, ino=ino,
+        session=SESSION,
+        opened=read.session(kv, SESSION).opened_hlc,
+        ino=ino,
         data_version=read.attr(kv, ino).data_version,
-    )  # fmt: skip
+    )
     return [
         JournalRecord(journal=name, number=number, at=0, commit=Commit(ino=ino, extents=(extent,)))
         for number, extent in enumerate(extents)

@@ -61,8 +61,10 @@ def test_the_root_is_inode_one() -> None:
         (Create(parent=1, name=b"n", mode=0o644, uid=0, gid=0), errno.EINVAL),
         (Create(parent=1, name=b"n", mode=REG, uid=-1, gid=0), errno.EINVAL),
         (Create(parent=1, name=b"n", mode=LNK, uid=0, gid=0), errno.ENOENT),
-        (Create(parent=1, name=b"n", mode=LNK, uid=0, gid=0, target=b"t" * 4096),
-         errno.ENAMETOOLONG),
+        (
+            Create(parent=1, name=b"n", mode=LNK, uid=0, gid=0, target=b"t" * 4096),
+            errno.ENAMETOOLONG,
+        ),
         (Create(parent=99, name=b"n", mode=REG, uid=0, gid=0), errno.ENOENT),
         (Create(parent=(1 << 64) - 1, name=b"n", mode=REG, uid=0, gid=0), errno.EXDEV),
         (Create(parent=-1, name=b"n", mode=REG, uid=0, gid=0), errno.EINVAL),
@@ -80,7 +82,7 @@ def test_the_root_is_inode_one() -> None:
         (SetAttr(ino=1, mtime_ns=1 << 63), errno.EINVAL),
         (SetAttr(ino=99, mode=0), errno.ENOENT),
     ],
-)  # fmt: skip
+)
 def test_refusals(op: ClientOp, number: int) -> None:
     world = World()
     error = refusal(world, op)

@@ -135,8 +135,9 @@ def test_renames_and_links_do_not_cross_a_quota_tree_boundary():
     first = world.one(0, MarkTree(ino=tree, project=tree, was=0))
     assert first.ino == below
     world.one(0, MarkTree(ino=below, project=tree, was=0))
-    marked = world.one(0, MarkTree(ino=tree, project=tree, was=0, hash58=first.hash58,
-                                   slot=first.slot))  # fmt: skip
+    marked = world.one(
+        0, MarkTree(ino=tree, project=tree, was=0, hash58=first.hash58, slot=first.slot)
+    )
     assert marked.end
     assert used(world, Domain(TREE, tree)) == (2, 3)
     for op in (

@@ -66,8 +66,20 @@ RECORDS = {
     "inode": (
         records.INODE.encode(
             records.Inode(
-                mode=0o100644, nlink=1, uid=2, gid=3, size=4, allocated=5, atime_ns=6, mtime_ns=7,
-                ctime_ns=8, btime_ns=9, generation=10, version=11, data_version=12, hlc=13,
+                mode=0o100644,
+                nlink=1,
+                uid=2,
+                gid=3,
+                size=4,
+                allocated=5,
+                atime_ns=6,
+                mtime_ns=7,
+                ctime_ns=8,
+                btime_ns=9,
+                generation=10,
+                version=11,
+                data_version=12,
+                hlc=13,
             ),
             1,
         ),
@@ -122,7 +134,7 @@ RECORDS = {
         batch(MakeOrphan(parent=1, mode=0o100600, uid=2, gid=3)),
         "92059197a36f70730102019199a66f727068616e01cd8180020300c300c093000090c2",
     ),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("name", list(KEYS))

@@ -16,9 +16,17 @@ from tests.unit.core.meta.test_meta_files import commit, file, layout, segment
 
 def reencrypted(extent: Extent, to: int = 70) -> tuple[bytes, ChunkRef]:
     return extent.chunk_id, ChunkRef(
-        chunk_id=b"n" + extent.chunk_id[1:], segment=segment(to), data=2, parity=1,
-        segment_length=1 << 20, at=77, stored=99, raw=extent.raw, key_version=2, frames=b"index",
-    )  # fmt: skip
+        chunk_id=b"n" + extent.chunk_id[1:],
+        segment=segment(to),
+        data=2,
+        parity=1,
+        segment_length=1 << 20,
+        at=77,
+        stored=99,
+        raw=extent.raw,
+        key_version=2,
+        frames=b"index",
+    )
 
 
 def pages_with_old_keys(world: World, below: int = 2) -> list[reencryption.OldPage]:

@@ -17,9 +17,16 @@ from tests.unit.core.meta.test_meta_files import commit, file, layout, segment
 
 def moved(extent: Extent, *, to: bytes) -> ChunkRef:
     return ChunkRef(
-        chunk_id=extent.chunk_id, segment=to, data=2, parity=2, segment_length=1 << 20, at=77,
-        stored=extent.stored, raw=extent.raw, key_version=extent.key_version,
-    )  # fmt: skip
+        chunk_id=extent.chunk_id,
+        segment=to,
+        data=2,
+        parity=2,
+        segment_length=1 << 20,
+        at=77,
+        stored=extent.stored,
+        raw=extent.raw,
+        key_version=extent.key_version,
+    )
 
 
 def test_every_piece_of_a_chunk_follows_and_the_old_segment_is_garbage() -> None:

@@ -92,10 +92,14 @@ def test_a_prepared_part_holds_names_inodes_and_directories() -> None:
     file, empty = make(world, b"f"), make(world, b"e", DIR | 0o755)
     other = make(world, b"o", DIR | 0o755)
     prepare(
-        world, 0,
+        world,
+        0,
         Attach(parent=directory, name=b"n", ino=1 << 47 | 5, kind=REG),
-        Adjust(ino=file), Empty(ino=empty), Stay(ino=other, parent=1), RenameLock(),
-    )  # fmt: skip
+        Adjust(ino=file),
+        Empty(ino=empty),
+        Stay(ino=other, parent=1),
+        RenameLock(),
+    )
     for op in (
         Create(parent=directory, name=b"n", mode=REG, uid=0, gid=0),
         Rmdir(parent=1, name=b"d"),
@@ -271,9 +275,13 @@ def test_an_invalid_part_aborts_and_leaves_the_operation_open() -> None:
     assert from_wire(decided.error).errno == errno.EEXIST
     assert read.answer(world.kvs[0], SESSION, 2) is None, "the driver replans or refuses"
     stale = TxnDecide(
-        txid=TY, commit=True, session=SESSION, seq=3, answer=OpResult(),
+        txid=TY,
+        commit=True,
+        session=SESSION,
+        seq=3,
+        answer=OpResult(),
         steps=(Detach(parent=1, name=b"f", ino=9),),
-    )  # fmt: skip
+    )
     assert isinstance(from_wire(world.one(0, stale).error), Unavailable)
     assert read.answer(world.kvs[0], SESSION, 3) is None
     check(world)

@@ -67,9 +67,13 @@ def test_golden_growth_record_whose_count_never_falls():
 def test_only_sustained_changes_or_many_inodes_load_a_shard():
     load = spreading.Load()
     for now, inodes, changes, loaded in (
-        (0, 10, 1_000_000, False), (30, 10, 1_002_000, False), (60, 10, 1_011_000, True),
-        (3000, 10, 1_011_000, True), (4000, 10, 1_011_000, False), (5000, 10**5, 1_011_000, True),
-    ):  # fmt: skip
+        (0, 10, 1_000_000, False),
+        (30, 10, 1_002_000, False),
+        (60, 10, 1_011_000, True),
+        (3000, 10, 1_011_000, True),
+        (4000, 10, 1_011_000, False),
+        (5000, 10**5, 1_011_000, True),
+    ):
         assert load.is_due(now)
         load.sample(now, inodes=inodes, changes=changes)
         assert load.loaded == loaded, now

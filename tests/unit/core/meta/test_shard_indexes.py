@@ -127,9 +127,14 @@ def test_a_link_note_is_found_by_its_former_directory_and_by_its_file():
     world.one(0, SetTrash(keep_s=3600))
     world.one(0, IndexTrash())
     create = Create(
-        parent=1, name=b"note", mode=link_notes.MODE, uid=0, gid=0, rdev=link_notes.MARK,
+        parent=1,
+        name=b"note",
+        mode=link_notes.MODE,
+        uid=0,
+        gid=0,
+        rdev=link_notes.MARK,
         target=link_notes.RemovedLink(70, 80, 0, b"link").target(),
-    )  # fmt: skip
+    )
     note = world.op(create)[0].ino
     world.op(Unlink(parent=1, name=b"note"))
     found = [trash_index.find(world.kvs[0], owner, None, (0, 0), 9) for owner in (1, 70, 80)]

@@ -111,8 +111,16 @@ class MachineWithTrash(Machine):
 def test_the_namespace_behaves_the_same_with_the_trash_enabled(seed: int) -> None:
     machine = MachineWithTrash(seed, dirs=12)
     machine.world.one(0, SetTrash(keep_s=1))
-    weights = {"create": 6, "unlink": 4, "rmdir": 3, "link": 4, "rename": 8, "write": 2,
-               "reclaim": 1, "unnamed": 1}  # fmt: skip
+    weights = {
+        "create": 6,
+        "unlink": 4,
+        "rmdir": 3,
+        "link": 4,
+        "rename": 8,
+        "write": 2,
+        "reclaim": 1,
+        "unnamed": 1,
+    }
     machine.run(400, weights)
     while inos := [t.ino for t in trash.listing(machine.kv, b"", 50)]:
         machine.world.one(0, EmptyTrash(inos=tuple(inos)))

@@ -8,9 +8,17 @@ from cfs.core.place.repair import Copies, fetch_of, is_unrecoverable, lacking, o
 
 def row(index: int, *, data: int = 2, parity: int = 1, sound: bool = True) -> Held:
     return Held(
-        segment=b"s" * 16, index=index, data=data, parity=parity, segment_length=10, length=5,
-        raw_bytes=1, sealed_bytes=1, digest=b"d", sound=sound,
-    )  # fmt: skip
+        segment=b"s" * 16,
+        index=index,
+        data=data,
+        parity=parity,
+        segment_length=10,
+        length=5,
+        raw_bytes=1,
+        sealed_bytes=1,
+        digest=b"d",
+        sound=sound,
+    )
 
 
 def test_a_coded_fragment_belongs_to_its_position() -> None:

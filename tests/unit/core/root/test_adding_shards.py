@@ -24,10 +24,19 @@ def kv():
         node_id=1, name="m", role=Role.META, host="m", port=1, domain="m", state=NodeState.IN
     )
     create = commands.CreateCluster(
-        cluster_id=bytes(16), name="c", site=0, shard_count=1, placement_count=1,
-        profile=Profile(1, 0), ca_bundle=b"", created_ms=1, node=node, certificate_expires_ms=1,
-        secrets={}, volume_key=b"",
-    )  # fmt: skip
+        cluster_id=bytes(16),
+        name="c",
+        site=0,
+        shard_count=1,
+        placement_count=1,
+        profile=Profile(1, 0),
+        ca_bundle=b"",
+        created_ms=1,
+        node=node,
+        certificate_expires_ms=1,
+        secrets={},
+        volume_key=b"",
+    )
     apply(kv, create)
     apply(kv, commands.AddShards(placement_epoch=1, groups=(ShardPlacement(group=2, voters=(1,)),)))
     return kv

@@ -24,10 +24,19 @@ def admit(root: Root, name: str, *, domain: str = "") -> int:
     )
     number = root.do(
         c.Admit(
-            token_id=name.encode(), key_digest=b"k", now_ms=2, role="storage", name=name, host="h",
-            port=1, domain=domain, weight=1.0, serial=100 + sum(name.encode()), expires_ms=99,
+            token_id=name.encode(),
+            key_digest=b"k",
+            now_ms=2,
+            role="storage",
+            name=name,
+            host="h",
+            port=1,
+            domain=domain,
+            weight=1.0,
+            serial=100 + sum(name.encode()),
+            expires_ms=99,
         )
-    )  # fmt: skip
+    )
     root.do(c.SetStates(changes=(c.StateChange(number, NodeState.JOINING, NodeState.IN),)))
     return number
 

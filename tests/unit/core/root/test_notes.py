@@ -18,11 +18,20 @@ def new_cluster():
     apply(
         store,
         commands.CreateCluster(
-            cluster_id=b"C" * 16, name="c", site=0, shard_count=1, placement_count=1,
-            profile=Profile(2, 1), ca_bundle=b"", created_ms=1, node=NODE,
-            certificate_expires_ms=1, secrets={}, volume_key=b"k",
+            cluster_id=b"C" * 16,
+            name="c",
+            site=0,
+            shard_count=1,
+            placement_count=1,
+            profile=Profile(2, 1),
+            ca_bundle=b"",
+            created_ms=1,
+            node=NODE,
+            certificate_expires_ms=1,
+            secrets={},
+            volume_key=b"k",
         ),
-    )  # fmt: skip
+    )
     return store
 
 

@@ -84,10 +84,18 @@ def admit(root: Root, number: int, role: str = "storage", **fields: object) -> c
         c.MintToken(token_id=token_id, role=role, expires_ms=100, serial=100 + number, now_ms=0)
     )
     values: dict[str, object] = {
-        "token_id": token_id, "key_digest": b"k%d" % number, "now_ms": 50, "role": role,
-        "name": f"n{number}", "host": "h", "port": number, "domain": f"d{number}", "weight": 1.0,
-        "serial": 200 + number, "expires_ms": 1000,
-    }  # fmt: skip
+        "token_id": token_id,
+        "key_digest": b"k%d" % number,
+        "now_ms": 50,
+        "role": role,
+        "name": f"n{number}",
+        "host": "h",
+        "port": number,
+        "domain": f"d{number}",
+        "weight": 1.0,
+        "serial": 200 + number,
+        "expires_ms": 1000,
+    }
     return c.Admit(**(values | fields))  # type: ignore[arg-type]
 
 
@@ -103,8 +111,9 @@ def test_creation_happens_once() -> None:
     assert root.map.groups == tuple(ShardPlacement(group=g, voters=(1,)) for g in range(3))
     assert root.map.placement == ((),) * 4
     assert read_volume_keys(root.kv) == {1: b"key1"}
-    other = c.CreateCluster(**({f: getattr(CREATE, f) for f in CREATE.__struct_fields__}
-                               | {"cluster_id": b"D" * 16}))  # fmt: skip
+    other = c.CreateCluster(
+        **({f: getattr(CREATE, f) for f in CREATE.__struct_fields__} | {"cluster_id": b"D" * 16})
+    )
     root.refuses(other, Refused)
 
 
@@ -129,8 +138,11 @@ def test_the_feature_level_only_rises_and_is_not_stored_at_its_default() -> None
 def test_session_ids_are_never_reused() -> None:
     root = new_cluster()
     epoch = root.map.epoch
-    given = [root.do(c.IssueSessions()), root.do(c.IssueSessions(count=10)),
-             root.do(c.IssueSessions())]  # fmt: skip
+    given = [
+        root.do(c.IssueSessions()),
+        root.do(c.IssueSessions(count=10)),
+        root.do(c.IssueSessions()),
+    ]
     assert given == [1, 2, 12]
     assert root.map.epoch == epoch
     root.refuses(c.IssueSessions(count=0), Malformed)
@@ -178,8 +190,11 @@ def test_revoked_certificates_show_in_the_map() -> None:
     assert root.map.revoked == (201,)
     root.refuses(c.RevokeCertificates(serials=(7, 999)), NotFound)
     # Forgotten once it has expired anyway.
-    root.do(c.IssueCertificate(serial=300, role="client", name="n1", node_id=0, expires_ms=5000,
-                               now_ms=2000))  # fmt: skip
+    root.do(
+        c.IssueCertificate(
+            serial=300, role="client", name="n1", node_id=0, expires_ms=5000, now_ms=2000
+        )
+    )
     assert root.map.revoked == ()
 
 
@@ -256,8 +271,11 @@ def test_the_ca_rotates_only_after_every_node_has_renewed() -> None:
     root.refuses(step, Refused)
     for node, name, serial in ((1, "m1", 500), (2, "n1", 501)):
         root.refuses(step, Refused)
-        root.do(c.IssueCertificate(serial=serial, role="meta", name=name, node_id=node,
-                                   expires_ms=9000, now_ms=0))  # fmt: skip
+        root.do(
+            c.IssueCertificate(
+                serial=serial, role="meta", name=name, node_id=node, expires_ms=9000, now_ms=0
+            )
+        )
     assert root.do(step) == 2
     assert read_secret(root.kv, records.SECRET_CA) == b"new"
     with pytest.raises(NotFound):

@@ -83,16 +83,19 @@ def test_a_schedule_takes_due_snapshots_and_expires_old_ones() -> None:
         now_ms = 10 * DAY_MS + hour * HOUR_MS + 7
         for plan, period in snapshots.due(root.kv, now_ms):
             tag = snapshots.tag(period, plan.scope)
-            epoch = take(root, f"{tag} {hour}".replace("/", "-"), now_ms, scope=plan.scope,
-                         schedule=tag)  # fmt: skip
+            epoch = take(
+                root, f"{tag} {hour}".replace("/", "-"), now_ms, scope=plan.scope, schedule=tag
+            )
             kept.setdefault(tag, []).append(epoch)
         assert snapshots.due(root.kv, now_ms + HOUR_MS // 2) == []
         for old in snapshots.expired(root.kv):
             root.do(c.DeleteSnapshot(epoch=old.epoch))
             root.do(c.ForgetSnapshot(epoch=old.epoch))
     assert {tag: len(epochs) for tag, epochs in kept.items()} == {
-        "hourly/5": 60, "daily/5": 3, "daily/1": 3,
-    }  # fmt: skip
+        "hourly/5": 60,
+        "daily/5": 3,
+        "daily/1": 3,
+    }
     remaining = sorted(s.epoch for s in snapshots.ready(root.kv))
     wanted = kept["hourly/5"][-3:] + kept["daily/5"][-2:] + kept["daily/1"][-1:]
     assert remaining == sorted(wanted)

@@ -111,9 +111,14 @@ class Rig:
             self.segments[name := segment(next(self.clock))] = chunk.blob
             where = {"kind": ExtentKind.CHUNK, "segment": name, "data": 1, "segment_length": 4096}
         extent = Extent(
-            offset=offset, length=100, chunk_id=chunk.chunk_id, raw=100, key_version=1,
-            stored=len(chunk.blob), **where,
-        )  # fmt: skip
+            offset=offset,
+            length=100,
+            chunk_id=chunk.chunk_id,
+            raw=100,
+            key_version=1,
+            stored=len(chunk.blob),
+            **where,
+        )
         commit(self.world, ino, extent)
         return extent
 

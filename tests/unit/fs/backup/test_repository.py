@@ -123,9 +123,16 @@ async def test_data_that_compaction_moves_meanwhile_is_found():
         rig.before_read = lambda: None
         rig.segments = {segment(99): rig.segments[extent.segment]}
         ref = ChunkRef(
-            chunk_id=extent.chunk_id, segment=segment(99), data=1, parity=0, segment_length=4096,
-            at=0, stored=extent.stored, raw=extent.raw, key_version=1,
-        )  # fmt: skip
+            chunk_id=extent.chunk_id,
+            segment=segment(99),
+            data=1,
+            parity=0,
+            segment_length=4096,
+            at=0,
+            stored=extent.stored,
+            raw=extent.raw,
+            key_version=1,
+        )
         rig.world.one(0, Relocate(segment=extent.segment, refs=(ref,)))
 
     rig.before_read = compact
@@ -250,11 +257,17 @@ def test_retention_keeps_the_newest_backup_of_each_period():
     times = [(1, 5, 0), (1, 31, 0), (2, 1, 0), (2, 27, 0), (3, 1, 0), (3, 2, 0), (3, 2, 9)]
     headers = [
         manifest.Header(
-            number=number, cluster="", cluster_id="", site=0, shards=1, level=4, full_ms=0,
+            number=number,
+            cluster="",
+            cluster_id="",
+            site=0,
+            shards=1,
+            level=4,
+            full_ms=0,
             taken_ms=1000 * calendar.timegm((2026, *time, 0, 0)),
         )
         for number, time in enumerate(times, 1)
-    ]  # fmt: skip
+    ]
     assert retention.retained(headers, {"daily": 2, "monthly": 12}) == {2, 4, 5, 7}
     assert retention.retained(headers, {"last": 2, "yearly": 3}) == {6, 7}
 

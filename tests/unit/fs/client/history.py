@@ -23,10 +23,25 @@ from cfs.fs.client.files import Files
 NAMES = (b"a", b"b", b"c", b"d")
 BASES = ((b"w",), (b"w", b"p"), (b"w", b"q"), (b"w", b"p", b"r"))
 WEIGHTS = {
-    "create": 8, "write": 8, "append": 4, "rename": 6, "link": 3, "unlink": 5, "mkdir": 3,
-    "rmdir": 2, "truncate": 2, "chmod": 3, "utimes": 2, "symlink": 1, "fsync": 1, "fsyncdir": 1,
-    "list": 1, "read": 3, "stat": 2, "pause": 1,
-}  # fmt: skip
+    "create": 8,
+    "write": 8,
+    "append": 4,
+    "rename": 6,
+    "link": 3,
+    "unlink": 5,
+    "mkdir": 3,
+    "rmdir": 2,
+    "truncate": 2,
+    "chmod": 3,
+    "utimes": 2,
+    "symlink": 1,
+    "fsync": 1,
+    "fsyncdir": 1,
+    "list": 1,
+    "read": 3,
+    "stat": 2,
+    "pause": 1,
+}
 ENTRIES = frozenset({"create", "mkdir", "symlink", "rmdir", "unlink", "link", "rename"})
 """Operations that change the entries of directories."""
 ATTRIBUTES = frozenset({"truncate", "chmod", "utimes"})

@@ -459,8 +459,10 @@ def test_contended_delegation_does_not_ping_pong() -> None:
         assert recalls < 2.5 * 400
         taken = sum(
             type(op).__name__ == "Acquire"
-            for m, _, r in world.log if m == "meta.mutate" for op in r.ops
-        )  # fmt: skip
+            for m, _, r in world.log
+            if m == "meta.mutate"
+            for op in r.ops
+        )
         assert taken <= 10
 
     run(scenario, seeds=1)

@@ -16,10 +16,24 @@ def chunk(offset, length):
 
 def attributes(size, version):
     return Attr(
-        ino=5, mode=0o100644, nlink=1, uid=0, gid=0, size=size, allocated=size, rdev=0, atime_ns=0,
-        mtime_ns=0, ctime_ns=0, btime_ns=0, generation=0, version=version, data_version=version,
-        parent=1, target=b"",
-    )  # fmt: skip
+        ino=5,
+        mode=0o100644,
+        nlink=1,
+        uid=0,
+        gid=0,
+        size=size,
+        allocated=size,
+        rdev=0,
+        atime_ns=0,
+        mtime_ns=0,
+        ctime_ns=0,
+        btime_ns=0,
+        generation=0,
+        version=version,
+        data_version=version,
+        parent=1,
+        target=b"",
+    )
 
 
 def written(size, cached_end, tiles):

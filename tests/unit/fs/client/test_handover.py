@@ -17,9 +17,14 @@ from tests.unit.fs.client.world import Peer, Pool, SlowKernel, View, World, run
 async def take(world: World, handed: ClientState) -> Files:
     peer = Peer(world, "a")
     files = Files(
-        pool=Pool(world, peer), view=View(world.map), uploader=world.data, fetcher=world.data,
-        clock=world.clock, name="a", limits=Limits(),
-    )  # fmt: skip
+        pool=Pool(world, peer),
+        view=View(world.map),
+        uploader=world.data,
+        fetcher=world.data,
+        clock=world.clock,
+        name="a",
+        limits=Limits(),
+    )
     peer.files = files
     files.attach(SlowKernel())
     await files.start(world.nursery, session=handed.session)

@@ -22,9 +22,18 @@ IMPLEMENTED_IN_FILES = {
 }
 OPERATIONS = sorted({name for name in vars(Files) if name[0] != "_"} - IMPLEMENTED_IN_FILES)
 COMPONENTS = (
-    "_names", "_directories", "attributes", "_contents", "_handles", "_reader", "_ranges",
-    "_locks", "_paths", "_trees", "_handover",
-)  # fmt: skip
+    "_names",
+    "_directories",
+    "attributes",
+    "_contents",
+    "_handles",
+    "_reader",
+    "_ranges",
+    "_locks",
+    "_paths",
+    "_trees",
+    "_handover",
+)
 
 
 def test_no_operation_is_hidden_from_help() -> None:

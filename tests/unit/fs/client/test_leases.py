@@ -35,8 +35,10 @@ async def lost(client: Leases, inode: Inode) -> None:
 
 
 STEPS: dict[Step, Callable[[Leases, Inode], Awaitable[None]]] = {
-    Step.GRANTED_READ: granted_read, Step.GRANTED_WRITE: granted_write, Step.LOST: lost,
-}  # fmt: skip
+    Step.GRANTED_READ: granted_read,
+    Step.GRANTED_WRITE: granted_write,
+    Step.LOST: lost,
+}
 
 
 @pytest.mark.parametrize("state", State)
@@ -85,8 +87,11 @@ def test_recalls_of_an_inode_are_serialized() -> None:
 
 def test_documented_table_matches_the_code() -> None:
     assert states.__doc__ is not None
-    rows = re.findall(r"^    (NONE|READ|WRITE|RECALLED) .*?  (\S+ +\S+ +\S+ +\S+ +\S+)$",
-                      states.__doc__, re.MULTILINE)  # fmt: skip
+    rows = re.findall(
+        r"^    (NONE|READ|WRITE|RECALLED) .*?  (\S+ +\S+ +\S+ +\S+ +\S+)$",
+        states.__doc__,
+        re.MULTILINE,
+    )
     documented = {
         State[name]: {
             step: State[word] for step, word in zip(Step, words.split(), strict=True) if word != "-"

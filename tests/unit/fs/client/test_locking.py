@@ -79,8 +79,13 @@ def test_waiters_are_served_in_order_and_readers_together() -> None:
             await files.setlk(ino, owner, 0, 99, NONE, 1, wait=False)
 
         async with trio.open_nursery() as nursery:
-            requests = [(b, 2, READ, "r1"), (b, 3, READ, "r2"), (a, 4, WRITE, "w3"),
-                      (b, 5, READ, "r4"), (a, 6, WRITE, "w5")]  # fmt: skip
+            requests = [
+                (b, 2, READ, "r1"),
+                (b, 3, READ, "r2"),
+                (a, 4, WRITE, "w3"),
+                (b, 5, READ, "r4"),
+                (a, 6, WRITE, "w5"),
+            ]
             for request in requests:
                 nursery.start_soon(want, *request)
                 await trio.sleep(0.3)

@@ -87,9 +87,16 @@ class Walk:
         return await self.files.mknod(parent, name, mode, **options)
 
     async def _set(
-        self, kind: int, ino: int, mode: int, times: int, value: bytes, caller: Caller | None, *,
+        self,
+        kind: int,
+        ino: int,
+        mode: int,
+        times: int,
+        value: bytes,
+        caller: Caller | None,
+        *,
         now: bool,
-    ) -> Any:  # fmt: skip
+    ) -> Any:
         files = self.files
         match kind:
             case 8:

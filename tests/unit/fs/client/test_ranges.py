@@ -110,11 +110,15 @@ def test_lseek_finds_committed_and_uncommitted_data_and_holes() -> None:
         await a.setattr((a.handle(fh)).file.ino, size=9 * block + 5)
         await a.write(fh, 7 * block - 1, b"y")
         for offset, data, hole in (
-            (0, block, 0), (block - 1, block, block - 1), (block, block, 3 * block),
-            (3 * block - 1, 3 * block - 1, 3 * block), (3 * block, 5 * block, 3 * block),
-            (5 * block + 1, 5 * block + 1, 7 * block), (7 * block, None, 7 * block),
+            (0, block, 0),
+            (block - 1, block, block - 1),
+            (block, block, 3 * block),
+            (3 * block - 1, 3 * block - 1, 3 * block),
+            (3 * block, 5 * block, 3 * block),
+            (5 * block + 1, 5 * block + 1, 7 * block),
+            (7 * block, None, 7 * block),
             (9 * block + 4, None, 9 * block + 4),
-        ):  # fmt: skip
+        ):
             assert await a.lseek(fh, offset, os.SEEK_HOLE) == hole
             if data is None:
                 await refused(errno.ENXIO, a.lseek(fh, offset, os.SEEK_DATA))

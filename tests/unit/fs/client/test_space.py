@@ -34,20 +34,37 @@ class Root:
         ids = range(1, len(self.free) + 1)
         nodes = tuple(
             Node(
-                node_id=n, name=f"s{n}", role=Role.STORAGE, host="", port=0, domain=f"d{n}",
+                node_id=n,
+                name=f"s{n}",
+                role=Role.STORAGE,
+                host="",
+                port=0,
+                domain=f"d{n}",
                 state=self.states.get(n, NodeState.IN),
             )
             for n in ids
-        )  # fmt: skip
+        )
         cluster = ClusterMap(
-            epoch=1, cluster_id=b"", name="t", site=0, shard_count=1,
-            profile=Profile(data=2, parity=1), key_version=1, nodes=nodes, groups=(),
+            epoch=1,
+            cluster_id=b"",
+            name="t",
+            site=0,
+            shard_count=1,
+            profile=Profile(data=2, parity=1),
+            key_version=1,
+            nodes=nodes,
+            groups=(),
             placement=(tuple(ids),),
-        )  # fmt: skip
+        )
         return root.Status(
-            map=cluster, leader=1, nodes=tuple(map(self._node, nodes)), logical_bytes=0, inodes=0,
-            inline_bytes=0, health="ok",
-        )  # fmt: skip
+            map=cluster,
+            leader=1,
+            nodes=tuple(map(self._node, nodes)),
+            logical_bytes=0,
+            inodes=0,
+            inline_bytes=0,
+            health="ok",
+        )
 
     def _node(self, node):
         free = self.free[node.node_id - 1]
@@ -58,9 +75,14 @@ class Root:
         stat = StoreStat(capacity=1 << 40, free=free or 0, full=free == 0, disks=disks, allocated=3)
         beat = root.Heartbeat(node_id=node.node_id, epoch=1, started_ms=0, store=stat)
         return root.NodeStatus(
-            node_id=node.node_id, name=node.name, role="storage", address="", state=node.state,
-            seen_ms_ago=None if free is None else 100, heartbeat=None if free is None else beat,
-        )  # fmt: skip
+            node_id=node.node_id,
+            name=node.name,
+            role="storage",
+            address="",
+            state=node.state,
+            seen_ms_ago=None if free is None else 100,
+            heartbeat=None if free is None else beat,
+        )
 
 
 def run(main):

@@ -57,9 +57,15 @@ async def describe_tree(files: Files, path: str) -> dict[str, Any]:
             pending += [f"{inside}/{os.fsdecode(entry.name)}" for entry in listed]
         names = await files.listxattr(attr.ino)
         tree[inside] = (
-            attr.mode, attr.uid, attr.gid, attr.mtime_ns, attr.nlink, content, names,
+            attr.mode,
+            attr.uid,
+            attr.gid,
+            attr.mtime_ns,
+            attr.nlink,
+            content,
+            names,
             seen.setdefault(attr.ino, inside),
-        )  # fmt: skip
+        )
     return tree
 
 
@@ -68,8 +74,15 @@ async def run_copy(
 ) -> TreeCopy | None:
     """Run some steps of a directory tree copy; return the unfinished copy, or None if done."""
     mark = b"%d" % files.client.session.id
-    copy = TreeCopy(files, restore=False, remove=False, caller=None, mark=mark, pace=no_pace,
-                 never_in_place=never_in_place)  # fmt: skip
+    copy = TreeCopy(
+        files,
+        restore=False,
+        remove=False,
+        caller=None,
+        mark=mark,
+        pace=no_pace,
+        never_in_place=never_in_place,
+    )
     if cursor:
         await copy.resume(cursor)
     else:

@@ -228,18 +228,32 @@ class Data:
         self.chunks[chunk_id] = piece
         segment = self.session.to_bytes(8, "big") + self.count.to_bytes(8, "big")
         return Extent(
-            offset=offset, length=len(piece), kind=ExtentKind.CHUNK, chunk_id=chunk_id,
-            raw=len(piece), key_version=1, segment=segment, data=2, parity=1,
-            segment_length=len(piece), at=0, stored=len(piece),
-        )  # fmt: skip
+            offset=offset,
+            length=len(piece),
+            kind=ExtentKind.CHUNK,
+            chunk_id=chunk_id,
+            raw=len(piece),
+            key_version=1,
+            segment=segment,
+            data=2,
+            parity=1,
+            segment_length=len(piece),
+            at=0,
+            stored=len(piece),
+        )
 
     def inline(self, offset: int, data: bytes) -> Extent:
         self.count += 1
         return Extent(
-            offset=offset, length=len(data), kind=ExtentKind.INLINE,
-            chunk_id=self.count.to_bytes(32, "big"), raw=len(data), key_version=1,
-            stored=len(data), inline=bytes(data),
-        )  # fmt: skip
+            offset=offset,
+            length=len(data),
+            kind=ExtentKind.INLINE,
+            chunk_id=self.count.to_bytes(32, "big"),
+            raw=len(data),
+            key_version=1,
+            stored=len(data),
+            inline=bytes(data),
+        )
 
     def forget(self, segments: Any) -> None:
         pass
@@ -319,11 +333,17 @@ class World:
             for n, role in ((1, Role.META), (2, Role.META), *((n, Role.STORAGE) for n in STORES))
         )
         self.map = ClusterMap(
-            epoch=1, cluster_id=b"", name="t", site=0, shard_count=1,
-            profile=Profile(data=2, parity=1), key_version=1, nodes=nodes,
+            epoch=1,
+            cluster_id=b"",
+            name="t",
+            site=0,
+            shard_count=1,
+            profile=Profile(data=2, parity=1),
+            key_version=1,
+            nodes=nodes,
             groups=(ShardPlacement(group=0, voters=(1,)), ShardPlacement(group=1, voters=(1, 2))),
             placement=(STORES,),
-        )  # fmt: skip
+        )
         self.data = Data()
         self.free = 1 << 34
         self.sessions = 0
@@ -391,9 +411,14 @@ class World:
     async def client(self, name: str, **limits: Any) -> Files:
         peer = Peer(self, name)
         files = Files(
-            pool=Pool(self, peer), view=View(self.map), uploader=self.data, fetcher=self.data,
-            clock=self.clock, name=name, limits=Limits(**limits),
-        )  # fmt: skip
+            pool=Pool(self, peer),
+            view=View(self.map),
+            uploader=self.data,
+            fetcher=self.data,
+            clock=self.clock,
+            name=name,
+            limits=Limits(**limits),
+        )
         peer.files = self.clients[name] = files
         files.attach(SlowKernel())
         await files.start(self.nursery)

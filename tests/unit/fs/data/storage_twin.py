@@ -91,9 +91,13 @@ class StorageNode:
         header, data = self.fragments[name]
         end = request.offset + request.length if request.length else len(data)
         info = FragmentInfo(
-            segment=header.segment, index=index, data=header.data, parity=header.parity,
-            segment_length=header.segment_length, length=len(data),
-        )  # fmt: skip
+            segment=header.segment,
+            index=index,
+            data=header.data,
+            parity=header.parity,
+            segment_length=header.segment_length,
+            length=len(data),
+        )
         return info, data[request.offset : end]
 
 
@@ -105,16 +109,28 @@ class Cluster:
         rng = random.Random(count)
         size = min(profile.total, count)
         self.map = ClusterMap(
-            epoch=1, cluster_id=b"c", name="c", site=0, shard_count=1, profile=profile,
+            epoch=1,
+            cluster_id=b"c",
+            name="c",
+            site=0,
+            shard_count=1,
+            profile=profile,
             key_version=1,
             nodes=tuple(
-                Node(node_id=n, name=f"n{n}", role=Role.STORAGE, host="h", port=n, domain=f"d{n}",
-                     state=NodeState.IN)
+                Node(
+                    node_id=n,
+                    name=f"n{n}",
+                    role=Role.STORAGE,
+                    host="h",
+                    port=n,
+                    domain=f"d{n}",
+                    state=NodeState.IN,
+                )
                 for n in self.nodes
             ),
             groups=(),
             placement=tuple(tuple(rng.sample(list(self.nodes), size)) for _ in range(groups)),
-        )  # fmt: skip
+        )
         self.calls: Counter[str] = Counter()
         self.refreshed = 0
         self.on_refresh: Callable[[], None] = lambda: None

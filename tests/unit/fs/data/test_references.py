@@ -98,11 +98,19 @@ def test_forged_segment_is_rejected() -> None:
     length = len(segment)
     refs = {
         row.chunk_id: ChunkRef(
-            chunk_id=row.chunk_id, segment=name, data=1, parity=1, segment_length=length,
-            at=row.at, stored=row.stored, raw=row.raw, key_version=1, proof=bytes(16),
+            chunk_id=row.chunk_id,
+            segment=name,
+            data=1,
+            parity=1,
+            segment_length=length,
+            at=row.at,
+            stored=row.stored,
+            raw=row.raw,
+            key_version=1,
+            proof=bytes(16),
         )
         for row in rows
-    }  # fmt: skip
+    }
     header = PutFragment(segment=name, index=0, data=1, parity=1, segment_length=length)
 
     async def main() -> None:
@@ -117,9 +125,16 @@ def test_forged_segment_is_rejected() -> None:
 
 def test_proof_is_invalid_if_any_field_changes() -> None:
     ref = ChunkRef(
-        chunk_id=bytes(32), segment=bytes(16), data=2, parity=1, segment_length=100, at=20,
-        stored=40, raw=10, key_version=1,
-    )  # fmt: skip
+        chunk_id=bytes(32),
+        segment=bytes(16),
+        data=2,
+        parity=1,
+        segment_length=100,
+        at=20,
+        stored=40,
+        raw=10,
+        key_version=1,
+    )
     proved = CIPHER.prove(ref)
     assert CIPHER.is_proved(proved)
     for name in ("data", "parity", "segment_length", "at", "stored", "raw"):

@@ -20,9 +20,12 @@ def test_health_fails_while_a_write_or_a_read_waits_and_recovers_with_it() -> No
 
     async def main() -> None:
         client = SimpleNamespace(
-            uploads=cluster.uploader(), fetches=cluster.fetcher(), read_waits=Waits(),
-            session=SimpleNamespace(silent_s=lambda: 0.0), deadline=lambda: float("inf"),
-        )  # fmt: skip
+            uploads=cluster.uploader(),
+            fetches=cluster.fetcher(),
+            read_waits=Waits(),
+            session=SimpleNamespace(silent_s=lambda: 0.0),
+            deadline=lambda: float("inf"),
+        )
         files = SimpleNamespace(client=client)
         [extents] = await client.uploads.write([Run(0, data)])
         for operation in (

@@ -38,10 +38,14 @@ def user(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("text", "allowed"),
     [
-        (None, False), ("", False), ("# user_allow_other\n", False), ("user_allow_other\n", True),
-        ("mount_max = 9\n  user_allow_other # yes", True), ("user_allow_others\n", False),
+        (None, False),
+        ("", False),
+        ("# user_allow_other\n", False),
+        ("user_allow_other\n", True),
+        ("mount_max = 9\n  user_allow_other # yes", True),
+        ("user_allow_others\n", False),
     ],
-)  # fmt: skip
+)
 def test_allow_other_requires_user_allow_other(user, text, allowed):
     if text is not None:
         user.write_text(text)

@@ -10,9 +10,18 @@ from cfs.fs.gateway.fuse import mount_table, user_table
 from cfs.fs.gateway.fuse.mount_table import below, mount_at, resolved, stack
 
 NAMES = [
-    b"plain", "Größe".encode(), b"a b\tc", b"new\nline", b"back\\slash\\040", b"lat\xe9n", b"-dash",
-    "\u2028\x85".encode(), b"#1", b" - ", "日本".encode(),
-]  # fmt: skip
+    b"plain",
+    "Größe".encode(),
+    b"a b\tc",
+    b"new\nline",
+    b"back\\slash\\040",
+    b"lat\xe9n",
+    b"-dash",
+    "\u2028\x85".encode(),
+    b"#1",
+    b" - ",
+    "日本".encode(),
+]
 
 
 def escaped(path: bytes) -> bytes:
@@ -72,9 +81,12 @@ def test_stacked_mounts_and_submounts(place):
     point = directory / "m"
     (point / "inner" / "most").mkdir(parents=True)
     write(
-        (4, point, b"fuse.cfs"), (4, point / "inner", b"ext4"), (1, point, b"fuse.cfs"),
-        (2, point / "other", b"tmpfs"), (5, point / "other" / "x", b"ext4"),
-    )  # fmt: skip
+        (4, point, b"fuse.cfs"),
+        (4, point / "inner", b"ext4"),
+        (1, point, b"fuse.cfs"),
+        (2, point / "other", b"tmpfs"),
+        (5, point / "other" / "x", b"ext4"),
+    )
     assert [mount.number for mount in stack(point)] == [4, 2]
     assert [mount.number for mount in below(point)] == [6, 5]
 

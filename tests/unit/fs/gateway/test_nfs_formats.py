@@ -23,9 +23,22 @@ from tests.system.nfs_wire import NFS, REMOVE, message, pack
 
 KEY = bytes(range(32))
 ATTR = Attr(
-    ino=5, mode=0o100644, nlink=1, uid=0, gid=0, rdev=0, size=0, allocated=0, atime_ns=0,
-    mtime_ns=0, ctime_ns=0, btime_ns=0, generation=7, version=1, data_version=1,
-)  # fmt: skip
+    ino=5,
+    mode=0o100644,
+    nlink=1,
+    uid=0,
+    gid=0,
+    rdev=0,
+    size=0,
+    allocated=0,
+    atime_ns=0,
+    mtime_ns=0,
+    ctime_ns=0,
+    btime_ns=0,
+    generation=7,
+    version=1,
+    data_version=1,
+)
 
 
 def test_handles_and_ids_never_change():
@@ -74,9 +87,13 @@ def test_the_tables_of_level_4_stay_readable():
         return SimpleNamespace(unwrap_named=lambda *_: msgspec.msgpack.encode([1, table]))
 
     export = {
-        "path": "/a", "ino": 5, "network": "192.0.2.0/24", "read_only": True, "squash": "all",
+        "path": "/a",
+        "ino": 5,
+        "network": "192.0.2.0/24",
+        "read_only": True,
+        "squash": "all",
         "insecure_ports": False,
-    }  # fmt: skip
+    }
     table = read_exports(vault([KEY, [export]]), None)
     assert (table.handle_key, msgspec.to_builtins(table.exports)) == (KEY, (export,))
     registry = read_registry(vault([["192.0.2.10"], ["a"]]), None)

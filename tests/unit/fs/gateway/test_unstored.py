@@ -55,9 +55,13 @@ def test_the_report_lists_dirty_files_and_bytes(tmp_path):
         for order in (REPORT, GIVE_UP):
             report = await query_in_thread(tmp_path, order)
             assert report == Unstored(
-                size=3005, files=("Größe/lat".encode() + b"\xe9n", "Größe/b".encode()), count=2,
-                changes=report.changes, cause="no leader", refused=True,
-            )  # fmt: skip
+                size=3005,
+                files=("Größe/lat".encode() + b"\xe9n", "Größe/b".encode()),
+                count=2,
+                changes=report.changes,
+                cause="no leader",
+                refused=True,
+            )
             assert given_up.is_set() is (order == GIVE_UP)
         text = describe_unstored(report, Path("/mnt"))
         assert text.startswith("2.935 KiB of 2 files (/mnt/Größe/lat\udce9n, /mnt/Größe/b)")

@@ -166,13 +166,21 @@ def test_extreme_attributes_are_indexed(rig):
 @pytest.mark.parametrize(
     "sql",
     [
-        "FROM read_text('secret')", "FROM read_text('spill/../secret')", "FROM glob('*')",
-        "FROM query('FROM read_csv(''secret'')')", "FROM manifest", "COPY files TO 'INDEX'",
-        "SELECT 1; COPY files TO 'new'", "EXPLAIN ANALYZE COPY files TO 'INDEX'", "ATTACH 'new'",
-        "SET enable_external_access = true", "LOAD './secret'", "",
+        "FROM read_text('secret')",
+        "FROM read_text('spill/../secret')",
+        "FROM glob('*')",
+        "FROM query('FROM read_csv(''secret'')')",
+        "FROM manifest",
+        "COPY files TO 'INDEX'",
+        "SELECT 1; COPY files TO 'new'",
+        "EXPLAIN ANALYZE COPY files TO 'INDEX'",
+        "ATTACH 'new'",
+        "SET enable_external_access = true",
+        "LOAD './secret'",
+        "",
         "FROM query('COPY files TO ''INDEX''')",
     ],
-)  # fmt: skip
+)
 def test_sql_reaches_nothing_outside_the_index(rig, sql):
     trio.run(rig.feeder.update)
     Path("secret").write_text("secret")

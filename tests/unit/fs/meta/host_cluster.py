@@ -26,9 +26,12 @@ _T = TypeVar("_T")
 _Args = TypeVarTuple("_Args")
 
 FAST = Settings(
-    heartbeat_ms=60, election_ms_min=250, election_ms_max=500, lease_margin_ms=60,
+    heartbeat_ms=60,
+    election_ms_min=250,
+    election_ms_max=500,
+    lease_margin_ms=60,
     log_bytes_max=64 << 10,
-)  # fmt: skip
+)
 
 
 class InlineThreads:
@@ -92,10 +95,16 @@ class Node:
         store = LmdbStore(self.path)
         log = Wal(self.directory, **wal)
         self.host = Host(
-            node=self.node, log=log, state=State(store), machines=lambda _group: Counter(),
-            send=self, threads=TrioThreads(), seed=self.cluster.seed, settings=settings,
+            node=self.node,
+            log=log,
+            state=State(store),
+            machines=lambda _group: Counter(),
+            send=self,
+            threads=TrioThreads(),
+            seed=self.cluster.seed,
+            settings=settings,
             inline_log=self.cluster.inline_log,
-        )  # fmt: skip
+        )
         self.scope = trio.CancelScope()
         self.ended = trio.Event()
         await nursery.start(self._run, self.host, store, log)
@@ -140,9 +149,14 @@ class Cluster:
     """An in-process test cluster of Raft nodes, numbered from 1 to `count`."""
 
     def __init__(
-        self, path: Path, *, count: int = 3, seed: int = 1, disk: Any = None,
+        self,
+        path: Path,
+        *,
+        count: int = 3,
+        seed: int = 1,
+        disk: Any = None,
         inline_log: bool = False,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.seed = seed
         self.pieces = 0
         self.inline_log = inline_log

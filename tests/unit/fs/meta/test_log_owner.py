@@ -31,13 +31,22 @@ class Memory:
 
 
 def take(
-    directory: MemoryDirectory, note: Memory, *, node: int = 1, must_be: bool = False,
+    directory: MemoryDirectory,
+    note: Memory,
+    *,
+    node: int = 1,
+    must_be: bool = False,
     rebuilt: bool = False,
-) -> None:  # fmt: skip
+) -> None:
     require_own_log(
-        directory, note, owner=(CLUSTER, node), entropy=note, must_be=must_be, rebuilt=rebuilt,
+        directory,
+        note,
+        owner=(CLUSTER, node),
+        entropy=note,
+        must_be=must_be,
+        rebuilt=rebuilt,
         advice="do this",
-    )  # fmt: skip
+    )
 
 
 def log(*, segment: bool = True) -> MemoryDirectory:

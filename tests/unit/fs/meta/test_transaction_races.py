@@ -260,9 +260,10 @@ def test_planning_a_move_waits_for_a_directory_being_created():
         homes = await directories(world, a)
         count = len(world.groups)
         name = next(
-            name for name in (b"new%d" % n for n in range(99))
+            name
+            for name in (b"new%d" % n for n in range(99))
             if home_of_directory(1, name, count) == 1
-        )  # fmt: skip
+        )
         blocked, answer = hold_finishes(world)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.mutate, a, 1, 0, create(1, name, stat.S_IFDIR | 0o755))

@@ -416,9 +416,11 @@ def test_a_segment_of_a_newer_version_is_reported() -> None:
 # --- journals, and the zeroes ahead of them
 
 SYNCED = JournalRecord(
-    journal=JournalId(session=2, opened=3, ino=4, data_version=5), number=6, at=7,
+    journal=JournalId(session=2, opened=3, ino=4, data_version=5),
+    number=6,
+    at=7,
     commit=Commit(ino=4, extents=()),
-)  # fmt: skip
+)
 
 
 def journaled(serial: int) -> Record:

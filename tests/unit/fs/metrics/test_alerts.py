@@ -62,11 +62,13 @@ def story(tmp_path) -> Path:
         )
         name, values = shown.rsplit(" ", 1)
         series.append({"series": name, "values": f"{values}x{LASTS_S // MINUTE_S}"})
-        expected.append({
-            "expr": f'count(ALERTS{{alertname="{rule.name}", alertstate="firing"}})',
-            "eval_time": f"{LASTS_S}s",
-            "exp_samples": [{"labels": "{}", "value": 1}],
-        })  # fmt: skip
+        expected.append(
+            {
+                "expr": f'count(ALERTS{{alertname="{rule.name}", alertstate="firing"}})',
+                "eval_time": f"{LASTS_S}s",
+                "exp_samples": [{"labels": "{}", "value": 1}],
+            }
+        )
     path = tmp_path / "story.yml"  # JSON is YAML
     test = {"interval": "1m", "input_series": series, "promql_expr_test": expected}
     document = {"rule_files": [str(RULES)], "evaluation_interval": "1h", "tests": [test]}
@@ -89,29 +91,37 @@ def test_alerts_keep_their_state_while_no_node_leads(tmp_path):
     lag = 'cfs_site_lag_seconds{{job="cfs", instance="{}"}}'
     health = 'cfs_cluster_health{{job="cfs", instance="{}"}}'
     series = {
-        health.format("a"): "1x19 stale", health.format("b"): "_x23 1x11 stale",
-        bare.format("a"): "1x19 stale", bare.format("b"): "_x23 1x6 0x4 stale",
-        lag.format("a"): "4000x19 stale", lag.format("b"): "_x23 4000x6 9x4 stale",
-        down.format("a", "down"): "1x19 stale", down.format("b", "down"): "_x23 1x6 stale",
+        health.format("a"): "1x19 stale",
+        health.format("b"): "_x23 1x11 stale",
+        bare.format("a"): "1x19 stale",
+        bare.format("b"): "_x23 1x6 0x4 stale",
+        lag.format("a"): "4000x19 stale",
+        lag.format("b"): "_x23 4000x6 9x4 stale",
+        down.format("a", "down"): "1x19 stale",
+        down.format("b", "down"): "_x23 1x6 stale",
         down.format("b", "in"): "_x30 1x4 stale",
-    }  # fmt: skip
+    }
     firing = 'ALERTS{alertname=~"CfsDataBare|CfsNodeDown|CfsSiteLagHigh", alertstate="firing"}'
     counts = {19: 3, 21: 3, 23: 3, 24: 3, 30: 0, 38: 0}  # a second gap brings none of them back
     test = {
         "interval": "1m",
         "input_series": [{"series": name, "values": values} for name, values in series.items()],
         "promql_expr_test": [
-            {"expr": f"count({firing}) or vector(0)", "eval_time": f"{minute}m",
-             "exp_samples": [{"labels": "{}", "value": count}]}
+            {
+                "expr": f"count({firing}) or vector(0)",
+                "eval_time": f"{minute}m",
+                "exp_samples": [{"labels": "{}", "value": count}],
+            }
             for minute, count in counts.items()
         ],
-    }  # fmt: skip
+    }
     path = tmp_path / "gap.yml"
     path.write_text(json.dumps({"rule_files": [str(RULES)], "tests": [test]}))
     assert "SUCCESS" in promtool("test", "rules", path)
 
 
-@pytest.mark.parametrize(("seconds", "expected"), [(30, "30s"), (90, "90s"), (300, "5m"),
-                                               (3600, "1h"), (172_800, "2d")])  # fmt: skip
+@pytest.mark.parametrize(
+    ("seconds", "expected"), [(30, "30s"), (90, "90s"), (300, "5m"), (3600, "1h"), (172_800, "2d")]
+)
 def test_durations_use_the_largest_exact_unit(seconds, expected):
     assert span(seconds) == expected

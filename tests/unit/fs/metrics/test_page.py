@@ -28,19 +28,39 @@ On a shared CPU, 70 in a row have taken twice as long.
 def status():
     nodes = tuple(
         NodeStatus(
-            node_id=n, name=f"node{n}", role="storage", address="a:1", state="in", seen_ms_ago=1,
+            node_id=n,
+            name=f"node{n}",
+            role="storage",
+            address="a:1",
+            state="in",
+            seen_ms_ago=1,
             heartbeat=None,
         )
         for n in range(NODES)
-    )  # fmt: skip
+    )
     cluster_map = ClusterMap(
-        epoch=1, cluster_id=b"", name="c", site=0, shard_count=8, profile=Profile(2, 1),
-        key_version=1, nodes=(), groups=(), placement=(),
-    )  # fmt: skip
+        epoch=1,
+        cluster_id=b"",
+        name="c",
+        site=0,
+        shard_count=8,
+        profile=Profile(2, 1),
+        key_version=1,
+        nodes=(),
+        groups=(),
+        placement=(),
+    )
     return Status(
-        map=cluster_map, leader=1, nodes=nodes, logical_bytes=3, inodes=2, inline_bytes=0,
-        health="degraded", survives=1, meta_survives=0,
-    )  # fmt: skip
+        map=cluster_map,
+        leader=1,
+        nodes=nodes,
+        logical_bytes=3,
+        inodes=2,
+        inline_bytes=0,
+        health="degraded",
+        survives=1,
+        meta_survives=0,
+    )
 
 
 def leaders_page():
@@ -84,10 +104,24 @@ def test_histogram_buckets_are_cumulative():
     page.put(OPERATIONS, took, "read")
     counts = re.findall(r'_bucket{operation="read",le="(\S+)"} (\d)', page.text())
     assert counts == [
-        ("0.0001", "1"), ("0.0002", "1"), ("0.0005", "2"), ("0.001", "2"), ("0.002", "2"),
-        ("0.005", "2"), ("0.01", "2"), ("0.02", "3"), ("0.05", "3"), ("0.1", "3"), ("0.2", "3"),
-        ("0.5", "3"), ("1.0", "3"), ("2.0", "3"), ("5.0", "3"), ("10.0", "3"), ("+Inf", "4"),
-    ]  # fmt: skip
+        ("0.0001", "1"),
+        ("0.0002", "1"),
+        ("0.0005", "2"),
+        ("0.001", "2"),
+        ("0.002", "2"),
+        ("0.005", "2"),
+        ("0.01", "2"),
+        ("0.02", "3"),
+        ("0.05", "3"),
+        ("0.1", "3"),
+        ("0.2", "3"),
+        ("0.5", "3"),
+        ("1.0", "3"),
+        ("2.0", "3"),
+        ("5.0", "3"),
+        ("10.0", "3"),
+        ("+Inf", "4"),
+    ]
     assert 'cfs_mount_operation_seconds_count{operation="read"} 4\n' in page.text()
 
 

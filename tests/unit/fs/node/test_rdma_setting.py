@@ -21,9 +21,14 @@ def configure(directory, transport):
 
 @pytest.mark.parametrize(
     ("release", "remedy"),
-    [("6.1.0-28-amd64", "upgrade the kernel"), ("6.9.3", "upgrade the kernel"),
-     ("5.14.0", "upgrade the kernel"), ("6.12.1+deb12", "modprobe smc"), ("7.0", "modprobe smc")],
-)  # fmt: skip
+    [
+        ("6.1.0-28-amd64", "upgrade the kernel"),
+        ("6.9.3", "upgrade the kernel"),
+        ("5.14.0", "upgrade the kernel"),
+        ("6.12.1+deb12", "modprobe smc"),
+        ("7.0", "modprobe smc"),
+    ],
+)
 def test_rdma_is_refused_by_name(release, remedy, tmp_path, monkeypatch):
     monkeypatch.setattr(os, "uname", lambda: SimpleNamespace(release=release))
     monkeypatch.setattr(smc, "IPPROTO_SMC", socket.IPPROTO_UDP)  # no kernel has such a stream

@@ -30,36 +30,64 @@ def cluster(*, hosts="abc", domains="abc", last_heartbeat=None, site=None, **cha
     """Return three machines with the metadata nodes 0 to 2 and the storage nodes 3 to 5."""
     nodes = tuple(
         Node(
-            node_id=n, name=f"n{n}", role=Role.META if n < 3 else Role.STORAGE, host=hosts[n % 3],
-            port=1, domain=domains[n % 3], state=NodeState.IN,
+            node_id=n,
+            name=f"n{n}",
+            role=Role.META if n < 3 else Role.STORAGE,
+            host=hosts[n % 3],
+            port=1,
+            domain=domains[n % 3],
+            state=NodeState.IN,
         )
         for n in range(6)
-    )  # fmt: skip
+    )
     cluster_map = ClusterMap(
-        epoch=1, cluster_id=b"", name="a", site=1, shard_count=1, profile=Profile(2, 1),
-        key_version=1, nodes=nodes, groups=(ShardPlacement(group=0, voters=(0, 1, 2)),),
-        placement=((3, 4, 5),), level=levels.newest(),
-    )  # fmt: skip
+        epoch=1,
+        cluster_id=b"",
+        name="a",
+        site=1,
+        shard_count=1,
+        profile=Profile(2, 1),
+        key_version=1,
+        nodes=nodes,
+        groups=(ShardPlacement(group=0, voters=(0, 1, 2)),),
+        placement=((3, 4, 5),),
+        level=levels.newest(),
+    )
     group = GroupLoad(group=0, role="follower", term=1, leader=0, applied=1, committed=1, last=1)
     beat = Heartbeat(
         node_id=0, epoch=1, started_ms=1, now_ms=NOW_MS, groups=(group,), store=disks(90)
     )
     beats = [beat] * 5 + [replace(beat, **last_heartbeat or {})]
     status = Status(
-        map=replace(cluster_map, **changes), leader=0, logical_bytes=0, inodes=1, inline_bytes=0,
+        map=replace(cluster_map, **changes),
+        leader=0,
+        logical_bytes=0,
+        inodes=1,
+        inline_bytes=0,
         health="ok",
         nodes=tuple(
             NodeStatus(
-                node_id=n.node_id, name=n.name, role=n.role, address="", state=n.state,
-                seen_ms_ago=0, heartbeat=beats[n.node_id],
+                node_id=n.node_id,
+                name=n.name,
+                role=n.role,
+                address="",
+                state=n.state,
+                seen_ms_ago=0,
+                heartbeat=beats[n.node_id],
             )
             for n in nodes
         ),
-    )  # fmt: skip
+    )
     return Facts(
-        status=status, site=replace(SITE, **site or {}), state=MemoryStore(), now_ms=NOW_MS,
-        backups=None, saved_key=None, backup_age_max_s=3600, lag_max_s=60,
-    )  # fmt: skip
+        status=status,
+        site=replace(SITE, **site or {}),
+        state=MemoryStore(),
+        now_ms=NOW_MS,
+        backups=None,
+        saved_key=None,
+        backup_age_max_s=3600,
+        lag_max_s=60,
+    )
 
 
 def findings(facts):

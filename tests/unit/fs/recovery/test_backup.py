@@ -57,9 +57,12 @@ class Cluster:
         nothing = trio.lowlevel.checkpoint
         group = SimpleNamespace(read_barrier=nothing, replayed=nullcontext)
         self.host = SimpleNamespace(
-            node=NODE, groups=dict.fromkeys(GROUPS, group),
-            flush=nothing, threads=Inline(), state=self.state,
-        )  # fmt: skip
+            node=NODE,
+            groups=dict.fromkeys(GROUPS, group),
+            flush=nothing,
+            threads=Inline(),
+            state=self.state,
+        )
         self.exporter = Exporter(self.host)  # type: ignore[arg-type]
         self.asked = 0
         self.before_call: Callable[[], None] = lambda: None
@@ -69,8 +72,9 @@ class Cluster:
             map=SimpleNamespace(
                 shard_count=len(GROUPS) - 1, name="t", cluster_id=b"c", groups=groups
             ),
-            meta_nodes=lambda: [NODE], refresh=nothing,
-        )  # fmt: skip
+            meta_nodes=lambda: [NODE],
+            refresh=nothing,
+        )
         self.pool = self
         self.leader = RootLeader(self, self.view)  # type: ignore[arg-type]
 
@@ -161,9 +165,15 @@ def test_shards_that_are_added_during_a_backup_are_included(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     record = ClusterRecord(
-        cluster_id=b"c", name="t", site=0, shard_count=2, placement_count=1, profile=Profile(1, 0),
-        ca_bundle=b"", created_ms=0,
-    )  # fmt: skip
+        cluster_id=b"c",
+        name="t",
+        site=0,
+        shard_count=2,
+        placement_count=1,
+        profile=Profile(1, 0),
+        ca_bundle=b"",
+        created_ms=0,
+    )
     transaction = cluster.state.groups[0].transaction()
     transaction.put(CLUSTER_KEY, encode(record))
     transaction.commit()

@@ -25,9 +25,13 @@ PIECE = piece_of([(b"key", b"value" * 20), (b"other", b"")])
 NAME = blake2b(PIECE, digest_size=32).hexdigest()
 GROUP = {"index": 1, "term": 1, "digest": "00", "records": 2, "pieces": [NAME]}
 MANIFEST = {
-    "version": 1, "cluster": "c", "cluster_id": "00", "shards": 0, "made_ms": 1,
+    "version": 1,
+    "cluster": "c",
+    "cluster_id": "00",
+    "shards": 0,
+    "made_ms": 1,
     "groups": {"0": GROUP},
-}  # fmt: skip
+}
 
 
 def put(top: Path, name: str, data: bytes) -> Directory:

@@ -52,9 +52,14 @@ class Process:
     """
 
     def __init__(
-        self, path: Path, *, meta: bool, clock: WallClock | None = None,
-        disk: MemoryDirectory | None = None, **more: Any,
-    ) -> None:  # fmt: skip
+        self,
+        path: Path,
+        *,
+        meta: bool,
+        clock: WallClock | None = None,
+        disk: MemoryDirectory | None = None,
+        **more: Any,
+    ) -> None:
         """Assemble a test node's cluster management services from its state directory.
 
         `more` holds extra arguments for the root server.
@@ -70,9 +75,13 @@ class Process:
             cluster_map, node_id=self.member.node_id, save=self.home.save_map, threads=threads
         )
         self.pool = Pool(
-            transport=transport, resolve=self.view.resolve, epoch=lambda: self.view.epoch,
-            on_epoch=self.view.on_epoch, name_of=self.view.name_of, refused=self.view.refused,
-        )  # fmt: skip
+            transport=transport,
+            resolve=self.view.resolve,
+            epoch=lambda: self.view.epoch,
+            on_epoch=self.view.on_epoch,
+            name_of=self.view.name_of,
+            refused=self.view.refused,
+        )
         self.view.attach(self.pool)
         self.leader = RootLeader(self.pool, self.view)
         self.transport = transport
@@ -82,17 +91,28 @@ class Process:
         if meta:
             self.store = LmdbStore(path / "state")
             self.host = Host(
-                node=self.member.node_id, log=Wal(disk or MemoryDirectory()),
-                state=State(self.store), machines=lambda _group: RootMachine(), threads=threads,
-                seed=1, settings=FAST,
+                node=self.member.node_id,
+                log=Wal(disk or MemoryDirectory()),
+                state=State(self.store),
+                machines=lambda _group: RootMachine(),
+                threads=threads,
+                seed=1,
+                settings=FAST,
                 send=PoolSender(node=self.member.node_id, pool=self.pool),
-            )  # fmt: skip
+            )
             self.root_server = RootServer(
-                home=self.home, member=self.member, host=self.host, view=self.view,
-                calls=self.pool, shards=NoShards(), clock=self.clock,
-                entropy=SystemEntropy(), threads=threads, limits=Limits(silence_s=1.0),
+                home=self.home,
+                member=self.member,
+                host=self.host,
+                view=self.view,
+                calls=self.pool,
+                shards=NoShards(),
+                clock=self.clock,
+                entropy=SystemEntropy(),
+                threads=threads,
+                limits=Limits(silence_s=1.0),
                 **more,
-            )  # fmt: skip
+            )
             self.handlers = {
                 **self.root_server.handlers,
                 "raft.messages": self.host.on_raft_messages,
@@ -106,9 +126,13 @@ class Process:
                 await nursery.start(self.pool.run)
                 await nursery.start(self.view.run)
                 renewal = Renewal(
-                    home=self.home, view=self.view, leader=self.leader,
-                    reload=self.transport.reload, clock=self.clock, threads=TrioThreads(),
-                )  # fmt: skip
+                    home=self.home,
+                    view=self.view,
+                    leader=self.leader,
+                    reload=self.transport.reload,
+                    clock=self.clock,
+                    threads=TrioThreads(),
+                )
                 await nursery.start(renewal.run)
                 if self.host is not None:
                     bootstrap.start_groups(self.host, self.home)
@@ -116,15 +140,22 @@ class Process:
                 if self.member.port:
                     listener = await self.transport.listen(self.member.host, self.member.port)
                     server = Server(
-                        listener=listener, handlers=self.handlers,
-                        epoch=lambda: self.view.epoch, on_epoch=self.view.on_epoch,
+                        listener=listener,
+                        handlers=self.handlers,
+                        epoch=lambda: self.view.epoch,
+                        on_epoch=self.view.on_epoch,
                         refused=self.view.refused,
-                    )  # fmt: skip
+                    )
                     await nursery.start(server.run)
                     sender = HeartbeatSender(
-                        node_id=self.member.node_id, view=self.view, leader=self.leader,
-                        started_ms=0, version="test", host=self.host, clock=self.clock,
-                    )  # fmt: skip
+                        node_id=self.member.node_id,
+                        view=self.view,
+                        leader=self.leader,
+                        started_ms=0,
+                        version="test",
+                        host=self.host,
+                        clock=self.clock,
+                    )
                     await nursery.start(sender.run)
                 if self.root_server is not None:
                     await nursery.start(self.root_server.run)

@@ -18,9 +18,13 @@ from tests.unit.fs.root.processes import Process
 from tests.unit.fs.root.test_join import make_first
 
 WORDS = {
-    inspect.StrType: "a", inspect.BoolType: True, inspect.IntType: 7, inspect.FloatType: 0.5,
-    inspect.AnyType: b"\xff", inspect.BytesType: b"\xfe",
-}  # fmt: skip
+    inspect.StrType: "a",
+    inspect.BoolType: True,
+    inspect.IntType: 7,
+    inspect.FloatType: 0.5,
+    inspect.AnyType: b"\xff",
+    inspect.BytesType: b"\xfe",
+}
 
 
 def example(of: inspect.Type) -> Any:

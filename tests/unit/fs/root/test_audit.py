@@ -104,9 +104,11 @@ def test_the_log_is_bounded_by_age_and_by_count(monkeypatch):
 
 def test_secrets_are_hidden_at_any_depth_and_in_errors():
     arguments = {
-        "name": "shown", "hash": b"hunter22", "url": "https://u:hunter22@host/p?sig=hunter22",
+        "name": "shown",
+        "hash": b"hunter22",
+        "url": "https://u:hunter22@host/p?sig=hunter22",
         "spec": {"accounts": [{"secret_key": "hunter22"}], "Password": "hunter22"},
-    }  # fmt: skip
+    }
     assert "shown" in audit.describe(arguments)
     assert "hunter22" not in audit.describe(arguments)
     assert audit.failed(ACTION, "hunter22 is wrong", arguments).detail == "[redacted] is wrong"

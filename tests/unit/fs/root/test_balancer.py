@@ -46,13 +46,18 @@ class Cluster:
         return [
             NodeRecord(
                 node=Node(
-                    node_id=n, name=f"s{n}", role=Role.STORAGE, host="h", port=n, domain=domain,
+                    node_id=n,
+                    name=f"s{n}",
+                    role=Role.STORAGE,
+                    host="h",
+                    port=n,
+                    domain=domain,
                     state=self.states[n],
                 ),
                 resting=NodeState.IN,
             )
             for n, domain in self.domains.items()
-        ]  # fmt: skip
+        ]
 
     def cluster(self) -> Any:
         return SimpleNamespace(profile=SimpleNamespace(total=3, parity=1))

@@ -171,10 +171,16 @@ class Bench:
             view=c.view, shards=self.shards, calls=c.calls, worker=Worker("orphans", "m1")
         )
         return Collector(
-            replica=c.replica, view=c.view, shards=self.shards, calls=c.calls, sweep=sweep,
-            worker=self.worker, nearly_full=lambda: self.nearly_full,
-            held=lambda: self.held, orphans=self.orphans,
-        )  # fmt: skip
+            replica=c.replica,
+            view=c.view,
+            shards=self.shards,
+            calls=c.calls,
+            sweep=sweep,
+            worker=self.worker,
+            nearly_full=lambda: self.nearly_full,
+            held=lambda: self.held,
+            orphans=self.orphans,
+        )
 
     async def raise_level(self) -> None:
         await self.cluster.replica.require().raise_level(5)

@@ -52,11 +52,17 @@ class Cluster:
         self.state = SimpleNamespace(get=lambda _key: None)
         me = cast("Any", self)
         self.compactor = Compactor(
-            replica=me, shards=me, rechunker=None,
+            replica=me,
+            shards=me,
+            rechunker=None,
             relocator=Relocator(shards=me, data=DataPath(me, me, self.ready)),
-            sweep=me, free=self.free, worker=self.worker, busy=lambda: False,
-            nearly_full=lambda: False, held=lambda: False,
-        )  # fmt: skip
+            sweep=me,
+            free=self.free,
+            worker=self.worker,
+            busy=lambda: False,
+            nearly_full=lambda: False,
+            held=lambda: False,
+        )
 
     # --- the compactor's dependencies
 
@@ -122,10 +128,19 @@ class Cluster:
         name = segment(self.sequence)
         self.segments[name] = whole
         return [
-            ChunkRef(chunk_id=r.chunk_id, segment=name, data=self.form.data, parity=1,
-                     segment_length=len(whole), at=r.at, stored=r.stored, raw=r.raw, key_version=1)
+            ChunkRef(
+                chunk_id=r.chunk_id,
+                segment=name,
+                data=self.form.data,
+                parity=1,
+                segment_length=len(whole),
+                at=r.at,
+                stored=r.stored,
+                raw=r.raw,
+                key_version=1,
+            )
             for r in rows
-        ]  # fmt: skip
+        ]
 
     def written(self, *sizes: int) -> list[Extent]:
         """Store new chunks as one segment and return adjacent extents for them."""
@@ -135,11 +150,20 @@ class Cluster:
         for ref in self.store(chunks):
             extents.append(
                 Extent(
-                    offset=offset, length=ref.raw, kind=ExtentKind.CHUNK, chunk_id=ref.chunk_id,
-                    raw=ref.raw, key_version=1, segment=ref.segment, data=ref.data, parity=1,
-                    segment_length=ref.segment_length, at=ref.at, stored=ref.stored,
+                    offset=offset,
+                    length=ref.raw,
+                    kind=ExtentKind.CHUNK,
+                    chunk_id=ref.chunk_id,
+                    raw=ref.raw,
+                    key_version=1,
+                    segment=ref.segment,
+                    data=ref.data,
+                    parity=1,
+                    segment_length=ref.segment_length,
+                    at=ref.at,
+                    stored=ref.stored,
                 )
-            )  # fmt: skip
+            )
             offset += ref.raw
         return extents
 

@@ -16,9 +16,14 @@ def _record(
     resting: NodeState | None = None,
 ) -> NodeRecord:
     node = Node(
-        node_id=node_id, name=f"n{node_id}", role=role, host="h", port=1, domain=f"d{node_id}",
+        node_id=node_id,
+        name=f"n{node_id}",
+        role=role,
+        host="h",
+        port=1,
+        domain=f"d{node_id}",
         state=state,
-    )  # fmt: skip
+    )
     return NodeRecord(node=node, resting=resting or NodeState.IN)
 
 

@@ -31,9 +31,11 @@ class Rig:
         self.client = cluster.uploader()
         self.dispatcher = Dispatcher(calls=self, uploader=cluster.uploader(2, pool=self))
         self.handler = Repacker(
-            calls=cluster, cluster_map=lambda: cluster.map, refresh=cluster.refresh,
+            calls=cluster,
+            cluster_map=lambda: cluster.map,
+            refresh=cluster.refresh,
             threads=cluster.threads,
-        ).handlers["store.repack"]  # fmt: skip
+        ).handlers["store.repack"]
         self.locks = {node: trio.Lock() for node in cluster.nodes}
         self.fault = lambda _request, reply: reply
         self.blobs = {}
@@ -58,18 +60,22 @@ class Rig:
         first = refs[0]
         self.blobs[first.segment] = [chunk.blob for chunk in chunks[live]]
         return Source(
-            segment=first.segment, profile=Profile(first.data, first.parity),
-            segment_length=first.segment_length, size=len(refs) * (size + ROW_BYTES),
+            segment=first.segment,
+            profile=Profile(first.data, first.parity),
+            segment_length=first.segment_length,
+            size=len(refs) * (size + ROW_BYTES),
             offsets=None if len(refs) == count else tuple(ref.at for ref in refs),
-        )  # fmt: skip
+        )
 
     async def copy(self, *sources):
         """Copy some sources, delete them, and read their chunks at the new locations."""
         copied = await self.dispatcher.copy(sources, Throttle().receive)
         reader = Fragments(
-            client=FragmentClient(self.cluster), nodes=self.client.nodes, refresh=None,
+            client=FragmentClient(self.cluster),
+            nodes=self.client.nodes,
+            refresh=None,
             counters=ReadCounters(),
-        )  # fmt: skip
+        )
         for old, refs in copied.refs.items():
             self.delete(old)
             new = Segment(

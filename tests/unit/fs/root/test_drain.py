@@ -48,13 +48,18 @@ class Cluster:
         return [
             NodeRecord(
                 node=Node(
-                    node_id=n, name=f"s{n}", role=Role.STORAGE, host="h", port=n, domain=f"d{n}",
+                    node_id=n,
+                    name=f"s{n}",
+                    role=Role.STORAGE,
+                    host="h",
+                    port=n,
+                    domain=f"d{n}",
                     state=state,
                 ),
                 resting=self.resting[n],
             )
             for n, state in self.states.items()
-        ]  # fmt: skip
+        ]
 
     def cluster(self) -> Any:
         return SimpleNamespace(profile=Profile(2, 1))

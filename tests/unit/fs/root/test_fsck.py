@@ -58,13 +58,23 @@ async def check(world: World, shards: Shards) -> dict[str, Any]:
     view: Any = SimpleNamespace(map=world.map)
     replica: Any = SimpleNamespace(propose=nothing)
     job = FsckJob(
-        replica=replica, view=view, shards=shards, paths=Paths(view=view, shards=shards),  # type: ignore[arg-type]
-        clock=FixedClock(), miscounted=nothing,
-    )  # fmt: skip
+        replica=replica,
+        view=view,
+        shards=shards,
+        paths=Paths(view=view, shards=shards),  # type: ignore[arg-type]
+        clock=FixedClock(),
+        miscounted=nothing,
+    )
     record = JobRecord(
-        number=1, kind="fsck", spec={}, key="", state=JobState.RUNNING, started_by="", started_ms=0,
+        number=1,
+        kind="fsck",
+        spec={},
+        key="",
+        state=JobState.RUNNING,
+        started_by="",
+        started_ms=0,
         updated_ms=0,
-    )  # fmt: skip
+    )
     return await job.run(record, JobContext(record, Pace(lambda: 0, lambda: False)))
 
 
@@ -110,9 +120,7 @@ def test_the_number_of_queries_is_linear_in_the_number_of_inodes(
             shards = Shards(world)
             shards.silent = 3
             result = await check(world, shards)
-            assert result == {
-                "findings": 0, "mended": 0, "inodes": inodes + 1, "names": inodes
-            }  # fmt: skip
+            assert result == {"findings": 0, "mended": 0, "inodes": inodes + 1, "names": inodes}
             call_counts.append(shards.call_counts.total())
         assert call_counts[1] <= 10 * call_counts[0]
         state = world.shared.state

@@ -25,9 +25,14 @@ from tests.unit.fs.root.processes import Process
 
 def make_first(path: Path) -> None:
     plan = Plan(
-        cluster="t", node="m1", host="127.0.0.1", port=free_port(), profile=Profile(2, 1),
-        shard_count=2, placement_count=16,
-    )  # fmt: skip
+        cluster="t",
+        node="m1",
+        host="127.0.0.1",
+        port=free_port(),
+        profile=Profile(2, 1),
+        shard_count=2,
+        placement_count=16,
+    )
     create_cluster(path, plan, clock=SystemClock(), entropy=SystemEntropy())
 
 
@@ -65,14 +70,24 @@ def test_three_meta_nodes_and_storage_come_together(
                 await nursery.start(metas[-1].run)
             for name in ("s1", "s2", "s3"):
                 token = (await admin.admin("token_create", role="storage"))["token"]
-                await join(token, tmp_path / name, name=name, host="127.0.0.1", port=free_port(),
-                           disks=(tmp_path / f"{name}-disk",))  # fmt: skip
+                await join(
+                    token,
+                    tmp_path / name,
+                    name=name,
+                    host="127.0.0.1",
+                    port=free_port(),
+                    disks=(tmp_path / f"{name}-disk",),
+                )
                 await nursery.start(Process(tmp_path / name, meta=False).run)
             assert NodeDirectory(tmp_path / "s1").disks() == [tmp_path / "s1-disk"]
 
             view = metas[1].view
-            await until(lambda: all(n.state == NodeState.IN for n in view.map.nodes)
-                        and len(view.map.nodes) == 6)  # fmt: skip
+            await until(
+                lambda: (
+                    all(n.state == NodeState.IN for n in view.map.nodes)
+                    and len(view.map.nodes) == 6
+                )
+            )
             await until(lambda: all(len(m) == 3 for m in view.map.placement))
             await until(lambda: all(len(g.voters) == 3 for g in view.map.groups))
             host = metas[1].host
@@ -85,8 +100,13 @@ def test_three_meta_nodes_and_storage_come_together(
 
             status = await admin.leader.call("root.status", root.GetStatus(), timeout_s=10)
             assert {n.name for n in status.nodes if n.heartbeat} == {
-                "m1", "m2", "m3", "s1", "s2", "s3",
-            }  # fmt: skip
+                "m1",
+                "m2",
+                "m3",
+                "s1",
+                "s2",
+                "s3",
+            }
             await _lose_the_root_leader(admin, [first, *metas])
 
     trio.run(main)

@@ -68,25 +68,39 @@ class Cluster:
         home = self.homes[number]
         config = SimpleNamespace(voters=tuple(NAMES))
         replica: Any = SimpleNamespace(
-            group=SimpleNamespace(state=self.state), state=self.state, read=self.read,
-            nodes=self.listed, propose=self.propose,
+            group=SimpleNamespace(state=self.state),
+            state=self.state,
+            read=self.read,
+            nodes=self.listed,
+            propose=self.propose,
             require=lambda: SimpleNamespace(config=config),
-        )  # fmt: skip
+        )
         self.nodes[number] = MasterKey(
-            home=home, node_id=number, replica=replica,
-            vault=Vault(home.master_key(), self.entropy), calls=self, entropy=self.entropy,
+            home=home,
+            node_id=number,
+            replica=replica,
+            vault=Vault(home.master_key(), self.entropy),
+            calls=self,
+            entropy=self.entropy,
             threads=InlineThreads(),
-        )  # fmt: skip
+        )
         self.calls.handlers[number] = self.nodes[number].handlers
 
     def listed(self) -> list[Any]:
         return [
-            SimpleNamespace(node=Node(
-                node_id=number, name=name, role=Role.META, host="h", port=1, domain=name,
-                state=NodeState.DOWN if number in self.offline else NodeState.IN,
-            ))
+            SimpleNamespace(
+                node=Node(
+                    node_id=number,
+                    name=name,
+                    role=Role.META,
+                    host="h",
+                    port=1,
+                    domain=name,
+                    state=NodeState.DOWN if number in self.offline else NodeState.IN,
+                )
+            )
             for number, name in NAMES.items()
-        ]  # fmt: skip
+        ]
 
     def step(self) -> None:
         if self.steps_left == 0:
@@ -117,9 +131,15 @@ class Cluster:
         Return its result (None if it crashed) and cursor.
         """
         record: Any = SimpleNamespace(
-            number=1, done=0, total=0, findings=0, message="", last_error="", cursor=cursor,
+            number=1,
+            done=0,
+            total=0,
+            findings=0,
+            message="",
+            last_error="",
+            cursor=cursor,
             unit="secrets",
-        )  # fmt: skip
+        )
         context = JobContext(record, Pace(lambda: 0, lambda: False))
         result = None
         async with trio.open_nursery() as nursery:

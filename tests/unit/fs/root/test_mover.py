@@ -44,12 +44,23 @@ class Stores:
         listing: dict[int, dict[bytes, Copies]] = {group: {} for group in parties}
         if 2 in parties:
             held = [
-                (node, Held(
-                    segment=SEGMENT, index=index, data=1, parity=1, segment_length=9, length=9,
-                    raw_bytes=9, sealed_bytes=9, digest=b"",
-                ))
-                for index, node in enumerate(self.holders) if node in parties[2]
-            ]  # fmt: skip
+                (
+                    node,
+                    Held(
+                        segment=SEGMENT,
+                        index=index,
+                        data=1,
+                        parity=1,
+                        segment_length=9,
+                        length=9,
+                        raw_bytes=9,
+                        sealed_bytes=9,
+                        digest=b"",
+                    ),
+                )
+                for index, node in enumerate(self.holders)
+                if node in parties[2]
+            ]
             listing[2][SEGMENT] = Copies(held=held)
         return listing, None
 

@@ -22,9 +22,17 @@ from cfs.fs.store.index import FragmentIndex
 
 NOW_NS = 10**18
 OLD = Entry(
-    volume=1, offset=0, payload_length=1, data=2, parity=1, segment_length=1, raw_bytes=1,
-    sealed_bytes=1, written_ns=0, block_crcs=b"",
-)  # fmt: skip
+    volume=1,
+    offset=0,
+    payload_length=1,
+    data=2,
+    parity=1,
+    segment_length=1,
+    raw_bytes=1,
+    sealed_bytes=1,
+    written_ns=0,
+    block_crcs=b"",
+)
 YOUNG = msgspec.structs.replace(OLD, written_ns=NOW_NS)
 
 
@@ -42,8 +50,10 @@ class Cluster:
         self.worker = Worker("orphans", "m1")
         self.search = orphan_search.OrphanSearch(
             view=SimpleNamespace(map=SimpleNamespace(nodes=members, shard_count=3)),
-            shards=SimpleNamespace(call=self._query), calls=self, worker=self.worker,
-        )  # fmt: skip
+            shards=SimpleNamespace(call=self._query),
+            calls=self,
+            worker=self.worker,
+        )
 
     def write(self, segment, *, files, copies=1, entry=OLD):
         for index, disks in enumerate(self.rng.sample(self.disks, copies)):

@@ -11,9 +11,14 @@ from cfs.fs.root.storage.placement.placer import plan_groups, plan_lists
 
 def _node(node_id: int, role: Role, state: NodeState = NodeState.IN) -> Node:
     return Node(
-        node_id=node_id, name=f"n{node_id}", role=role, host="h", port=node_id,
-        domain=f"d{node_id}", state=state,
-    )  # fmt: skip
+        node_id=node_id,
+        name=f"n{node_id}",
+        role=role,
+        host="h",
+        port=node_id,
+        domain=f"d{node_id}",
+        state=state,
+    )
 
 
 def _map(
@@ -22,9 +27,17 @@ def _map(
     groups: tuple[ShardPlacement, ...] = (),
 ) -> ClusterMap:
     return ClusterMap(
-        epoch=1, cluster_id=b"c", name="t", site=0, shard_count=1, profile=Profile(2, 1),
-        key_version=1, nodes=nodes, groups=groups, placement=placement,
-    )  # fmt: skip
+        epoch=1,
+        cluster_id=b"c",
+        name="t",
+        site=0,
+        shard_count=1,
+        profile=Profile(2, 1),
+        key_version=1,
+        nodes=nodes,
+        groups=groups,
+        placement=placement,
+    )
 
 
 def _storage(*numbers: int, down: int = 0) -> list[Node]:

@@ -58,10 +58,12 @@ class Model:
     def observe(self, nodes: list[Node], leaving: set[int]) -> Observed:
         node_of = {node.node_id: node.main_id for node in nodes}
         return Observed(
-            node_of=node_of, usable=node_of.keys() - leaving, leaving=leaving,
+            node_of=node_of,
+            usable=node_of.keys() - leaving,
+            leaving=leaving,
             voters={g: frozenset(config.voters) for g, config in self.configs.items()},
             caught_up={(g, n) for g, config in self.configs.items() for n in config.learners},
-        )  # fmt: skip
+        )
 
     def run(self, nodes: list[Node], leaving: set[int], rounds: int = 1000) -> bool:
         """Return whether nothing is left to do after at most `rounds`."""
@@ -76,9 +78,13 @@ class Model:
     def _step(self, group: int, observed: Observed) -> bool:
         up = frozenset(observed.node_of)
         step = next_step(
-            me=self.leaders[group], config=self.configs[group], wanted=self.groups[group],
-            caught_up=up, up=up, parents=observed.node_of,
-        )  # fmt: skip
+            me=self.leaders[group],
+            config=self.configs[group],
+            wanted=self.groups[group],
+            caught_up=up,
+            up=up,
+            parents=observed.node_of,
+        )
         if step is None or self.random.random() < 0.3:
             return step is not None
         if step.transfer:

@@ -86,10 +86,13 @@ class Site:
             await act()
 
         return Quotas(
-            replica=self.replica, view=SimpleNamespace(map=SimpleNamespace(shard_count=SHARDS)),
-            shards=self.shards, clock=SimpleNamespace(time_ns=lambda: 10**18),
-            while_frozen=while_frozen, worker=Worker("quotas", "m1"),
-        )  # type: ignore[arg-type]  # fmt: skip
+            replica=self.replica,
+            view=SimpleNamespace(map=SimpleNamespace(shard_count=SHARDS)),
+            shards=self.shards,
+            clock=SimpleNamespace(time_ns=lambda: 10**18),
+            while_frozen=while_frozen,
+            worker=Worker("quotas", "m1"),
+        )  # type: ignore[arg-type]
 
     def _file(self, shard: int) -> int:
         step = MakeInode(parent=1, mode=DIR | 0o755, uid=0, gid=0)

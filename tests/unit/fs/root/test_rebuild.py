@@ -45,9 +45,11 @@ class Rig:
         self.node_rate = NODE_RATE
         self.stores = Stores(cluster.view.map.profile)
         self.fragments = Fragments(
-            view=cluster.view, calls=cluster.calls, unreferred=self._unreferred,
+            view=cluster.view,
+            calls=cluster.calls,
+            unreferred=self._unreferred,
             throttle=Throttle(lambda: self.node_rate, cluster.detector.clients_queue_at),
-        )  # fmt: skip
+        )
         parts = {
             "replica": self.replica,
             "mover": Mover(replica=self.replica, fragments=self.fragments),
@@ -95,9 +97,15 @@ class Rig:
     def job(self, kind, rate, **spec):
         """Return the arguments of a job; a rate of None is the cluster's default for repairs."""
         job = JobRecord(
-            number=1, kind=kind, spec=spec, key="", state=JobState.RUNNING, started_by="",
-            started_ms=0, updated_ms=0,
-        )  # fmt: skip
+            number=1,
+            kind=kind,
+            spec=spec,
+            key="",
+            state=JobState.RUNNING,
+            started_by="",
+            started_ms=0,
+            updated_ms=0,
+        )
         limit = self.jobs.kinds[0].rate() if rate is None else Rate(rate)
         return job, JobContext(job, ClusterPace(lambda: limit, lambda: False, lambda _node: False))
 

@@ -89,8 +89,11 @@ def test_rechunking_keeps_data_and_times_and_leaves_no_partial_chunks() -> None:
         assert not partial(world, ino)
         after = await b.getattr(ino)
         assert (after.size, after.mtime_ns, after.ctime_ns, after.atime_ns) == (
-            before.size, before.mtime_ns, before.ctime_ns, before.atime_ns,
-        )  # fmt: skip
+            before.size,
+            before.mtime_ns,
+            before.ctime_ns,
+            before.atime_ns,
+        )
         assert await b.read_file("/f") == await a.read_file("/f") == content
 
     run(scenario)

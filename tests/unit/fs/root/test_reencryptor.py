@@ -107,13 +107,23 @@ class Cluster:
         uploader = self.storage.uploader(100 + self.index, cipher=None)
         fake: Any = self
         reencryptor = Reencryptor(
-            replica=fake, vault=self.vault, shards=fake,
-            data=DataPath(reader, uploader, trio.lowlevel.checkpoint), threads=self.storage.threads,
-        )  # fmt: skip
+            replica=fake,
+            vault=self.vault,
+            shards=fake,
+            data=DataPath(reader, uploader, trio.lowlevel.checkpoint),
+            threads=self.storage.threads,
+        )
         job: Any = SimpleNamespace(
-            number=1, done=0, total=0, findings=0, message="", last_error="", cursor=cursor,
-            unit="bytes", spec={},
-        )  # fmt: skip
+            number=1,
+            done=0,
+            total=0,
+            findings=0,
+            message="",
+            last_error="",
+            cursor=cursor,
+            unit="bytes",
+            spec={},
+        )
         context = JobContext(job, Pace(lambda: 0, lambda: False))
         try:
             return await reencryptor.run(job, context), context.cursor

@@ -92,13 +92,20 @@ class Cluster(test_compactor.Cluster):
         wanted = set(chunk_ids) if self.indexed else set()
         return {
             row.chunk_id: ChunkRef(
-                chunk_id=row.chunk_id, segment=name, data=2, parity=1, segment_length=len(whole),
-                at=row.at, stored=row.stored, raw=row.raw, key_version=1,
+                chunk_id=row.chunk_id,
+                segment=name,
+                data=2,
+                parity=1,
+                segment_length=len(whole),
+                at=row.at,
+                stored=row.stored,
+                raw=row.raw,
+                key_version=1,
             )
             for name, whole in self.segments.items()
             for row in container.parse_table(whole)
             if row.chunk_id in wanted
-        }  # fmt: skip
+        }
 
     def back_up(self) -> Callable[[], None]:
         """Copy the test shards' metadata, and return a function that restores that copy."""
@@ -131,9 +138,16 @@ class Cluster(test_compactor.Cluster):
 
 
 JOB = JobRecord(
-    number=1, kind="relink", spec={}, key="relink", state=JobState.RUNNING, started_by="restore",
-    started_ms=0, updated_ms=0, unit="segments",
-)  # fmt: skip
+    number=1,
+    kind="relink",
+    spec={},
+    key="relink",
+    state=JobState.RUNNING,
+    started_by="restore",
+    started_ms=0,
+    updated_ms=0,
+    unit="segments",
+)
 
 
 def mostly_dead(cluster: Cluster, count: int = 6) -> dict[int, bytes]:

@@ -62,13 +62,15 @@ def renewals(
         Identity(key, certificate, AUTHORITY.bundle),
     )
     leader = Leader(reports_time=reports_time)
-    view = SimpleNamespace(
-        map=SimpleNamespace(authority=0), epoch=1, offer=lambda *_: False
-    )  # fmt: skip
+    view = SimpleNamespace(map=SimpleNamespace(authority=0), epoch=1, offer=lambda *_: False)
     renewal = Renewal(
-        home=home, view=view, leader=leader, reload=lambda _identity: None,  # type: ignore[arg-type]
-        clock=Clock(own_day), threads=InlineThreads(),
-    )  # fmt: skip
+        home=home,
+        view=view,
+        leader=leader,
+        reload=lambda _identity: None,  # type: ignore[arg-type]
+        clock=Clock(own_day),
+        threads=InlineThreads(),
+    )
 
     async def main() -> None:
         with trio.move_on_after(days * DAY_S):

@@ -30,9 +30,16 @@ def test_a_job_that_skipped_groups_is_restarted_only_when_due(
     clock = FixedClock()
     now_ms = clock.time_ns() // 1_000_000
     job = JobRecord(
-        number=1, kind=kind, spec={}, key=kind, state=state, started_by="cluster",
-        started_ms=now_ms, updated_ms=now_ms, result={"groups_left": 2},
-    )  # fmt: skip
+        number=1,
+        kind=kind,
+        spec={},
+        key=kind,
+        state=state,
+        started_by="cluster",
+        started_ms=now_ms,
+        updated_ms=now_ms,
+        result={"groups_left": 2},
+    )
     root.kv.put(records.number_key(records.JOB_PREFIX, 1), records.encode(job))
     started: list[str] = []
 
@@ -41,9 +48,12 @@ def test_a_job_that_skipped_groups_is_restarted_only_when_due(
         started.append(kind)
 
     scheduler = RepairScheduler(
-        replica=cast("Any", SimpleNamespace(state=root.kv)), mover=cast("Any", None),
-        jobs=cast("Any", SimpleNamespace(start=start)), detector=cast("Any", None), clock=clock,
-    )  # fmt: skip
+        replica=cast("Any", SimpleNamespace(state=root.kv)),
+        mover=cast("Any", None),
+        jobs=cast("Any", SimpleNamespace(start=start)),
+        detector=cast("Any", None),
+        clock=clock,
+    )
 
     def poll() -> str:
         started.clear()

@@ -43,17 +43,24 @@ class Machines:
         self.clock = Clock()
         self.disks = {name: MemoryDirectory() for name in ("m1", "m2", "m3")}
         plan = Plan(
-            cluster="t", node="m1", host=HOST, port=free_port(), profile=Profile(2, 1),
-            shard_count=1, placement_count=4,
-        )  # fmt: skip
+            cluster="t",
+            node="m1",
+            host=HOST,
+            port=free_port(),
+            profile=Profile(2, 1),
+            shard_count=1,
+            placement_count=4,
+        )
         create_cluster(path / "m1", plan, clock=self.clock, entropy=SystemEntropy())
         (path / "m1" / "admin").rename(path / "admin")
 
     def process(self, name: str, clock: Clock | None = None) -> Process:
         return Process(
-            self.path / name, meta=name in self.disks, clock=clock or self.clock,
+            self.path / name,
+            meta=name in self.disks,
+            clock=clock or self.clock,
             disk=self.disks.get(name),
-        )  # fmt: skip
+        )
 
     async def enrol(self, admin: Process, role: str, name: str) -> None:
         token = (await admin.admin("token_create", role=role))["token"]

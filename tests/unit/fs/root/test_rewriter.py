@@ -47,16 +47,26 @@ class Cluster:
         self.state = SimpleNamespace(get=lambda _key: None)
         cluster = cast("Any", self)
         self.rewriter = Rewriter(
-            replica=cluster, mover=cluster, fragments=cluster, shards=cluster,
-            data=DataPath(cluster, cluster, trio.lowlevel.checkpoint), free=self.free,
-        )  # fmt: skip
+            replica=cluster,
+            mover=cluster,
+            fragments=cluster,
+            shards=cluster,
+            data=DataPath(cluster, cluster, trio.lowlevel.checkpoint),
+            free=self.free,
+        )
         self.context = cast(
             "Any",
             SimpleNamespace(
-                done=0, total=0, findings=0, pace=self.pace, message="", last_error="",
-                advance=lambda *_a, **_k: None, pace_node=None,
+                done=0,
+                total=0,
+                findings=0,
+                pace=self.pace,
+                message="",
+                last_error="",
+                advance=lambda *_a, **_k: None,
+                pace_node=None,
             ),
-        )  # fmt: skip
+        )
 
     def degraded(self) -> int:
         return 0
@@ -83,9 +93,16 @@ class Cluster:
             self.scans += 1
             if not self.named or self.scans < COLLECTED_AFTER or self.scans in self.referred_at:
                 held = Held(
-                    segment=OLD, index=0, data=2, parity=1, segment_length=len(WHOLE), length=1,
-                    raw_bytes=1, sealed_bytes=1, digest=b"",
-                )  # fmt: skip
+                    segment=OLD,
+                    index=0,
+                    data=2,
+                    parity=1,
+                    segment_length=len(WHOLE),
+                    length=1,
+                    raw_bytes=1,
+                    sealed_bytes=1,
+                    digest=b"",
+                )
                 listing[GROUP][OLD] = Copies(held=[(1, held)])
         return listing, None
 
@@ -106,11 +123,18 @@ class Cluster:
         await trio.lowlevel.checkpoint()
         return [
             ChunkRef(
-                chunk_id=chunk.chunk_id, segment=NEW, data=2, parity=2, segment_length=len(WHOLE),
-                at=0, stored=len(chunk.blob), raw=chunk.raw, key_version=1,
+                chunk_id=chunk.chunk_id,
+                segment=NEW,
+                data=2,
+                parity=2,
+                segment_length=len(WHOLE),
+                at=0,
+                stored=len(chunk.blob),
+                raw=chunk.raw,
+                key_version=1,
             )
             for chunk in sealed
-        ]  # fmt: skip
+        ]
 
     async def command(
         self, _group: int, command: shard_commands.Relocate, *, timeout_s: float

@@ -20,9 +20,13 @@ from cfs.fs.root.runtime.jobs.jobs import JobContext
 
 OLD, NEW = "1.9.0", "1.10.0"
 OPTIONS = {
-    "version": NEW, "source": "/releases", "soak_s": 90, "wave_soak_s": 10, "timeout_s": 100,
+    "version": NEW,
+    "source": "/releases",
+    "soak_s": 90,
+    "wave_soak_s": 10,
+    "timeout_s": 100,
     "max_slowdown": 3.0,
-}  # fmt: skip
+}
 RACKS = ("r1/a", "r2/b", "r3/c", "r1/d", "r2/e", "r3/f")
 
 
@@ -38,10 +42,17 @@ def topology(domains=RACKS, placement=((1, 2, 3), (4, 5, 6))):
         for n, d in enumerate(domains, 1)
     )
     cluster_map = ClusterMap(
-        epoch=1, cluster_id=b"", name="", site=0, shard_count=1, profile=Profile(2, 1),
-        key_version=1, nodes=nodes, placement=placement,
+        epoch=1,
+        cluster_id=b"",
+        name="",
+        site=0,
+        shard_count=1,
+        profile=Profile(2, 1),
+        key_version=1,
+        nodes=nodes,
+        placement=placement,
         groups=(ShardPlacement(group=0, voters=(1, 2, 3)[: len(nodes)]),),
-    )  # fmt: skip
+    )
     return cluster_map, {n.name: Report(version=OLD, nodes=(n.node_id,)) for n in nodes}
 
 
@@ -73,12 +84,16 @@ def test_a_machine_without_redundancy_needs_consent():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"version": "1.8.0"}, "never downgrade"), ({"version": OLD}, "already has"),
-        ({"version": "../1.0.0"}, "not a release version"), ({"canary": "x"}, "choose from a, b"),
-        ({"source": "dist"}, "absolute path"), ({"soak_s": 0}, "--soak"),
-        ({"max_slowdown": float("nan")}, "--max-slowdown"), ({"force": True}, "force"),
+        ({"version": "1.8.0"}, "never downgrade"),
+        ({"version": OLD}, "already has"),
+        ({"version": "../1.0.0"}, "not a release version"),
+        ({"canary": "x"}, "choose from a, b"),
+        ({"source": "dist"}, "absolute path"),
+        ({"soak_s": 0}, "--soak"),
+        ({"max_slowdown": float("nan")}, "--max-slowdown"),
+        ({"force": True}, "force"),
     ],
-)  # fmt: skip
+)
 def test_invalid_options_are_refused(options, message):
     with pytest.raises(CfsError, match=message):
         planned(*topology(), **options)
@@ -96,9 +111,13 @@ def test_every_node_needs_exactly_one_agent():
 def test_an_avoided_node_gives_up_leadership_and_does_not_get_it_back():
     def step(me):
         return next_step(
-            me=me, config=Config(voters=(1, 2, 3)), up=frozenset({1, 2, 3}), avoid=frozenset({1}),
-            wanted=ShardPlacement(group=0, voters=(1, 2, 3)), caught_up=frozenset({1, 3}),
-        )  # fmt: skip
+            me=me,
+            config=Config(voters=(1, 2, 3)),
+            up=frozenset({1, 2, 3}),
+            avoid=frozenset({1}),
+            wanted=ShardPlacement(group=0, voters=(1, 2, 3)),
+            caught_up=frozenset({1, 3}),
+        )
 
     assert (step(1), step(3)) == (Step(transfer=3), None)
 
@@ -106,10 +125,13 @@ def test_an_avoided_node_gives_up_leadership_and_does_not_get_it_back():
 @pytest.mark.parametrize(
     ("count", "failed", "mean_s", "old_s", "verdict"),
     [
-        (100, 5, 0.05, 0.001, ""), (100, 6, 0.001, 0.001, "failed"), (100, 0, 0.07, 0.001, "took"),
-        (100, 0, 0.25, 0.1, ""), (19, 0, 9.0, 0.001, ""),
+        (100, 5, 0.05, 0.001, ""),
+        (100, 6, 0.001, 0.001, "failed"),
+        (100, 0, 0.07, 0.001, "took"),
+        (100, 0, 0.25, 0.1, ""),
+        (19, 0, 9.0, 0.001, ""),
     ],
-)  # fmt: skip
+)
 def test_the_limits_of_failures_and_latency(count, failed, mean_s, old_s, verdict):
     requests = {"store.put": RequestTotals(count=count, failed=failed, seconds=count * mean_s)}
     assert checks.regression(requests, {"store.put": old_s}, 3.0).partition(" ")[0] == verdict
@@ -135,9 +157,16 @@ class Model:
         waves = plan_waves(read_spec(OPTIONS), self.map, self.agents, leader=1)
         progress = Progress(rollout="1", waves=waves, baseline_s={"store.put": 0.01})
         self.job = JobRecord(
-            number=1, kind="upgrade", spec=OPTIONS, key="", state=JobState.RUNNING, started_by="",
-            started_ms=0, updated_ms=0, cursor=msgspec.msgpack.encode(progress),
-        )  # fmt: skip
+            number=1,
+            kind="upgrade",
+            spec=OPTIONS,
+            key="",
+            state=JobState.RUNNING,
+            started_by="",
+            started_ms=0,
+            updated_ms=0,
+            cursor=msgspec.msgpack.encode(progress),
+        )
         self.restarts = []
 
     def reports(self):
@@ -154,15 +183,23 @@ class Model:
             version = NEW if goal in (State.ACTIVE, State.COMMITTED) else OLD
             restarted += name * (version != report.version)
             self.agents[name] = msgspec.structs.replace(
-                report, rollout="1", state=goal, version=version,
+                report,
+                rollout="1",
+                state=goal,
+                version=version,
                 error="it crashed" * self._has("crash", name),
-            )  # fmt: skip
+            )
         self.restarts += [restarted] if restarted else []
         flaps = self._has("flapping", "c") and trio.current_time() % 5 >= 1
         return Status(
-            map=self.map, leader=1, nodes=tuple(map(self._node, self.map.nodes)), logical_bytes=0,
-            inodes=0, inline_bytes=0, health="degraded" if flaps else "ok",
-        )  # fmt: skip
+            map=self.map,
+            leader=1,
+            nodes=tuple(map(self._node, self.map.nodes)),
+            logical_bytes=0,
+            inodes=0,
+            inline_bytes=0,
+            health="degraded" if flaps else "ok",
+        )
 
     def _has(self, fault, name):
         return (fault, name, self.agents[name].version) == (self.fault, "c", NEW)
@@ -173,15 +210,23 @@ class Model:
         role = "leader" if (self.fault, node.name) == ("leads", "c") else "follower"
         group = GroupLoad(group=0, role=role, term=1, leader=1, applied=0, committed=0, last=0)
         beat = Heartbeat(
-            node_id=node.node_id, epoch=1, started_ms=0, version=self.agents[node.name].version,
+            node_id=node.node_id,
+            epoch=1,
+            started_ms=0,
+            version=self.agents[node.name].version,
             counters={"handler_bug": int(self._has("bug", node.name))},
             requests={"store.put": RequestTotals(count=count, seconds=count * mean_s)},
             groups=(group,),
-        )  # fmt: skip
+        )
         return NodeStatus(
-            node_id=node.node_id, name=node.name, role="storage", address="", state="in",
-            seen_ms_ago=0, heartbeat=beat,
-        )  # fmt: skip
+            node_id=node.node_id,
+            name=node.name,
+            role="storage",
+            address="",
+            state="in",
+            seen_ms_ago=0,
+            heartbeat=beat,
+        )
 
     def run(self):
         for _ in range(50):
@@ -205,11 +250,13 @@ def test_a_good_version_reaches_one_wave_at_a_time_even_if_load_rises(fault):
 @pytest.mark.parametrize(
     ("fault", "reason"),
     [
-        ("crash", "on c, it crashed"), ("bug", "node c had 1 internal errors"),
-        ("slow", "node c took 1000 ms"), ("flapping", "the cluster is degraded"),
+        ("crash", "on c, it crashed"),
+        ("bug", "node c had 1 internal errors"),
+        ("slow", "node c took 1000 ms"),
+        ("flapping", "the cluster is degraded"),
         ("silent", "waiting for cfs-upgrade on c"),
     ],
-)  # fmt: skip
+)
 def test_a_failed_check_reverts_every_wave_in_reverse_order(fault, reason):
     model = Model(fault)
     with pytest.raises(Refused, match=f"{NEW} was rolled back: .*{reason}"):

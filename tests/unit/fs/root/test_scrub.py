@@ -94,15 +94,23 @@ class Cluster:
         await trio.lowlevel.checkpoint()
         if method == "store.verify":
             findings, self.damaged = self.damaged, ()
-            return VerifyReply(last=b"", last_index=0, end=True, fragments=1, bytes_read=1,
-                               findings=findings), b""  # fmt: skip
+            return VerifyReply(
+                last=b"", last_index=0, end=True, fragments=1, bytes_read=1, findings=findings
+            ), b""
         assert method == "store.list"
         rows = sorted((s, i) for (n, s), i in self.held.items() if n == node and s > request.after)
         fragments = tuple(
-            FragmentInfo(segment=s, index=i, data=2, parity=1, segment_length=9, length=5,
-                         age_s=0 if s in self.young else 99)
+            FragmentInfo(
+                segment=s,
+                index=i,
+                data=2,
+                parity=1,
+                segment_length=9,
+                length=5,
+                age_s=0 if s in self.young else 99,
+            )
             for s, i in rows[: request.limit]
-        )  # fmt: skip
+        )
         return ListFragmentsReply(fragments=fragments, end=len(rows) <= request.limit), b""
 
     async def step(self, after: bytes, *, repair: bool, **_options: object) -> Step:
@@ -117,8 +125,11 @@ class Cluster:
             for index, node in enumerate(self.members(segment)):
                 if (node, segment) not in self.held:
                     key = f"{segment.hex()}.{index}"
-                    findings.append(Finding(kind="fragment", key=key, where=f"s{node} d", detail="",
-                                         repaired=repair))  # fmt: skip
+                    findings.append(
+                        Finding(
+                            kind="fragment", key=key, where=f"s{node} d", detail="", repaired=repair
+                        )
+                    )
                     if repair:
                         self.held[node, segment] = index
         return Step(after=page[-1], end=page[-1] == SEGMENTS[-1], bytes_read=1, findings=findings)
@@ -126,13 +137,24 @@ class Cluster:
 
 def scrub(cluster: Any, **spec: Any) -> dict[str, Any]:
     job = ScrubJob(
-        replica=cluster.replica, view=cluster.view, calls=cluster, detector=cluster.detector,
-        clock=FixedClock(), stripes=cluster, replicas=cluster,
-    )  # fmt: skip
+        replica=cluster.replica,
+        view=cluster.view,
+        calls=cluster,
+        detector=cluster.detector,
+        clock=FixedClock(),
+        stripes=cluster,
+        replicas=cluster,
+    )
     record = JobRecord(
-        number=1, kind="scrub", spec=spec, key="", state=JobState.RUNNING, started_by="",
-        started_ms=NOW_NS // 1_000_000, updated_ms=0,
-    )  # fmt: skip
+        number=1,
+        kind="scrub",
+        spec=spec,
+        key="",
+        state=JobState.RUNNING,
+        started_by="",
+        started_ms=NOW_NS // 1_000_000,
+        updated_ms=0,
+    )
 
     async def main() -> dict[str, Any]:
         return await job.run(record, JobContext(record, Pace(lambda: 0, lambda: False)))
@@ -156,8 +178,11 @@ def test_the_fragments_of_an_emptied_node_are_found_counted_and_repaired(cluster
     count = cluster.lose(1)
     cluster.disks[1] = b"the lost one"
     assert scrub(cluster, repair=False) == {
-        "findings": count, "mended": 0, "where": [f"s1 ({count})"], "skipped": [],
-    }  # fmt: skip
+        "findings": count,
+        "mended": 0,
+        "where": [f"s1 ({count})"],
+        "skipped": [],
+    }
     assert not any(isinstance(c, commands.SetDisks) for c in cluster.proposed)
     result = scrub(cluster)
     assert (result["findings"], result["mended"]) == (count, count)

@@ -48,9 +48,14 @@ from tests.unit.fs.root.fakes import (
 )
 
 PLAN = Plan(
-    cluster="test", node="m1", host="127.0.0.1", port=7001, profile=Profile(2, 1), shard_count=2,
+    cluster="test",
+    node="m1",
+    host="127.0.0.1",
+    port=7001,
+    profile=Profile(2, 1),
+    shard_count=2,
     placement_count=8,
-)  # fmt: skip
+)
 
 
 class FakeShards:
@@ -84,17 +89,29 @@ class Cluster:
         self.worker = Worker("placement", "m1")
         self.placer = Placer(self.replica, self.worker, InlineThreads())
         status = StatusBuilder(
-            node_id=1, replica=self.replica, view=self.view, detector=self.detector,
-            shards=FakeShards(), workers=lambda: [self.worker.status()],
-        )  # fmt: skip
+            node_id=1,
+            replica=self.replica,
+            view=self.view,
+            detector=self.detector,
+            shards=FakeShards(),
+            workers=lambda: [self.worker.status()],
+        )
         admin = AdminCommands(
-            replica=self.replica, vault=self.vault, clock=self.clock, entropy=self.entropy,
+            replica=self.replica,
+            vault=self.vault,
+            clock=self.clock,
+            entropy=self.entropy,
             collect=lambda: None,
-        )  # fmt: skip
+        )
         self.service = RootService(
-            replica=self.replica, view=self.view, vault=self.vault, detector=self.detector,
-            status=status, admin=admin, clock=self.clock,
-        )  # fmt: skip
+            replica=self.replica,
+            view=self.view,
+            vault=self.vault,
+            detector=self.detector,
+            status=status,
+            admin=admin,
+            clock=self.clock,
+        )
         self.calls.handlers[1] = self.service.handlers
 
     async def make(self) -> None:
@@ -118,9 +135,12 @@ class Cluster:
         token = decode_token(text)
         subject = token.identity.subject
         request = root.Enrol(
-            token_id=token.token_id, role=fields.pop("role", token.role), name=name,
-            csr=make_request(key), **fields,
-        )  # fmt: skip
+            token_id=token.token_id,
+            role=fields.pop("role", token.role),
+            name=name,
+            csr=make_request(key),
+            **fields,
+        )
         caller = peer("enrol", subject.name, subject.serial)
         reply: root.EnrolReply = await self.call("root.enrol", request, caller)
         return reply
@@ -181,8 +201,9 @@ def test_a_cluster_is_created_only_once(tmp_path: Path) -> None:
 
 def test_sessions_and_keys(tmp_path: Path) -> None:
     async def scenario(c: Cluster) -> None:
-        given = [(await c.call("root.session", root.NewSession(client="c"))).session
-                 for _ in range(3)]  # fmt: skip
+        given = [
+            (await c.call("root.session", root.NewSession(client="c"))).session for _ in range(3)
+        ]
         assert given == [1, 2, 3]
         keys = (await c.call("root.keys", root.GetVolumeKeys())).keys
         assert [len(k) for k in keys.values()] == [32]
@@ -214,8 +235,9 @@ def test_enrolment(tmp_path: Path) -> None:
         assert (joined.node_id, joined.secrets) == (0, {})
         # The token of another enrolment does not help.
         other = decode_token((await c.admin("token_create", role="client"))["token"])
-        request = root.Enrol(token_id=other.token_id, role="client", name="x",
-                             csr=make_request(new_key()))  # fmt: skip
+        request = root.Enrol(
+            token_id=other.token_id, role="client", name="x", csr=make_request(new_key())
+        )
         await refused(Refused, c.call("root.enrol", request, peer("enrol", "y", 12345)))
 
     run(tmp_path, scenario)
@@ -287,9 +309,13 @@ def test_an_unrecorded_certificate_is_admitted_unless_it_may_have_been_revoked(
     async def forget(c: Cluster) -> None:
         """Make the cluster forget expired certificates, by issuing one as older releases do."""
         command = commands.IssueCertificate(
-            serial=c.clock.now_ns // DAY_NS, role="meta", name="m1", node_id=1,
-            expires_ms=c.clock.now_ns // 10**6 + 10**9, now_ms=c.clock.now_ns // 10**6,
-        )  # fmt: skip
+            serial=c.clock.now_ns // DAY_NS,
+            role="meta",
+            name="m1",
+            node_id=1,
+            expires_ms=c.clock.now_ns // 10**6 + 10**9,
+            now_ms=c.clock.now_ns // 10**6,
+        )
         await c.replica.propose(command)
 
     async def scenario(c: Cluster) -> None:
@@ -358,8 +384,9 @@ def test_renewal_does_not_race_with_revocation(tmp_path: Path) -> None:
             c.calls.caller = peer("admin", "admin")
             await c.service.handlers["root.admin"](
                 SimpleNamespace(peer=peer("admin", "admin")),
-                root.Admin(command="revoke", arguments={"name": "thief", "role": "client"}), b"",
-            )  # fmt: skip
+                root.Admin(command="revoke", arguments={"name": "thief", "role": "client"}),
+                b"",
+            )
         listed = (await c.admin("certificate_list"))["certificates"]
         assert attempts == 20
         assert {x["revoked"] for x in listed if x["name"] == "thief"} == {True}
@@ -568,9 +595,13 @@ def test_root_calls_follow_the_leader_and_the_sender_beats(tmp_path: Path) -> No
         assert client.root_leader == 1
         c.calls.caller = peer("storage", "s1")
         sender = HeartbeatSender(
-            node_id=2, view=client, leader=leader, started_ms=1, version="t",
+            node_id=2,
+            view=client,
+            leader=leader,
+            started_ms=1,
+            version="t",
             store_stat=lambda: StoreStat(capacity=7),
-        )  # fmt: skip
+        )
         with trio.move_on_after(1.2):
             await sender.run()
         heartbeat = c.detector.beats[2].heartbeat
@@ -587,14 +618,20 @@ def test_disks_above_a_watermark_are_named_the_fullest_first() -> None:
         )
         beat = root.Heartbeat(node_id=1, epoch=1, started_ms=1, store=StoreStat(disks=(disk,)))
         return root.NodeStatus(
-            node_id=1, name=name, role="storage", address="a", state="in", seen_ms_ago=1,
+            node_id=1,
+            name=name,
+            role="storage",
+            address="a",
+            state="in",
+            seen_ms_ago=1,
             heartbeat=beat,
-        )  # fmt: skip
+        )
 
     messages = watermarks([node("a", 50), node("b", 19), node("c", 3)], SettingsRecord())
     assert [text.split(":")[0] for text in messages] == [
-        "disk d of c is 97 % full", "disk d of b is 81 % full",
-    ]  # fmt: skip
+        "disk d of c is 97 % full",
+        "disk d of b is 81 % full",
+    ]
     assert "NOW" in messages[0]
     assert "NOW" not in messages[1]
 

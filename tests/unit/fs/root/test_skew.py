@@ -12,9 +12,14 @@ def node(name, ahead_ms, *, seen_ms_ago=300, reports_time=True):
     now_ms = NOW_MS - seen_ms_ago + ahead_ms if reports_time else 0
     beat = Heartbeat(node_id=1, epoch=1, started_ms=1, now_ms=now_ms)
     return NodeStatus(
-        node_id=1, name=name, role="meta", address="a", state="in", seen_ms_ago=seen_ms_ago,
+        node_id=1,
+        name=name,
+        role="meta",
+        address="a",
+        state="in",
+        seen_ms_ago=seen_ms_ago,
         heartbeat=beat,
-    )  # fmt: skip
+    )
 
 
 def test_clocks_that_agree_are_not_reported():
@@ -38,11 +43,12 @@ def test_nodes_without_a_recent_clock_reading_are_ignored():
 def test_a_clock_that_is_a_year_ahead_is_capped_at_the_median():
     year_ms = 365 * 24 * HOUR_MS
     beats = {
-        number: Beat(at=100.0, heartbeat=Heartbeat(
-            node_id=number, epoch=1, started_ms=1, now_ms=NOW_MS + ahead
-        ))
+        number: Beat(
+            at=100.0,
+            heartbeat=Heartbeat(node_id=number, epoch=1, started_ms=1, now_ms=NOW_MS + ahead),
+        )
         for number, ahead in ((1, year_ms), (2, 0), (3, -40))
-    }  # fmt: skip
+    }
     ahead = {number: MedianClock().ahead_ms(beats, 100.5, number) for number in (1, 2, 3, 4)}
     assert ahead == {1: year_ms, 2: 0, 3: -40, 4: 0}
 

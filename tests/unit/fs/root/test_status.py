@@ -55,9 +55,14 @@ DAY_MS = 86_400_000
 
 def disk(name: str, *, free: int = 900, usable: bool = True) -> DiskStat:
     return DiskStat(
-        name=name, disk_id=name.encode(), device=name, size=1100, free=free, reserve=100,
+        name=name,
+        disk_id=name.encode(),
+        device=name,
+        size=1100,
+        free=free,
+        reserve=100,
         usable=usable,
-    )  # fmt: skip
+    )
 
 
 class World:
@@ -74,15 +79,27 @@ class World:
         self.outgrown: dict[tuple[str, str], str] = {}
         names = {**METAS, **STORES}
         cluster = ClusterRecord(
-            cluster_id=b"c", name="test", site=1, shard_count=SHARDS, placement_count=GROUPS,
-            profile=profile, ca_bundle=b"", created_ms=1,
-        )  # fmt: skip
+            cluster_id=b"c",
+            name="test",
+            site=1,
+            shard_count=SHARDS,
+            placement_count=GROUPS,
+            profile=profile,
+            ca_bundle=b"",
+            created_ms=1,
+        )
         self.kv.put(records.CLUSTER_KEY, records.encode(cluster))
         for number, name in names.items():
             node = Node(
-                node_id=number, name=name, role=Role.META if number in METAS else Role.STORAGE,
-                host=f"h{number}", port=7, domain=name, state=NodeState.IN, serial=number,
-            )  # fmt: skip
+                node_id=number,
+                name=name,
+                role=Role.META if number in METAS else Role.STORAGE,
+                host=f"h{number}",
+                port=7,
+                domain=name,
+                state=NodeState.IN,
+                serial=number,
+            )
             disks = () if number in METAS else (name.encode(),)
             records.put_node(self.kv, NodeRecord(node=node, resting=NodeState.IN, disks=disks))
             self.certificate(number, expires_ms=NOW_MS + 20 * DAY_MS)
@@ -93,12 +110,15 @@ class World:
             records.put_list(self.kv, number, PlacementRecord(members=members))
         self.beats = {
             n: Heartbeat(
-                node_id=n, epoch=1, started_ms=1, version="1",
+                node_id=n,
+                epoch=1,
+                started_ms=1,
+                version="1",
                 groups=self.loads("leader" if n == 1 else "follower") if n in METAS else (),
                 store=None if n in METAS else StoreStat(disks=(disk(names[n]),)),
             )
             for n in names
-        }  # fmt: skip
+        }
 
     @staticmethod
     def loads(role: str, **overrides: int) -> tuple[GroupLoad, ...]:
@@ -137,9 +157,16 @@ class World:
 
     def job(self, kind: str, state: JobState) -> None:
         record = JobRecord(
-            number=4, kind=kind, spec={}, key="", state=state, started_by="cluster", started_ms=1,
-            updated_ms=1, last_error="why",
-        )  # fmt: skip
+            number=4,
+            kind=kind,
+            spec={},
+            key="",
+            state=state,
+            started_by="cluster",
+            started_ms=1,
+            updated_ms=1,
+            last_error="why",
+        )
         self.kv.put(records.long_key(records.JOB_PREFIX, 4), records.encode(record))
 
     def fail(self, worker: str) -> None:
@@ -183,11 +210,15 @@ class World:
         profile = self.view.map.profile
         extents = [
             SimpleNamespace(
-                kind=meta.ExtentKind.CHUNK, length=1, segment=s, segment_length=1,
-                data=profile.data, parity=profile.parity,
+                kind=meta.ExtentKind.CHUNK,
+                length=1,
+                segment=s,
+                segment_length=1,
+                data=profile.data,
+                parity=profile.parity,
             )
             for s in self.segments()
-        ]  # fmt: skip
+        ]
         return SimpleNamespace(extents=extents, end=GROUPS)
 
     async def attributes(self, _ino: int, _snapshot: int) -> Any:
@@ -209,10 +240,14 @@ class World:
                 detector.beat(trio.current_time(), beat)
         shards = SimpleNamespace(call=self.ask_shard)
         status = await StatusBuilder(
-            node_id=1, replica=RootReplica(self.host, self.view, now_ms=lambda: NOW_MS),
-            view=self.view, detector=detector, shards=shards, workers=lambda: self.workers,
+            node_id=1,
+            replica=RootReplica(self.host, self.view, now_ms=lambda: NOW_MS),
+            view=self.view,
+            detector=detector,
+            shards=shards,
+            workers=lambda: self.workers,
             outgrown=self.outgrown,
-        ).build()  # fmt: skip
+        ).build()
         self.silent_shards.clear()
         paths: Any = self
         explained = await Explainer(view=self.view, calls=self, shards=shards, paths=paths).explain(

@@ -39,9 +39,11 @@ class Cluster:
         ]
         view = SimpleNamespace(map=SimpleNamespace(nodes=nodes, shard_count=1))
         self.stripes = Stripes(
-            view=cast("Any", view), calls=cast("Any", self), shards=cast("Any", Shard()),
+            view=cast("Any", view),
+            calls=cast("Any", self),
+            shards=cast("Any", Shard()),
             sweep=cast("Any", self),
-        )  # fmt: skip
+        )
 
     async def call(self, node: int, method: str, request: Any, *, timeout_s: float) -> Any:
         del timeout_s
@@ -51,9 +53,15 @@ class Cluster:
             held = ()
             if self.listings[node] > self.held_after[node]:
                 held = (
-                    FragmentInfo(segment=SEGMENT, index=dict(HOLDERS)[node], data=2, parity=1,
-                                 segment_length=5, **_rest()),
-                )  # fmt: skip
+                    FragmentInfo(
+                        segment=SEGMENT,
+                        index=dict(HOLDERS)[node],
+                        data=2,
+                        parity=1,
+                        segment_length=5,
+                        **_rest(),
+                    ),
+                )
             return ListFragmentsReply(fragments=held, end=True), b""
         if method == "store.entries":
             return SimpleNamespace(segments=(), end=True), b""

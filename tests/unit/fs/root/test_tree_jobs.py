@@ -15,10 +15,13 @@ from cfs.fs.root.namespace.tree_jobs import TreeJobs, TreeSpec
 from cfs.fs.root.runtime.jobs.jobs import JobKind
 
 
-@pytest.mark.parametrize(("source", "parent", "message"), [
-    (TRASH, 1, "cfs undelete"),
-    (7, SNAPSHOT_BIT + 5, "snapshots are read-only"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("source", "parent", "message"),
+    [
+        (TRASH, 1, "cfs undelete"),
+        (7, SNAPSHOT_BIT + 5, "snapshots are read-only"),
+    ],
+)
 def test_an_invalid_source_or_target_is_refused_before_the_job_starts(
     source: int, parent: int, message: str
 ) -> None:

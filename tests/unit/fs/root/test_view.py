@@ -22,15 +22,30 @@ from tests.unit.fs.root.fakes import FakeCalls
 
 def _map(epoch: int, *, revoked: tuple[int, ...] = ()) -> ClusterMap:
     nodes = tuple(
-        Node(node_id=n, name=f"m{n}", role=Role.META, host="h", port=n, domain=f"d{n}",
-             state=NodeState.IN)
+        Node(
+            node_id=n,
+            name=f"m{n}",
+            role=Role.META,
+            host="h",
+            port=n,
+            domain=f"d{n}",
+            state=NodeState.IN,
+        )
         for n in (1, 2, 3)
-    )  # fmt: skip
+    )
     return ClusterMap(
-        epoch=epoch, cluster_id=b"c", name="t", site=0, shard_count=1, profile=Profile(2, 1),
-        key_version=1, nodes=nodes, groups=(ShardPlacement(group=0, voters=(2,)),), placement=(),
+        epoch=epoch,
+        cluster_id=b"c",
+        name="t",
+        site=0,
+        shard_count=1,
+        profile=Profile(2, 1),
+        key_version=1,
+        nodes=nodes,
+        groups=(ShardPlacement(group=0, voters=(2,)),),
+        placement=(),
         revoked=revoked,
-    )  # fmt: skip
+    )
 
 
 def _serve(calls: FakeCalls, node: int, newest: list[ClusterMap]) -> None:

@@ -28,9 +28,17 @@ class CountingStore(MemoryStore):
 
 def insert(index, number, data=2, length=1000):
     entry = Entry(
-        volume=1, offset=number, payload_length=1, data=data, parity=1, segment_length=length,
-        raw_bytes=1, sealed_bytes=1, written_ns=1, block_crcs=bytes(4),
-    )  # fmt: skip
+        volume=1,
+        offset=number,
+        payload_length=1,
+        data=data,
+        parity=1,
+        segment_length=length,
+        raw_bytes=1,
+        sealed_bytes=1,
+        written_ns=1,
+        block_crcs=bytes(4),
+    )
     index.insert(segment_of(number), 0, entry)
 
 

@@ -81,10 +81,16 @@ class Node1(World):
 
     def node(self, *names: str) -> StorageService:
         return StorageService(
-            node_id=1, cluster_id=CLUSTER, disks=[path_of(self.path / name) for name in names],
-            threads=self, clock=self, entropy=self, cluster_map=lambda: self.map, reserve_bytes=0,
+            node_id=1,
+            cluster_id=CLUSTER,
+            disks=[path_of(self.path / name) for name in names],
+            threads=self,
+            clock=self,
+            entropy=self,
+            cluster_map=lambda: self.map,
+            reserve_bytes=0,
             ledger=self.ledger(),
-        )  # fmt: skip
+        )
 
     def serve(self, *names: str, missing: str = "") -> list[str]:
         """Run a test storage node, store one fragment, and return the node's warnings.

@@ -57,12 +57,17 @@ class Node:
     async def put(self, _context: Any, request: PutFragment, payload: bytes) -> None:
         await self.committer.submit(
             Put(
-                segment=segment_of(int.from_bytes(request.segment, "big")), index=request.index,
-                data=request.data, parity=request.parity, segment_length=request.segment_length,
-                raw_bytes=request.raw_bytes, sealed_bytes=request.sealed_bytes,
-                repair=request.repair, payload=payload,
+                segment=segment_of(int.from_bytes(request.segment, "big")),
+                index=request.index,
+                data=request.data,
+                parity=request.parity,
+                segment_length=request.segment_length,
+                raw_bytes=request.raw_bytes,
+                sealed_bytes=request.sealed_bytes,
+                repair=request.repair,
+                payload=payload,
             )
-        )  # fmt: skip
+        )
 
     async def call(self, method: str, request: Any) -> Any:
         return await self.transfers.handlers[method](None, request, b"")  # type: ignore[arg-type, misc]
@@ -73,9 +78,17 @@ class World:
 
     def __init__(self) -> None:
         self.map = ClusterMap(
-            epoch=3, cluster_id=b"c", name="c", site=0, shard_count=1, profile=PROFILE,
-            key_version=1, nodes=(), groups=(), placement=((1, 2, 3),) * 4,
-        )  # fmt: skip
+            epoch=3,
+            cluster_id=b"c",
+            name="c",
+            site=0,
+            shard_count=1,
+            profile=PROFILE,
+            key_version=1,
+            nodes=(),
+            groups=(),
+            placement=((1, 2, 3),) * 4,
+        )
         self.nodes = {n: Node(n, self) for n in (1, 2, 3, 4)}
         self.down: set[int] = set()
 
@@ -97,17 +110,28 @@ class World:
         for index, fragment in enumerate(erasure.encode(CONTENT, PROFILE)):
             if index != without:
                 request = PutFragment(
-                    segment=segment_of(number), index=index, data=2, parity=1,
-                    segment_length=len(CONTENT), raw_bytes=7, sealed_bytes=5,
-                )  # fmt: skip
+                    segment=segment_of(number),
+                    index=index,
+                    data=2,
+                    parity=1,
+                    segment_length=len(CONTENT),
+                    raw_bytes=7,
+                    sealed_bytes=5,
+                )
                 await self.nodes[index + 1].put(None, request, bytes(fragment))
 
 
 def wanted(number: int, index: int, *holders: tuple[int, int]) -> Fetch:
     return Fetch(
-        segment=segment_of(number), index=index, data=2, parity=1, segment_length=len(CONTENT),
-        raw_bytes=7, sealed_bytes=5, holders=holders,
-    )  # fmt: skip
+        segment=segment_of(number),
+        index=index,
+        data=2,
+        parity=1,
+        segment_length=len(CONTENT),
+        raw_bytes=7,
+        sealed_bytes=5,
+        holders=holders,
+    )
 
 
 def play(story: Callable[[World], Awaitable[None]]) -> None:
@@ -171,15 +195,32 @@ def test_only_verified_fragments_of_other_groups_are_dropped() -> None:
         group = placement_group_of(segment_of(1), 4)
         coming = Move(group=group, position=0, source=4, target=1, switched=False)
         world.map = ClusterMap(
-            epoch=4, cluster_id=b"c", name="c", site=0, shard_count=1, profile=PROFILE,
-            key_version=1, nodes=(), groups=(), placement=((4, 2, 3),) * 4, moves=(coming,),
-        )  # fmt: skip
+            epoch=4,
+            cluster_id=b"c",
+            name="c",
+            site=0,
+            shard_count=1,
+            profile=PROFILE,
+            key_version=1,
+            nodes=(),
+            groups=(),
+            placement=((4, 2, 3),) * 4,
+            moves=(coming,),
+        )
         with pytest.raises(Refused, match="member"):
             await old.call("store.drop", DropFragments(proofs=(proof,)))
         world.map = ClusterMap(
-            epoch=5, cluster_id=b"c", name="c", site=0, shard_count=1, profile=PROFILE,
-            key_version=1, nodes=(), groups=(), placement=((4, 2, 3),) * 4,
-        )  # fmt: skip
+            epoch=5,
+            cluster_id=b"c",
+            name="c",
+            site=0,
+            shard_count=1,
+            profile=PROFILE,
+            key_version=1,
+            nodes=(),
+            groups=(),
+            placement=((4, 2, 3),) * 4,
+        )
         wrong = Proof(segment=segment_of(1), index=0, digest=b"x" * 16)
         reply = await old.call("store.drop", DropFragments(proofs=(wrong,)))
         assert (reply.dropped, reply.kept) == (0, 1)

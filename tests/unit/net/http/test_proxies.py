@@ -18,9 +18,15 @@ UNUSED: Any = None
 def resolved(peer: str, addresses: str, protocols: str) -> tuple[str, bool]:
     headers = {"x-forwarded-for": addresses, "x-forwarded-proto": protocols}
     request = Request(
-        id="1", method="GET", path="/", query="", headers=headers, body=UNUSED, peer=peer,
+        id="1",
+        method="GET",
+        path="/",
+        query="",
+        headers=headers,
+        body=UNUSED,
+        peer=peer,
         secure=False,
-    )  # fmt: skip
+    )
     client = PROXIES.resolve(request)
     return client.peer, client.secure
 
@@ -49,11 +55,15 @@ def test_an_unreadable_address_is_not_taken_for_the_proxy() -> None:
 @pytest.mark.parametrize(
     "chunks",
     [
-        b"2\nab\r\n0\r\n\r\n", b"2;x\nab\r\n0\r\n\r\n", b"2\r\nab\n0\r\n\r\n",
+        b"2\nab\r\n0\r\n\r\n",
+        b"2;x\nab\r\n0\r\n\r\n",
+        b"2\r\nab\n0\r\n\r\n",
         b"2\r\nab\r\n0\n\r\n",
-        b"2\r\nab\r\n0\r\n\n", b"2\r\nab\r\n0\r\na: b\n\r\n", b"2\r\nab\r\n0\r\na: b\rc\r\n\r\n",
+        b"2\r\nab\r\n0\r\n\n",
+        b"2\r\nab\r\n0\r\na: b\n\r\n",
+        b"2\r\nab\r\n0\r\na: b\rc\r\n\r\n",
     ],
-)  # fmt: skip
+)
 def test_chunk_lines_end_with_crlf(chunks: bytes) -> None:
     request_head = head.parse(
         bytearray(b"PUT / HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n\r\n")

@@ -157,14 +157,16 @@ def test_chunked_bodies_and_pipelined_requests():
         (b"GET / HTTP/1.1\r\nhost: x\r\na: " + b"b" * 40_000, 431),
         (b"GET / HTTP/1.1\r\nhost: x\r\nhost : y\r\n\r\n", 400),
         (b"PUT / HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\ncontent-length: 2\r\n\r\n", 400),
-        (b"PUT / HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\ntransfer-encoding: chunked\r\n\r\n",
-         400),
+        (
+            b"PUT / HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\ntransfer-encoding: chunked\r\n\r\n",
+            400,
+        ),
         (b"PUT / HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\nabc", 400),  # cut off
         (b"PUT / HTTP/1.1\r\nhost: x\r\ncontent-length: 9999999\r\n\r\n", 413),
         (b"GET /fail HTTP/1.1\r\nhost: x\r\n\r\n", 500),
         (b"GET /refuse HTTP/1.1\r\nhost: x\r\n\r\n", 418),
     ],
-)  # fmt: skip
+)
 def test_invalid_requests_get_an_error_status(sent, status):
     serve(threaded(lambda port: check_status(exchange(port, sent), status)))
 

@@ -33,9 +33,15 @@ BLOCK = 4096
 NAME_BYTES_MAX = 255
 _NS = 1_000_000_000
 _SETTABLE = (
-    Fattr.MODE | Fattr.UID | Fattr.GID | Fattr.SIZE | Fattr.ATIME | Fattr.MTIME
-    | Fattr.ATIME_NOW | Fattr.MTIME_NOW
-)  # fmt: skip
+    Fattr.MODE
+    | Fattr.UID
+    | Fattr.GID
+    | Fattr.SIZE
+    | Fattr.ATIME
+    | Fattr.MTIME
+    | Fattr.ATIME_NOW
+    | Fattr.MTIME_NOW
+)
 _OWNER = int(Fattr.UID | Fattr.GID)
 _SIZE, _MODE, _UID, _GID = int(Fattr.SIZE), int(Fattr.MODE), int(Fattr.UID), int(Fattr.GID)
 _ATIME, _MTIME = int(Fattr.ATIME), int(Fattr.MTIME)
@@ -248,10 +254,16 @@ class Attributes(Handlers):
     async def _statfs(self, node: int) -> bytes:
         totals = await self.files.statfs(node)
         return message.STATFS_OUT.pack(
-            totals.capacity // BLOCK, totals.free // BLOCK, totals.available // BLOCK,
-            totals.inodes_max, totals.inodes_max - totals.inodes,
-            BLOCK, NAME_BYTES_MAX, BLOCK, 0,
-        )  # fmt: skip
+            totals.capacity // BLOCK,
+            totals.free // BLOCK,
+            totals.available // BLOCK,
+            totals.inodes_max,
+            totals.inodes_max - totals.inodes,
+            BLOCK,
+            NAME_BYTES_MAX,
+            BLOCK,
+            0,
+        )
 
     def syncfs(self, request: Request) -> HandlerResult:
         """Handle the FUSE SYNCFS request by committing all changes."""

@@ -121,9 +121,11 @@ class HandoverSocket:
         self._hello = Hello(FORMAT)
 
     async def run(
-        self, pause: Callable[[], None],
-        *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
-    ) -> None:  # fmt: skip
+        self,
+        pause: Callable[[], None],
+        *,
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
         """Accept takeover requests from new mount daemons until cancelled.
 
         `pause` is called for each; `hand_over` must follow.

@@ -133,18 +133,37 @@ def _attr(attr: Attr) -> tuple[int, ...]:
     mode = attr.mode
     size = len(attr.target) if mode & _TYPE == _SYMLINK else attr.size
     return (
-        attr.ino, size, (attr.allocated + 511) >> 9, atime, mtime, ctime, atime_ns, mtime_ns,
-        ctime_ns, mode, attr.nlink, attr.uid, attr.gid, attr.rdev & 0xFFFFFFFF, BLOCK_SIZE, 0,
-    )  # fmt: skip
+        attr.ino,
+        size,
+        (attr.allocated + 511) >> 9,
+        atime,
+        mtime,
+        ctime,
+        atime_ns,
+        mtime_ns,
+        ctime_ns,
+        mode,
+        attr.nlink,
+        attr.uid,
+        attr.gid,
+        attr.rdev & 0xFFFFFFFF,
+        BLOCK_SIZE,
+        0,
+    )
 
 
 def entry(attr: Attr, entry_s: float, attr_s: float) -> bytes:
     """Encode a directory entry reply; the cache timeouts are in seconds."""
     name_whole, attr_whole = int(entry_s), int(attr_s)
     return _ENTRY.pack(
-        attr.ino, attr.generation, name_whole, attr_whole, int((entry_s - name_whole) * _NS),
-        int((attr_s - attr_whole) * _NS), *_attr(attr),
-    )  # fmt: skip
+        attr.ino,
+        attr.generation,
+        name_whole,
+        attr_whole,
+        int((entry_s - name_whole) * _NS),
+        int((attr_s - attr_whole) * _NS),
+        *_attr(attr),
+    )
 
 
 def negative_entry(entry_s: float) -> bytes:
@@ -179,7 +198,24 @@ def statx(attr: Attr, attr_s: float) -> bytes:
         times += [*divmod(stamp, _NS), 0]
     size = len(attr.target) if mode & _TYPE == _SYMLINK else attr.size
     return STATX_OUT.pack(
-        whole, int((attr_s - whole) * _NS), 0, 0xFFF, BLOCK_SIZE, 0, attr.nlink, attr.uid,
-        attr.gid, mode, 0, attr.ino, size, (attr.allocated + 511) >> 9, 0, *times, major, minor,
-        0, 0,
-    )  # fmt: skip
+        whole,
+        int((attr_s - whole) * _NS),
+        0,
+        0xFFF,
+        BLOCK_SIZE,
+        0,
+        attr.nlink,
+        attr.uid,
+        attr.gid,
+        mode,
+        0,
+        attr.ino,
+        size,
+        (attr.allocated + 511) >> 9,
+        0,
+        *times,
+        major,
+        minor,
+        0,
+        0,
+    )

@@ -145,9 +145,13 @@ def build(
     fetcher = files.client.fetches
     native = fetcher.native if isinstance(fetcher, Fetcher) else None
     session = (Relay if native is None else SyncingSession)(
-        device, table, files.client.receive_buffer, wanted=wanted, agreed=operations.agreed,
+        device,
+        table,
+        files.client.receive_buffer,
+        wanted=wanted,
+        agreed=operations.agreed,
         on_io_error=files.client.count_io_error,
-    )  # fmt: skip
+    )
     if isinstance(session, SyncingSession) and native is not None:
         session.share(files, native, operations.replies.prefetcher, meter)
         session.allow_bursts(invalidator)

@@ -156,9 +156,13 @@ def _run_fusermount(path: str, options: MountOptions) -> int:
     with ours, theirs:
         command = [_FUSERMOUNT, "-o", ",".join(sorted(options.option_strings())), "--", path]
         result = subprocess.run(  # noqa: S603 fixed words and a path
-            command, env={**os.environ, "_FUSE_COMMFD": str(theirs.fileno())}, check=False,
-            pass_fds=(theirs.fileno(),), capture_output=True, text=True,
-        )  # fmt: skip
+            command,
+            env={**os.environ, "_FUSE_COMMFD": str(theirs.fileno())},
+            check=False,
+            pass_fds=(theirs.fileno(),),
+            capture_output=True,
+            text=True,
+        )
         theirs.close()
         if result.returncode:
             raise Refused(f"{path} was not mounted: {result.stderr.strip()}")

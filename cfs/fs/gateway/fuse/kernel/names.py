@@ -66,9 +66,13 @@ class Names(Handlers):
         return attr
 
     async def _lookup(
-        self, find: Callable[..., Awaitable[Attr]], parent: int, name: bytes,
-        caller: Caller | None, thread: int,
-    ) -> bytes:  # fmt: skip
+        self,
+        find: Callable[..., Awaitable[Attr]],
+        parent: int,
+        name: bytes,
+        caller: Caller | None,
+        thread: int,
+    ) -> bytes:
         await self.aliases.before_retry(thread)
         try:
             attr = await find(parent, name, caller=caller)
@@ -192,9 +196,13 @@ class Names(Handlers):
         if flags & ~RENAME_NOREPLACE == whiteout.WHITEOUT:
             move = request.node, request.names[0], new_parent, request.names[1]
             moving = functools.partial(
-                whiteout.move, self.files, move, flags, temporary=b".whiteout-%d" % request.unique,
+                whiteout.move,
+                self.files,
+                move,
+                flags,
+                temporary=b".whiteout-%d" % request.unique,
                 creator=self.creator(request),
-            )  # fmt: skip
+            )
             return self._move(request, moving, (move[:2], move[2:]), flags)
         if flags & ~_RENAME:
             raise FsError(errno.EINVAL)
@@ -211,9 +219,12 @@ class Names(Handlers):
         return DONE
 
     async def _move(
-        self, request: Request, move: Callable[..., Awaitable[None]], names: tuple[Name, Name],
+        self,
+        request: Request,
+        move: Callable[..., Awaitable[None]],
+        names: tuple[Name, Name],
         flags: int,
-    ) -> bytes:  # fmt: skip
+    ) -> bytes:
         await self._remove(request, move, *names)
         self.aliases.renamed(*names, exchange=bool(flags & RENAME_EXCHANGE))
         return DONE

@@ -56,7 +56,14 @@ def _encode(request: Request) -> bytes:
     assert layout is not None
     body = layout.pack(*request.fields)
     head = HEADER.pack(
-        HEADER.size + len(body), request.opcode, request.unique, request.node, request.uid,
-        request.gid, request.pid, 0, 0,
-    )  # fmt: skip
+        HEADER.size + len(body),
+        request.opcode,
+        request.unique,
+        request.node,
+        request.uid,
+        request.gid,
+        request.pid,
+        0,
+        0,
+    )
     return head + body

@@ -22,11 +22,24 @@ from cfs.fs.gateway.read_only import opens_for_change, refuse_change
 from cfs.fs.gateway.subtree import inode_in
 
 _CHANGES = (
-    Opcode.SETATTR, Opcode.SYMLINK, Opcode.MKNOD, Opcode.MKDIR, Opcode.UNLINK, Opcode.RMDIR,
-    Opcode.RENAME, Opcode.RENAME2, Opcode.LINK, Opcode.WRITE, Opcode.SETXATTR, Opcode.REMOVEXATTR,
-    Opcode.CREATE, Opcode.TMPFILE, Opcode.FALLOCATE, Opcode.COPY_FILE_RANGE,
+    Opcode.SETATTR,
+    Opcode.SYMLINK,
+    Opcode.MKNOD,
+    Opcode.MKDIR,
+    Opcode.UNLINK,
+    Opcode.RMDIR,
+    Opcode.RENAME,
+    Opcode.RENAME2,
+    Opcode.LINK,
+    Opcode.WRITE,
+    Opcode.SETXATTR,
+    Opcode.REMOVEXATTR,
+    Opcode.CREATE,
+    Opcode.TMPFILE,
+    Opcode.FALLOCATE,
+    Opcode.COPY_FILE_RANGE,
     Opcode.COPY_FILE_RANGE_64,
-)  # fmt: skip
+)
 _WITH_NODE = frozenset({Opcode.LINK, Opcode.RENAME, Opcode.RENAME2})
 """FUSE requests whose body begins with a second node id."""
 _FREE = frozenset({Opcode.FORGET, Opcode.BATCH_FORGET})
@@ -49,9 +62,11 @@ def read_only(table: dict[int, Handler]) -> dict[int, Handler]:
         return controls(request)
 
     return {
-        **table, **dict.fromkeys(_CHANGES, refuse_change), Opcode.OPEN: open_to_read,
+        **table,
+        **dict.fromkeys(_CHANGES, refuse_change),
+        Opcode.OPEN: open_to_read,
         Opcode.IOCTL: control,
-    }  # fmt: skip
+    }
 
 
 def confined(table: dict[int, Handler], root: int, inodes: Inodes) -> dict[int, Handler]:

@@ -26,9 +26,14 @@ from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult, PendingRe
 from cfs.fs.gateway.fuse.kernel.retries import retries_estale
 
 _ONE_ENTRY = (
-    Opcode.CREATE, Opcode.MKNOD, Opcode.MKDIR, Opcode.SYMLINK, Opcode.LINK, Opcode.UNLINK,
+    Opcode.CREATE,
+    Opcode.MKNOD,
+    Opcode.MKDIR,
+    Opcode.SYMLINK,
+    Opcode.LINK,
+    Opcode.UNLINK,
     Opcode.RMDIR,
-)  # fmt: skip
+)
 _TWO_ENTRIES = (Opcode.RENAME, Opcode.RENAME2)
 
 

@@ -56,12 +56,26 @@ INTERRUPT_S = 2.0
 """Interval for checking whether an interrupted request's caller is being killed."""
 
 WANTED = (
-    Init.ASYNC_READ | Init.ATOMIC_O_TRUNC | Init.EXPORT_SUPPORT | Init.BIG_WRITES
-    | Init.AUTO_INVAL_DATA | Init.DO_READDIRPLUS | Init.READDIRPLUS_AUTO | Init.ASYNC_DIO
-    | Init.PARALLEL_DIROPS | Init.ABORT_ERROR | Init.MAX_PAGES | Init.CACHE_SYMLINKS
-    | Init.DONT_MASK | Init.POSIX_ACL | Init.HANDLE_KILLPRIV_V2 | Init.INIT_EXT
-    | Init.HAS_EXPIRE_ONLY | Init.HAS_RESEND | Init.DIRECT_IO_ALLOW_MMAP
-)  # fmt: skip
+    Init.ASYNC_READ
+    | Init.ATOMIC_O_TRUNC
+    | Init.EXPORT_SUPPORT
+    | Init.BIG_WRITES
+    | Init.AUTO_INVAL_DATA
+    | Init.DO_READDIRPLUS
+    | Init.READDIRPLUS_AUTO
+    | Init.ASYNC_DIO
+    | Init.PARALLEL_DIROPS
+    | Init.ABORT_ERROR
+    | Init.MAX_PAGES
+    | Init.CACHE_SYMLINKS
+    | Init.DONT_MASK
+    | Init.POSIX_ACL
+    | Init.HANDLE_KILLPRIV_V2
+    | Init.INIT_EXT
+    | Init.HAS_EXPIRE_ONLY
+    | Init.HAS_RESEND
+    | Init.DIRECT_IO_ALLOW_MMAP
+)
 """The FUSE capabilities to enable if the kernel offers them.
 
 AUTO_INVAL_DATA makes the kernel refresh attributes, which expire with the lease, before it reads
@@ -102,9 +116,20 @@ def negotiate(fields: tuple[int, ...], more: memoryview, wanted: int) -> tuple[b
     if not agreed & Init.ALLOW_IDMAP:
         agreed &= ~int(IDMAP)
     reply = _INIT_OUT.pack(
-        MAJOR, min(minor, MINOR), readahead, agreed & 0xFFFFFFFF, BACKGROUND, BACKGROUND * 3 // 4,
-        WRITE_BYTES_MAX, 1, PAGES_MAX, 0, agreed >> 32, 0, 0,
-    )  # fmt: skip
+        MAJOR,
+        min(minor, MINOR),
+        readahead,
+        agreed & 0xFFFFFFFF,
+        BACKGROUND,
+        BACKGROUND * 3 // 4,
+        WRITE_BYTES_MAX,
+        1,
+        PAGES_MAX,
+        0,
+        agreed >> 32,
+        0,
+        0,
+    )
     return reply, agreed
 
 

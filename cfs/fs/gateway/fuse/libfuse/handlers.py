@@ -263,9 +263,14 @@ class FuseHandlers(pyfuse3.Operations):
 
     @translate_errors
     async def rename(
-        self, parent_inode_old: int, name_old: bytes, parent_inode_new: int, name_new: bytes,
-        flags: int, ctx: Any,
-    ) -> None:  # fmt: skip
+        self,
+        parent_inode_old: int,
+        name_old: bytes,
+        parent_inode_new: int,
+        name_new: bytes,
+        flags: int,
+        ctx: Any,
+    ) -> None:
         move = (
             self._inode_of(parent_inode_old),
             name_old,
@@ -275,9 +280,13 @@ class FuseHandlers(pyfuse3.Operations):
         caller = await self.permissions.remover(ctx, move[:2], move[2:])
         if flags & ~pyfuse3.RENAME_NOREPLACE == whiteout.WHITEOUT:
             await whiteout.move(
-                self.files, move, flags, temporary=b".whiteout-%d" % ctx.pid,
-                caller=caller, creator=self._creator(ctx),
-            )  # fmt: skip
+                self.files,
+                move,
+                flags,
+                temporary=b".whiteout-%d" % ctx.pid,
+                caller=caller,
+                creator=self._creator(ctx),
+            )
             return
         if flags & ~(pyfuse3.RENAME_EXCHANGE | pyfuse3.RENAME_NOREPLACE):
             raise pyfuse3.FUSEError(errno.EINVAL)
@@ -436,9 +445,12 @@ class FuseHandlers(pyfuse3.Operations):
         access.check_namespace(name)
         ino = self._inode_of(inode)
         await self.permissions.change_xattr(
-            ctx, ino, name, lambda caller: self.files.setxattr(ino, name, value, caller=caller),
+            ctx,
+            ino,
+            name,
+            lambda caller: self.files.setxattr(ino, name, value, caller=caller),
             drops_group_id=None,
-        )  # fmt: skip
+        )
 
     @translate_errors
     async def removexattr(self, inode: int, name: bytes, ctx: Any) -> None:

@@ -14,9 +14,19 @@ from cfs.fs.gateway.fuse.libfuse.handlers import FuseHandlers
 from cfs.fs.gateway.read_only import opens_for_change
 
 CHANGES = (
-    "setattr", "mknod", "mkdir", "symlink", "link", "unlink", "rmdir", "rename", "create", "write",
-    "setxattr", "removexattr",
-)  # fmt: skip
+    "setattr",
+    "mknod",
+    "mkdir",
+    "symlink",
+    "link",
+    "unlink",
+    "rmdir",
+    "rename",
+    "create",
+    "write",
+    "setxattr",
+    "removexattr",
+)
 
 
 async def _refuse(_gate: FuseHandlers, *_arguments: Any) -> None:

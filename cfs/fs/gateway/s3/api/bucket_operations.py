@@ -105,10 +105,15 @@ class BucketOperations:
     async def open(self, request: S3Request, *, writes: bool = False) -> Admitted:
         """Authorize a request and return its bucket. Raises S3Error."""
         intent = AccessRequest(
-            request.user, request.key, request.action, partial(value_of, request), writes,
-            request.query.get("versionId", ""), _implied(request),
+            request.user,
+            request.key,
+            request.action,
+            partial(value_of, request),
+            writes,
+            request.query.get("versionId", ""),
+            _implied(request),
             request.headers.get("x-amz-expected-bucket-owner"),
-        )  # fmt: skip
+        )
         return await self._authorization.open(request.bucket, request.access, intent)
 
     async def open_source(
@@ -116,9 +121,13 @@ class BucketOperations:
     ) -> Admitted:
         """Authorize reading the source object of a copy and return its bucket. Raises S3Error."""
         intent = AccessRequest(
-            request.user, key, "GetObject", partial(value_of, request), version=version,
+            request.user,
+            key,
+            "GetObject",
+            partial(value_of, request),
+            version=version,
             expected_owner=request.headers.get("x-amz-source-expected-bucket-owner"),
-        )  # fmt: skip
+        )
         return await self._authorization.open(name, request.access, intent)
 
     async def body(self, request: S3Request, *, summed: bool = True) -> bytes:
@@ -171,9 +180,12 @@ class BucketOperations:
         query = ListQuery(prefix, delimiter, after, limit, continued)
         page = await guests.page(self._authorization.tree, self._lister, bucket, query)
         common: list[tuple[str, Content]] = [
-            ("Name", request.bucket), ("Prefix", encode(prefix)), ("MaxKeys", limit),
-            ("IsTruncated", bool(page.last)), *listing_options(request, encode),
-        ]  # fmt: skip
+            ("Name", request.bucket),
+            ("Prefix", encode(prefix)),
+            ("MaxKeys", limit),
+            ("IsTruncated", bool(page.last)),
+            *listing_options(request, encode),
+        ]
         return page, encode, common
 
 
@@ -207,9 +219,12 @@ def _object(
 ) -> list[tuple[str, Content]]:
     attr, metadata = entry.attr, entry.metadata
     elements: list[tuple[str, Content]] = [
-        ("Key", encode(entry.key)), ("LastModified", xml_date(attr.mtime_ns)),
-        ("ETag", f'"{metadata.etag}"'), ("Size", entry.size), ("StorageClass", "STANDARD"),
-    ]  # fmt: skip
+        ("Key", encode(entry.key)),
+        ("LastModified", xml_date(attr.mtime_ns)),
+        ("ETag", f'"{metadata.etag}"'),
+        ("Size", entry.size),
+        ("StorageClass", "STANDARD"),
+    ]
     elements += [("ChecksumAlgorithm", name.upper()) for name in metadata.checksum]
     if owner:
         elements.append(("Owner", request.user_elements(attr.uid)))

@@ -27,9 +27,12 @@ class FormOperations:
     """Handler for S3 uploads from HTML forms."""
 
     def __init__(
-        self, buckets: BucketOperations, writer: Writer, objects: ObjectOperations,
+        self,
+        buckets: BucketOperations,
+        writer: Writer,
+        objects: ObjectOperations,
         authenticate: Callable[[Check], Awaitable[Signed | None]],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Create the handler of S3 uploads from HTML forms.
 
         `authenticate` checks a signature against the current keys.

@@ -114,9 +114,10 @@ def _date_ms(text: str) -> int:
 def rule_elements(rule: ExpiryRule) -> list[tuple[str, Content]]:
     """Return the XML elements of an S3 lifecycle rule, in the form that the client sent."""
     elements: list[tuple[str, Content]] = [
-        ("ID", rule.id), ("Status", "Enabled" if rule.enabled else "Disabled"),
+        ("ID", rule.id),
+        ("Status", "Enabled" if rule.enabled else "Disabled"),
         ("Prefix", rule.prefix) if rule.old_form else ("Filter", _filter(rule)),
-    ]  # fmt: skip
+    ]
     expiration: list[tuple[str, Content]] = [("Days", rule.days)] if rule.days else []
     if rule.date_ms:
         expiration.append(("Date", xml_date(rule.date_ms * 1_000_000)))

@@ -33,13 +33,27 @@ _BODY = {"content-length", "content-md5", "x-amz-sdk-checksum-algorithm"} | {
 _IF_WRITE = {"if-match", "if-none-match"}
 _IF_READ = _IF_WRITE | {"if-modified-since", "if-unmodified-since"}
 _STORED = {
-    "cache-control", "content-disposition", "content-encoding", "content-language", "content-type",
+    "cache-control",
+    "content-disposition",
+    "content-encoding",
+    "content-language",
+    "content-type",
     "expires",
-}  # fmt: skip
-_NEW_OBJECT = _STORED | _ACL | {
-    META, ENCRYPTION, f"{ENCRYPTION}-bucket-key-enabled", "x-amz-storage-class", "x-amz-tagging",
-    "x-amz-object-lock-mode", "x-amz-object-lock-retain-until-date", "x-amz-object-lock-legal-hold",
-}  # fmt: skip
+}
+_NEW_OBJECT = (
+    _STORED
+    | _ACL
+    | {
+        META,
+        ENCRYPTION,
+        f"{ENCRYPTION}-bucket-key-enabled",
+        "x-amz-storage-class",
+        "x-amz-tagging",
+        "x-amz-object-lock-mode",
+        "x-amz-object-lock-retain-until-date",
+        "x-amz-object-lock-legal-hold",
+    }
+)
 _SOURCE = {"x-amz-copy-source", "x-amz-source-expected-bucket-owner"} | {
     f"x-amz-copy-source-{name}" for name in _IF_READ
 }
@@ -54,32 +68,52 @@ _NONE: set[str] = set()
 
 APPLIED: Mapping[str, set[str]] = {
     "ListBuckets": {"prefix", "max-buckets", "continuation-token", "bucket-region"},
-    "CreateBucket": _ACL | _BODY | {
-        "x-amz-object-ownership", "x-amz-bucket-namespace", "x-amz-bucket-object-lock-enabled",
+    "CreateBucket": _ACL
+    | _BODY
+    | {
+        "x-amz-object-ownership",
+        "x-amz-bucket-namespace",
+        "x-amz-bucket-object-lock-enabled",
     },
     "ListObjects": _LIST_KEYS | {"marker"},
     "ListObjectsV2": _LIST_KEYS | {"continuation-token", "start-after", "fetch-owner"},
     "ListObjectVersions": _LIST_KEYS | {"key-marker", "version-id-marker"},
     "GetObject": _READ,
     "HeadObject": _READ,
-    "GetObjectAttributes": _VERSION | {
-        "x-amz-object-attributes", "x-amz-max-parts", "x-amz-part-number-marker",
+    "GetObjectAttributes": _VERSION
+    | {
+        "x-amz-object-attributes",
+        "x-amz-max-parts",
+        "x-amz-part-number-marker",
     },
     "PutObject": _NEW_OBJECT | _BODY | _IF_WRITE,
     "PostObject": _NEW_OBJECT | _BODY,
-    "CopyObject": _NEW_OBJECT | _SOURCE | _IF_WRITE | {
-        "x-amz-checksum-algorithm", "x-amz-metadata-directive", "x-amz-tagging-directive",
+    "CopyObject": _NEW_OBJECT
+    | _SOURCE
+    | _IF_WRITE
+    | {
+        "x-amz-checksum-algorithm",
+        "x-amz-metadata-directive",
+        "x-amz-tagging-directive",
         "x-amz-object-annotation-directive",
     },
-    "DeleteObject": _VERSION | {
-        "if-match", "x-amz-if-match-last-modified-time", "x-amz-if-match-size", _BYPASS,
+    "DeleteObject": _VERSION
+    | {
+        "if-match",
+        "x-amz-if-match-last-modified-time",
+        "x-amz-if-match-size",
+        _BYPASS,
     },
     "DeleteObjects": _BODY | {_BYPASS},
     "CreateMultipartUpload": _NEW_OBJECT | {"x-amz-checksum-algorithm", "x-amz-checksum-type"},
     "UploadPart": _PART | _BODY,
     "UploadPartCopy": _PART | _SOURCE | {"x-amz-copy-source-range"},
-    "CompleteMultipartUpload": _BODY | _IF_WRITE | {
-        "uploadId", "x-amz-checksum-type", "x-amz-mp-object-size",
+    "CompleteMultipartUpload": _BODY
+    | _IF_WRITE
+    | {
+        "uploadId",
+        "x-amz-checksum-type",
+        "x-amz-mp-object-size",
     },
     "AbortMultipartUpload": {"uploadId"},
     "ListParts": {"uploadId", "max-parts", "part-number-marker"},
@@ -91,26 +125,59 @@ APPLIED: Mapping[str, set[str]] = {
     "PutObjectLegalHold": _BODY | _VERSION,
     "PutBucketPolicy": _BODY | {"x-amz-confirm-remove-self-bucket-access"},
     "PutBucketLifecycleConfiguration": _BODY | {"x-amz-transition-default-minimum-object-size"},
-    **dict.fromkeys((
-        "GetObjectAcl", "GetObjectTagging", "DeleteObjectTagging", "GetObjectRetention",
-        "GetObjectLegalHold",
-    ), _VERSION),
-    **dict.fromkeys((
-        "PutBucketCors", "PutBucketOwnershipControls", "PutBucketTagging",
-        "PutBucketVersioning", "PutPublicAccessBlock", "PutObjectLockConfiguration",
-    ), _BODY),
-    **dict.fromkeys((
-        "HeadBucket", "DeleteBucket", "DeleteBucketCors", "DeleteBucketLifecycle",
-        "DeleteBucketOwnershipControls", "DeleteBucketPolicy", "DeleteBucketTagging",
-        "DeletePublicAccessBlock", "GetBucketAccelerateConfiguration", "GetBucketAcl",
-        "GetBucketCors", "GetBucketEncryption", "GetBucketLifecycleConfiguration",
-        "GetBucketLocation", "GetBucketLogging", "GetBucketNotificationConfiguration",
-        "GetBucketOwnershipControls", "GetBucketPolicy", "GetBucketPolicyStatus",
-        "GetBucketReplication", "GetBucketRequestPayment", "GetBucketTagging",
-        "GetBucketVersioning", "GetBucketWebsite", "GetObjectLockConfiguration",
-        "GetPublicAccessBlock",
-    ), _NONE),
-}  # fmt: skip
+    **dict.fromkeys(
+        (
+            "GetObjectAcl",
+            "GetObjectTagging",
+            "DeleteObjectTagging",
+            "GetObjectRetention",
+            "GetObjectLegalHold",
+        ),
+        _VERSION,
+    ),
+    **dict.fromkeys(
+        (
+            "PutBucketCors",
+            "PutBucketOwnershipControls",
+            "PutBucketTagging",
+            "PutBucketVersioning",
+            "PutPublicAccessBlock",
+            "PutObjectLockConfiguration",
+        ),
+        _BODY,
+    ),
+    **dict.fromkeys(
+        (
+            "HeadBucket",
+            "DeleteBucket",
+            "DeleteBucketCors",
+            "DeleteBucketLifecycle",
+            "DeleteBucketOwnershipControls",
+            "DeleteBucketPolicy",
+            "DeleteBucketTagging",
+            "DeletePublicAccessBlock",
+            "GetBucketAccelerateConfiguration",
+            "GetBucketAcl",
+            "GetBucketCors",
+            "GetBucketEncryption",
+            "GetBucketLifecycleConfiguration",
+            "GetBucketLocation",
+            "GetBucketLogging",
+            "GetBucketNotificationConfiguration",
+            "GetBucketOwnershipControls",
+            "GetBucketPolicy",
+            "GetBucketPolicyStatus",
+            "GetBucketReplication",
+            "GetBucketRequestPayment",
+            "GetBucketTagging",
+            "GetBucketVersioning",
+            "GetBucketWebsite",
+            "GetObjectLockConfiguration",
+            "GetPublicAccessBlock",
+        ),
+        _NONE,
+    ),
+}
 
 UNSUPPORTED: Mapping[str, str] = {
     f"{ENCRYPTION}-customer-": "encryption with a customer's key",
@@ -170,9 +237,11 @@ def checked(operation: str, request: Request, query: Mapping[str, str]) -> Reque
     for name in _SELECTS:
         if query.get(name) and name not in applied:
             raise S3Error(
-                "InvalidArgument", f"{operation} does not take the parameter {name}",
-                ArgumentName=name, ArgumentValue=query[name],
-            )  # fmt: skip
+                "InvalidArgument",
+                f"{operation} does not take the parameter {name}",
+                ArgumentName=name,
+                ArgumentValue=query[name],
+            )
     stray = _DESCRIBES.intersection(request.headers) - applied
     if not stray:
         return request
@@ -189,8 +258,9 @@ def _check_header(name: str, value: str) -> None:
         raise S3Error(
             _VALUE_CODES.get(name, "InvalidArgument"),
             f"{name} cannot be {value}; use {' or '.join(allowed)}, or omit the header",
-            ArgumentName=name, ArgumentValue=value,
-        )  # fmt: skip
+            ArgumentName=name,
+            ArgumentValue=value,
+        )
 
 
 _UNSUPPORTED_NAMES = tuple(UNSUPPORTED)

@@ -81,9 +81,10 @@ class NewBucket(NamedTuple):
         # The request cannot name a default retention, and any region is as good as another.
         has = {"lock": settings.lock and LockConfiguration(), "region": self.settings.get("region")}
         differing = [
-            name for name, value in self.settings.items()
+            name
+            for name, value in self.settings.items()
             if has.get(name, getattr(settings, name)) != value
-        ]  # fmt: skip
+        ]
         if self.explicit:
             acl = await grants.effective(files, await files.getattr(bucket.ino))
             differing += ["ACL"] if set(acl) != set(self.acl or ()) else []

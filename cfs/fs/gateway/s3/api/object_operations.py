@@ -52,9 +52,11 @@ STORED_HEADERS = (
 """HTTP headers that are stored with an S3 object and returned on download."""
 UNKNOWN_TYPE = "binary/octet-stream"
 _COMPRESSED = {
-    "gzip": "application/gzip", "bzip2": "application/x-bzip2", "xz": "application/x-xz",
+    "gzip": "application/gzip",
+    "bzip2": "application/x-bzip2",
+    "xz": "application/x-xz",
     "compress": "application/x-compress",
-}  # fmt: skip
+}
 _ATTRIBUTES = {"ETag", "Checksum", "ObjectParts", "StorageClass", "ObjectSize"}
 
 

@@ -17,9 +17,11 @@ from cfs.net.http.message import Response
 
 _BLOCK = "PublicAccessBlockConfiguration"
 _SWITCHES = {
-    "BlockPublicAcls": "block_acls", "IgnorePublicAcls": "ignore_acls",
-    "BlockPublicPolicy": "block_policy", "RestrictPublicBuckets": "restrict",
-}  # fmt: skip
+    "BlockPublicAcls": "block_acls",
+    "IgnorePublicAcls": "ignore_acls",
+    "BlockPublicPolicy": "block_policy",
+    "RestrictPublicBuckets": "restrict",
+}
 
 
 class SharingOperations:

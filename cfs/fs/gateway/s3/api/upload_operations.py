@@ -55,15 +55,18 @@ class UploadOperations:
         record = record_of(request.key, _name(request), metadata, request.headers)
         upload = await self._uploads.begin(bucket, request.key, record)
         elements: list[tuple[str, Content]] = [
-            ("Bucket", request.bucket), ("Key", _text(request.key)), ("UploadId", upload),
-        ]  # fmt: skip
+            ("Bucket", request.bucket),
+            ("Key", _text(request.key)),
+            ("UploadId", upload),
+        ]
         response = xml("InitiateMultipartUploadResult", elements)
         if record.algorithm:
             kind = "COMPOSITE" if record.composite else "FULL_OBJECT"
             response.headers = {
-                **response.headers, "x-amz-checksum-algorithm": record.algorithm.upper(),
+                **response.headers,
+                "x-amz-checksum-algorithm": record.algorithm.upper(),
                 "x-amz-checksum-type": kind,
-            }  # fmt: skip
+            }
         return response
 
     async def put_part(self, request: S3Request) -> Response:
@@ -191,20 +194,27 @@ class UploadOperations:
         parts = [part for part in await self._uploads.parts(upload) if part.number > after]
         page = parts[:limit]
         elements: list[tuple[str, Content]] = [
-            ("Bucket", request.bucket), ("Key", _text(request.key)), ("UploadId", upload.id),
+            ("Bucket", request.bucket),
+            ("Key", _text(request.key)),
+            ("UploadId", upload.id),
             ("PartNumberMarker", after),
             ("NextPartNumberMarker", page[-1].number if page else 0),
-            ("MaxParts", limit), ("IsTruncated", len(parts) > len(page)),
-            ("StorageClass", "STANDARD"), *_owner_elements(request, upload),
-        ]  # fmt: skip
+            ("MaxParts", limit),
+            ("IsTruncated", len(parts) > len(page)),
+            ("StorageClass", "STANDARD"),
+            *_owner_elements(request, upload),
+        ]
         if upload.record.algorithm:
             elements.append(("ChecksumAlgorithm", upload.record.algorithm.upper()))
         for part in page:
             sums = sum_elements(part.metadata)
             details: list[tuple[str, Content]] = [
-                ("PartNumber", part.number), ("LastModified", xml_date(part.attr.mtime_ns)),
-                ("ETag", f'"{part.metadata.etag}"'), ("Size", part.attr.size), *sums,
-            ]  # fmt: skip
+                ("PartNumber", part.number),
+                ("LastModified", xml_date(part.attr.mtime_ns)),
+                ("ETag", f'"{part.metadata.etag}"'),
+                ("Size", part.attr.size),
+                *sums,
+            ]
             elements.append(("Part", details))
         return xml("ListPartsResult", elements)
 
@@ -218,9 +228,13 @@ class UploadOperations:
         candidates = _following(await self._uploads.all(bucket), marker, after)
         uploads, common, more = _page(candidates, prefix, delimiter, marker, limit)
         elements: list[tuple[str, Content]] = [
-            ("Bucket", request.bucket), ("KeyMarker", encode(marker)), ("UploadIdMarker", after),
-            ("Prefix", encode(prefix)), ("MaxUploads", limit), ("IsTruncated", more),
-        ]  # fmt: skip
+            ("Bucket", request.bucket),
+            ("KeyMarker", encode(marker)),
+            ("UploadIdMarker", after),
+            ("Prefix", encode(prefix)),
+            ("MaxUploads", limit),
+            ("IsTruncated", more),
+        ]
         last = max([upload.key for upload in uploads[-1:]] + common[-1:], default=b"")
         if more and last:
             elements.append(("NextKeyMarker", encode(last)))
@@ -295,9 +309,12 @@ def _check_size(request: S3Request, size: int) -> None:
 
 def _completed(request: S3Request, metadata: ObjectMetadata) -> bytes:
     elements: list[tuple[str, Content]] = [
-        ("Location", f"/{request.bucket}/{quote(request.key)}"), ("Bucket", request.bucket),
-        ("Key", _text(request.key)), ("ETag", f'"{metadata.etag}"'), *checksum_elements(metadata),
-    ]  # fmt: skip
+        ("Location", f"/{request.bucket}/{quote(request.key)}"),
+        ("Bucket", request.bucket),
+        ("Key", _text(request.key)),
+        ("ETag", f'"{metadata.etag}"'),
+        *checksum_elements(metadata),
+    ]
     return document("CompleteMultipartUploadResult", elements)
 
 

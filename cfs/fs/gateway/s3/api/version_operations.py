@@ -41,9 +41,13 @@ class VersionOperations:
         results, more = await self._collect(bucket, query, after)
         page = results[:limit]
         elements: list[tuple[str, Content]] = [
-            ("Name", request.bucket), ("Prefix", encode(prefix)), ("KeyMarker", encode(marker)),
-            ("VersionIdMarker", after), ("MaxKeys", limit), ("IsTruncated", more),
-        ]  # fmt: skip
+            ("Name", request.bucket),
+            ("Prefix", encode(prefix)),
+            ("KeyMarker", encode(marker)),
+            ("VersionIdMarker", after),
+            ("MaxKeys", limit),
+            ("IsTruncated", more),
+        ]
         elements += listing_options(request, encode)
         if more:
             last = page[-1]
@@ -190,10 +194,12 @@ def _redacted(bucket: Bucket, versions: list[Version], newest: Attr | None = Non
 
 def _element(request: S3Request, version: Version, key: str) -> tuple[str, Content]:
     elements: list[tuple[str, Content]] = [
-        ("Key", key), ("VersionId", version.id), ("IsLatest", version.latest),
+        ("Key", key),
+        ("VersionId", version.id),
+        ("IsLatest", version.latest),
         ("LastModified", xml_date(version.attr.mtime_ns)),
         ("Owner", request.user_elements(version.attr.uid)),
-    ]  # fmt: skip
+    ]
     if version.metadata.deleted:
         return "DeleteMarker", elements
     size = ("Size", size_of(version.attr))

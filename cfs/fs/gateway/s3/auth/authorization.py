@@ -38,15 +38,23 @@ from cfs.fs.gateway.s3.protocol.errors import S3Error
 
 _ON_OBJECT = actions.READS | actions.TAGGINGS | actions.OWNED
 _PUBLISHED = {
-    "GetObject", "GetObjectAttributes", "GetObjectTagging", "ListBucket", "GetBucketLocation",
-}  # fmt: skip
+    "GetObject",
+    "GetObjectAttributes",
+    "GetObjectTagging",
+    "ListBucket",
+    "GetBucketLocation",
+}
 """The S3 actions that a public bucket allows: reading and listing current objects."""
 _PERMISSIONS = {
-    "GetObject": grants.READ, "GetObjectAttributes": grants.READ,
-    "GetObjectAcl": grants.READ_ACP, "PutObjectAcl": grants.WRITE_ACP,
-    "GetBucketAcl": grants.READ_ACP, "PutBucketAcl": grants.WRITE_ACP,
-    **dict.fromkeys(actions.LISTINGS, grants.READ), **dict.fromkeys(actions.WRITES, grants.WRITE),
-}  # fmt: skip
+    "GetObject": grants.READ,
+    "GetObjectAttributes": grants.READ,
+    "GetObjectAcl": grants.READ_ACP,
+    "PutObjectAcl": grants.WRITE_ACP,
+    "GetBucketAcl": grants.READ_ACP,
+    "PutBucketAcl": grants.WRITE_ACP,
+    **dict.fromkeys(actions.LISTINGS, grants.READ),
+    **dict.fromkeys(actions.WRITES, grants.WRITE),
+}
 """The S3 ACL permission that allows each policy action."""
 
 Refresh = Callable[[s3.Key], Awaitable[s3.Key]]

@@ -69,9 +69,11 @@ def from_headers(
     }
     if name not in canned:
         raise S3Error(
-            "InvalidArgument", f"{HEADER} cannot be {name}; use one of {', '.join(canned)}",
-            ArgumentName=HEADER, ArgumentValue=name,
-        )  # fmt: skip
+            "InvalidArgument",
+            f"{HEADER} cannot be {name}; use one of {', '.join(canned)}",
+            ArgumentName=HEADER,
+            ArgumentValue=name,
+        )
     return _normalized([*PRIVATE, *canned[name]], owner)
 
 
@@ -87,9 +89,11 @@ def from_document(policy: Tree, access: Access, owner: int) -> Grants:
         element for grants in policy.all("AccessControlList") for element in grants.all()
     ):
         names = [
-            element for grantee in grant.all("Grantee") for element in grantee.all()
+            element
+            for grantee in grant.all("Grantee")
+            for element in grantee.all()
             if element.name != "DisplayName"
-        ]  # fmt: skip
+        ]
         permission = grant.get("Permission", "").strip()
         if len(names) != 1 or permission not in BITS:
             raise S3Error(

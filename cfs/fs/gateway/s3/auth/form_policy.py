@@ -70,8 +70,11 @@ def _signed(fields: dict[str, str], key_of: KeyOf) -> Signed:
     else:
         raise S3Error("InvalidArgument", "a form with a policy must also have a signature")
     if not hmac.compare_digest(expected.encode(), provided.encode("utf-8", "surrogateescape")):
-        raise S3Error("SignatureDoesNotMatch", "the signature does not match the form's policy",
-                      AWSAccessKeyId=key.access)  # fmt: skip
+        raise S3Error(
+            "SignatureDoesNotMatch",
+            "the signature does not match the form's policy",
+            AWSAccessKeyId=key.access,
+        )
     return Signed(key=key)
 
 

@@ -135,6 +135,9 @@ def _to_posix(grants: Grants, *, is_directory: bool) -> posix.Acl:
     named = {grant.grantee for grant in grants if BITS[grant.permission]} - {OWNER, *GROUPS}
     users = tuple((uid, bits_of(str(uid)) | other) for uid in sorted(map(int, named)))
     return posix.Acl(
-        owner=R | W | X if is_directory else R | W, group=other, other=other, users=users,
+        owner=R | W | X if is_directory else R | W,
+        group=other,
+        other=other,
+        users=users,
         mask=bits_of(*named, *GROUPS) if users else None,
-    )  # fmt: skip
+    )

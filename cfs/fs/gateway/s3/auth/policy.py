@@ -25,8 +25,15 @@ from cfs.fs.gateway.s3.protocol.wildcards import matches
 
 ARN = "arn:aws:s3:::"
 _KNOWN = {
-    "Sid", "Effect", "Principal", "Action", "Resource", "NotAction", "NotResource", "Condition",
-}  # fmt: skip
+    "Sid",
+    "Effect",
+    "Principal",
+    "Action",
+    "Resource",
+    "NotAction",
+    "NotResource",
+    "Condition",
+}
 PRINCIPAL_KINDS = ("AWS", "CanonicalUser")
 _ACCOUNT = re.compile(r"arn:aws:iam::([^:]+):root")
 

@@ -30,9 +30,11 @@ Holds = Callable[[str, str], bool]
 
 _HEADERS = {"aws:referer": "referer", "aws:useragent": "user-agent"}
 _QUERY = {
-    "s3:prefix": "prefix", "s3:delimiter": "delimiter", "s3:max-keys": "max-keys",
+    "s3:prefix": "prefix",
+    "s3:delimiter": "delimiter",
+    "s3:max-keys": "max-keys",
     "s3:versionid": "versionId",
-}  # fmt: skip
+}
 _OTHERS = {"aws:securetransport", "aws:sourceip", USER, "s3:x-amz-copy-source"}
 _SENT = re.compile(
     r"s3:x-amz-(acl|content-sha256|grant-[a-z-]+|metadata-directive|server-side-encryption"
@@ -102,12 +104,17 @@ _OPERATORS: dict[str, Holds] = {
     "numericgreaterthanequals": _by_number(lambda has, operands: has >= operands),
 }
 _NEGATED = {
-    "stringnotequals": "stringequals", "stringnotequalsignorecase": "stringequalsignorecase",
-    "stringnotlike": "stringlike", "notipaddress": "ipaddress", "numericnotequals": "numericequals",
-}  # fmt: skip
+    "stringnotequals": "stringequals",
+    "stringnotequalsignorecase": "stringequalsignorecase",
+    "stringnotlike": "stringlike",
+    "notipaddress": "ipaddress",
+    "numericnotequals": "numericequals",
+}
 _KEY_OF_KIND = {
-    "bool": "aws:securetransport", "ipaddress": "aws:sourceip", "numeric": "s3:max-keys",
-}  # fmt: skip
+    "bool": "aws:securetransport",
+    "ipaddress": "aws:sourceip",
+    "numeric": "s3:max-keys",
+}
 """The one condition key that bucket policies support for each non-string operator type."""
 
 

@@ -122,10 +122,14 @@ def _check(request: Request, query: Query, claim: _Claim, key_of: KeyOf) -> Sign
     if not hmac.compare_digest(expected.encode(), claim.signature.encode()):
         raise S3Error(
             "SignatureDoesNotMatch",
-            ("the signature does not match the request; check the secret key, and that "
-            "no proxy changes the path or the host header"),
-            AWSAccessKeyId=access, StringToSign=text, CanonicalRequest=canonical,
-        )  # fmt: skip
+            (
+                "the signature does not match the request; check the secret key, and that "
+                "no proxy changes the path or the host header"
+            ),
+            AWSAccessKeyId=access,
+            StringToSign=text,
+            CanonicalRequest=canonical,
+        )
     return Signed(
         key=key, signature=expected, signing_key=derived_key, stamp=claim.stamp, scope=scope
     )

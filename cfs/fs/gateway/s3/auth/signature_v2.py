@@ -17,15 +17,49 @@ from cfs.fs.gateway.s3.protocol.query_headers import as_header
 from cfs.fs.gateway.s3.protocol.scalars import read_decimal
 from cfs.net.http.message import Request
 
-_COVERED = frozenset({
-    "accelerate", "acl", "analytics", "cors", "delete", "encryption", "inventory", "legal-hold",
-    "lifecycle", "location", "logging", "metrics", "notification", "object-lock", "partNumber",
-    "policy", "policyStatus", "publicAccessBlock", "replication", "requestPayment", "restore",
-    "retention", "select", "select-type", "tagging", "torrent", "uploadId", "uploads", "versionId",
-    "versioning", "versions", "website", "response-cache-control", "response-content-disposition",
-    "response-content-encoding", "response-content-language", "response-content-type",
-    "response-expires", "ownershipControls",
-})  # fmt: skip
+_COVERED = frozenset(
+    {
+        "accelerate",
+        "acl",
+        "analytics",
+        "cors",
+        "delete",
+        "encryption",
+        "inventory",
+        "legal-hold",
+        "lifecycle",
+        "location",
+        "logging",
+        "metrics",
+        "notification",
+        "object-lock",
+        "partNumber",
+        "policy",
+        "policyStatus",
+        "publicAccessBlock",
+        "replication",
+        "requestPayment",
+        "restore",
+        "retention",
+        "select",
+        "select-type",
+        "tagging",
+        "torrent",
+        "uploadId",
+        "uploads",
+        "versionId",
+        "versioning",
+        "versions",
+        "website",
+        "response-cache-control",
+        "response-content-disposition",
+        "response-content-encoding",
+        "response-content-language",
+        "response-content-type",
+        "response-expires",
+        "ownershipControls",
+    }
+)
 
 
 def verify(request: Request, query: Query, key_of: KeyOf, now_s: float, path: str) -> Signed:
@@ -66,7 +100,9 @@ def verify(request: Request, query: Query, key_of: KeyOf, now_s: float, path: st
     expected = base64.b64encode(digest.digest())
     if not hmac.compare_digest(expected, provided.encode("utf-8", "surrogateescape")):
         raise S3Error(
-            "SignatureDoesNotMatch", "the signature does not match the presigned URL",
-            AWSAccessKeyId=access, StringToSign=text,
-        )  # fmt: skip
+            "SignatureDoesNotMatch",
+            "the signature does not match the presigned URL",
+            AWSAccessKeyId=access,
+            StringToSign=text,
+        )
     return Signed(key=key)

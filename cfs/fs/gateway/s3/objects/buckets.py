@@ -139,9 +139,14 @@ class Buckets:
             return False  # as in us-east-1, the region that `HeadBucket` reports
         try:
             await self._files.mkdir(
-                ROOT_INO, name.encode(), mode, uid=user.uid, gid=user.gid, umask=UMASK,
+                ROOT_INO,
+                name.encode(),
+                mode,
+                uid=user.uid,
+                gid=user.gid,
+                umask=UMASK,
                 caller=user.caller,
-            )  # fmt: skip
+            )
         except FsError as error:
             if error.errno != errno.EACCES:
                 raise

@@ -48,10 +48,15 @@ class Expiry:
     """The background worker that applies the lifecycle rules of all buckets."""
 
     def __init__(
-        self, *, tree: Tree, buckets: Buckets, uploads: Uploads, versions: Versions,
+        self,
+        *,
+        tree: Tree,
+        buckets: Buckets,
+        uploads: Uploads,
+        versions: Versions,
         access: AccessTable,
         clock: WallClock,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._tree = tree
         self._files: Files = tree.files
         self._buckets = buckets

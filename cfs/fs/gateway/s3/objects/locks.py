@@ -69,9 +69,14 @@ class NewLock(NamedTuple):
         )
 
     async def _lock(
-        self, tree: Tree, versions: Versions, bucket: Admitted, key: bytes,
-        default: LockConfiguration, stored: Attr,
-    ) -> None:  # fmt: skip
+        self,
+        tree: Tree,
+        versions: Versions,
+        bucket: Admitted,
+        key: bytes,
+        default: LockConfiguration,
+        stored: Attr,
+    ) -> None:
         files = tree.files
         retention = self.retention
         if retention is None and default.mode:

@@ -57,9 +57,11 @@ def parse_range(header: str | None, size: int) -> Span | None:
         bad = start >= size
     if bad:
         raise S3Error(
-            "InvalidRange", "the object ends before this range", ActualObjectSize=str(size),
+            "InvalidRange",
+            "the object ends before this range",
+            ActualObjectSize=str(size),
             RangeRequested=header or "",
-        )  # fmt: skip
+        )
     return Span(start, stop)
 
 
@@ -72,9 +74,11 @@ def exact_range(text: str, size: int) -> Span:
         )
     if int(match[2]) >= size:
         raise S3Error(
-            "InvalidRange", f"the source has {size} bytes", ActualObjectSize=str(size),
+            "InvalidRange",
+            f"the source has {size} bytes",
+            ActualObjectSize=str(size),
             RangeRequested=text,
-        )  # fmt: skip
+        )
     return Span(int(match[1]), int(match[2]) + 1)
 
 

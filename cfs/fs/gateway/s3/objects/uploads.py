@@ -433,6 +433,9 @@ def record_of(
     ):
         raise S3Error("InvalidRequest", f"{name.upper()} does not support the checksum type {kind}")
     return Record(
-        key=quote(key, safe=""), user=user, metadata=metadata, algorithm=name,
+        key=quote(key, safe=""),
+        user=user,
+        metadata=metadata,
+        algorithm=name,
         composite=kind == "COMPOSITE",
-    )  # fmt: skip
+    )

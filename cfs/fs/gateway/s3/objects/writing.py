@@ -109,9 +109,11 @@ class Writer:
         return await self._store_retrying(destination, conditions, store)
 
     async def _store_retrying(
-        self, destination: Destination, conditions: Mapping[str, str],
+        self,
+        destination: Destination,
+        conditions: Mapping[str, str],
         store: Callable[[Location, Attr | None], Awaitable[Stored]],
-    ) -> Stored:  # fmt: skip
+    ) -> Stored:
         """Store an S3 object at its destination, retrying if that changes concurrently."""
         async with _cleanup_on_failure(destination):
             for _ in range(TRIES):
@@ -139,9 +141,15 @@ class Writer:
         files, parent = self._files, location.parent
         try:
             handle, attr = await files.create_file(
-                parent, name, inheritance.first_mode(location, existing), os.O_WRONLY | os.O_EXCL,
-                uid=location.owner.uid, gid=location.owner.gid, umask=UMASK, caller=location.caller,
-            )  # fmt: skip
+                parent,
+                name,
+                inheritance.first_mode(location, existing),
+                os.O_WRONLY | os.O_EXCL,
+                uid=location.owner.uid,
+                gid=location.owner.gid,
+                umask=UMASK,
+                caller=location.caller,
+            )
         except FsError as error:
             raise _moved(error) from None
         try:
@@ -239,9 +247,14 @@ class Writer:
             if location.keep is not None and existing is not None:
                 await location.keep(existing)
             await self._files.rename(
-                location.parent, name, location.parent, location.name, flags, replaces=replaces,
+                location.parent,
+                name,
+                location.parent,
+                location.name,
+                flags,
+                replaces=replaces,
                 caller=location.caller,
-            )  # fmt: skip
+            )
         except FsError as error:
             raise _moved(error) from None
 
@@ -268,9 +281,13 @@ class Writer:
     async def receive(self, payload: Payload, handle: int) -> None:
         """Write a body to an open file; checked and durable on return. Raises S3Error."""
         limits = self._files.client.limits  # the dirty data limit covers all bodies together
-        receive_buffer = self._buffers.pop() if self._buffers else ReceiveBuffer(
-            request_bytes=PIECE_BYTES, bytes_max=limits.dirty + limits.receive_spare
-        )  # fmt: skip
+        receive_buffer = (
+            self._buffers.pop()
+            if self._buffers
+            else ReceiveBuffer(
+                request_bytes=PIECE_BYTES, bytes_max=limits.dirty + limits.receive_spare
+            )
+        )
         offset = 0
         async with self._checks.of(payload) as check:
             while count := await _fill(payload, receive_buffer.free_area):

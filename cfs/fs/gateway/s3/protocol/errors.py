@@ -89,8 +89,13 @@ _BY_ERRNO = {
     errno.EFBIG: "EntityTooLarge",
     errno.EDQUOT: "QuotaExceeded",
 }
-_BY_HTTP = {408: "RequestTimeout", 413: "EntityTooLarge", 431: "RequestHeaderSectionTooLarge",
-            500: "InternalError", 501: "NotImplemented"}  # fmt: skip
+_BY_HTTP = {
+    408: "RequestTimeout",
+    413: "EntityTooLarge",
+    431: "RequestHeaderSectionTooLarge",
+    500: "InternalError",
+    501: "NotImplemented",
+}
 
 
 class S3Error(CfsError):

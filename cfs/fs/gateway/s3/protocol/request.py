@@ -64,9 +64,11 @@ class S3Request:
         number = read_decimal(text)
         if number is None or len(text) > 10:
             raise S3Error(
-                "InvalidArgument", f"{name} must be a non-negative integer, not {text}",
-                ArgumentName=name, ArgumentValue=text,
-            )  # fmt: skip
+                "InvalidArgument",
+                f"{name} must be a non-negative integer, not {text}",
+                ArgumentName=name,
+                ArgumentValue=text,
+            )
         return min(number, limit)
 
 

@@ -35,16 +35,22 @@ _SIZES = ("ObjectSizeGreaterThan", "ObjectSizeLessThan")
 _CHECKSUMS = tuple(f"Checksum{name.upper()}" for name in ALGORITHMS)
 _GRANT = _shape("Permission", Grantee=_shape("ID", "DisplayName", "EmailAddress", "URI"))
 _LIFECYCLE_RULE = _shape(
-    "ID", "Status", "Prefix",
+    "ID",
+    "Status",
+    "Prefix",
     Filter=_shape("Prefix", *_SIZES, Tag=_TAG, And=_shape("Prefix", *_SIZES, Tag=_TAGS)),
     Expiration=_shape("Days", "Date", "ExpiredObjectDeleteMarker"),
     NoncurrentVersionExpiration=_shape("NoncurrentDays", "NewerNoncurrentVersions"),
     AbortIncompleteMultipartUpload=_shape("DaysAfterInitiation"),
-)  # fmt: skip
+)
 _CORS_RULE = _shape(
-    "ID", "MaxAgeSeconds", AllowedHeader=_TEXTS, AllowedMethod=_TEXTS, AllowedOrigin=_TEXTS,
+    "ID",
+    "MaxAgeSeconds",
+    AllowedHeader=_TEXTS,
+    AllowedMethod=_TEXTS,
+    AllowedOrigin=_TEXTS,
     ExposeHeader=_TEXTS,
-)  # fmt: skip
+)
 
 SHAPES: Mapping[str, Shape] = {
     "AccessControlPolicy": _shape(
@@ -74,10 +80,20 @@ SHAPES: Mapping[str, Shape] = {
 }
 """The schema of each XML request document, by root element name."""
 
-UNSUPPORTED = frozenset({
-    "Transition", "NoncurrentVersionTransition", "Location", "Bucket", "ChecksumXXHASH3",
-    "ChecksumXXHASH64", "ChecksumXXHASH128", "DefaultEventHold", "EventHold", "EventHoldDuration",
-})  # fmt: skip
+UNSUPPORTED = frozenset(
+    {
+        "Transition",
+        "NoncurrentVersionTransition",
+        "Location",
+        "Bucket",
+        "ChecksumXXHASH3",
+        "ChecksumXXHASH64",
+        "ChecksumXXHASH128",
+        "DefaultEventHold",
+        "EventHold",
+        "EventHoldDuration",
+    }
+)
 """XML elements that S3 defines for features that the gateway lacks."""
 
 

@@ -56,9 +56,11 @@ def join_names(names: Iterable[str]) -> str:
 
 
 def problems(
-    cluster_map: ClusterMap, nodes: Sequence[NodeStatus], silent_shards: Iterable[int],
+    cluster_map: ClusterMap,
+    nodes: Sequence[NodeStatus],
+    silent_shards: Iterable[int],
     outgrown: Mapping[tuple[str, str], str],
-) -> tuple[Problem, ...]:  # fmt: skip
+) -> tuple[Problem, ...]:
     """Return the problems that the cluster map and the node states show, most severe first.
 
     `outgrown` holds, by role and name, the versions of nodes that were refused as too old.

@@ -66,330 +66,432 @@ CRITICAL, WARNING, INFO = Severity.CRITICAL, Severity.WARNING, Severity.INFO
 # --- unavailability
 
 SHARD_SILENT = Kind(
-    name="shard_silent", severity=CRITICAL, after_s=30,
+    name="shard_silent",
+    severity=CRITICAL,
+    after_s=30,
     fact="a shard has no leader, so part of the namespace is unavailable",
     action="bring its metadata nodes back",
-)  # fmt: skip
+)
 QUORUM_LOST = Kind(
-    name="quorum_lost", severity=CRITICAL, after_s=30,
+    name="quorum_lost",
+    severity=CRITICAL,
+    after_s=30,
     fact="half or more of a metadata group's replicas are down",
     action="start its metadata nodes; if most are permanently lost, run cfs node recover-meta",
-)  # fmt: skip
+)
 GROUP_STUCK = Kind(
-    name="group_stuck", severity=CRITICAL,
+    name="group_stuck",
+    severity=CRITICAL,
     fact="a metadata group has a leader but does not commit",
     action="check its nodes' disks and the network between them",
-)  # fmt: skip
+)
 WRITES_WAIT = Kind(
-    name="writes_wait", severity=CRITICAL, after_s=30,
+    name="writes_wait",
+    severity=CRITICAL,
+    after_s=30,
     fact="too few storage nodes are available, so writes are blocked",
     action="start or add storage nodes",
-)  # fmt: skip
+)
 DATA_UNREADABLE = Kind(
-    name="data_unreadable", severity=CRITICAL, after_s=30,
+    name="data_unreadable",
+    severity=CRITICAL,
+    after_s=30,
     fact="so many storage nodes are missing that some data may be unreadable",
     action="bring any of them back, with its disks",
-)  # fmt: skip
+)
 STORAGE_FULL = Kind(
-    name="storage_full", severity=CRITICAL,
+    name="storage_full",
+    severity=CRITICAL,
     fact="a storage node is full",
     action="delete data or add storage",
-)  # fmt: skip
+)
 META_DISK_FULL = Kind(
-    name="meta_disk_full", severity=CRITICAL,
+    name="meta_disk_full",
+    severity=CRITICAL,
     fact="a metadata node's disk is full, so the node stores no changes",
     action="free some space on that disk",
-)  # fmt: skip
+)
 
 # --- reduced redundancy
 
 DATA_BARE = Kind(
-    name="data_bare", severity=CRITICAL, after_s=5 * MINUTE_S,
+    name="data_bare",
+    severity=CRITICAL,
+    after_s=5 * MINUTE_S,
     fact="some data cannot survive another storage node failure",
     action="start the missing storage nodes first",
-)  # fmt: skip
+)
 DATA_THINNER = Kind(
-    name="data_thinner", severity=WARNING, after_s=15 * MINUTE_S,
+    name="data_thinner",
+    severity=WARNING,
+    after_s=15 * MINUTE_S,
     fact="some data can survive fewer failures than the erasure profile promises",
     action="start the missing storage nodes",
-)  # fmt: skip
+)
 METADATA_BARE = Kind(
-    name="metadata_bare", severity=CRITICAL, after_s=5 * MINUTE_S,
+    name="metadata_bare",
+    severity=CRITICAL,
+    after_s=5 * MINUTE_S,
     fact="metadata cannot survive another metadata node failure",
     action="start the missing metadata nodes",
-)  # fmt: skip
+)
 REPAIR_HELD = Kind(
-    name="repair_held", severity=CRITICAL,
+    name="repair_held",
+    severity=CRITICAL,
     fact="a repair failed or is paused, so lost fragments are not being rebuilt",
     action="find the cause with cfs admin jobs, then run cfs admin job resume",
-)  # fmt: skip
+)
 DAMAGE_OPEN = Kind(
-    name="damage_open", severity=CRITICAL,
+    name="damage_open",
+    severity=CRITICAL,
     fact="scrub or fsck found damage that has not been repaired",
     action="list the files at risk with cfs admin findings --files",
-)  # fmt: skip
+)
 CERTIFICATE_ENDING = Kind(
-    name="certificate_ending", severity=CRITICAL, after_s=10 * MINUTE_S,
+    name="certificate_ending",
+    severity=CRITICAL,
+    after_s=10 * MINUTE_S,
     fact="a node's certificate expires within days and is not being renewed",
     action="check the node's log and restart it",
-)  # fmt: skip
+)
 
 # --- nodes
 
 NODE_DOWN = Kind(
-    name="node_down", severity=WARNING,
+    name="node_down",
+    severity=WARNING,
     fact="a node is down",
     action="start it, or replace it",
-)  # fmt: skip
+)
 NODE_OUT = Kind(
-    name="node_out", severity=WARNING,
+    name="node_out",
+    severity=WARNING,
     fact="a node is out, and its data has not been rebuilt elsewhere yet",
     action="start it, or replace it",
-)  # fmt: skip
+)
 NODE_UNHEARD = Kind(
-    name="node_unheard", severity=WARNING, after_s=5 * MINUTE_S,
+    name="node_unheard",
+    severity=WARNING,
+    after_s=5 * MINUTE_S,
     fact="a node has sent no heartbeat to the new root leader",
     action="if this persists, check that the node is running",
-)  # fmt: skip
+)
 NODE_NOT_STARTED = Kind(
-    name="node_not_started", severity=INFO, after_s=HOUR_S,
+    name="node_not_started",
+    severity=INFO,
+    after_s=HOUR_S,
     fact="a node has joined but has never sent a heartbeat",
     action="start it",
-)  # fmt: skip
+)
 NODE_UNREACHABLE = Kind(
-    name="node_unreachable", severity=WARNING,
+    name="node_unreachable",
+    severity=WARNING,
     fact="a node is running, but other nodes cannot reach it",
     action="check its listen address and the firewall",
-)  # fmt: skip
+)
 CLOCK_WRONG = Kind(
-    name="clock_wrong", severity=WARNING, after_s=5 * MINUTE_S,
+    name="clock_wrong",
+    severity=WARNING,
+    after_s=5 * MINUTE_S,
     fact="a node's clock differs from those of most nodes",
     action="timedatectl set-ntp true",
-)  # fmt: skip
+)
 VERSIONS_DIFFER = Kind(
-    name="versions_differ", severity=INFO, after_s=DAY_S,
+    name="versions_differ",
+    severity=INFO,
+    after_s=DAY_S,
     fact="nodes run different versions",
     action="finish the upgrade",
-)  # fmt: skip
+)
 LEVEL_BEHIND = Kind(
-    name="level_behind", severity=WARNING, after_s=15 * MINUTE_S,
+    name="level_behind",
+    severity=WARNING,
+    after_s=15 * MINUTE_S,
     fact="a node has not reached the cluster's feature level after an upgrade",
     action="check the node's log",
-)  # fmt: skip
+)
 UPGRADE_OPEN = Kind(
-    name="upgrade_open", severity=INFO, after_s=DAY_S,
+    name="upgrade_open",
+    severity=INFO,
+    after_s=DAY_S,
     fact="all nodes support a higher feature level than the cluster uses",
     action="once you no longer need to roll back, run cfs admin upgrade finish",
-)  # fmt: skip
+)
 
 SITE_LATE = Kind(
-    name="site_late", severity=WARNING, after_s=5 * MINUTE_S,
+    name="site_late",
+    severity=WARNING,
+    after_s=5 * MINUTE_S,
     fact="replication to the secondary site has stalled",
     action="check that both sites are up and connected",
-)  # fmt: skip
+)
 SITE_PAUSED = Kind(
-    name="site_paused", severity=WARNING, after_s=HOUR_S,
+    name="site_paused",
+    severity=WARNING,
+    after_s=HOUR_S,
     fact="replication to the secondary site is paused",
     action="cfs site resume",
-)  # fmt: skip
+)
 SITE_FULL = Kind(
-    name="site_full", severity=CRITICAL, after_s=5 * MINUTE_S,
+    name="site_full",
+    severity=CRITICAL,
+    after_s=5 * MINUTE_S,
     fact="the secondary site is out of space, so replication has stopped",
     action="add storage there, delete its local snapshots, or delete data at the primary",
-)  # fmt: skip
+)
 FAILBACK_DUE = Kind(
-    name="failback_due", severity=WARNING,
+    name="failback_due",
+    severity=WARNING,
     fact="after a failover the old primary's last changes are unmerged, and replication waits",
     action="run cfs failback, or cfs site forget if the old primary is permanently lost",
-)  # fmt: skip
+)
 
 # --- metadata replicas
 
 REPLICAS_FEW = Kind(
-    name="replicas_few", severity=WARNING, after_s=30 * MINUTE_S,
+    name="replicas_few",
+    severity=WARNING,
+    after_s=30 * MINUTE_S,
     fact="metadata groups have too few replicas, and none are being added",
     action="check that three metadata nodes are running",
-)  # fmt: skip
+)
 REPLICAS_BUILDING = Kind(
-    name="replicas_building", severity=WARNING, after_s=HOUR_S,
+    name="replicas_building",
+    severity=WARNING,
+    after_s=HOUR_S,
     fact="building new metadata replicas is taking a long time",
     action="check the log of the node that receives them",
-)  # fmt: skip
+)
 REPLICA_DOUBTFUL = Kind(
-    name="replica_doubtful", severity=WARNING, after_s=15 * MINUTE_S,
+    name="replica_doubtful",
+    severity=WARNING,
+    after_s=15 * MINUTE_S,
     fact="a metadata node may have lost the end of its log and has not caught up yet",
     action="keep the other metadata nodes running: its vote counts only in a unanimous election",
-)  # fmt: skip
+)
 REPLICA_LATE = Kind(
-    name="replica_late", severity=WARNING, after_s=5 * MINUTE_S,
+    name="replica_late",
+    severity=WARNING,
+    after_s=5 * MINUTE_S,
     fact="a metadata node is behind the others",
     action="check its load, disk and log",
-)  # fmt: skip
+)
 METAS_FEW = Kind(
-    name="metas_few", severity=INFO, after_s=DAY_S,
+    name="metas_few",
+    severity=INFO,
+    after_s=DAY_S,
     fact="with fewer than three metadata nodes, one failure stops the cluster",
     action="add metadata nodes",
-)  # fmt: skip
+)
 
 # --- disks and stored data
 
 DISK_COMPLAINT = Kind(
-    name="disk_complaint", severity=WARNING,
+    name="disk_complaint",
+    severity=WARNING,
     fact="a storage node reports a disk problem",
     action="check the disk; if it has failed, run cfs node replace-disk",
-)  # fmt: skip
+)
 DISK_MISSING = Kind(
-    name="disk_missing", severity=WARNING,
+    name="disk_missing",
+    severity=WARNING,
     fact="a storage node runs without a disk that holds data",
     action="mount the disk, or replace it with cfs node replace-disk",
-)  # fmt: skip
+)
 DISK_CRITICAL = Kind(
-    name="disk_critical", severity=CRITICAL,
+    name="disk_critical",
+    severity=CRITICAL,
     fact="a disk is above the critical watermark",
     action="delete data or add storage now",
-)  # fmt: skip
+)
 DISK_FILLING = Kind(
-    name="disk_filling", severity=WARNING, after_s=15 * MINUTE_S,
+    name="disk_filling",
+    severity=WARNING,
+    after_s=15 * MINUTE_S,
     fact="a disk is above the warning watermark",
     action="add storage before it is full",
-)  # fmt: skip
+)
 FRAGMENTS_LOST = Kind(
-    name="fragments_lost", severity=WARNING,
+    name="fragments_lost",
+    severity=WARNING,
     fact="a disk lost fragments to corruption; they are being rebuilt from other nodes",
     action="check the disk's health",
-)  # fmt: skip
+)
 READS_REFUSED = Kind(
-    name="reads_refused", severity=WARNING, after_s=0,
+    name="reads_refused",
+    severity=WARNING,
+    after_s=0,
     fact="a disk returned corrupt data; the reads were served from other nodes",
     action="check the disk's health",
-)  # fmt: skip
+)
 GROUPS_INCOMPLETE = Kind(
-    name="groups_incomplete", severity=WARNING, after_s=6 * HOUR_S,
+    name="groups_incomplete",
+    severity=WARNING,
+    after_s=6 * HOUR_S,
     fact="placement groups have had a member that is out for a long time",
     action="check the repair with cfs admin jobs",
-)  # fmt: skip
+)
 PROFILE_UNFILLED = Kind(
-    name="profile_unfilled", severity=WARNING, after_s=HOUR_S,
+    name="profile_unfilled",
+    severity=WARNING,
+    after_s=HOUR_S,
     fact="too few storage nodes are available for the profile, so new data takes more space",
     action="start or add storage nodes",
-)  # fmt: skip
+)
 PROFILE_UNFINISHED = Kind(
-    name="profile_unfinished", severity=INFO, after_s=DAY_S,
+    name="profile_unfinished",
+    severity=INFO,
+    after_s=DAY_S,
     fact="some data may not use the current erasure profile yet",
     action="start all storage nodes so that the data is re-encoded",
-)  # fmt: skip
+)
 NODE_EMPTY = Kind(
-    name="node_empty", severity=INFO, after_s=DAY_S,
+    name="node_empty",
+    severity=INFO,
+    after_s=DAY_S,
     fact="a storage node holds no data",
     action="fill it with cfs admin rebalance, or remove it with cfs admin node remove",
-)  # fmt: skip
+)
 
 # --- tiering
 
 TIER_FAILING = Kind(
-    name="tier_failing", severity=CRITICAL, after_s=5 * MINUTE_S,
+    name="tier_failing",
+    severity=CRITICAL,
+    after_s=5 * MINUTE_S,
     fact="the tier's bucket is slow or failing, so tiered data may be unreadable",
     action="see the error in cfs tier status",
-)  # fmt: skip
+)
 TIER_STALLED = Kind(
-    name="tier_stalled", severity=WARNING, after_s=15 * MINUTE_S,
+    name="tier_stalled",
+    severity=WARNING,
+    after_s=15 * MINUTE_S,
     fact="pinned data does not fit on the disks, or the tier's removal or takeover is unfinished",
     action="follow the advice of cfs tier status",
-)  # fmt: skip
+)
 
 # --- gateways
 
 ADDRESS_UNSERVED = Kind(
-    name="address_unserved", severity=CRITICAL, after_s=30,
+    name="address_unserved",
+    severity=CRITICAL,
+    after_s=30,
     fact="no gateway serves a service address, so its NFS and SMB clients are stalled",
     action="start an NFS or SMB gateway in the address's subnet",
-)  # fmt: skip
+)
 GATEWAY_DOWN = Kind(
-    name="gateway_down", severity=WARNING,
+    name="gateway_down",
+    severity=WARNING,
     fact="a gateway has stopped sending heartbeats",
     action="start it, or remove it with cfs gateway forget",
-)  # fmt: skip
+)
 GATEWAY_FAILING = Kind(
-    name="gateway_failing", severity=WARNING,
+    name="gateway_failing",
+    severity=WARNING,
     fact="a gateway cannot serve one of its protocols or service addresses",
     action="read the gateway's log",
-)  # fmt: skip
+)
 
 # --- reports
 
 FULL_SOON = Kind(
-    name="full_soon", severity=WARNING, after_s=HOUR_S,
+    name="full_soon",
+    severity=WARNING,
+    after_s=HOUR_S,
     fact="at the current rate of growth, the cluster will be full within 14 days",
     action="add storage, or find data to delete with cfs admin top-dirs and cfs admin stale",
-)  # fmt: skip
+)
 BUDGET_EXCEEDED = Kind(
-    name="budget_exceeded", severity=WARNING, after_s=0,
+    name="budget_exceeded",
+    severity=WARNING,
+    after_s=0,
     fact="a monthly cost exceeds its budget",
     action="find the cause with cfs admin cost, then delete data or raise the budget",
-)  # fmt: skip
+)
 BUDGETS_UNCHECKED = Kind(
-    name="budgets_unchecked", severity=WARNING, after_s=15 * MINUTE_S,
+    name="budgets_unchecked",
+    severity=WARNING,
+    after_s=15 * MINUTE_S,
     fact="a budget cannot be checked",
     action="see the error in cfs admin cost",
-)  # fmt: skip
+)
 INDEX_FAILING = Kind(
-    name="index_failing", severity=WARNING, after_s=15 * MINUTE_S,
+    name="index_failing",
+    severity=WARNING,
+    after_s=15 * MINUTE_S,
     fact="the file index is not being updated",
     action="see the error in cfs admin index",
-)  # fmt: skip
+)
 WEBHOOK_FAILING = Kind(
-    name="webhook_failing", severity=WARNING, after_s=15 * MINUTE_S,
+    name="webhook_failing",
+    severity=WARNING,
+    after_s=15 * MINUTE_S,
     fact="alerts cannot be delivered to the webhook",
     action="check the receiver, then run cfs admin webhook test",
-)  # fmt: skip
+)
 
 # --- background work
 
 JOB_FAILED = Kind(
-    name="job_failed", severity=WARNING,
+    name="job_failed",
+    severity=WARNING,
     fact="a job failed and is waiting for an operator",
     action="find the cause with cfs admin jobs, then run cfs admin job resume or cancel",
-)  # fmt: skip
+)
 BACKUP_STALE = Kind(
-    name="backup_stale", severity=WARNING,
+    name="backup_stale",
+    severity=WARNING,
     fact="the last good backup is too old",
     action="see cfs backup status, then run cfs backup create",
-)  # fmt: skip
+)
 BACKUP_FAILED = Kind(
-    name="backup_failed", severity=WARNING, after_s=15 * MINUTE_S,
+    name="backup_failed",
+    severity=WARNING,
+    after_s=15 * MINUTE_S,
     fact="the last backup failed or is damaged",
     action="see the error in cfs backup status",
-)  # fmt: skip
+)
 BACKUP_RESTORING = Kind(
-    name="backup_restoring", severity=INFO,
+    name="backup_restoring",
+    severity=INFO,
     fact="the file system is read-only while a backup is restored",
     action="if cfs backup restore has stopped, run it again",
-)  # fmt: skip
+)
 SNAPSHOTS_LATE = Kind(
-    name="snapshots_late", severity=WARNING, after_s=15 * MINUTE_S,
+    name="snapshots_late",
+    severity=WARNING,
+    after_s=15 * MINUTE_S,
     fact="scheduled snapshots are failing",
     action="see the error in cfs status",
-)  # fmt: skip
+)
 TRASH_UNTOLD = Kind(
-    name="trash_untold", severity=WARNING, after_s=15 * MINUTE_S,
+    name="trash_untold",
+    severity=WARNING,
+    after_s=15 * MINUTE_S,
     fact="the trash retention period has not reached every shard",
     action="see the error in cfs status",
-)  # fmt: skip
+)
 QUOTAS_UNWATCHED = Kind(
-    name="quotas_unwatched", severity=WARNING, after_s=15 * MINUTE_S,
+    name="quotas_unwatched",
+    severity=WARNING,
+    after_s=15 * MINUTE_S,
     fact="soft quota limits are not being monitored",
     action="see the error in cfs status",
-)  # fmt: skip
+)
 RESTORE_UNFINISHED = Kind(
-    name="restore_unfinished", severity=WARNING, after_s=HOUR_S,
+    name="restore_unfinished",
+    severity=WARNING,
+    after_s=HOUR_S,
     fact="after a metadata restore, some files are unreadable until their data is located",
     action="start all storage nodes, and follow the progress with cfs admin jobs",
-)  # fmt: skip
+)
 RESTORE_LOSSES = Kind(
-    name="restore_losses", severity=WARNING, after_s=0,
+    name="restore_losses",
+    severity=WARNING,
+    after_s=0,
     fact="restored metadata refers to data that is permanently lost",
     action="list the affected files with cfs admin scrub --deep",
-)  # fmt: skip
+)
 
 KINDS = tuple(value for value in list(globals().values()) if isinstance(value, Kind))
 """All kinds of problems, in order of definition."""

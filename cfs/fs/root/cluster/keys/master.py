@@ -69,9 +69,16 @@ class MasterKey:
     """
 
     def __init__(
-        self, *, home: NodeDirectory, node_id: int, replica: RootReplica, vault: Vault,
-        calls: Calls, entropy: Entropy, threads: Threads,
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        home: NodeDirectory,
+        node_id: int,
+        replica: RootReplica,
+        vault: Vault,
+        calls: Calls,
+        entropy: Entropy,
+        threads: Threads,
+    ) -> None:
         self._home = home
         self._me = node_id
         self._replica = replica
@@ -116,9 +123,11 @@ class MasterKey:
             return
         self._checked = secrets
         next_key = self._vault.next_key
-        if not next_key or not secrets or any(
-            self._vault.unwrapping_key(n, blob) != next_key for n, blob in secrets.items()
-        ):  # fmt: skip
+        if (
+            not next_key
+            or not secrets
+            or any(self._vault.unwrapping_key(n, blob) != next_key for n, blob in secrets.items())
+        ):
             self._rewrapped_since = None
             return
         now = trio.current_time()
@@ -253,9 +262,11 @@ class MasterKey:
     async def _has_only_new(self, node: Node) -> bool:
         try:
             reply, _ = await self._calls.call(
-                node.node_id, "root.master",
-                MasterKeys(keys=(self._vault.master_key,), alone=True), timeout_s=CALL_S,
-            )  # fmt: skip
+                node.node_id,
+                "root.master",
+                MasterKeys(keys=(self._vault.master_key,), alone=True),
+                timeout_s=CALL_S,
+            )
         except CfsError:
             return node.node_id not in {n.node_id for n in self._up()}
         return tuple(reply.keys) == (self._vault.master_key,)

@@ -79,9 +79,11 @@ class Rollout:
     async def run(self) -> dict[str, Any]:
         """Run an upgrade to its end and return the result. Raises Refused after a rollback."""
         steps: dict[Phase, Callable[[], Awaitable[None]]] = {
-            Phase.STAGE: self._stage, Phase.EVACUATE: self._evacuate,
-            Phase.ACTIVATE: self._activate, Phase.SOAK: self._soak,
-        }  # fmt: skip
+            Phase.STAGE: self._stage,
+            Phase.EVACUATE: self._evacuate,
+            Phase.ACTIVATE: self._activate,
+            Phase.SOAK: self._soak,
+        }
         self._context.total = len(self._progress.machines)
         try:
             while step := steps.get(self._progress.phase):

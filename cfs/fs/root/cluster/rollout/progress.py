@@ -132,6 +132,9 @@ def order_for(job: JobRecord, machine: str) -> Order | None:
     abandoned = job.state == JobState.CANCELLED and progress.phase != Phase.COMMIT
     spec = read_spec(job.spec)
     return Order(
-        rollout=progress.rollout, goal=State.REVERTED if abandoned else progress.goal(wave),
-        version=spec.version, source=spec.source, timeout_s=spec.timeout_s,
-    )  # fmt: skip
+        rollout=progress.rollout,
+        goal=State.REVERTED if abandoned else progress.goal(wave),
+        version=spec.version,
+        source=spec.source,
+        timeout_s=spec.timeout_s,
+    )

@@ -64,10 +64,14 @@ class Rollouts:
         self.table: Table = {admin.UpgradePlan: self._preview, admin.UpgradeAbort: self._abort}
         jobs.register(
             JobKind(
-                name=KIND, run=self._run, unit="machines", key=lambda _spec: KIND,
-                check=_check_spec, check_control=_check_control,
+                name=KIND,
+                run=self._run,
+                unit="machines",
+                key=lambda _spec: KIND,
+                check=_check_spec,
+                check_control=_check_control,
             )
-        )  # fmt: skip
+        )
 
     def in_progress(self) -> JobRecord | None:
         """Return the upgrade job that is neither complete nor rolled back, if there is one."""

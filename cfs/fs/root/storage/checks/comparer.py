@@ -29,9 +29,15 @@ class Comparer:
     """Compares the replicas of all metadata groups periodically."""
 
     def __init__(
-        self, *, replica: RootReplica, view: ClusterView, replicas: Replicas, clock: WallClock,
-        worker: Worker, days: float,
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        replica: RootReplica,
+        view: ClusterView,
+        replicas: Replicas,
+        clock: WallClock,
+        worker: Worker,
+        days: float,
+    ) -> None:
         self._replica = replica
         self._view = view
         self._replicas = replicas
@@ -75,9 +81,11 @@ class Comparer:
             name = "the root group" if group.group == 0 else f"shard {group.group - 1}"
             self._worker.progress = name + ", on disk" * thorough
             verdict = await self._replicas.compare(
-                group, recount=thorough, log=thorough and not logs.issuperset(group.voters),
+                group,
+                recount=thorough,
+                log=thorough and not logs.issuperset(group.voters),
                 repair=True,
-            )  # fmt: skip
+            )
             if thorough:
                 logs.update(group.voters)
             if verdict.findings:

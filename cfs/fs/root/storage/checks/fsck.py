@@ -91,9 +91,15 @@ class FsckJob:
     """Runs fsck on the root Raft leader."""
 
     def __init__(
-        self, *, replica: RootReplica, view: ClusterView, shards: Shards, paths: Paths,
-        clock: WallClock, miscounted: Miscounted,
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        replica: RootReplica,
+        view: ClusterView,
+        shards: Shards,
+        paths: Paths,
+        clock: WallClock,
+        miscounted: Miscounted,
+    ) -> None:
         self._miscounted = miscounted
         self._replica = replica
         self._view = view
@@ -130,9 +136,11 @@ class FsckJob:
             commands.CloseFindings(kinds=("namespace",), before_ms=job.started_ms)
         )
         result = {
-            "findings": len(confirmed), "mended": repaired_count, "inodes": scan.inodes,
+            "findings": len(confirmed),
+            "mended": repaired_count,
+            "inodes": scan.inodes,
             "names": scan.names,
-        }  # fmt: skip
+        }
         busy = ", ".join(map(str, scan.busy))
         return result | ({"quotas not counted, too busy: shards": busy} if busy else {})
 
@@ -151,9 +159,14 @@ class FsckJob:
         return scan
 
     async def _scan_with(
-        self, tallies: Tallies, suspects: set[int] | None, scan: Scan, context: JobContext | None,
-        *, totals: bool,
-    ) -> None:  # fmt: skip
+        self,
+        tallies: Tallies,
+        suspects: set[int] | None,
+        scan: Scan,
+        context: JobContext | None,
+        *,
+        totals: bool,
+    ) -> None:
         for shard in self._shard_numbers():
             after = b""
             while True:
@@ -178,9 +191,16 @@ class FsckJob:
                     scan.busy.append(shard)
 
     async def _inodes(
-        self, shard: int, suspects: set[int] | None, tallies: Tallies, scan: Scan,
-        ancestry: Ancestry, context: JobContext | None, *, totals: bool,
-    ) -> None:  # fmt: skip
+        self,
+        shard: int,
+        suspects: set[int] | None,
+        tallies: Tallies,
+        scan: Scan,
+        ancestry: Ancestry,
+        context: JobContext | None,
+        *,
+        totals: bool,
+    ) -> None:
         query = check.InodePage()
         first: check.InodeRows | None = None
         count = allocated = carried = 0
@@ -213,8 +233,10 @@ class FsckJob:
             query = check.InodePage(after=page.after, at=page.at)
         quiet = first.changes == page.changes
         if totals and quiet and (count, allocated) != (page.inodes, page.logical_bytes):
-            detail = (f"shard {shard} counts {page.inodes} inodes and {page.logical_bytes} bytes, "
-            f"but has {count} and {allocated}")  # fmt: skip
+            detail = (
+                f"shard {shard} counts {page.inodes} inodes and {page.logical_bytes} bytes, "
+                f"but has {count} and {allocated}"
+            )
             scan.faults.append(Fault(-1 - shard, "totals", detail))
 
     async def _dangling(
@@ -283,8 +305,9 @@ class FsckJob:
             repaired_count += repaired
             where = names.get(fault.ino, "") if fault.ino > 0 else f"shard {-1 - fault.ino}"
             key = f"namespace {fault.ino} {fault.what}"
-            rows.append(Finding(kind="namespace", key=key, where=where, detail=detail,
-                                repaired=repaired))  # fmt: skip
+            rows.append(
+                Finding(kind="namespace", key=key, where=where, detail=detail, repaired=repaired)
+            )
         for at in range(0, len(rows), findings.BATCH_MAX):
             batch = tuple(rows[at : at + findings.BATCH_MAX])
             now_ms = self._clock.time_ns() // 1_000_000

@@ -223,8 +223,11 @@ class ScrubJob:
         self, spec: ScrubSpec, progress: ScrubCursor, context: JobContext
     ) -> None:
         context.message = "verifying stripes, extents and dedupe entries"
-        missing = [n.name for n in self._view.map.nodes
-                   if n.role == Role.STORAGE and n.state not in _SERVING]  # fmt: skip
+        missing = [
+            n.name
+            for n in self._view.map.nodes
+            if n.role == Role.STORAGE and n.state not in _SERVING
+        ]
         progress.skipped += [
             n for n in missing if not any(s.startswith(n) for s in progress.skipped)
         ]

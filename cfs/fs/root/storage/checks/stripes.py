@@ -235,8 +235,13 @@ class Stripes:
                     continue
                 state = segments.setdefault(extent.segment, _Segment())
                 state.form(extent.data, extent.parity, extent.segment_length)
-                chunk = Chunk(chunk_id=extent.chunk_id, at=extent.at, stored=extent.stored,
-                              raw=extent.raw, key_version=extent.key_version)  # fmt: skip
+                chunk = Chunk(
+                    chunk_id=extent.chunk_id,
+                    at=extent.at,
+                    stored=extent.stored,
+                    raw=extent.raw,
+                    key_version=extent.key_version,
+                )
                 state.extents[chunk] = None
             size, at = min(size, reply.attr.size), reply.end
         return segments
@@ -271,9 +276,14 @@ class Stripes:
                     step.findings += [f for f in findings if complete or f.kind != "stripe"]
 
     async def _verify(
-        self, node: int, stripes: list[Stripe], step: Step, pace: NodePace | None,
-        suspects: dict[bytes, list[Finding]], repair: bool,  # noqa: FBT001 - a nursery's arguments
-    ) -> None:  # fmt: skip
+        self,
+        node: int,
+        stripes: list[Stripe],
+        step: Step,
+        pace: NodePace | None,
+        suspects: dict[bytes, list[Finding]],
+        repair: bool,  # noqa: FBT001 - a nursery's arguments
+    ) -> None:
         for at in range(0, len(stripes), BATCH):
             batch = tuple(stripes[at : at + BATCH])
             announced = {s.segment: node for s in batch} if repair else {}
@@ -368,8 +378,9 @@ def _lost(segment: bytes) -> Finding:
     detail = (
         "files refer to this segment, but no storage node has a fragment of it: its data is lost"
     )
-    return Finding(kind="stripe", key=f"stripe {segment.hex()}", where="", detail=detail,
-                   segment=segment)  # fmt: skip
+    return Finding(
+        kind="stripe", key=f"stripe {segment.hex()}", where="", detail=detail, segment=segment
+    )
 
 
 def _count(segment: bytes, shard: int, counted: int, actual: int) -> Finding:

@@ -32,8 +32,11 @@ Window = tuple[Listing, bytes | None]
 
 async def list_window(
     list_node: Callable[[int, ListHeld], Awaitable[ListHeldReply]],
-    groups_of: Mapping[int, Sequence[int]], group_count: int, after: bytes, omit: Encoding | None,
-) -> Window:  # fmt: skip
+    groups_of: Mapping[int, Sequence[int]],
+    group_count: int,
+    after: bytes,
+    omit: Encoding | None,
+) -> Window:
     """List the next fragments of each node's placement groups. Raises the errors of `list_node`."""
     memberships = sum(map(len, groups_of.values()))
     member_rows = min(MEMBER_ROWS_MAX, WINDOW_ROWS // max(1, memberships) + 1)
@@ -45,9 +48,13 @@ async def list_window(
         cursor, end = (after, _LAST_INDEX), after
         while end <= after:  # until the page completes at least one segment id
             request = ListHeld(
-                groups=groups, group_count=group_count, after=cursor[0], after_index=cursor[1],
-                limit=member_rows * len(groups), omit=omit,
-            )  # fmt: skip
+                groups=groups,
+                group_count=group_count,
+                after=cursor[0],
+                after_index=cursor[1],
+                limit=member_rows * len(groups),
+                omit=omit,
+            )
             reply = await list_node(node, request)
             pages[node] += reply.fragments
             if reply.end:

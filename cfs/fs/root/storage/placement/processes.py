@@ -107,9 +107,11 @@ class ProcessPlacer:
         serving = {r.node.node_id for r in metas if r.node.state == NodeState.IN}
         return Observed(
             node_of={r.node.node_id: r.node.main_id for r in metas},
-            usable=serving - leaving - impaired, leaving=leaving, voters=voters,
+            usable=serving - leaving - impaired,
+            leaving=leaving,
+            voters=voters,
             caught_up=caught_up,
-        )  # fmt: skip
+        )
 
     def _drained(self, metas: list[NodeRecord], observed: Observed) -> list[int]:
         """Return the surplus processes that no Raft group needs any more."""

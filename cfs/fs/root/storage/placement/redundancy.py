@@ -90,14 +90,17 @@ class Redundancy:
         self.kinds = (
             JobKind(name="repair", run=self.repair, key=_key_of("repair"), rate=repair_rate),
             JobKind(
-                name="drain", run=self.drain, key=_key_of("drain"), check=self.check_drain,
+                name="drain",
+                run=self.drain,
+                key=_key_of("drain"),
+                check=self.check_drain,
                 rate=move_rate,
             ),
             JobKind(
                 name="rebalance", run=self.rebalance, key=lambda _spec: "rebalance", rate=move_rate
             ),
             JobKind(name="tidy", run=self.tidy, key=_key_of("tidy"), rate=move_rate),
-        )  # fmt: skip
+        )
 
     # --- jobs
 

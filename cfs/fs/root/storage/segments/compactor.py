@@ -429,9 +429,12 @@ class Compactor:
 def _live_part(usage: SegmentUsage) -> Source:
     segment = usage.segment
     return Source(
-        segment=segment.segment_id, profile=segment.profile, segment_length=segment.length,
-        size=usage.live, offsets=tuple(usage.chunks),
-    )  # fmt: skip
+        segment=segment.segment_id,
+        profile=segment.profile,
+        segment_length=segment.length,
+        size=usage.live,
+        offsets=tuple(usage.chunks),
+    )
 
 
 def _backoff_s(wait_s: float, tries: int) -> float:

@@ -122,9 +122,12 @@ class Dispatcher:
             if (plan := self._uploader.sender.plan(length)) is None:
                 continue
             request = Repack(
-                sources=tuple(sources), segment=plan.segment, profile=plan.profile,
-                nodes=plan.nodes, epoch=plan.epoch,
-            )  # fmt: skip
+                sources=tuple(sources),
+                segment=plan.segment,
+                profile=plan.profile,
+                nodes=plan.nodes,
+                epoch=plan.epoch,
+            )
             try:
                 return await self._attempt(request, pace)
             except Unavailable as error:

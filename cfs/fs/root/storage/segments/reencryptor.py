@@ -76,9 +76,14 @@ class Reencryptor:
     """Runs the re-encryption job on the root Raft leader; the caller registers `kind`."""
 
     def __init__(
-        self, *, replica: RootReplica, vault: Vault, shards: Shards, data: DataPath,
+        self,
+        *,
+        replica: RootReplica,
+        vault: Vault,
+        shards: Shards,
+        data: DataPath,
         threads: Threads,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._replica = replica
         self._vault = vault
         self._shards = shards
@@ -130,9 +135,11 @@ class Reencryptor:
             )
         context.total = context.done
         return {
-            "version": current, "chunks": work.chunks, "bytes": context.done,
+            "version": current,
+            "chunks": work.chunks,
+            "bytes": context.done,
             "retired_keys": retired,
-        }  # fmt: skip
+        }
 
     async def _new_key(self) -> int:
         async with self._vault.changing:

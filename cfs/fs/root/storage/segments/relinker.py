@@ -103,9 +103,17 @@ def begin(state: Writer, now_ms: int) -> None:
     number = counters.next_job
     records.put_counters(state, msgspec.structs.replace(counters, next_job=number + 1))
     job = JobRecord(
-        number=number, kind=KIND, spec={}, key=KIND, state=JobState.RUNNING, started_by="restore",
-        started_ms=now_ms, updated_ms=now_ms, rate=read_settings(state).move_rate, unit="segments",
-    )  # fmt: skip
+        number=number,
+        kind=KIND,
+        spec={},
+        key=KIND,
+        state=JobState.RUNNING,
+        started_by="restore",
+        started_ms=now_ms,
+        updated_ms=now_ms,
+        rate=read_settings(state).move_rate,
+        unit="segments",
+    )
     state.put(records.long_key(records.JOB_PREFIX, number), records.encode(job))
 
 
@@ -240,9 +248,11 @@ class Relinker:
             request = scrub.ListEntries(after=after, limit=ENTRIES_PAGE)
 
             async def fetch(
-                node: int, request: scrub.ListEntries = request, named: _Missing = named,
+                node: int,
+                request: scrub.ListEntries = request,
+                named: _Missing = named,
                 bounds: list[bytes] = bounds,
-            ) -> None:  # fmt: skip
+            ) -> None:
                 reply = await self._call(node, "store.entries", request)
                 named.update({row.segment: _Referred() for row in reply.segments})
                 if not reply.end and reply.segments:
@@ -255,8 +265,10 @@ class Relinker:
             stale = tuple(name for name, state in named.items() if not state.is_readable)
             if stale:
                 forget = scrub.ForgetEntries(segments=stale)
-                await run_all(lambda node, f=forget: self._call(node, "store.forget", f),  # type: ignore[misc]
-                              self._nodes())  # fmt: skip
+                await run_all(
+                    lambda node, f=forget: self._call(node, "store.forget", f),  # type: ignore[misc]
+                    self._nodes(),
+                )
             after = bound
 
     # --- finding missing segments
@@ -297,9 +309,13 @@ class Relinker:
         return missing, bound, not bounds
 
     async def _mark_held(
-        self, after: bytes, bound: bytes, segments: _Missing, nodes: Iterable[int] | None = None,
+        self,
+        after: bytes,
+        bound: bytes,
+        segments: _Missing,
+        nodes: Iterable[int] | None = None,
         page: int = FRAGMENTS_PAGE,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Record which fragments the storage nodes hold for a range of data segment ids.
 
         The range is (`after`, `bound`], and only the given segments are updated.
@@ -332,11 +348,9 @@ class Relinker:
         if wanted:
             refs = (await self._index.find(list(wanted))).values()
             segments = {
-                ref.segment: Segment(
-                    ref.segment, Profile(ref.data, ref.parity), ref.segment_length
-                )
+                ref.segment: Segment(ref.segment, Profile(ref.data, ref.parity), ref.segment_length)
                 for ref in refs
-            }  # fmt: skip
+            }
             await self._read_tables(context, segments.values(), wanted, locations)
         return locations
 
@@ -352,9 +366,11 @@ class Relinker:
             bounds: list[bytes] = []
 
             async def fetch(
-                node: int, after: bytes = after, listed: dict[bytes, Segment] = listed,
+                node: int,
+                after: bytes = after,
+                listed: dict[bytes, Segment] = listed,
                 bounds: list[bytes] = bounds,
-            ) -> None:  # fmt: skip
+            ) -> None:
                 reply = await self._list(node, after, _LAST_INDEX)
                 for info in reply.fragments:
                     profile = Profile(info.data, info.parity)
@@ -371,9 +387,12 @@ class Relinker:
         return locations
 
     async def _read_tables(
-        self, context: JobContext, segments: Iterable[Segment], wanted: Collection[bytes],
+        self,
+        context: JobContext,
+        segments: Iterable[Segment],
+        wanted: Collection[bytes],
         locations: dict[bytes, ChunkRef],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Search the chunk tables of readable data segments for missing chunks; record the hits."""
 
         async def read(segment: Segment) -> None:

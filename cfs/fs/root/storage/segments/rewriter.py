@@ -233,9 +233,11 @@ def batches(segments: Iterable[Segment]) -> list[list[Segment]]:
 
 def _whole(segment: Segment) -> Source:
     return Source(
-        segment=segment.segment_id, profile=segment.profile, segment_length=segment.length,
+        segment=segment.segment_id,
+        profile=segment.profile,
+        segment_length=segment.length,
         size=segment.length - built_length(0, 0),
-    )  # fmt: skip
+    )
 
 
 def _pair(profile: Profile) -> tuple[int, int]:

@@ -38,9 +38,12 @@ class Audit:
     """Lists the bucket once a day and in each new leader's term, one page per step."""
 
     def __init__(
-        self, nodes: StorageNodes, moves: Moves, sweep: Sweep,
+        self,
+        nodes: StorageNodes,
+        moves: Moves,
+        sweep: Sweep,
         free: Callable[[Iterable[bytes]], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._nodes = nodes
         self._moves = moves
         self._sweep = sweep

@@ -26,10 +26,17 @@ class TierCommands:
     """Handles the tier's commands on the root leader."""
 
     def __init__(
-        self, *, replica: RootReplica, settings: Settings, nodes: StorageNodes, paths: Paths,
-        jobs: Jobs, entropy: Entropy, summary: Callable[[], tier.TierSummary | None],
+        self,
+        *,
+        replica: RootReplica,
+        settings: Settings,
+        nodes: StorageNodes,
+        paths: Paths,
+        jobs: Jobs,
+        entropy: Entropy,
+        summary: Callable[[], tier.TierSummary | None],
         problems: Callable[[], tuple[str, ...]],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._replica = replica
         self._settings = settings
         self._nodes = nodes
@@ -71,9 +78,12 @@ class TierCommands:
                 b"" if self._nodes.stub_count() else self._entropy.random_bytes(tier.TIER_ID_BYTES)
             )
             added = TierConfig(
-                state=TierState.ACTIVE, tier_id=await self._claim(target, new_id),
-                added_ms=self._replica.now_ms(), target=target, policy=policy,
-            )  # fmt: skip
+                state=TierState.ACTIVE,
+                tier_id=await self._claim(target, new_id),
+                added_ms=self._replica.now_ms(),
+                target=target,
+                policy=policy,
+            )
             await self._refuse_own_gateway(url)
             await self._settings.change(lambda config: config if is_added(config) else added)
         return admin.Done()
@@ -125,10 +135,12 @@ class TierCommands:
             for pin in config.pins
         )
         return admin.TierReport(
-            tier=summary, endpoint=config.target.endpoint,
-            policy=config.policy if summary else None, pins=tuple(sorted(shown)),
+            tier=summary,
+            endpoint=config.target.endpoint,
+            policy=config.policy if summary else None,
+            pins=tuple(sorted(shown)),
             problems=tuple(map(str, self._problems())),
-        )  # fmt: skip
+        )
 
     async def _pin(self, request: admin.TierPin, by: str) -> admin.JobId:
         ino = await self._paths.resolve(request.path)

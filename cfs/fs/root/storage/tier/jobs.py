@@ -46,10 +46,19 @@ class TierJobs:
     """Runs the tiering jobs; the caller registers `kinds`."""
 
     def __init__(
-        self, *, replica: RootReplica, settings: Settings, detector: Detector, shards: Shards,
-        nodes: StorageNodes, moves: Moves, audit: Audit, sweep: Sweep,
-        free: Callable[[Iterable[bytes]], None], held: Callable[[], bool],
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        replica: RootReplica,
+        settings: Settings,
+        detector: Detector,
+        shards: Shards,
+        nodes: StorageNodes,
+        moves: Moves,
+        audit: Audit,
+        sweep: Sweep,
+        free: Callable[[Iterable[bytes]], None],
+        held: Callable[[], bool],
+    ) -> None:
         self._replica = replica
         self._settings = settings
         self._detector = detector
@@ -68,10 +77,13 @@ class TierJobs:
             JobKind(name=tier.EVICT_JOB, run=self._evict, rate=rate, check=self._check_tree),
             JobKind(name=tier.RECALL_JOB, run=self._recall, rate=rate, check=self._check_tree),
             JobKind(
-                name=tier.REMOVE_JOB, run=self._remove, rate=rate, check=self._check_removal,
+                name=tier.REMOVE_JOB,
+                run=self._remove,
+                rate=rate,
+                check=self._check_removal,
                 key=lambda _spec: tier.REMOVE_JOB,
             ),
-        )  # fmt: skip
+        )
 
     def _check_tree(self, spec: dict[str, Any]) -> None:
         _parse(spec, _Tree)

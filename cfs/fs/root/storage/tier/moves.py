@@ -69,9 +69,13 @@ class Moves:
             await self._each(evict, batch, moved)
 
     async def recall(
-        self, config: TierConfig, segments: Sequence[Located], moved: Moved, *,
+        self,
+        config: TierConfig,
+        segments: Sequence[Located],
+        moved: Moved,
+        *,
         only_if_damaged: bool = False,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Replace the stubs of segments with their fragments. The objects stay. Raises NoSpace."""
 
         async def recall(located: Located) -> None:
@@ -102,16 +106,23 @@ class Moves:
 
     async def _report_loss(self, segment: bytes, error: CfsError) -> None:
         finding = Finding(
-            kind="stripe", key=f"stripe {segment.hex()}", where=WHERE, segment=segment,
+            kind="stripe",
+            key=f"stripe {segment.hex()}",
+            where=WHERE,
+            segment=segment,
             detail=f"the tier's bucket has lost or damaged this segment: {error}",
-        )  # fmt: skip
+        )
         now_ms = self._replica.now_ms()
         await self._replica.propose(commands.NoteFindings(findings=(finding,), now_ms=now_ms))
 
 
 def _transfer(config: TierConfig, located: Located, *, only_if_damaged: bool = False) -> Transfer:
     return Transfer(
-        revision=config.revision, segment=located.segment, profile=located.profile,
-        segment_length=located.length, local=tuple(located.local), stubs=tuple(located.stubs),
+        revision=config.revision,
+        segment=located.segment,
+        profile=located.profile,
+        segment_length=located.length,
+        local=tuple(located.local),
+        stubs=tuple(located.stubs),
         only_if_damaged=only_if_damaged,
-    )  # fmt: skip
+    )

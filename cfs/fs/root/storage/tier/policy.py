@@ -56,9 +56,14 @@ class Policy:
     """Evicts by idle time and by watermarks, and recalls hot and pinned segments."""
 
     def __init__(
-        self, *, replica: RootReplica, detector: Detector, shards: Shards, nodes: StorageNodes,
+        self,
+        *,
+        replica: RootReplica,
+        detector: Detector,
+        shards: Shards,
+        nodes: StorageNodes,
         moves: Moves,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._replica = replica
         self._detector = detector
         self._shards = shards
@@ -100,9 +105,11 @@ class Policy:
         now_ms, after_s = self._replica.now_ms(), config.policy.after_s
         tracked_s = (now_ms - config.added_ms) / 1000  # earlier reads were not recorded
         state = _Pass(
-            config, trio.current_time(), SegmentFilter(str(now_ms).encode()),
+            config,
+            trio.current_time(),
+            SegmentFilter(str(now_ms).encode()),
             cold_s=after_s if 0 < after_s <= tracked_s else math.inf,
-        )  # fmt: skip
+        )
         await TreeWalk(self._shards, partial(self._keep, state)).run(p.ino for p in config.pins)
         self.pins_fit = state.pins_fit
         if self._excess:

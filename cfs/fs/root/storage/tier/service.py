@@ -48,10 +48,19 @@ class Tiering:
     """Tiering on the root leader: its commands, jobs, workers and status."""
 
     def __init__(
-        self, *, replica: RootReplica, view: ClusterView, vault: Vault, calls: Calls,
-        shards: Shards, detector: Detector, collector: Collector, jobs: Jobs, entropy: Entropy,
+        self,
+        *,
+        replica: RootReplica,
+        view: ClusterView,
+        vault: Vault,
+        calls: Calls,
+        shards: Shards,
+        detector: Detector,
+        collector: Collector,
+        jobs: Jobs,
+        entropy: Entropy,
         workers: dict[str, Worker],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._replica = replica
         self._jobs = jobs
         self._collector = collector
@@ -67,16 +76,29 @@ class Tiering:
         )
         self._hot, self._unreadable = SegmentQueue(), SegmentQueue()
         tier_jobs = TierJobs(
-            replica=replica, settings=settings, detector=detector, shards=shards, nodes=nodes,
-            moves=moves, audit=self._audit, sweep=sweep, free=collector.free,
+            replica=replica,
+            settings=settings,
+            detector=detector,
+            shards=shards,
+            nodes=nodes,
+            moves=moves,
+            audit=self._audit,
+            sweep=sweep,
+            free=collector.free,
             held=lambda: relinker.in_progress(jobs.active),
-        )  # fmt: skip
+        )
         for kind in tier_jobs.kinds:
             jobs.register(kind)
         self.table = TierCommands(
-            replica=replica, settings=settings, nodes=nodes, paths=Paths(view=view, shards=shards),
-            jobs=jobs, entropy=entropy, summary=self.summary, problems=self.problems,
-        ).table  # fmt: skip
+            replica=replica,
+            settings=settings,
+            nodes=nodes,
+            paths=Paths(view=view, shards=shards),
+            jobs=jobs,
+            entropy=entropy,
+            summary=self.summary,
+            problems=self.problems,
+        ).table
         self.handlers: Mapping[str, Handler] = {"root.tier": self._send_config}
 
     def summary(self) -> TierSummary | None:
@@ -87,10 +109,13 @@ class Tiering:
         stats, usage = self._nodes.stats().values(), self._audit.usage
         segments, size = sum(s.segments for s in stats), sum(s.segment_bytes for s in stats)
         return TierSummary(
-            url=config.target.url, state=config.state.value, tiered_segments=segments,
-            tiered_bytes=size, bucket_objects=max(segments, usage.objects),
+            url=config.target.url,
+            state=config.state.value,
+            tiered_segments=segments,
+            tiered_bytes=size,
+            bucket_objects=max(segments, usage.objects),
             bucket_bytes=max(size, usage.size),  # a new leader has not listed the bucket yet
-        )  # fmt: skip
+        )
 
     def problems(self) -> tuple[Problem, ...]:
         """Return the tier's problems for the cluster status."""
@@ -134,9 +159,13 @@ class Tiering:
         worker.state = "watching"
         try:
             await run_periodically(
-                lambda: step(self._settings.get()), interval_s, retry_s=RETRY_S, worker=worker,
-                failure_event="tier_worker_failed", name=name,
-            )  # fmt: skip
+                lambda: step(self._settings.get()),
+                interval_s,
+                retry_s=RETRY_S,
+                worker=worker,
+                failure_event="tier_worker_failed",
+                name=name,
+            )
         finally:
             del self._workers[name]
 

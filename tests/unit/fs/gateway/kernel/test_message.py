@@ -12,23 +12,57 @@ from cfs.fs.gateway.fuse.kernel import message, notify
 from cfs.fs.gateway.fuse.kernel.opcodes import LAYOUTS, Opcode
 
 SIZES = {
-    Opcode.FORGET: 8, Opcode.GETATTR: 16, Opcode.SETATTR: 88, Opcode.MKNOD: 16, Opcode.MKDIR: 8,
-    Opcode.RENAME: 8, Opcode.RENAME2: 16, Opcode.LINK: 8, Opcode.OPEN: 8, Opcode.CREATE: 16,
-    Opcode.READ: 40, Opcode.WRITE: 40, Opcode.RELEASE: 24, Opcode.FLUSH: 24, Opcode.FSYNC: 16,
-    Opcode.SETXATTR: 8, Opcode.GETXATTR: 8, Opcode.GETLK: 48, Opcode.ACCESS: 8,
-    Opcode.INTERRUPT: 8, Opcode.BMAP: 16, Opcode.IOCTL: 32, Opcode.POLL: 24,
-    Opcode.BATCH_FORGET: 8, Opcode.FALLOCATE: 32, Opcode.LSEEK: 24, Opcode.COPY_FILE_RANGE: 56,
-    Opcode.SYNCFS: 8, Opcode.STATX: 24, Opcode.INIT: 16,
-}  # fmt: skip
+    Opcode.FORGET: 8,
+    Opcode.GETATTR: 16,
+    Opcode.SETATTR: 88,
+    Opcode.MKNOD: 16,
+    Opcode.MKDIR: 8,
+    Opcode.RENAME: 8,
+    Opcode.RENAME2: 16,
+    Opcode.LINK: 8,
+    Opcode.OPEN: 8,
+    Opcode.CREATE: 16,
+    Opcode.READ: 40,
+    Opcode.WRITE: 40,
+    Opcode.RELEASE: 24,
+    Opcode.FLUSH: 24,
+    Opcode.FSYNC: 16,
+    Opcode.SETXATTR: 8,
+    Opcode.GETXATTR: 8,
+    Opcode.GETLK: 48,
+    Opcode.ACCESS: 8,
+    Opcode.INTERRUPT: 8,
+    Opcode.BMAP: 16,
+    Opcode.IOCTL: 32,
+    Opcode.POLL: 24,
+    Opcode.BATCH_FORGET: 8,
+    Opcode.FALLOCATE: 32,
+    Opcode.LSEEK: 24,
+    Opcode.COPY_FILE_RANGE: 56,
+    Opcode.SYNCFS: 8,
+    Opcode.STATX: 24,
+    Opcode.INIT: 16,
+}
 
 
 def attr(**changes: object) -> Attr:
     values: dict[str, object] = {
-        "ino": 0x0102030405060708, "mode": 0o100640, "nlink": 2, "uid": 1000, "gid": 100, "rdev": 0,
-        "size": 70_000, "allocated": 70_000, "atime_ns": 1_500_000_000_000_000_001,
-        "mtime_ns": -1, "ctime_ns": 0, "btime_ns": 7, "generation": 3, "version": 1,
+        "ino": 0x0102030405060708,
+        "mode": 0o100640,
+        "nlink": 2,
+        "uid": 1000,
+        "gid": 100,
+        "rdev": 0,
+        "size": 70_000,
+        "allocated": 70_000,
+        "atime_ns": 1_500_000_000_000_000_001,
+        "mtime_ns": -1,
+        "ctime_ns": 0,
+        "btime_ns": 7,
+        "generation": 3,
+        "version": 1,
         "data_version": 1,
-    }  # fmt: skip
+    }
     return Attr(**{**values, **changes})  # type: ignore[arg-type]
 
 

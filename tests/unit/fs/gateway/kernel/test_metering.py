@@ -27,9 +27,12 @@ async def later(answer):
 @pytest.mark.parametrize("waits", [False, True])
 def test_replies_bytes_and_errors_are_counted(waits):
     answers = {
-        Opcode.READ: b"12345", Opcode.WRITE: b"ok", Opcode.LOOKUP: FsError(errno.ENOENT),
-        Opcode.FSYNC: Unavailable("away"), Opcode.OPEN: FsError(errno.ESTALE),
-    }  # fmt: skip
+        Opcode.READ: b"12345",
+        Opcode.WRITE: b"ok",
+        Opcode.LOOKUP: FsError(errno.ENOENT),
+        Opcode.FSYNC: Unavailable("away"),
+        Opcode.OPEN: FsError(errno.ESTALE),
+    }
 
     def handle(message):
         answer = answers[message.opcode]

@@ -40,9 +40,16 @@ from tests.unit.fs.client.world import World, open_world
 from tests.unit.fs.gateway.kernel.test_session import ENTRY, OPEN, Kernel, init
 
 SINCE = {
-    32: range(28), 33: (28, 29), 36: (30, 32, 33), 38: (34, 35), 39: (36,), 40: (37, 38, 39),
-    41: (40,), 42: (41,), 43: (42,),
-}  # fmt: skip
+    32: range(28),
+    33: (28, 29),
+    36: (30, 32, 33),
+    38: (34, 35),
+    39: (36,),
+    40: (37, 38, 39),
+    41: (40,),
+    42: (41,),
+    43: (42,),
+}
 """The INIT flag bits that each FUSE minor version introduced, from linux/fuse.h."""
 PROTOCOLS = (32, 34, 36, 37, 38, 39, 40, 41, 45)
 """The FUSE minor versions of Linux 5.10 to 6.18."""

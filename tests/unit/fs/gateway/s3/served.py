@@ -32,9 +32,13 @@ ANN = Key(access="ANN", secret="ann's secret", user="ann", uid=1001, gid=1001)
 BOB = Key(access="BOB", secret="bob's secret", user="bob", uid=1002, gid=1002)
 CYD = Key(access="CYD", secret="cyd's secret", user="cyd", uid=1003, gid=1003, groups=(1001,))
 GUEST = Key(
-    access="GUEST", secret="guest", user="root", uid=0, gid=0,
+    access="GUEST",
+    secret="guest",
+    user="root",
+    uid=0,
+    gid=0,
     grants={"shown": "read", "inbox": "write"},
-)  # fmt: skip
+)
 BUCKETS = (Bucket(name="open", public=True), Bucket(name="deep", path="/home/deep"))
 NUMBERS = itertools.count(1)
 """A counter that gives each test S3 bucket a unique name.
@@ -72,9 +76,13 @@ class Served:
     def client(self, key: Key = ROOT, url: str = "", **config):
         config = {"retries": {"total_max_attempts": 1}, "s3": {"addressing_style": "path"}} | config
         return boto3.client(
-            "s3", endpoint_url=url or self.url, region_name="us-east-1", config=Config(**config),
-            aws_access_key_id=key.access, aws_secret_access_key=key.secret,
-        )  # fmt: skip
+            "s3",
+            endpoint_url=url or self.url,
+            region_name="us-east-1",
+            config=Config(**config),
+            aws_access_key_id=key.access,
+            aws_secret_access_key=key.secret,
+        )
 
     def do(self, function, *arguments):
         """Call an async function in the test S3 gateway's event loop, from another thread."""
@@ -98,9 +106,13 @@ class Served:
             access = AccessTable(self._access)
             await nursery.start(access.run)
             self.gateway = gateway = Gateway(
-                files=await world.client("gateway"), access=access, clock=SystemClock(),
-                threads=TrioThreads(), entropy=SystemEntropy(), hosts=Hosts(["S3.example"]),
-            )  # fmt: skip
+                files=await world.client("gateway"),
+                access=access,
+                clock=SystemClock(),
+                threads=TrioThreads(),
+                entropy=SystemEntropy(),
+                hosts=Hosts(["S3.example"]),
+            )
             self.files = await world.client("mount")
             service = Service(gateway.answer, name="s3", refuse=refuse)
             await nursery.start(service.run, "127.0.0.1", 0)

@@ -41,9 +41,15 @@ def test_a_new_bucket_is_private(users: Users) -> None:
     assert not users.mount_reads(BOB, f"{bucket}/a/b")
     for s3 in (users.bob, users.anonymous):
         on_bucket = (
-            s3.head_bucket, s3.list_objects_v2, s3.list_object_versions, s3.list_multipart_uploads,
-            s3.get_bucket_acl, s3.get_bucket_policy, s3.get_bucket_tagging, s3.delete_bucket,
-        )  # fmt: skip
+            s3.head_bucket,
+            s3.list_objects_v2,
+            s3.list_object_versions,
+            s3.list_multipart_uploads,
+            s3.get_bucket_acl,
+            s3.get_bucket_policy,
+            s3.get_bucket_tagging,
+            s3.delete_bucket,
+        )
         assert not any(may(call, bucket) for call in on_bucket)
         on_object = (
             s3.get_object,

@@ -66,11 +66,15 @@ def test_a_mount_sees_only_the_files(s3, served, bucket) -> None:
     directory, file = mount.stat("d").ino, mount.stat("d/f").ino
     assert not mount.call("listxattr", directory) | mount.call("listxattr", file)
     for operation, *arguments in (
-        ("lookup", directory, ANNEX), ("rmdir", directory, ANNEX),
-        ("mkdir", file, ANNEX, 0o700), ("mkdir", ROOT_INO, ANNEX, 0o700),
-        ("rename", directory, ANNEX, directory, b"x"), ("getxattr", file, b"user.s3"),
-        ("setxattr", file, b"user.s3", b"{}"), ("removexattr", file, b"user.s3"),
-    ):  # fmt: skip
+        ("lookup", directory, ANNEX),
+        ("rmdir", directory, ANNEX),
+        ("mkdir", file, ANNEX, 0o700),
+        ("mkdir", ROOT_INO, ANNEX, 0o700),
+        ("rename", directory, ANNEX, directory, b"x"),
+        ("getxattr", file, b"user.s3"),
+        ("setxattr", file, b"user.s3", b"{}"),
+        ("removexattr", file, b"user.s3"),
+    ):
         with pytest.raises(FsError):
             mount.call(operation, *arguments)
 
@@ -210,8 +214,10 @@ def test_hidden_files_with_data_go_to_the_trash_of_their_directory(s3, served, b
         mount.remove("d")
         served.do(served.files.sync)
         assert {(item.parent, item.name) for item in trash.listing(state, b"", 9)} == {
-            (top, b"d"), (directory, b".s3-=%2Fx"), (directory, b".s3-" + old.encode()),
-        }  # fmt: skip
+            (top, b"d"),
+            (directory, b".s3-=%2Fx"),
+            (directory, b".s3-" + old.encode()),
+        }
     finally:
         propose(served, commands.SetTrash(keep_s=0), commands.EmptyTrash(before_ns=1 << 62))
 

@@ -16,9 +16,13 @@ from tests.unit.fs.gateway.s3.test_policies import statement
 from tests.unit.fs.gateway.s3.users import Users, may
 
 BOBS_NAMES = [
-    {"AWS": "bob"}, {"AWS": "BOB"}, {"AWS": ["1002"]}, {"AWS": "arn:aws:iam::1002:root"},
-    {"AWS": "arn:aws:iam::1:user/bob"}, {"AWS": "root", "CanonicalUser": "1002"},
-]  # fmt: skip
+    {"AWS": "bob"},
+    {"AWS": "BOB"},
+    {"AWS": ["1002"]},
+    {"AWS": "arn:aws:iam::1002:root"},
+    {"AWS": "arn:aws:iam::1:user/bob"},
+    {"AWS": "root", "CanonicalUser": "1002"},
+]
 
 
 @pytest.mark.parametrize("principal", BOBS_NAMES)

@@ -46,9 +46,15 @@ def payload_of(body: bytes, declared: bytes = BODY) -> Payload:
     parsed = head.parse(bytearray(b"PUT / HTTP/1.0\r\ncontent-length: %d\r\n\r\n" % len(body)))
     headers = {"content-md5": base64.b64encode(hashlib.md5(declared).digest()).decode()}
     request = Request(
-        id="1", method="PUT", path="/", query="", headers=headers, peer="127.0.0.1",
-        body=StreamBody(parsed, None, bytearray(body)), secure=False,
-    )  # fmt: skip
+        id="1",
+        method="PUT",
+        path="/",
+        query="",
+        headers=headers,
+        peer="127.0.0.1",
+        body=StreamBody(parsed, None, bytearray(body)),
+        secure=False,
+    )
     return Payload(request, None)
 
 

@@ -26,10 +26,15 @@ def send(url, fields, body=BODY, name="a.bin", behind=(), boundary=None):
 
 def test_a_presigned_form(s3, served, bucket):
     form = served.client(signature_version="s3v4").generate_presigned_post(
-        bucket, "up/${filename}", {"x-amz-meta-who": "ann", "Content-Type": "image/x"},
-        [{"x-amz-meta-who": "ann"}, ["starts-with", "$Content-Type", "image/"],
-         ["content-length-range", 2, len(BODY)]],
-    )  # fmt: skip
+        bucket,
+        "up/${filename}",
+        {"x-amz-meta-who": "ann", "Content-Type": "image/x"},
+        [
+            {"x-amz-meta-who": "ann"},
+            ["starts-with", "$Content-Type", "image/"],
+            ["content-length-range", 2, len(BODY)],
+        ],
+    )
     url, fields = form["url"], form["fields"]
     assert send(url, fields, name=r"C:\photos\ü b.png", behind=[("more", "x")])[:2] == (204, None)
     response = s3.get_object(Bucket=bucket, Key="up/ü b.png")

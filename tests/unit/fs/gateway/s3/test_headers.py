@@ -69,9 +69,10 @@ def test_headers_in_a_presigned_url_take_effect(served: Served, bucket: str) -> 
     assert s3.get_object_tagging(**target)["TagSet"] == [{"Key": "a", "Value": "b"}]
     assert put_presigned(served, f"{bucket}/%C3%BC", {"X-Amz-Write-Offset-Bytes": "4"}) == 501
     copied = {
-        "x-amz-copy-source": f"{bucket}/%C3%BC", "x-amz-metadata-directive": "REPLACE",
+        "x-amz-copy-source": f"{bucket}/%C3%BC",
+        "x-amz-metadata-directive": "REPLACE",
         "x-amz-meta-a": "1",
-    }  # fmt: skip
+    }
     assert put_presigned(served, f"{bucket}/copy", copied) == 200
     response = s3.get_object(Bucket=bucket, Key="copy")
     assert (response["Body"].read(), response["Metadata"]) == (b"kept", {"a": "1"})

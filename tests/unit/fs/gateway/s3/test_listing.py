@@ -11,9 +11,24 @@ from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
 
 pytestmark = BOTH_LAYOUTS
 KEYS = [
-    "a", "a b", "a+b", "a-b", "a.b", "a/b", "a/c/d", "a0", "b/", "b/x", "b//y", "c", "c/d", "é/1",
-    "é/2", "z/y/x/w", "zz",
-]  # fmt: skip
+    "a",
+    "a b",
+    "a+b",
+    "a-b",
+    "a.b",
+    "a/b",
+    "a/c/d",
+    "a0",
+    "b/",
+    "b/x",
+    "b//y",
+    "c",
+    "c/d",
+    "é/1",
+    "é/2",
+    "z/y/x/w",
+    "zz",
+]
 
 
 @pytest.fixture(scope="module")

@@ -49,11 +49,12 @@ def elements_of(shape: Any) -> dict[str, Any]:
     if shape.type_name == "list":
         return {shape.member.serialization["name"]: shape.member}
     return {
-        inner.serialization.get("name", name):
-            inner.member if inner.serialization.get("flattened") else inner
+        inner.serialization.get("name", name): inner.member
+        if inner.serialization.get("flattened")
+        else inner
         for name, inner in getattr(shape, "members", {}).items()
         if not inner.serialization.get("xmlAttribute")
-    }  # fmt: skip
+    }
 
 
 @pytest.mark.parametrize("name", OPERATIONS)

@@ -26,21 +26,34 @@ UPLOAD = {"Bucket": BUCKET, "Key": "d/big", "UploadId": "a" * 32}
 LONG = "d/" + "y" * 300
 QUOTED = quote(LONG, safe="")
 FILES = {
-    "d/f": "e1", ".s3/versions/=d%2Ff/e2": "e2", ".s3/versions/=d%2Ff/e3null": "",
-    ".s3/keys/=d%2F": "", ".s3/keys/=d%2F%2Fx": "", ".s3/keys/=%2Flead": "",
+    "d/f": "e1",
+    ".s3/versions/=d%2Ff/e2": "e2",
+    ".s3/versions/=d%2Ff/e3null": "",
+    ".s3/keys/=d%2F": "",
+    ".s3/keys/=d%2F%2Fx": "",
+    ".s3/keys/=%2Flead": "",
     f".s3/keys/+{QUOTED[:240]}/={QUOTED[240:]}": "",
-    ".s3/versions/=gone%2Ff/e4": "e4", ".s3/versions/=gone%2Ff/e5": "e5",
+    ".s3/versions/=gone%2Ff/e4": "e4",
+    ".s3/versions/=gone%2Ff/e5": "e5",
     f".s3/uploads/{'a' * 32}/00001": "",
-}  # fmt: skip
+}
 """The S3 version id of each test file, by path.
 
 The bytes of a file are its path; `e4` is a delete marker.
 """
-VERSIONS = sorted([
-    ("/lead", "null", True, False), ("d/", "null", True, False), ("d//x", "null", True, False),
-    ("d/f", "e1", True, False), ("d/f", "e2", False, False), ("d/f", "null", False, False),
-    (LONG, "null", True, False), ("gone/f", "e4", True, True), ("gone/f", "e5", False, False),
-])  # fmt: skip
+VERSIONS = sorted(
+    [
+        ("/lead", "null", True, False),
+        ("d/", "null", True, False),
+        ("d//x", "null", True, False),
+        ("d/f", "e1", True, False),
+        ("d/f", "e2", False, False),
+        ("d/f", "null", False, False),
+        (LONG, "null", True, False),
+        ("gone/f", "e4", True, True),
+        ("gone/f", "e5", False, False),
+    ]
+)
 
 
 @pytest.fixture

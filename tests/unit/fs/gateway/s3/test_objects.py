@@ -32,8 +32,10 @@ def test_an_object_round_trips_and_is_a_file(s3, served, bucket, size):
     got = s3.get_object(Bucket=bucket, Key="a/b/c.txt", ChecksumMode="ENABLED")
     assert got["Body"].read() == body
     assert (got["ETag"], got["ContentType"], got["Metadata"]) == (
-        put["ETag"], "text/x", {"colour": "blue"}
-    )  # fmt: skip
+        put["ETag"],
+        "text/x",
+        {"colour": "blue"},
+    )
     assert got["ChecksumCRC32"] == put["ChecksumCRC32"]
     assert served.do(served.files.read_file, f"/{bucket}/a/b/c.txt") == body
 
@@ -52,9 +54,26 @@ def test_a_file_changed_through_a_mount_changes_its_etag(s3, served, bucket):
 
 
 STRANGE = [
-    "a b", "a+b", "a%2Fb", "a%b", "ü/ñ/日本", "🦊🦊", "quote\"'<&>", "a//b", "/a", "a/", "a/./b",
-    "../a", ".", "x" * 300, "long/" + "y" * 1019, "\u0001", ".s3/uploads", "tab\there", "a\\b",
-]  # fmt: skip
+    "a b",
+    "a+b",
+    "a%2Fb",
+    "a%b",
+    "ü/ñ/日本",
+    "🦊🦊",
+    "quote\"'<&>",
+    "a//b",
+    "/a",
+    "a/",
+    "a/./b",
+    "../a",
+    ".",
+    "x" * 300,
+    "long/" + "y" * 1019,
+    "\u0001",
+    ".s3/uploads",
+    "tab\there",
+    "a\\b",
+]
 
 
 def test_strange_keys(s3, bucket):
@@ -202,9 +221,10 @@ def test_conditional_delete(s3, bucket):
     new = s3.put_object(**target, Body=b"newer")["ETag"]
     changed = s3.head_object(**target)["LastModified"]
     for wrong in (
-        {"IfMatch": old}, {"IfMatchSize": 3},
+        {"IfMatch": old},
+        {"IfMatchSize": 3},
         {"IfMatchLastModifiedTime": changed - timedelta(hours=1)},
-    ):  # fmt: skip
+    ):
         assert code_of(s3.delete_object, **target, **wrong) == "PreconditionFailed", wrong
     result = s3.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "a", "ETag": old}]})
     assert [error["Code"] for error in result["Errors"]] == ["PreconditionFailed"]

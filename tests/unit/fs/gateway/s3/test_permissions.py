@@ -104,9 +104,12 @@ def test_a_sticky_bucket_protects_versions_and_uploads(s3, served, bucket, ann, 
     before_bob = versions_of(s3, bucket)
     set_versioning(s3, bucket, "Suspended")
     for request, where in (
-        (bob.put_object, target), (bob.delete_object, target), (bob.delete_object, null),
-        (bob.abort_multipart_upload, upload), (bob.upload_part, {**upload, "PartNumber": 1}),
-    ):  # fmt: skip
+        (bob.put_object, target),
+        (bob.delete_object, target),
+        (bob.delete_object, null),
+        (bob.abort_multipart_upload, upload),
+        (bob.upload_part, {**upload, "PartNumber": 1}),
+    ):
         assert code_of(request, **where) == DENIED, where
     assert versions_of(s3, bucket) == before_bob
     set_versioning(s3, bucket)

@@ -87,9 +87,13 @@ def test_a_policy_can_protect_versions(served: Served, bucket: str) -> None:
 def test_a_malformed_policy_is_refused(s3, bucket, policy):
     assert code_of(s3.put_bucket_policy, Bucket=bucket, Policy=policy) == "MalformedPolicy"
     for condition in (
-        5, {"Bool": 5}, {"StringSounds": {"aws:Referer": "a"}}, {"Bool": {"aws:Moon": True}},
-        {"IpAddress": {"aws:SourceIp": "home"}}, {"Bool": {"aws:SecureTransport": None}},
-    ):  # fmt: skip
+        5,
+        {"Bool": 5},
+        {"StringSounds": {"aws:Referer": "a"}},
+        {"Bool": {"aws:Moon": True}},
+        {"IpAddress": {"aws:SourceIp": "home"}},
+        {"Bool": {"aws:SecureTransport": None}},
+    ):
         rule = statement(bucket, "Allow", "*", "s3:GetObject") | {"Condition": condition}
         policy = json.dumps({"Statement": rule})
         assert code_of(s3.put_bucket_policy, Bucket=bucket, Policy=policy) == "MalformedPolicy"

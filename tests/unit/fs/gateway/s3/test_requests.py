@@ -82,15 +82,19 @@ def test_user_metadata_in_a_presigned_url(s3, served, bucket):
 
 
 def test_anonymous_aws_chunked_bodies_are_decoded(s3, served, bucket):
-    allowed = {"Effect": "Allow", "Principal": "*", "Action": "s3:*", "Resource": [
-        f"arn:aws:s3:::{bucket}", f"arn:aws:s3:::{bucket}/*"
-    ]}  # fmt: skip
+    allowed = {
+        "Effect": "Allow",
+        "Principal": "*",
+        "Action": "s3:*",
+        "Resource": [f"arn:aws:s3:::{bucket}", f"arn:aws:s3:::{bucket}/*"],
+    }
     s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Statement": [allowed]}))
     served.do(make_world_writable, served.files, bucket)
     headers = {
-        "Content-Encoding": "gzip, aws-chunked", "x-amz-decoded-content-length": "5",
+        "Content-Encoding": "gzip, aws-chunked",
+        "x-amz-decoded-content-length": "5",
         "x-amz-trailer": "x-amz-checksum-crc32",
-    }  # fmt: skip
+    }
     body = b"5\r\nhello\r\n0\r\nx-amz-checksum-crc32:NhCmhg==\r\n\r\n"
     assert http_request(f"{served.url}/{bucket}/k", "PUT", body, headers)[0] == 200
     result = s3.get_object(Bucket=bucket, Key="k")

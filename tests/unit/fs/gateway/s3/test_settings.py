@@ -13,8 +13,9 @@ def test_tags(s3, bucket):
     target = {"Bucket": bucket, "Key": "a"}
     etag = s3.put_object(**target, Body=b"x", Tagging="one=1&two=%20")["ETag"]
     assert {t["Key"]: t["Value"] for t in s3.get_object_tagging(**target)["TagSet"]} == {
-        "one": "1", "two": " "
-    }  # fmt: skip
+        "one": "1",
+        "two": " ",
+    }
     assert s3.get_object(**target)["TagCount"] == 2
     tags = [{"Key": "ü", "Value": ""}]
     s3.put_object_tagging(**target, Tagging={"TagSet": tags})
@@ -40,9 +41,11 @@ def test_attributes(s3, bucket):
 
 def test_cors(s3, served, bucket):
     rule = {
-        "AllowedOrigins": ["https://*.example"], "AllowedMethods": ["GET", "PUT"],
-        "AllowedHeaders": ["x-*"], "MaxAgeSeconds": 60,
-    }  # fmt: skip
+        "AllowedOrigins": ["https://*.example"],
+        "AllowedMethods": ["GET", "PUT"],
+        "AllowedHeaders": ["x-*"],
+        "MaxAgeSeconds": 60,
+    }
     s3.put_bucket_cors(Bucket=bucket, CORSConfiguration={"CORSRules": [rule]})
     assert s3.get_bucket_cors(Bucket=bucket)["CORSRules"] == [rule]
     page = {"Origin": "https://a.example", "Access-Control-Request-Method": "PUT"}
@@ -79,9 +82,11 @@ def sweep(served, since_ns: int, days: int) -> None:
 @BOTH_LAYOUTS
 def test_lifecycle_rules_expire_matching_objects(s3, served, bucket):
     rule = {
-        "ID": "old logs", "Status": "Enabled", "Expiration": {"Days": 3},
+        "ID": "old logs",
+        "Status": "Enabled",
+        "Expiration": {"Days": 3},
         "Filter": {"And": {"Prefix": "logs/", "Tags": [{"Key": "a", "Value": "b"}]}},
-    }  # fmt: skip
+    }
     target = {"Bucket": bucket}
     s3.put_bucket_lifecycle_configuration(**target, LifecycleConfiguration={"Rules": [rule]})
     assert s3.get_bucket_lifecycle_configuration(**target)["Rules"] == [rule]
@@ -105,10 +110,11 @@ def test_lifecycle_rules_round_trip(s3, bucket):
         {"ID": "all", "Filter": {"Prefix": ""}, "Expiration": {"ExpiredObjectDeleteMarker": True}},
         {"ID": "tag", "Filter": {"Tag": {"Key": "k", "Value": "v"}}, "Expiration": {"Days": 2}},
         {
-            "ID": "versions", "Filter": {"ObjectSizeGreaterThan": 9},
+            "ID": "versions",
+            "Filter": {"ObjectSizeGreaterThan": 9},
             "NoncurrentVersionExpiration": {"NoncurrentDays": 3, "NewerNoncurrentVersions": 2},
         },
-    ]  # fmt: skip
+    ]
     rules = [{**rule, "Status": "Enabled"} for rule in rules]
     put = partial(s3.put_bucket_lifecycle_configuration, Bucket=bucket)
     put(LifecycleConfiguration={"Rules": rules})
@@ -147,8 +153,9 @@ def test_lifecycle_rules_expire_noncurrent_versions(s3, served, bucket):
 
     days = {"NoncurrentDays": 1, "NewerNoncurrentVersions": 2}
     assert sweep(NoncurrentVersionExpiration=days) == (
-        ["gone"] * 2 + ["kept"] * 3 + ["other"] * 4, ["gone"]
-    )  # fmt: skip
+        ["gone"] * 2 + ["kept"] * 3 + ["other"] * 4,
+        ["gone"],
+    )
     assert keys_of(s3, bucket) == ["kept", "other"]
     days = {"NoncurrentDays": 1}
     assert sweep(NoncurrentVersionExpiration=days) == (["kept", *["other"] * 4], ["gone"])
@@ -165,13 +172,23 @@ def test_acls_that_change_nothing_are_accepted(s3, bucket):
         put(Bucket=bucket, ACL="private", **where)
         put(Bucket=bucket, AccessControlPolicy=policy, **where)
         for other in (
-            {"ACL": "public-read"}, {"GrantRead": 'id="ann"'},
-            {"AccessControlPolicy": {
-                **policy, "Grants": [{"Permission": "READ", "Grantee": {
-                    "Type": "Group", "URI": "http://acs.amazonaws.com/groups/global/AllUsers",
-                }}],
-            }},
-        ):  # fmt: skip
+            {"ACL": "public-read"},
+            {"GrantRead": 'id="ann"'},
+            {
+                "AccessControlPolicy": {
+                    **policy,
+                    "Grants": [
+                        {
+                            "Permission": "READ",
+                            "Grantee": {
+                                "Type": "Group",
+                                "URI": "http://acs.amazonaws.com/groups/global/AllUsers",
+                            },
+                        }
+                    ],
+                }
+            },
+        ):
             code = code_of(put, Bucket=bucket, **where, **other)
             assert code == "AccessControlListNotSupported"
     assert code_of(s3.put_object_acl, Bucket=bucket, Key="b", ACL="private") == "NoSuchKey"
@@ -217,8 +234,10 @@ def test_every_response_reports_the_same_owner(s3, bucket) -> None:
     s3.put_object(**target)
     upload = s3.create_multipart_upload(**target)["UploadId"]
     answers = [
-        s3.list_buckets(), s3.get_object_acl(**target), s3.list_parts(**target, UploadId=upload),
+        s3.list_buckets(),
+        s3.get_object_acl(**target),
+        s3.list_parts(**target, UploadId=upload),
         *s3.list_objects(Bucket=bucket)["Contents"],
         *s3.list_object_versions(Bucket=bucket)["Versions"],
-    ]  # fmt: skip
+    ]
     assert [answer["Owner"] for answer in answers] == [{"ID": "0", "DisplayName": "root"}] * 5

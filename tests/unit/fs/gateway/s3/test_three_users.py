@@ -126,15 +126,17 @@ class History:
         choice, directory = self.rng.choice, self.rng.choice(DIRECTORIES)
         path = key if key.endswith("f") else "f"
         with suppress(FsError):
-            choice([
-                lambda: mount.mkdir(directory, choice(DIRECTORY_MODES)),
-                lambda: self.root.chmod(directory, choice(DIRECTORY_MODES)),
-                lambda: self.root.chmod(directory, choice(DIRECTORY_MODES)),
-                lambda: self.root.chmod(path, choice(FILE_MODES)),
-                lambda: mount.write(path, b"mount", choice(FILE_MODES)),
-                lambda: mount.rename(directory, choice(DIRECTORIES)),
-                lambda: mount.remove(choice([directory, path])),
-            ])()  # fmt: skip
+            choice(
+                [
+                    lambda: mount.mkdir(directory, choice(DIRECTORY_MODES)),
+                    lambda: self.root.chmod(directory, choice(DIRECTORY_MODES)),
+                    lambda: self.root.chmod(directory, choice(DIRECTORY_MODES)),
+                    lambda: self.root.chmod(path, choice(FILE_MODES)),
+                    lambda: mount.write(path, b"mount", choice(FILE_MODES)),
+                    lambda: mount.rename(directory, choice(DIRECTORIES)),
+                    lambda: mount.remove(choice([directory, path])),
+                ]
+            )()
 
     def put(self, s3, mount: Mount, _user: Key, key: str) -> None:
         allowed = self.may_replace(mount, key)

@@ -76,8 +76,10 @@ def test_parts_become_one_object(s3, served, bucket):
     got = s3.get_object(Bucket=bucket, Key="d/whole")
     assert got["Body"].read() == b"".join(BODIES)
     assert (got["ETag"], got["Metadata"], got["ContentType"]) == (
-        done["ETag"], {"m": "1"}, "text/x"
-    )  # fmt: skip
+        done["ETag"],
+        {"m": "1"},
+        "text/x",
+    )
     second = s3.get_object(Bucket=bucket, Key="d/whole", PartNumber=2)
     assert (second["PartsCount"], second["Body"].read()) == (3, BODIES[1])
     assert complete(s3, upload, parts)["ETag"] == done["ETag"]  # a retry after a lost response
@@ -110,10 +112,17 @@ def test_checksums_of_parts_are_joined(s3, bucket):
     upload = begin(s3, bucket, ChecksumAlgorithm="CRC32", ChecksumType="FULL_OBJECT")
     parts = send(s3, upload, ChecksumAlgorithm="CRC32")
     whole = base64.b64encode(zlib.crc32(b"".join(BODIES)).to_bytes(4, "big")).decode()
-    assert code_of(
-        complete, s3=s3, upload=upload, parts=parts, ChecksumCRC32="AAAAAA==",
-        ChecksumType="FULL_OBJECT",
-    ) == "BadDigest"  # fmt: skip
+    assert (
+        code_of(
+            complete,
+            s3=s3,
+            upload=upload,
+            parts=parts,
+            ChecksumCRC32="AAAAAA==",
+            ChecksumType="FULL_OBJECT",
+        )
+        == "BadDigest"
+    )
     done = complete(s3, upload, parts, ChecksumCRC32=whole, ChecksumType="FULL_OBJECT")
     assert done["ChecksumCRC32"] == whole
 

@@ -33,8 +33,19 @@ MARK = "site-a-2"
 SNAPSHOTS = snapshot_names(MARK, "site-b")
 NAMES = (b"x", b"y", b"z")
 DIRECTORY = stat.S_IFDIR
-CHANGES = ("create", "mkdir", "write", "release", "rename", "link", "unlink", "rmdir", "setattr",
-           "setxattr", "removexattr")  # fmt: skip
+CHANGES = (
+    "create",
+    "mkdir",
+    "write",
+    "release",
+    "rename",
+    "link",
+    "unlink",
+    "rmdir",
+    "setattr",
+    "setxattr",
+    "removexattr",
+)
 
 Edits = dict[str, str | None]
 """Changes to a test directory tree: new contents by path, or None to remove the file."""
@@ -63,9 +74,14 @@ class Sites:
 
     def merging(self, here: Files) -> Merging:
         return Merging(
-            there=self.a, here=here, slot=SLOT, mark=MARK, note=lambda _text: None, pace=pace,
+            there=self.a,
+            here=here,
+            slot=SLOT,
+            mark=MARK,
+            note=lambda _text: None,
+            pace=pace,
             took=lambda _count: None,
-        )  # fmt: skip
+        )
 
     async def merge(self, options: Options | None = None, here: Any = None) -> dict[bytes, Entry]:
         """Run a failback merge of the former primary site's changes; return the conflicts."""
@@ -82,11 +98,14 @@ class Sites:
         kept = next(item for item in self.right.snapshots if item.name == SNAPSHOTS.old_primary)
         common = Tree.of_snapshot(self.b, SLOT)
         done = await resolving.apply(
-            aside, [item for item in await aside.entries() if is_within(item.path, {path})],
-            [path] if whole else [], Installer(Tree(self.b), await aside.directory(b"work")),
-            base=Tree.of_snapshot(self.b, await self.take("before", 1)), pace=pace,
+            aside,
+            [item for item in await aside.entries() if is_within(item.path, {path})],
+            [path] if whole else [],
+            Installer(Tree(self.b), await aside.directory(b"work")),
+            base=Tree.of_snapshot(self.b, await self.take("before", 1)),
+            pace=pace,
             source=KeptTree(self.b, snapshot_ino(kept.epoch, kept.scope), common, SNAPSHOTS.common),
-        )  # fmt: skip
+        )
         await aside.close(done)
         return {item.path for item in done}
 
@@ -147,8 +166,9 @@ async def contents(files: Files, top: str = "") -> Edits:
 
 async def apart(left: World, right: World) -> None:
     """Copy one site's tree to another, and promote the second with a snapshot of that tree."""
-    state = {key: value for key, value in left.shared.state.scan(b"\0", b"\xff")
-             if key[0] not in b"saWw"}  # fmt: skip
+    state = {
+        key: value for key, value in left.shared.state.scan(b"\0", b"\xff") if key[0] not in b"saWw"
+    }
     for key, _ in list(right.shared.state.scan(b"\0", b"\xff")):
         right.shared.state.delete(key)
     for key, value in state.items():
@@ -183,8 +203,16 @@ class RandomWorkload:
 
     async def act(self) -> None:
         """Perform one random file operation at a test site, ignoring file system errors."""
-        acts = (self.write, self.write, self.replace, self.move, self.link, self.remove, self.mark,
-                self.fill)  # fmt: skip
+        acts = (
+            self.write,
+            self.write,
+            self.replace,
+            self.move,
+            self.link,
+            self.remove,
+            self.mark,
+            self.fill,
+        )
         with suppress(FsError):
             await self.chance.choice(acts)(*await self._some())
 
@@ -252,8 +280,10 @@ class RandomWorkload:
         tree: dict[bytes, Any] = {}
         for entry in await self.entries(parent):
             below, attr = path + b"/" + entry.name, await self.files.getattr(entry.ino)
-            marks = [await self.files.getxattr(entry.ino, n)
-                     for n in await self.files.listxattr(entry.ino)]  # fmt: skip
+            marks = [
+                await self.files.getxattr(entry.ino, n)
+                for n in await self.files.listxattr(entry.ino)
+            ]
             metadata = attr.mode, marks
             if entry.kind == DIRECTORY:
                 tree[below] = metadata

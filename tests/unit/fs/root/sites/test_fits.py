@@ -32,9 +32,17 @@ def fits(*, shards: int = 8, level: int = 2, sealed: int = GIB, moment: int = 0)
     primary = SimpleNamespace(name="site-a", level=level, shard_count=shards)
     link = SimpleNamespace(map=primary, call=call)
     follower = Follower(
-        replica=replica, capacity=lambda: 10 * GIB, shards=None, all_shards=None, vault=None,
-        connect=None, data=None, worker=None, invite=None, site_state=None,
-    )  # type: ignore[arg-type]  # fmt: skip
+        replica=replica,
+        capacity=lambda: 10 * GIB,
+        shards=None,
+        all_shards=None,
+        vault=None,
+        connect=None,
+        data=None,
+        worker=None,
+        invite=None,
+        site_state=None,
+    )  # type: ignore[arg-type]
     trio.run(follower._fits, link, SimpleNamespace(moment=moment))
 
 

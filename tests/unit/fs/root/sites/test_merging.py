@@ -56,34 +56,44 @@ def after(tree: Edits, *edits: Edits) -> Edits:
 
 MIXING: dict[str, tuple[Edits, Edits, Edits]] = {
     "a write-ahead log in the root directory": (
-        files("/app.db", "/app.db-wal"), {"/app.db-wal": "a"},
+        files("/app.db", "/app.db-wal"),
+        {"/app.db-wal": "a"},
         {"/app.db": "b", "/app.db-wal": None},
     ),
     "a hot journal": (files("/db"), {"/db-journal": "a"}, {"/db": "b"}),
     "a git work tree": (
-        files("/r/.git/index", "/r/src/x", "/r/doc/y"), {"/r/src/x": "a"}, {"/r/doc/y": "b"},
+        files("/r/.git/index", "/r/src/x", "/r/doc/y"),
+        {"/r/src/x": "a"},
+        {"/r/doc/y": "b"},
     ),
     "a bare repository that was repacked": (
         files("/r/HEAD", "/r/objects/aa/1", "/r/refs/heads/main"),
-        {"/r/objects/aa/1": None, "/r/objects/pack/p": "a"}, {"/r/refs/heads/topic": "b"},
+        {"/r/objects/aa/1": None, "/r/objects/pack/p": "a"},
+        {"/r/refs/heads/topic": "b"},
     ),
     "PostgreSQL in the root directory": (
-        files("/PG_VERSION", "/base/1/2", "/pg_xact/0"), {"/base/1/2": "a"}, {"/pg_xact/0": "b"},
+        files("/PG_VERSION", "/base/1/2", "/pg_xact/0"),
+        {"/base/1/2": "a"},
+        {"/pg_xact/0": "b"},
     ),
     "a Delta table": (
-        files("/t/_delta_log/0.json", "/t/day=1/p"), {"/t/day=1/p": None},
+        files("/t/_delta_log/0.json", "/t/day=1/p"),
+        {"/t/day=1/p": None},
         {"/t/_delta_log/1.json": "b"},
     ),
     "an unknown program": (
-        files("/x/y/data/1", "/x/y/index/1"), {"/x/y/data/2": "a"}, {"/x/y/index/1": "b"},
+        files("/x/y/data/1", "/x/y/index/1"),
+        {"/x/y/data/2": "a"},
+        {"/x/y/index/1": "b"},
     ),
     "an unknown program in the root directory": (
         files("/catalog", "/first"),
-        {"/catalog": "a", "/first": None, "/000002.log": "a"}, {"/catalog": "b"},
+        {"/catalog": "a", "/first": None, "/000002.log": "a"},
+        {"/catalog": "b"},
     ),
     "a program that both sites began": ({}, {"/new/one": "a"}, {"/new/two": "b"}),
     "a file that one site removed": (files("/f"), {"/f": "a"}, {"/f": None}),
-}  # fmt: skip
+}
 """Failback merge test cases: (initial files, former primary's changes, new primary's changes)."""
 
 
@@ -222,8 +232,10 @@ def test_a_database_is_applied_together_with_its_log_and_nothing_else() -> None:
         await holder.setlk(ino, 7, 0, 0, 2, 1, wait=False)
         await sites.apply(b"/d/app.db-wal")
         assert await contents(sites.b) == {
-            "/d/app.db": "common", "/d/app.db-wal": "a", "/d/other": "b"
-        }  # fmt: skip
+            "/d/app.db": "common",
+            "/d/app.db-wal": "a",
+            "/d/other": "b",
+        }
 
     with_sites(scenario)
 

@@ -82,22 +82,39 @@ class Site:
         self.other: Site
         site_state = SiteState(replica=self, shards=self, snapshots=self)  # type: ignore[arg-type]
         self.source = Source(
-            replica=self, shards=self, snapshots=self, enrol=None, can_call=lambda _: True,
-            connect=self.connect, site_state=site_state,
-        )  # type: ignore[arg-type]  # fmt: skip
+            replica=self,
+            shards=self,
+            snapshots=self,
+            enrol=None,
+            can_call=lambda _: True,
+            connect=self.connect,
+            site_state=site_state,
+        )  # type: ignore[arg-type]
         self.follower = Copier(self, site_state)
         self.kept: list[Any] = []
         conflicts = SimpleNamespace(keep=self.keep, known=lambda: self.kept)
         self.failover = Failover(
-            replica=self, follower=self.follower, connect=self.connect, site_state=site_state,
-            forget=None, administer=None, conflicts=conflicts,
+            replica=self,
+            follower=self.follower,
+            connect=self.connect,
+            site_state=site_state,
+            forget=None,
+            administer=None,
+            conflicts=conflicts,
             remember_settings=self.remember_settings,
-        )  # type: ignore[arg-type]  # fmt: skip
+        )  # type: ignore[arg-type]
         self.jobs = StartedJobs()
         self.failback = Failback(
-            replica=self, connect=self.connect, snapshots=self, jobs=self.jobs, client=None,
-            site_state=site_state, conflicts=conflicts, settings=None, take_keys=None,
-        )  # type: ignore[arg-type]  # fmt: skip
+            replica=self,
+            connect=self.connect,
+            snapshots=self,
+            jobs=self.jobs,
+            client=None,
+            site_state=site_state,
+            conflicts=conflicts,
+            settings=None,
+            take_keys=None,
+        )  # type: ignore[arg-type]
         self.jobs.kind = self.failback.kind
         self.site_state = site_state
 
@@ -186,9 +203,17 @@ class Copier(Follower):
     def __init__(self, site: Site, site_state: SiteState) -> None:
         worker = SimpleNamespace(state="", progress="", last_error="")
         super().__init__(
-            replica=site, shards=None, all_shards=None, vault=None, connect=None, data=None,
-            worker=worker, invite=None, site_state=site_state, capacity=lambda: None,
-        )  # type: ignore[arg-type]  # fmt: skip
+            replica=site,
+            shards=None,
+            all_shards=None,
+            vault=None,
+            connect=None,
+            data=None,
+            worker=worker,
+            invite=None,
+            site_state=site_state,
+            capacity=lambda: None,
+        )  # type: ignore[arg-type]
         self._site = site
         self._staged: dict[int, list[str]] = {}
 
@@ -208,9 +233,13 @@ class Copier(Follower):
         if record.showing:
             self._site.data = list(self._staged[record.showing])
             shown = SiteRecord(
-                role=record.role, peer=record.peer, term=record.term, moment=record.showing,
-                moment_ms=record.moment_ms, handed=record.handed,
-            )  # fmt: skip
+                role=record.role,
+                peer=record.peer,
+                term=record.term,
+                moment=record.showing,
+                moment_ms=record.moment_ms,
+                handed=record.handed,
+            )
             return await self._site_state.change(record, shown)
         return record
 

@@ -58,15 +58,20 @@ class Site:
         self.paused_at: tuple[str, ...] = ()
         self.follower = Follower(
             replica=SimpleNamespace(
-                cluster=lambda: SimpleNamespace(shard_count=2), state=self.state,
+                cluster=lambda: SimpleNamespace(shard_count=2),
+                state=self.state,
                 require=lambda: SimpleNamespace(level=5),
             ),
-            shards=self, all_shards=None, vault=None, connect=None,
+            shards=self,
+            all_shards=None,
+            vault=None,
+            connect=None,
             data=SimpleNamespace(uploader=None, ready=self.ready),
-            worker=SimpleNamespace(last_error=""), invite=None,
+            worker=SimpleNamespace(last_error=""),
+            invite=None,
             site_state=SimpleNamespace(observed=Observed(), replication=lambda: self),
             capacity=lambda: None,
-        )  # type: ignore[arg-type]  # fmt: skip
+        )  # type: ignore[arg-type]
 
     async def ready(self) -> None:
         await trio.lowlevel.checkpoint()
