@@ -42,6 +42,7 @@ TABLE = {
     3: "journals: a small fsync takes one round trip",
     4: "file attributes (chattr), and the other features that docs/upgrade.md lists for this level",
     5: "growth: more placement groups, shards and metadata processes; trash and listing indexes",
+    6: "recovery holds, locks that outlive a stall, and the other features in docs/upgrade.md",
 }
 SITES = 2
 """The cluster feature level that introduced replication to a secondary site."""

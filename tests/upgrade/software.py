@@ -19,7 +19,7 @@ from tests.system.warm import Warm
 
 OLDEST = "b74563b"
 """The oldest commit whose clusters every later version must be able to upgrade."""
-PREVIOUS = "9c31c3a4"
+PREVIOUS = "ad30bd1f"
 """The last commit at the previous feature level, beside whose nodes this version must run."""
 ROOT = Path(__file__).parents[2]
 
