@@ -15,6 +15,7 @@ import trio
 
 from cfs.cli.calls import actor
 from cfs.core.api import admin
+from cfs.core.api.methods import ROOT_ADMIN
 from cfs.core.errors import CfsError, DeadlineExceeded, Refused, Retryable
 from cfs.fs.node import logs
 from cfs.fs.node.configuration import LogSection
@@ -68,7 +69,7 @@ async def _call_until_accepted(
         failure: CfsError
         try:
             reply = await process.leader.call(
-                "root.admin", admin.pack(command, actor()), timeout_s=CALL_TIMEOUT_S
+                ROOT_ADMIN, admin.pack(command, actor()), timeout_s=CALL_TIMEOUT_S
             )
         except (Refused, Retryable) as error:
             failure = error

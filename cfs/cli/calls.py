@@ -13,6 +13,7 @@ import msgspec
 import typer
 
 from cfs.core.api.audit import Actor
+from cfs.core.api.methods import ROOT_ADMIN, Method, ReplyT, RequestT
 from cfs.core.errors import Malformed, Refused
 
 if TYPE_CHECKING:
@@ -31,8 +32,12 @@ def stored_path(path: str) -> str:
 
 
 def call_root(
-    directory: Path, method: str, request: Any, *, timeout_s: float = CALL_TIMEOUT_S
-) -> Any:
+    directory: Path,
+    method: Method[RequestT, ReplyT],
+    request: RequestT,
+    *,
+    timeout_s: float = CALL_TIMEOUT_S,
+) -> ReplyT:
     """Send one RPC to the root Raft group's leader and return the reply. Raises CfsError."""
     try:
         msgspec.msgpack.encode(request)
@@ -46,7 +51,7 @@ def call_root(
     from cfs.fs.node.process import Process  # noqa: PLC0415
     from cfs.net.tasks import open_tasks  # noqa: PLC0415
 
-    async def run() -> Any:
+    async def run() -> ReplyT:
         process = Process(directory)
         async with open_tasks() as nursery:
             await nursery.start(process.pool.run)
@@ -83,7 +88,7 @@ def call_admin(
     """Send an admin command to the root Raft group's leader and return the typed reply."""
     from cfs.core.api import admin  # noqa: PLC0415 - slow, and `cfs status` does not need it
 
-    reply = call_root(directory, "root.admin", admin.pack(command, actor()), timeout_s=timeout_s)
+    reply = call_root(directory, ROOT_ADMIN, admin.pack(command, actor()), timeout_s=timeout_s)
     return admin.unpack(command, reply)
 
 

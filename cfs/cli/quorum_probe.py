@@ -7,10 +7,9 @@ probed. If no majority is reachable, the call fails with the names of the unreac
 
 from __future__ import annotations
 
-from typing import Any
-
 import trio
 
+from cfs.core.api.methods import ROOT_MAP, Method, ReplyT, RequestT
 from cfs.core.api.root import GetMap
 from cfs.core.errors import CfsError, DeadlineExceeded, Unavailable
 from cfs.core.ids import ROOT_GROUP
@@ -23,7 +22,9 @@ PAUSE_S = 1.0
 NAMES_MAX = 3
 
 
-async def call_leader(process: Process, method: str, request: Any, *, timeout_s: float) -> Any:
+async def call_leader(
+    process: Process, method: Method[RequestT, ReplyT], request: RequestT, *, timeout_s: float
+) -> ReplyT:
     """Send an RPC to the root Raft group's leader and return the reply.
 
     The process's connection pool must be running.
@@ -55,7 +56,7 @@ async def _probe_voters(process: Process, voters: tuple[int, ...]) -> dict[int, 
     async def call(node: int) -> None:
         request = GetMap(have_epoch=process.view.epoch)
         try:
-            await process.pool.call(node, "root.map", request, timeout_s=PROBE_S)
+            await process.pool.call(node, ROOT_MAP, request, timeout_s=PROBE_S)
         except (Unavailable, DeadlineExceeded) as error:
             offline[node] = error
         except CfsError:  # an error reply shows that the node is reachable

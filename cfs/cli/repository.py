@@ -12,6 +12,7 @@ from cfs.cli.backup_store import check_directory, read_account, report_proxy
 from cfs.cli.calls import stored_path
 from cfs.cli.output.meter import Meter
 from cfs.core.api import backup as api
+from cfs.core.api.methods import ROOT_BACKUP_KEYS, ROOT_BACKUP_REPORT
 from cfs.fs.backup.directory import LocalObjects
 from cfs.fs.backup.manifest import Keyring, derive_key
 from cfs.fs.backup.store import Objects, Store
@@ -104,11 +105,11 @@ class Keys:
             return {fingerprint(self._master_key): derive_key(self._master_key)}
         assert self._directory is not None
         async with open_admin(self._directory) as process:
-            reply = await cluster_of(process).call_root("root.backup_keys", api.GetBackupKeys())
+            reply = await cluster_of(process).call_root(ROOT_BACKUP_KEYS, api.GetBackupKeys())
         return dict(reply.manifest_keys)
 
     async def report(self, outcome: api.ReportBackup) -> None:
         """Report an outcome to the cluster, unless the command works without a cluster."""
         if self._directory is not None:
             async with open_admin(self._directory) as process:
-                await cluster_of(process).call_root("root.backup_report", outcome)
+                await cluster_of(process).call_root(ROOT_BACKUP_REPORT, outcome)

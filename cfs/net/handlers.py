@@ -39,7 +39,7 @@ Handler = Callable[[Context, Any, Any], Answer | Awaitable[Answer]]
 class Served(msgspec.Struct, frozen=True, kw_only=True):
     """An RPC method with its permitted callers and its local handler."""
 
-    method: Method
+    method: Method[Any, Any]
     name: str
     callers: frozenset[str]
     handler: Handler | None

@@ -12,7 +12,7 @@ from typing import Any
 
 import trio
 
-from cfs.core.api.methods import BY_NAME
+from cfs.core.api.methods import BY_NAME, Method, ReplyT, RequestT
 from cfs.core.errors import (
     DeadlineExceeded,
     Locked,
@@ -31,7 +31,7 @@ PAUSE_MAX_S = 0.25
 An election takes about a second.
 """
 
-Call = Callable[[int, str, Any, float], Awaitable[Any]]
+Call = Callable[[int, Method[Any, Any], Any, float], Awaitable[Any]]
 """An RPC function: takes node id, method, request and timeout, and returns the reply."""
 
 
@@ -68,12 +68,12 @@ class Leaders:
     async def call(
         self,
         group: int,
-        method: str,
-        request: Any,
+        method: Method[RequestT, ReplyT],
+        request: RequestT,
         *,
         deadline: float,
         attempt_s: float | None = None,
-    ) -> Any:
+    ) -> ReplyT:
         """Call the leader of a Raft group until it answers or `deadline` (trio time) passes.
 
         Raises DeadlineExceeded past that (the outcome is unknown; see its `is_turned_away` and
@@ -90,7 +90,7 @@ class Leaders:
                 node = self.known.get(group) or await self._candidate(group)
             if node is not None:
                 try:
-                    reply = await self._call(node, method, request, min(left_s, limit_s))
+                    reply: ReplyT = await self._call(node, method, request, min(left_s, limit_s))
                 except SessionUnknown:
                     self.known[group] = node
                     raise

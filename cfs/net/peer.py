@@ -18,7 +18,7 @@ import msgspec
 import trio
 
 from cfs.core import levels
-from cfs.core.api.methods import BY_NAME, BY_NUMBER
+from cfs.core.api.methods import BY_NAME, BY_NUMBER, Method, ReplyT, RequestT
 from cfs.core.errors import (
     CfsError,
     DeadlineExceeded,
@@ -122,8 +122,13 @@ class Peer:
         return len(self._calls)
 
     async def call(
-        self, method: str, request: Any, payload: Buffer = b"", *, timeout_s: float
-    ) -> tuple[Any, Received]:
+        self,
+        method: Method[RequestT, ReplyT],
+        request: RequestT,
+        payload: Buffer = b"",
+        *,
+        timeout_s: float,
+    ) -> tuple[ReplyT, Received]:
         """Call a method on the peer and return `(reply, payload)`.
 
         Raises what the handler raised, Unavailable on a lost connection (the request may have
@@ -145,7 +150,12 @@ class Peer:
         return answer
 
     def start_call(
-        self, method: str, request: Any, payload: Buffer, on_reply: ReplyCallback, deadline: float
+        self,
+        method: Method[RequestT, Any],
+        request: RequestT,
+        payload: Buffer,
+        on_reply: ReplyCallback,
+        deadline: float,
     ) -> int:
         """Send a request and return its id; `on_reply` receives the outcome unless this raises.
 
@@ -181,7 +191,7 @@ class Peer:
         calls.begin(request_id, Call(on_reply, row.number, deadline, len(payload)), now)
         return request_id
 
-    def post(self, method: str, request: Any, payload: Buffer = b"") -> None:
+    def post(self, method: Method[RequestT, Any], request: RequestT, payload: Buffer = b"") -> None:
         """Send the peer an RPC message that gets no reply, without waiting.
 
         Raises Unavailable when the queue is full or closed.

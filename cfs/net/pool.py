@@ -18,6 +18,7 @@ import outcome
 import trio
 
 from cfs.core import levels
+from cfs.core.api.methods import Method, ReplyT, RequestT
 from cfs.core.errors import CfsError, DeadlineExceeded, Refused, Revoked, TooSlow, Unavailable
 from cfs.net.counters import Counters
 from cfs.net.frame import Buffer, Received
@@ -69,7 +70,7 @@ class _Link:
         self.backoff_s = BACKOFF_S_MIN
         self.limit_s = CONNECT_LIMIT_S
         self.address: tuple[str, int] | None = None
-        self.posts: list[tuple[str, Any, Buffer]] = []
+        self.posts: list[tuple[Method[Any, Any], Any, Buffer]] = []
 
     def unavailable(self, node: int) -> Unavailable:
         """Return the error that callers get after connecting to a node has failed.
@@ -158,8 +159,14 @@ class Pool:
                 link.peer.close_outdated()
 
     async def call(
-        self, node: int, method: str, request: Any, payload: Buffer = b"", *, timeout_s: float
-    ) -> tuple[Any, Received]:
+        self,
+        node: int,
+        method: Method[RequestT, ReplyT],
+        request: RequestT,
+        payload: Buffer = b"",
+        *,
+        timeout_s: float,
+    ) -> tuple[ReplyT, Received]:
         """Send an RPC to a node, connecting on demand.
 
         Raises the errors of `Peer.call`, and Unavailable immediately during a back-off. On that
@@ -182,7 +189,13 @@ class Pool:
             raise
 
     def start_call(
-        self, node: int, method: str, request: Any, on_reply: ReplyCallback, *, timeout_s: float
+        self,
+        node: int,
+        method: Method[RequestT, Any],
+        request: RequestT,
+        on_reply: ReplyCallback,
+        *,
+        timeout_s: float,
     ) -> None:
         """Start an idempotent RPC without waiting; a callback receives its outcome.
 
@@ -206,7 +219,9 @@ class Pool:
 
         self._spawn(call)
 
-    def post(self, node: int, method: str, request: Any, payload: Buffer = b"") -> None:
+    def post(
+        self, node: int, method: Method[RequestT, Any], request: RequestT, payload: Buffer = b""
+    ) -> None:
         """Send a one-way message without waiting, connecting on demand.
 
         Raises Unavailable when the node is known dead or too much is queued already.
@@ -226,12 +241,12 @@ class Pool:
         self,
         host: str,
         port: int,
-        method: str,
-        request: Any,
+        method: Method[RequestT, ReplyT],
+        request: RequestT,
         payload: Buffer = b"",
         *,
         timeout_s: float,
-    ) -> tuple[Any, Received]:
+    ) -> tuple[ReplyT, Received]:
         """Call the server at an address over a temporary connection, for bootstrap."""
         try:
             with trio.fail_after(timeout_s):
@@ -384,8 +399,12 @@ class Pool:
 
 
 async def _outcome(
-    peer: Peer, method: str, request: Any, payload: Buffer, timeout_s: float
-) -> tuple[Any, Received] | CfsError:
+    peer: Peer,
+    method: Method[RequestT, ReplyT],
+    request: RequestT,
+    payload: Buffer,
+    timeout_s: float,
+) -> tuple[ReplyT, Received] | CfsError:
     """Make an RPC and return its reply, or return its error instead of raising it.
 
     No nursery can then wrap the error.

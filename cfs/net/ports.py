@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, TypeVarTuple
 
+from cfs.core.api.methods import Method, ReplyT, RequestT
+
 if TYPE_CHECKING:
     from outcome import Outcome
 
@@ -41,8 +43,14 @@ class Calls(Protocol):
     """The interface for RPC calls to nodes by id, implemented by `cfs.net.pool.Pool`."""
 
     async def call(
-        self, node: int, method: str, request: Any, payload: Any = b"", *, timeout_s: float
-    ) -> tuple[Any, Any]:
+        self,
+        node: int,
+        method: Method[RequestT, ReplyT],
+        request: RequestT,
+        payload: Any = b"",
+        *,
+        timeout_s: float,
+    ) -> tuple[ReplyT, Any]:
         """Send an RPC to a node and return its reply and payload. Raises CfsError."""
         ...
 
@@ -51,7 +59,13 @@ class EagerCalls(Calls, Protocol):
     """An RPC client that can also deliver a reply to a callback instead of a waiting task."""
 
     def start_call(
-        self, node: int, method: str, request: Any, on_reply: ReplyCallback, *, timeout_s: float
+        self,
+        node: int,
+        method: Method[RequestT, Any],
+        request: RequestT,
+        on_reply: ReplyCallback,
+        *,
+        timeout_s: float,
     ) -> None:
         """Start an RPC to a node without waiting; a callback receives its outcome.
 

@@ -14,6 +14,7 @@ from cfs.cli.location import OneAdministrator
 from cfs.cli.output.placement import Domain
 from cfs.cli.output.report import Events, report
 from cfs.cli.output.screen import one_line, quoted
+from cfs.core.api.methods import ROOT_KEYS
 from cfs.core.api.root import GetVolumeKeys
 from cfs.core.errors import Refused
 from cfs.fs.membership.directory import NodeDirectory
@@ -149,7 +150,7 @@ def join_primary(directory: Path, name: str, invitation: Path) -> PrimarySite:
     NodeDirectory(directory).require_empty()
     site_dir = directory / site_link.DIRECTORY
     link = site_link.enrol(read_token("", invitation), site_dir, name)
-    keys = call_root(site_dir, "root.keys", GetVolumeKeys())
+    keys = call_root(site_dir, ROOT_KEYS, GetVolumeKeys())
     return site_link.inherited(site_dir, name, link, keys)
 
 

@@ -27,6 +27,7 @@ from cfs.cli.output.report import Events, Json, report
 from cfs.cli.output.screen import Console, one_line, quoted
 from cfs.core.api import admin
 from cfs.core.api.admin import Job
+from cfs.core.api.methods import ROOT_ADMIN
 from cfs.core.errors import DeadlineExceeded, Refused, Retryable
 from cfs.fs.gateway.fuse.control_requests import ControlRequest
 from cfs.fs.node.quantity import parse_rate, rate_text
@@ -283,7 +284,7 @@ async def _follow(directory: Path, number: int, show: Show) -> Job:
         await nursery.start(process.pool.run)
         while True:
             try:
-                reply = await process.leader.call("root.admin", admin.pack(request), timeout_s=5.0)
+                reply = await process.leader.call(ROOT_ADMIN, admin.pack(request), timeout_s=5.0)
             except (Retryable, DeadlineExceeded) as error:
                 if not warned:  # usually an election; the new leader resumes the job
                     typer.echo(

@@ -17,6 +17,7 @@ from cfs.cli.commands.status import fetch
 from cfs.cli.output.report import Json
 from cfs.cli.output.screen import Console, one_line
 from cfs.core.api.links import GetLinks
+from cfs.core.api.methods import NODE_LINKS
 from cfs.core.api.root import Status
 from cfs.core.errors import CfsError
 
@@ -61,7 +62,7 @@ async def _ask_nodes(directory: Path, status: Status) -> list[dict[str, Any]]:
     async def ask(node_id: int, row: dict[str, Any]) -> None:
         try:
             async with limit:
-                reply, _ = await pool.call(node_id, "node.links", GetLinks(), timeout_s=TIMEOUT_S)
+                reply, _ = await pool.call(node_id, NODE_LINKS, GetLinks(), timeout_s=TIMEOUT_S)
             row["links"] = [asdict(link) for link in reply.links]
         except CfsError as error:
             row["error"] = str(error)

@@ -26,6 +26,7 @@ from cfs.cli.mount_options import Startup, View
 from cfs.cli.output.report import Json, report
 from cfs.cli.serving import announce, serve_to_the_end
 from cfs.core.api.cluster import Role
+from cfs.core.api.methods import ROOT_KEYS
 from cfs.core.api.root import GetVolumeKeys
 from cfs.core.errors import DeadlineExceeded, FsError, Refused
 from cfs.core.ids import ROOT_INO
@@ -298,7 +299,7 @@ async def _probe(node: ClientNode) -> None:
     """Send a test RPC to check that the cluster accepts this client; raise any error."""
     try:
         call = node.process.leader.call
-        await call("root.keys", GetVolumeKeys(), timeout_s=PROBE_S, attempt_s=PROBE_S / 3)
+        await call(ROOT_KEYS, GetVolumeKeys(), timeout_s=PROBE_S, attempt_s=PROBE_S / 3)
     except DeadlineExceeded as error:
         message = str(error).removeprefix("root.keys: ")
         raise DeadlineExceeded(message, **error.detail) from error

@@ -25,6 +25,7 @@ from cfs.cli.sections import SectionedGroup
 from cfs.core.api import admin as api
 from cfs.core.api import root
 from cfs.core.api.cluster import Role
+from cfs.core.api.methods import ROOT_RENEW
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.membership.directory import Membership, NodeDirectory
 from cfs.fs.node import address
@@ -288,7 +289,7 @@ def recover_admin(
         raise Refused(f"{directory} is not a metadata node's directory; specify one with --dir")
     key = new_key()
     request = root.RenewCertificate(csr=make_request(key), administrator=name)
-    reply = call_root(directory, "root.renew", request)
+    reply = call_root(directory, ROOT_RENEW, request)
     identity = Identity(key, reply.certificate, reply.ca_bundle)
     if identity.subject.role != Role.ADMIN:
         raise Refused("the root leader runs an older version of cfs: upgrade it, then try again")

@@ -19,6 +19,7 @@ from cfs.cli.output.report import Json, report
 from cfs.cli.output.screen import Console, one_line
 from cfs.cli.propagation import wait_for_gateways
 from cfs.core.api import admin
+from cfs.core.api.methods import ROOT_MAP
 from cfs.core.api.root import GetMap
 from cfs.core.api.s3 import READ, WRITE
 from cfs.fs.membership.directory import NodeDirectory
@@ -37,7 +38,7 @@ def show_authority(directory: Administrator = ADMIN) -> None:
     S3 clients must trust them to connect to `cfs serve gateway --https`.
     """
     # connecting refreshes an outdated CA bundle
-    call_root(directory, "root.map", GetMap(have_epoch=0))
+    call_root(directory, ROOT_MAP, GetMap(have_epoch=0))
     typer.echo(NodeDirectory(directory).identity().ca_bundle.decode(), nl=False)
 
 

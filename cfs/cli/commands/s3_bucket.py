@@ -20,6 +20,7 @@ from cfs.cli.output.report import Json, report
 from cfs.cli.output.screen import Console, one_line
 from cfs.cli.propagation import wait_for_gateways
 from cfs.core.api import admin
+from cfs.core.api.methods import ROOT_KEYS
 from cfs.core.api.root import GetVolumeKeys
 from cfs.core.errors import FsError, Refused
 from cfs.core.ids import ROOT_INO
@@ -74,7 +75,7 @@ async def _create_directory(directory: Path, name: str, owner: Identity, *, priv
 
 def _is_private(directory: Path) -> bool:
     """Return whether new S3 buckets are private, using an RPC that every release supports."""
-    access = call_root(directory, "root.keys", GetVolumeKeys(access=True)).access
+    access = call_root(directory, ROOT_KEYS, GetVolumeKeys(access=True)).access
     return access is not None and bool(access.private)
 
 

@@ -28,6 +28,7 @@ from cfs.cli.output.screen import Console, one_line
 from cfs.cli.recreated import recreate_parents
 from cfs.cli.trees import Change, differences
 from cfs.core.api import admin
+from cfs.core.api.methods import ROOT_SNAPSHOTS
 from cfs.core.api.snapshots import GetSnapshots, GetSnapshotsReply, is_local
 from cfs.core.errors import NotFound
 from cfs.core.ids import ROOT_INO
@@ -86,7 +87,7 @@ def list_snapshots(
 ) -> None:
     """List snapshots, oldest first, and snapshot schedules."""
     inside = "/" if path is None else stored_path(locate(path).inside)
-    reply: GetSnapshotsReply = call_root(directory, "root.snapshots", GetSnapshots())
+    reply: GetSnapshotsReply = call_root(directory, ROOT_SNAPSHOTS, GetSnapshots())
     snapshots = [item for item in reply.snapshots if related(item.path, inside)]
     # local and replicated snapshots arrive separately
     if any(is_local(item.epoch) for item in snapshots):

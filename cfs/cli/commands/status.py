@@ -15,6 +15,7 @@ from cfs.cli.output import data_paths
 from cfs.cli.output.totals import size as size  # noqa: PLC0414
 from cfs.cli.output.totals import totals, with_domains
 from cfs.core.api import root
+from cfs.core.api.methods import ROOT_STATUS
 from cfs.core.api.root import NodeStatus, Status
 from cfs.core.api.store import StoreStat
 
@@ -68,7 +69,7 @@ def render(cluster: Status) -> RenderableType:
 def fetch(directory: Path, *, timeout_s: float = 20.0) -> Status:
     """Fetch the cluster status, failing early if the root Raft group has no quorum."""
     return with_version_warning(
-        call_root(directory, "root.status", root.GetStatus(), timeout_s=timeout_s)
+        call_root(directory, ROOT_STATUS, root.GetStatus(), timeout_s=timeout_s)
     )
 
 

@@ -13,6 +13,7 @@ from cfs.cli.console.performance import Sampler
 from cfs.core.api import admin, root
 from cfs.core.api.audit import Actor
 from cfs.core.api.meta import Empty, Recall
+from cfs.core.api.methods import ROOT_ADMIN, ROOT_STATUS
 from cfs.fs.client.files import Files
 from cfs.fs.membership.audit import AuditReporter
 from cfs.fs.node.client_node import connect
@@ -52,7 +53,7 @@ class Cluster:
     ) -> admin.A:
         """Run an administrative command on behalf of a user."""
         message = admin.pack(request, actor)
-        reply = await self.process.leader.call("root.admin", message, timeout_s=timeout_s)
+        reply = await self.process.leader.call(ROOT_ADMIN, message, timeout_s=timeout_s)
         return admin.unpack(request, reply)
 
     async def status(self) -> root.Status:
@@ -60,7 +61,7 @@ class Cluster:
         if self._status is not None and trio.current_time() < self._status_at + STATUS_AGE_S:
             return self._status
         status: root.Status = await self.process.leader.call(
-            "root.status", root.GetStatus(), timeout_s=QUICK_S
+            ROOT_STATUS, root.GetStatus(), timeout_s=QUICK_S
         )
         self._status, self._status_at = status, trio.current_time()
         return status

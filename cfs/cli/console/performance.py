@@ -16,6 +16,7 @@ import trio
 
 from cfs.core.api.cluster import NodeState
 from cfs.core.api.insight import GetUsage, UsageReply
+from cfs.core.api.methods import NODE_USAGE
 from cfs.core.errors import CfsError
 from cfs.fs.node.process import Process
 from cfs.net.periodic import run_periodically
@@ -65,7 +66,7 @@ class Sampler:
 
         async def fetch(node: int) -> None:
             with contextlib.suppress(CfsError):  # the status reports nodes that do not answer
-                call = process.pool.call(node, "node.usage", GetUsage(), timeout_s=INTERVAL_S)
+                call = process.pool.call(node, NODE_USAGE, GetUsage(), timeout_s=INTERVAL_S)
                 replies.append((await call)[0])
 
         async with open_tasks() as nursery:

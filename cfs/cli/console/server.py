@@ -15,6 +15,7 @@ from cfs.cli.console import launcher
 from cfs.cli.console.cluster import Cluster
 from cfs.cli.console.handler import Handler, refuse
 from cfs.cli.console.local_tokens import LocalTokens
+from cfs.core.api.methods import ROOT_WEB
 from cfs.core.api.root import MakeWebCertificate, WebCertificate
 from cfs.core.errors import Unavailable
 from cfs.fs.gateway import supervisor
@@ -102,7 +103,7 @@ async def _cluster_certificate(cluster: Cluster, names: list[str], nursery: trio
 
     async def issue(request: MakeWebCertificate) -> WebCertificate:
         reply: WebCertificate = await process.leader.call(
-            "root.web", request, timeout_s=CERTIFICATE_S
+            ROOT_WEB, request, timeout_s=CERTIFICATE_S
         )
         return reply
 

@@ -7,11 +7,13 @@ all services. A node closes the connection on an unknown method, so a new method
 `cfs.core.levels.TABLE` and may be called only once the cluster map has that feature level.
 
 Authorisation uses the role in the caller's certificate and happens before the message is decoded.
-`idempotent` methods may be resent after a lost connection; the others carry their own exactly-once
-number. Callers also check the server's role: only metadata nodes may speak for the root group.
+A method may be resent after a lost connection, unless its row says `idempotent=False`. Callers also
+check the server's role: only metadata nodes may speak for the root group.
 """
 
 from __future__ import annotations
+
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
@@ -69,17 +71,28 @@ Other servers are impostors.
 """
 
 
-class Method(msgspec.Struct, frozen=True, kw_only=True):
-    """The definition of one RPC method."""
+RequestT = TypeVar("RequestT")
+ReplyT = TypeVar("ReplyT")
+
+
+class Method(str, Generic[RequestT, ReplyT]):  # noqa: SLOT000 - a str cannot have slots
+    """The definition of one RPC method, which equals its name in tables and messages.
+
+    Functions that send a request take a `Method[RequestT, ReplyT]` and a `RequestT`, and return a
+    `ReplyT`, so the type checker verifies both messages at every call.
+    """
 
     number: int
     name: str
-    request: type
-    reply: type
+    request: type[RequestT]
+    reply: type[ReplyT]
     callers: frozenset[Role]
     idempotent: bool
     servers: frozenset[str]
     """The certificate roles that a server must have for its replies to this RPC to be trusted."""
+
+
+BY_NAME: dict[str, Method[Any, Any]] = {}
 
 
 class RaftMessages(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -143,275 +156,187 @@ class InternalReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     result: bytes
 
 
-def _servers(name: str) -> frozenset[str]:
-    only_metas = name.startswith(_ANSWERED_BY_METAS)
-    return frozenset({_META.value} if only_metas else (role.value for role in Role))
-
-
 def _row(
     number: int,
     name: str,
-    request: type,
-    reply: type,
+    request: type[RequestT],
+    reply: type[ReplyT],
     callers: frozenset[Role],
     *,
-    idempotent: bool,
-) -> Method:
-    return Method(
-        number=number,
-        name=name,
-        request=request,
-        reply=reply,
-        callers=callers,
-        idempotent=idempotent,
-        servers=_servers(name),
-    )
+    idempotent: bool = True,
+) -> Method[RequestT, ReplyT]:
+    """Define a method, and add it to `BY_NAME`."""
+    assert name not in BY_NAME
+    method: Method[RequestT, ReplyT] = Method(name)
+    method.number, method.name = number, name
+    method.request, method.reply = request, reply
+    method.callers, method.idempotent = callers, idempotent
+    only_metas = name.startswith(_ANSWERED_BY_METAS)
+    method.servers = frozenset({_META.value} if only_metas else (role.value for role in Role))
+    BY_NAME[name] = method
+    return method
 
 
 _ANY = _ENROLLED | _SITE
 _E = meta.Empty
 _metas = frozenset({_META})
+_admins = frozenset({_ADMIN})
 _writers = _USERS | _metas
 _readers_and_metas = _READERS | _metas
 _scrubbers = frozenset({_META, _STORAGE, _ADMIN})
 
-METHODS: tuple[Method, ...] = (
-    # root
-    _row(1, "root.map", root.GetMap, root.GetMapReply, _ANY | {Role.ENROL}, idempotent=True),
-    _row(
-        2,
-        "root.session",
-        root.NewSession,
-        root.NewSessionReply,
-        _readers_and_metas,
-        idempotent=True,
-    ),
-    _row(
-        3,
-        "root.keys",
-        root.GetVolumeKeys,
-        root.GetVolumeKeysReply,
-        _readers_and_metas | _SITE,
-        idempotent=True,
-    ),
-    _row(4, "root.enrol", root.Enrol, root.EnrolReply, frozenset({Role.ENROL}), idempotent=False),
-    _row(210, "root.smb", smb.Poll, smb.PollReply, frozenset({Role.GATEWAY}), idempotent=True),
-    _row(5, "root.renew", root.RenewCertificate, root.EnrolReply, _ANY, idempotent=True),
-    _row(6, "root.heartbeat", root.Heartbeat, root.HeartbeatReply, _NODES, idempotent=True),
-    _row(7, "root.status", root.GetStatus, root.Status, _ANY, idempotent=True),
-    _row(175, "root.space", _E, root.FreeSpace, _ANY, idempotent=True),
-    _row(8, "root.admin", root.Admin, root.AdminReply, frozenset({_ADMIN}), idempotent=False),
-    _row(115, "root.audit", audit.Action, audit.Recorded, _NODES | {_ADMIN}, idempotent=True),
-    _row(10, "root.findings", scrub.ReportFindings, _E, _NODES, idempotent=True),
-    _row(215, "root.rollout", rollout.Report, rollout.Order, _NODES | _USERS, idempotent=True),
-    _row(
-        9,
-        "root.snapshots",
-        snapshots.GetSnapshots,
-        snapshots.GetSnapshotsReply,
-        _ANY,
-        idempotent=True,
-    ),
-    _row(11, "root.take", trees.CloneTree, root.AdminReply, _USERS, idempotent=True),
-    _row(12, "root.job", trees.GetJob, root.AdminReply, _USERS, idempotent=True),
-    _row(13, "root.job_control", trees.ControlJob, root.AdminReply, _USERS, idempotent=True),
-    _row(
-        14,
-        "root.web",
-        root.MakeWebCertificate,
-        root.WebCertificate,
-        frozenset({Role.GATEWAY, _ADMIN}),
-        idempotent=True,
-    ),
-    _row(195, "raft.discard", DiscardReplica, _E, _metas, idempotent=True),
-    _row(15, "root.master", root.MasterKeys, root.MasterKeys, _metas, idempotent=True),
-    # metadata
-    _row(20, "meta.mutate", meta.Mutate, meta.MutateReply, _readers_and_metas, idempotent=True),
-    _row(21, "meta.lookup", meta.Lookup, meta.LookupReply, _readers_and_metas, idempotent=True),
-    _row(22, "meta.getattr", meta.GetAttr, meta.GetAttrReply, _readers_and_metas, idempotent=True),
-    _row(23, "meta.readdir", meta.ReadDir, meta.ReadDirReply, _readers_and_metas, idempotent=True),
-    _row(24, "meta.layout", meta.Layout, meta.LayoutReply, _readers_and_metas, idempotent=True),
-    _row(
-        33, "meta.layouts", layout.Layouts, layout.LayoutsReply, _readers_and_metas, idempotent=True
-    ),
-    _row(34, "meta.accessed", access_times.Accessed, _E, _USERS, idempotent=True),
-    _row(25, "meta.getxattr", meta.GetXattr, meta.XattrReply, _readers_and_metas, idempotent=True),
-    _row(
-        26, "meta.listxattr", meta.ListXattr, meta.XattrReply, _readers_and_metas, idempotent=True
-    ),
-    _row(27, "meta.statfs", meta.StatFs, meta.StatFsReply, _readers_and_metas, idempotent=True),
-    _row(28, "meta.getlock", meta.GetLock, meta.GetLockReply, _readers_and_metas, idempotent=True),
-    _row(
-        29, "meta.lockwait", meta.LockWait, meta.LockWaitReply, _readers_and_metas, idempotent=True
-    ),
-    _row(
-        30,
-        "meta.session",
-        meta.OpenSession,
-        meta.OpenSessionReply,
-        _readers_and_metas,
-        idempotent=True,
-    ),
-    _row(31, "meta.renew", meta.Renew, meta.RenewReply, _readers_and_metas, idempotent=True),
-    _row(
-        32,
-        "meta.holders",
-        insight.GetHolders,
-        insight.GetHoldersReply,
-        _metas | {_ADMIN},
-        idempotent=True,
-    ),
-    _row(35, "meta.journal", journal.JournalRecord, journal.RecordKept, _writers, idempotent=True),
-    # between meta nodes
-    _row(40, "raft.messages", RaftMessages, _E, _metas, idempotent=True),
-    _row(41, "raft.snapshot", SnapshotChunk, _E, _metas, idempotent=True),
-    _row(42, "meta.internal", Internal, InternalReply, _metas, idempotent=True),
-    _row(43, "meta.lockgraph", LockGraph, LockGraphReply, _metas, idempotent=True),
-    _row(44, "meta.digest", scrub.DigestOf, scrub.DigestReply, _metas | {_ADMIN}, idempotent=True),
-    _row(45, "meta.rebuild", scrub.RebuildReplica, _E, _metas | {_ADMIN}, idempotent=True),
-    _row(130, "meta.feed", reports.GetChanges, reports.Changes, _metas, idempotent=True),
-    _row(
-        46,
-        "meta.export",
-        insight.ExportState,
-        insight.ExportStateReply,
-        frozenset({_ADMIN}),
-        idempotent=True,
-    ),
-    _row(47, "meta.collect", journal.Collect, journal.Collected, _metas, idempotent=True),
-    _row(48, "meta.replay", journal.ReplayAll, _E, _metas, idempotent=True),
-    _row(52, "meta.snapshot", snapshots.RunStage, _E, _metas, idempotent=True),
-    _row(168, "meta.changed", snapshots.GetChanged, snapshots.Changed, _READERS, idempotent=True),
-    _row(169, "meta.names", snapshots.FindNames, snapshots.FoundNames, _READERS, idempotent=True),
-    _row(
-        170,
-        "meta.compare_entries",
-        snapshots.CompareEntries,
-        snapshots.ChangedEntries,
-        _READERS,
-        idempotent=True,
-    ),
-    _row(53, "meta.trash", trash.ListTrash, trash.ListTrashReply, _READERS, idempotent=True),
-    _row(54, "meta.purge", trash.PurgeTrash, _E, _USERS, idempotent=True),
-    _row(131, "meta.find_trash", trash.FindTrash, trash.FindTrashReply, _READERS, idempotent=True),
-    _row(
-        132,
-        "meta.sorted_names",
-        sorted_names.SortedNames,
-        sorted_names.SortedNamesReply,
-        _READERS,
-        idempotent=True,
-    ),
-    _row(
-        55,
-        "meta.limits",
-        quota.GetLimits,
-        quota.GetLimitsReply,
-        _readers_and_metas,
-        idempotent=True,
-    ),
-    _row(56, "root.room", quota.RequestQuota, quota.RequestQuotaReply, _metas, idempotent=True),
-    _row(57, "root.quota", quota.GetQuota, quota.GetQuotaReply, _READERS, idempotent=True),
-    # storage
-    _row(60, "store.put", store.PutFragment, _E, _writers | {_STORAGE}, idempotent=True),
-    _row(61, "store.get", store.GetFragment, store.FragmentInfo, _ANY, idempotent=True),
-    _row(62, "store.delete", store.DeleteSegments, _E, _metas, idempotent=True),
-    _row(
-        63,
-        "store.list",
-        store.ListFragments,
-        store.ListFragmentsReply,
-        frozenset({_META, _STORAGE, _ADMIN}),
-        idempotent=True,
-    ),
-    _row(64, "store.find", store.FindChunks, store.FindChunksReply, _writers, idempotent=True),
-    _row(65, "store.publish", store.PublishChunks, _E, _writers, idempotent=True),
-    _row(66, "store.stat", meta.Empty, store.StoreStat, _ANY, idempotent=True),
-    _row(67, "store.verify", scrub.VerifyFragments, scrub.VerifyReply, _scrubbers, idempotent=True),
-    _row(
-        68,
-        "store.prove",
-        scrub.VerifyStripes,
-        scrub.VerifyStripesReply,
-        _scrubbers,
-        idempotent=True,
-    ),
-    _row(
-        69, "store.entries", scrub.ListEntries, scrub.ListEntriesReply, _scrubbers, idempotent=True
-    ),
-    _row(70, "store.forget", scrub.ForgetEntries, _E, _scrubbers, idempotent=True),
-    _row(75, "store.held", moving.ListHeld, moving.ListHeldReply, _metas, idempotent=True),
-    _row(76, "store.fetch", moving.FetchFragments, moving.FetchReply, _metas, idempotent=True),
-    _row(77, "store.seal", moving.FenceAt, _E, _metas, idempotent=True),
-    _row(78, "store.drop", moving.DropFragments, moving.DropReply, _metas, idempotent=True),
-    _row(177, "store.orphans", garbage.FindOrphans, garbage.Orphans, _metas, idempotent=True),
-    _row(176, "store.repack", repack.Repack, repack.Repacked, _metas, idempotent=True),
-    _row(
-        79, "node.usage", insight.GetUsage, insight.UsageReply, _metas | {_ADMIN}, idempotent=True
-    ),
-    _row(225, "node.crash", drills.Crash, _E, frozenset({_ADMIN}), idempotent=True),
-    # tiering
-    _row(145, "root.tier", _E, tier.TierConfig, frozenset({_STORAGE}), idempotent=True),
-    _row(146, "store.tier_read", tier.ReadTiered, _E, _ANY, idempotent=True),
-    _row(147, "store.tier_poll", tier.AtRevision, tier.Polled, _metas, idempotent=True),
-    _row(148, "store.tier_fence", tier.AtRevision, _E, _metas, idempotent=True),
-    _row(149, "store.tier_probe", tier.AtRevision, _E, _metas, idempotent=True),
-    _row(150, "store.tier_claim", tier.Claim, tier.Claimed, _metas, idempotent=True),
-    _row(151, "store.tier_disown", tier.AtRevision, _E, _metas, idempotent=True),
-    _row(152, "store.tier_objects", tier.ListObjects, tier.ObjectSizes, _metas, idempotent=True),
-    _row(153, "store.tier_delete", tier.DeleteObjects, tier.ObjectSizes, _metas, idempotent=True),
-    _row(154, "store.tier_scan", tier.Scan, tier.TierRows, _metas, idempotent=True),
-    _row(155, "store.tier_locate", tier.Locate, tier.TierRows, _metas, idempotent=True),
-    _row(156, "store.tier_upload", tier.Transfer, tier.Uploaded, _metas, idempotent=True),
-    _row(157, "store.tier_release", tier.Release, _E, _metas, idempotent=True),
-    _row(158, "store.tier_recall", tier.Transfer, _E, _metas, idempotent=True),
-    _row(159, "store.tier_restore", tier.Restore, _E, frozenset({_STORAGE}), idempotent=True),
-    # gateways
-    _row(
-        200,
-        "root.gateway",
-        gateways.GatewayHeartbeat,
-        gateways.GatewayOrders,
-        _USERS,
-        idempotent=True,
-    ),
-    _row(201, "meta.receipt", gateways.GetReceipt, gateways.Receipt, _USERS, idempotent=True),
-    # full backups
-    _row(
-        160,
-        "meta.records",
-        backup.ReadRecords,
-        backup.RecordPage,
-        _metas | {_ADMIN},
-        idempotent=True,
-    ),
-    _row(161, "meta.load", backup.LoadRecords, _E, _metas | {_ADMIN}, idempotent=True),
-    *(
-        _row(number, name, request, reply, frozenset({_ADMIN}), idempotent=True)
-        for number, name, request, reply in (
-            (162, "root.backup_keys", backup.GetBackupKeys, backup.BackupKeys),
-            (163, "root.backup_lease", backup.LeaseTarget, backup.TargetState),
-            (164, "root.backup_begin", backup.BeginBackup, backup.BackupPoint),
-            (165, "root.backup_report", backup.ReportBackup, _E),
-            (166, "root.restore_begin", backup.BeginRestore, backup.RestoreState),
-            (167, "root.restore_advance", backup.AdvanceRestore, _E),
-        )
-    ),
-    # between sites
-    _row(137, "node.links", links.GetLinks, links.Links, frozenset({_ADMIN}), idempotent=True),
-    _row(90, "site.moment", site.CreateRecoveryPoint, site.RecoveryPoint, _SITE, idempotent=True),
-    _row(91, "site.state", site.GetSite, site.Site, _SITE, idempotent=True),
-    _row(92, "site.yield", site.Demote, site.RecoveryPoint, _SITE, idempotent=True),
-    _row(93, "site.introduce", site.Introduce, _E, _SITE, idempotent=True),
-    _row(95, "site.follow", site.BecomeSecondary, _E, _SITE, idempotent=True),
-    _row(96, "site.take", site.ResumePrimary, _E, _SITE, idempotent=True),
-    _row(97, "site.give", site.RequestFailback, site.FailbackProgress, _SITE, idempotent=True),
-    _row(99, "site.settings", site.GetSettings, site.SiteSettings, _SITE, idempotent=True),
-    _row(94, "site.export", insight.ExportState, insight.ExportStateReply, _SITE, idempotent=True),
-    # server to client, on the client's own connection
-    _row(80, "client.recall", meta.Recall, _E, _metas, idempotent=True),
+# root
+ROOT_MAP = _row(1, "root.map", root.GetMap, root.GetMapReply, _ANY | {Role.ENROL})
+ROOT_SESSION = _row(2, "root.session", root.NewSession, root.NewSessionReply, _readers_and_metas)
+ROOT_KEYS = _row(
+    3, "root.keys", root.GetVolumeKeys, root.GetVolumeKeysReply, _readers_and_metas | _SITE
 )
+ROOT_ENROL = _row(
+    4, "root.enrol", root.Enrol, root.EnrolReply, frozenset({Role.ENROL}), idempotent=False
+)
+ROOT_SMB = _row(210, "root.smb", smb.Poll, smb.PollReply, frozenset({Role.GATEWAY}))
+ROOT_RENEW = _row(5, "root.renew", root.RenewCertificate, root.EnrolReply, _ANY)
+ROOT_HEARTBEAT = _row(6, "root.heartbeat", root.Heartbeat, root.HeartbeatReply, _NODES)
+ROOT_STATUS = _row(7, "root.status", root.GetStatus, root.Status, _ANY)
+ROOT_SPACE = _row(175, "root.space", _E, root.FreeSpace, _ANY)
+ROOT_ADMIN = _row(8, "root.admin", root.Admin, root.AdminReply, _admins, idempotent=False)
+ROOT_AUDIT = _row(115, "root.audit", audit.Action, audit.Recorded, _NODES | {_ADMIN})
+ROOT_FINDINGS = _row(10, "root.findings", scrub.ReportFindings, _E, _NODES)
+ROOT_ROLLOUT = _row(215, "root.rollout", rollout.Report, rollout.Order, _NODES | _USERS)
+ROOT_SNAPSHOTS = _row(
+    9, "root.snapshots", snapshots.GetSnapshots, snapshots.GetSnapshotsReply, _ANY
+)
+ROOT_TAKE = _row(11, "root.take", trees.CloneTree, root.AdminReply, _USERS)
+ROOT_JOB = _row(12, "root.job", trees.GetJob, root.AdminReply, _USERS)
+ROOT_JOB_CONTROL = _row(13, "root.job_control", trees.ControlJob, root.AdminReply, _USERS)
+ROOT_WEB = _row(
+    14, "root.web", root.MakeWebCertificate, root.WebCertificate, frozenset({Role.GATEWAY, _ADMIN})
+)
+RAFT_DISCARD = _row(195, "raft.discard", DiscardReplica, _E, _metas)
+ROOT_MASTER = _row(15, "root.master", root.MasterKeys, root.MasterKeys, _metas)
 
-BY_NUMBER: dict[int, Method] = {m.number: m for m in METHODS}
-BY_NAME: dict[str, Method] = {m.name: m for m in METHODS}
-assert len(BY_NUMBER) == len(BY_NAME) == len(METHODS)
+# metadata
+META_MUTATE = _row(20, "meta.mutate", meta.Mutate, meta.MutateReply, _readers_and_metas)
+META_LOOKUP = _row(21, "meta.lookup", meta.Lookup, meta.LookupReply, _readers_and_metas)
+META_GETATTR = _row(22, "meta.getattr", meta.GetAttr, meta.GetAttrReply, _readers_and_metas)
+META_READDIR = _row(23, "meta.readdir", meta.ReadDir, meta.ReadDirReply, _readers_and_metas)
+META_LAYOUT = _row(24, "meta.layout", meta.Layout, meta.LayoutReply, _readers_and_metas)
+META_LAYOUTS = _row(33, "meta.layouts", layout.Layouts, layout.LayoutsReply, _readers_and_metas)
+META_ACCESSED = _row(34, "meta.accessed", access_times.Accessed, _E, _USERS)
+META_GETXATTR = _row(25, "meta.getxattr", meta.GetXattr, meta.XattrReply, _readers_and_metas)
+META_LISTXATTR = _row(26, "meta.listxattr", meta.ListXattr, meta.XattrReply, _readers_and_metas)
+META_STATFS = _row(27, "meta.statfs", meta.StatFs, meta.StatFsReply, _readers_and_metas)
+META_GETLOCK = _row(28, "meta.getlock", meta.GetLock, meta.GetLockReply, _readers_and_metas)
+META_LOCKWAIT = _row(29, "meta.lockwait", meta.LockWait, meta.LockWaitReply, _readers_and_metas)
+META_SESSION = _row(30, "meta.session", meta.OpenSession, meta.OpenSessionReply, _readers_and_metas)
+META_RENEW = _row(31, "meta.renew", meta.Renew, meta.RenewReply, _readers_and_metas)
+META_HOLDERS = _row(
+    32, "meta.holders", insight.GetHolders, insight.GetHoldersReply, _metas | _admins
+)
+META_JOURNAL = _row(35, "meta.journal", journal.JournalRecord, journal.RecordKept, _writers)
+
+# between meta nodes
+RAFT_MESSAGES = _row(40, "raft.messages", RaftMessages, _E, _metas)
+RAFT_SNAPSHOT = _row(41, "raft.snapshot", SnapshotChunk, _E, _metas)
+META_INTERNAL = _row(42, "meta.internal", Internal, InternalReply, _metas)
+META_LOCKGRAPH = _row(43, "meta.lockgraph", LockGraph, LockGraphReply, _metas)
+META_DIGEST = _row(44, "meta.digest", scrub.DigestOf, scrub.DigestReply, _metas | _admins)
+META_REBUILD = _row(45, "meta.rebuild", scrub.RebuildReplica, _E, _metas | _admins)
+META_FEED = _row(130, "meta.feed", reports.GetChanges, reports.Changes, _metas)
+META_EXPORT = _row(46, "meta.export", insight.ExportState, insight.ExportStateReply, _admins)
+META_COLLECT = _row(47, "meta.collect", journal.Collect, journal.Collected, _metas)
+META_REPLAY = _row(48, "meta.replay", journal.ReplayAll, _E, _metas)
+META_SNAPSHOT = _row(52, "meta.snapshot", snapshots.RunStage, _E, _metas)
+META_CHANGED = _row(168, "meta.changed", snapshots.GetChanged, snapshots.Changed, _READERS)
+META_NAMES = _row(169, "meta.names", snapshots.FindNames, snapshots.FoundNames, _READERS)
+META_COMPARE_ENTRIES = _row(
+    170, "meta.compare_entries", snapshots.CompareEntries, snapshots.ChangedEntries, _READERS
+)
+META_TRASH = _row(53, "meta.trash", trash.ListTrash, trash.ListTrashReply, _READERS)
+META_PURGE = _row(54, "meta.purge", trash.PurgeTrash, _E, _USERS)
+META_FIND_TRASH = _row(131, "meta.find_trash", trash.FindTrash, trash.FindTrashReply, _READERS)
+META_SORTED_NAMES = _row(
+    132, "meta.sorted_names", sorted_names.SortedNames, sorted_names.SortedNamesReply, _READERS
+)
+META_LIMITS = _row(55, "meta.limits", quota.GetLimits, quota.GetLimitsReply, _readers_and_metas)
+ROOT_ROOM = _row(56, "root.room", quota.RequestQuota, quota.RequestQuotaReply, _metas)
+ROOT_QUOTA = _row(57, "root.quota", quota.GetQuota, quota.GetQuotaReply, _READERS)
+
+# storage
+STORE_PUT = _row(60, "store.put", store.PutFragment, _E, _writers | {_STORAGE})
+STORE_GET = _row(61, "store.get", store.GetFragment, store.FragmentInfo, _ANY)
+STORE_DELETE = _row(62, "store.delete", store.DeleteSegments, _E, _metas)
+STORE_LIST = _row(
+    63,
+    "store.list",
+    store.ListFragments,
+    store.ListFragmentsReply,
+    frozenset({_META, _STORAGE, _ADMIN}),
+)
+STORE_FIND = _row(64, "store.find", store.FindChunks, store.FindChunksReply, _writers)
+STORE_PUBLISH = _row(65, "store.publish", store.PublishChunks, _E, _writers)
+STORE_STAT = _row(66, "store.stat", meta.Empty, store.StoreStat, _ANY)
+STORE_VERIFY = _row(67, "store.verify", scrub.VerifyFragments, scrub.VerifyReply, _scrubbers)
+STORE_PROVE = _row(68, "store.prove", scrub.VerifyStripes, scrub.VerifyStripesReply, _scrubbers)
+STORE_ENTRIES = _row(69, "store.entries", scrub.ListEntries, scrub.ListEntriesReply, _scrubbers)
+STORE_FORGET = _row(70, "store.forget", scrub.ForgetEntries, _E, _scrubbers)
+STORE_HELD = _row(75, "store.held", moving.ListHeld, moving.ListHeldReply, _metas)
+STORE_FETCH = _row(76, "store.fetch", moving.FetchFragments, moving.FetchReply, _metas)
+STORE_SEAL = _row(77, "store.seal", moving.FenceAt, _E, _metas)
+STORE_DROP = _row(78, "store.drop", moving.DropFragments, moving.DropReply, _metas)
+STORE_ORPHANS = _row(177, "store.orphans", garbage.FindOrphans, garbage.Orphans, _metas)
+STORE_REPACK = _row(176, "store.repack", repack.Repack, repack.Repacked, _metas)
+NODE_USAGE = _row(79, "node.usage", insight.GetUsage, insight.UsageReply, _metas | _admins)
+NODE_CRASH = _row(225, "node.crash", drills.Crash, _E, _admins)
+
+# tiering
+ROOT_TIER = _row(145, "root.tier", _E, tier.TierConfig, frozenset({_STORAGE}))
+STORE_TIER_READ = _row(146, "store.tier_read", tier.ReadTiered, _E, _ANY)
+STORE_TIER_POLL = _row(147, "store.tier_poll", tier.AtRevision, tier.Polled, _metas)
+STORE_TIER_FENCE = _row(148, "store.tier_fence", tier.AtRevision, _E, _metas)
+STORE_TIER_PROBE = _row(149, "store.tier_probe", tier.AtRevision, _E, _metas)
+STORE_TIER_CLAIM = _row(150, "store.tier_claim", tier.Claim, tier.Claimed, _metas)
+STORE_TIER_DISOWN = _row(151, "store.tier_disown", tier.AtRevision, _E, _metas)
+STORE_TIER_OBJECTS = _row(152, "store.tier_objects", tier.ListObjects, tier.ObjectSizes, _metas)
+STORE_TIER_DELETE = _row(153, "store.tier_delete", tier.DeleteObjects, tier.ObjectSizes, _metas)
+STORE_TIER_SCAN = _row(154, "store.tier_scan", tier.Scan, tier.TierRows, _metas)
+STORE_TIER_LOCATE = _row(155, "store.tier_locate", tier.Locate, tier.TierRows, _metas)
+STORE_TIER_UPLOAD = _row(156, "store.tier_upload", tier.Transfer, tier.Uploaded, _metas)
+STORE_TIER_RELEASE = _row(157, "store.tier_release", tier.Release, _E, _metas)
+STORE_TIER_RECALL = _row(158, "store.tier_recall", tier.Transfer, _E, _metas)
+STORE_TIER_RESTORE = _row(159, "store.tier_restore", tier.Restore, _E, frozenset({_STORAGE}))
+
+# gateways
+ROOT_GATEWAY = _row(200, "root.gateway", gateways.GatewayHeartbeat, gateways.GatewayOrders, _USERS)
+META_RECEIPT = _row(201, "meta.receipt", gateways.GetReceipt, gateways.Receipt, _USERS)
+
+# full backups
+META_RECORDS = _row(160, "meta.records", backup.ReadRecords, backup.RecordPage, _metas | _admins)
+META_LOAD = _row(161, "meta.load", backup.LoadRecords, _E, _metas | _admins)
+ROOT_BACKUP_KEYS = _row(162, "root.backup_keys", backup.GetBackupKeys, backup.BackupKeys, _admins)
+ROOT_BACKUP_LEASE = _row(163, "root.backup_lease", backup.LeaseTarget, backup.TargetState, _admins)
+ROOT_BACKUP_BEGIN = _row(164, "root.backup_begin", backup.BeginBackup, backup.BackupPoint, _admins)
+ROOT_BACKUP_REPORT = _row(165, "root.backup_report", backup.ReportBackup, _E, _admins)
+ROOT_RESTORE_BEGIN = _row(
+    166, "root.restore_begin", backup.BeginRestore, backup.RestoreState, _admins
+)
+ROOT_RESTORE_ADVANCE = _row(167, "root.restore_advance", backup.AdvanceRestore, _E, _admins)
+
+# between sites
+NODE_LINKS = _row(137, "node.links", links.GetLinks, links.Links, _admins)
+SITE_MOMENT = _row(90, "site.moment", site.CreateRecoveryPoint, site.RecoveryPoint, _SITE)
+SITE_STATE = _row(91, "site.state", site.GetSite, site.Site, _SITE)
+SITE_YIELD = _row(92, "site.yield", site.Demote, site.RecoveryPoint, _SITE)
+SITE_INTRODUCE = _row(93, "site.introduce", site.Introduce, _E, _SITE)
+SITE_FOLLOW = _row(95, "site.follow", site.BecomeSecondary, _E, _SITE)
+SITE_TAKE = _row(96, "site.take", site.ResumePrimary, _E, _SITE)
+SITE_GIVE = _row(97, "site.give", site.RequestFailback, site.FailbackProgress, _SITE)
+SITE_SETTINGS = _row(99, "site.settings", site.GetSettings, site.SiteSettings, _SITE)
+SITE_EXPORT = _row(94, "site.export", insight.ExportState, insight.ExportStateReply, _SITE)
+
+# server to client, on the client's own connection
+CLIENT_RECALL = _row(80, "client.recall", meta.Recall, _E, _metas)
+
+METHODS = tuple(BY_NAME.values())
+BY_NUMBER = {method.number: method for method in METHODS}
+assert len(BY_NUMBER) == len(METHODS)

@@ -22,6 +22,7 @@ import trio
 from cfs.core.api import admin
 from cfs.core.api.cluster import Role
 from cfs.core.api.meta import Attr, Caller
+from cfs.core.api.methods import ROOT_ADMIN, ROOT_SNAPSHOTS
 from cfs.core.api.snapshots import GetSnapshots
 from cfs.core.errors import FsError, Refused
 from cfs.core.meta import access
@@ -253,7 +254,7 @@ class AsyncClient:
 
     async def list_snapshots(self) -> list[Snapshot]:
         """Return all snapshots, oldest first."""
-        reply = await self._process.leader.call("root.snapshots", GetSnapshots())
+        reply = await self._process.leader.call(ROOT_SNAPSHOTS, GetSnapshots())
         return [
             Snapshot(record.name, record.path, datetime.fromtimestamp(record.created_ms / 1e3, UTC))
             for record in sorted(reply.snapshots, key=lambda record: record.created_ms)
@@ -279,7 +280,7 @@ class AsyncClient:
                 f"{process.directory} is not an administrator's directory: "
                 "connect with one to create or delete snapshots"
             )
-        await process.leader.call("root.admin", admin.pack(command), timeout_s=SNAPSHOT_TIMEOUT_S)
+        await process.leader.call(ROOT_ADMIN, admin.pack(command), timeout_s=SNAPSHOT_TIMEOUT_S)
 
     async def _open(self, path: AnyPath, flags: int, permissions: int) -> int:
         """Open or create a regular file, and return its handle."""

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Protocol
 
 from cfs.core.api.cluster import ClusterMap
+from cfs.core.api.methods import Method, ReplyT, RequestT
 from cfs.core.ids import ROOT_GROUP
 from cfs.fs.data.fragment_client import FragmentClient
 from cfs.fs.data.fragments import Fragments, ReadCounters
@@ -17,12 +17,18 @@ CALL_TIMEOUT_S = 120.0
 """How long a backup waits for a leader, or for storage nodes to return."""
 
 
+class LeaderCall(Protocol):
+    """A function that sends a request to the leader of a Raft group."""
+
+    async def __call__(
+        self, group: int, method: Method[RequestT, ReplyT], request: RequestT
+    ) -> ReplyT: ...
+
+
 class Cluster:
     """Access to a cluster's leaders and file data."""
 
-    def __init__(
-        self, view: ClusterView, calls: Calls, call: Callable[[int, str, Any], Awaitable[Any]]
-    ) -> None:
+    def __init__(self, view: ClusterView, calls: Calls, call: LeaderCall) -> None:
         self._view = view
         self.call = call
         """Sends a request to a method of a Raft group's leader, and waits through elections."""
@@ -37,6 +43,6 @@ class Cluster:
         """Return the current cluster map."""
         return self._view.map
 
-    async def call_root(self, method: str, request: Any) -> Any:
+    async def call_root(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Call the root leader."""
         return await self.call(ROOT_GROUP, method, request)

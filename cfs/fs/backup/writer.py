@@ -19,6 +19,13 @@ from msgspec.structs import replace
 
 from cfs.core.api import backup as api
 from cfs.core.api.meta import Extent
+from cfs.core.api.methods import (
+    META_RECORDS,
+    ROOT_BACKUP_BEGIN,
+    ROOT_BACKUP_KEYS,
+    ROOT_BACKUP_LEASE,
+    ROOT_BACKUP_REPORT,
+)
 from cfs.core.errors import CfsError, FsError, Refused, Unavailable
 from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import pages
@@ -97,7 +104,7 @@ class Writer:
             raise
         finally:
             with trio.move_on_after(REPORT_S, shield=True), suppress(CfsError):
-                await self._cluster.call_root("root.backup_report", report)
+                await self._cluster.call_root(ROOT_BACKUP_REPORT, report)
         return headers
 
     async def _acquire(self) -> None:
@@ -115,11 +122,10 @@ class Writer:
 
     async def _lease(self) -> api.TargetState:
         request = api.LeaseTarget(target=self._target, run=self._run)
-        state: api.TargetState = await self._cluster.call_root("root.backup_lease", request)
-        return state
+        return await self._cluster.call_root(ROOT_BACKUP_LEASE, request)
 
     async def _fetch_keys(self) -> None:
-        self._keys = await self._cluster.call_root("root.backup_keys", api.GetBackupKeys())
+        self._keys = await self._cluster.call_root(ROOT_BACKUP_KEYS, api.GetBackupKeys())
 
     async def _back_up(self) -> list[Header]:
         store, options = self._store, self._options
@@ -164,7 +170,7 @@ class Writer:
         """Take a snapshot. `partial` is a checkpoint whose own snapshot no longer exists."""
         base = partial.body.parent if partial else parent.body.snapshot if parent else ""
         request = api.BeginBackup(target=self._target, run=self._run, base=base)
-        point: api.BackupPoint = await self._cluster.call_root("root.backup_begin", request)
+        point: api.BackupPoint = await self._cluster.call_root(ROOT_BACKUP_BEGIN, request)
         incremental = (
             parent is not None
             and partial is None
@@ -238,7 +244,7 @@ class Writer:
             error=incompleteness(header),
             max_age_s=self._options.max_age_s,
         )
-        await self._cluster.call_root("root.backup_report", report)
+        await self._cluster.call_root(ROOT_BACKUP_REPORT, report)
         await self._replace_checkpoints([])
 
     async def _replace_checkpoints(self, names: list[str]) -> None:
@@ -299,7 +305,7 @@ class Writer:
                     data_bytes=budget,
                 )
                 page: api.RecordPage = await self._cluster.call(
-                    group_of(shard), "meta.records", request
+                    group_of(shard), META_RECORDS, request
                 )
             except (KeyError, FsError) as error:
                 raise Refused("a snapshot of this backup was deleted: back up again") from error

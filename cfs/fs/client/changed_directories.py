@@ -8,9 +8,17 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
-from typing import Any
+from typing import TypeVar
 
 from cfs.core.api import meta, snapshots
+from cfs.core.api.methods import (
+    META_CHANGED,
+    META_COMPARE_ENTRIES,
+    META_GETATTR,
+    META_NAMES,
+    Method,
+    ReplyT,
+)
 from cfs.core.errors import Refused
 from cfs.core.ids import ROOT_INO, Ino, ShardId, group_of, shard_of
 from cfs.core.kv import prefix_end
@@ -43,6 +51,9 @@ async def compare(client: Client, top: int, other: int, caller: meta.Caller | No
     comparison = Comparison(client, *epochs)
     await comparison.search(view.live_ino(top) if top >= SNAPSHOT_BIT else top, caller)
     return comparison
+
+
+_Request = TypeVar("_Request", bound=snapshots.GetChanged | snapshots.FindNames | meta.GetAttr)
 
 
 class Comparison:
@@ -117,7 +128,7 @@ class Comparison:
                 before=before,
             )
             reply: snapshots.ChangedEntries = await client.session.read(
-                shard, "meta.compare_entries", request, deadline=client.deadline()
+                shard, META_COMPARE_ENTRIES, request, deadline=client.deadline()
             )
             names |= reply.names
             if not (before := reply.before):
@@ -130,7 +141,7 @@ class Comparison:
             request = snapshots.GetChanged(
                 shard=shard, base=self._base, later=self._later, after=after
             )
-            reply: snapshots.Changed = await self._call("meta.changed", request)
+            reply: snapshots.Changed = await self._call(META_CHANGED, request)
             self._modified.update(reply.directories)
             self._wanted |= reply.files
             if not (after := reply.after):
@@ -159,7 +170,7 @@ class Comparison:
             while ino not in is_below and ino not in chain:
                 shard = shard_of(Ino(ino))
                 request = meta.GetAttr(shard=shard, session=0, ino=ino, snapshot=self._base)
-                chain[ino] = (await self._call("meta.getattr", request)).attr
+                chain[ino] = (await self._call(META_GETATTR, request)).attr
                 ino = chain[ino].parent
             below = is_below.get(ino, False)
             is_below |= dict.fromkeys(chain, below)
@@ -183,9 +194,8 @@ class Comparison:
         request = snapshots.FindNames(
             shard=shard, snapshot=self._base, inos=frozenset(inos), before=before, limit=limit
         )
-        reply: snapshots.FoundNames = await self._call("meta.names", request)
-        return reply
+        return await self._call(META_NAMES, request)
 
-    async def _call(self, method: str, request: Any) -> Any:
+    async def _call(self, method: Method[_Request, ReplyT], request: _Request) -> ReplyT:
         client, group = self._client, group_of(ShardId(request.shard))
         return await client.router.call(group, method, request, deadline=client.deadline())

@@ -18,6 +18,7 @@ import trio
 from cfs.core.api import meta
 from cfs.core.api.locking import OFFSET_MAX
 from cfs.core.api.meta import Lock, LockKind
+from cfs.core.api.methods import META_GETLOCK
 from cfs.core.errors import CfsError, FsError, Unavailable
 from cfs.core.ids import ROOT_INO, shard_of
 from cfs.fs.client.client import Client
@@ -72,7 +73,7 @@ class Claim:
             end=OFFSET_MAX,
         )
         reply: meta.GetLockReply = await client.session.read(
-            self._shard, "meta.getlock", request, deadline=client.deadline()
+            self._shard, META_GETLOCK, request, deadline=client.deadline()
         )
         name = reply.holder.name if reply.holder is not None else "another client"
         how = "has it mounted" if self._exclusive else "has it mounted exclusively"

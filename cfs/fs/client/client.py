@@ -17,6 +17,7 @@ import trio
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Held, Lease
+from cfs.core.api.methods import META_GETATTR
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError, Retryable, Unavailable
 from cfs.fs.client.buffers.buffer import Buffer
 from cfs.fs.client.buffers.ownership import Ownership
@@ -303,7 +304,7 @@ class Client:
                 request = meta.GetAttr(
                     shard=shard, session=self.session.id, ino=ino, lease=int(Lease.OPEN)
                 )
-                reply = await self.session.read(shard, "meta.getattr", request, deadline=deadline)
+                reply = await self.session.read(shard, META_GETATTR, request, deadline=deadline)
                 if reply.lease & Lease.OPEN and self.fences.passes(token, ino):
                     self.pinned_now(ino)
                     return

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from cfs.core.api.layout import Layouts, LayoutsReply
 from cfs.core.api.meta import Attr, Lease
+from cfs.core.api.methods import META_LAYOUTS
 from cfs.core.errors import FsError
 from cfs.core.ids import Ino, shard_of
 from cfs.fs.client.files import Files
@@ -92,7 +93,7 @@ async def _fetch(
             shard=shard, session=client.session.id, inos=tuple(inos), length=0, xattr=name
         )
         reply: LayoutsReply = await client.session.read(
-            shard, "meta.layouts", request, deadline=client.deadline()
+            shard, META_LAYOUTS, request, deadline=client.deadline()
         )
         for layout, value in zip(reply.layouts, reply.xattrs or (), strict=False):
             client.cache.store_attr(layout.attr, layout.lease & Lease.READ, token)

@@ -16,6 +16,7 @@ import msgspec
 from cfs.core.api import meta
 from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Attr, Caller
+from cfs.core.api.methods import META_READDIR
 from cfs.core.errors import CfsError, FsError
 from cfs.core.ids import Ino, shard_of
 from cfs.core.meta import access
@@ -198,7 +199,7 @@ class Directories:
                 plain=plain,
             )
             reply: meta.ReadDirReply = await client.session.read(
-                shard, "meta.readdir", request, deadline=client.deadline()
+                shard, META_READDIR, request, deadline=client.deadline()
             )
             leased = client.cache.grant_directory(ino, reply.lease, token)
             for entry, modes in zip(reply.entries, reply.leased, strict=True):

@@ -13,6 +13,7 @@ import trio
 from msgspec.structs import replace
 
 from cfs.core.api.locking import GetLock, GetLockReply, Lock, LockHolder, LockWait, UnlockHosts
+from cfs.core.api.methods import META_GETLOCK, META_LOCKWAIT
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError
 from cfs.core.ids import Ino, shard_of
 from cfs.fs.client.client import Client
@@ -62,7 +63,7 @@ class HostLocks:
             end=op.end,
         )
         reply: GetLockReply = await client.session.read(
-            shard, "meta.getlock", request, deadline=client.deadline()
+            shard, META_GETLOCK, request, deadline=client.deadline()
         )
         return reply.holder
 
@@ -110,7 +111,7 @@ class HostLocks:
     async def _poll(self, request: LockWait) -> bool:
         client = self._client
         reply = await client.session.read(
-            request.shard, "meta.lockwait", request, deadline=client.deadline()
+            request.shard, META_LOCKWAIT, request, deadline=client.deadline()
         )
         return bool(reply.granted)
 

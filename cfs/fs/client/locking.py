@@ -22,6 +22,7 @@ import trio
 from cfs.core.api import meta
 from cfs.core.api.locking import OFFSET_MAX
 from cfs.core.api.meta import Lock, LockHolder, LockKind, LockWait
+from cfs.core.api.methods import META_GETLOCK, META_LOCKWAIT
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError, from_wire
 from cfs.core.ids import Ino, shard_of
 from cfs.core.meta.file_locks import set_range
@@ -187,7 +188,7 @@ class Locking:
             flock=flock,
         )
         reply: meta.GetLockReply = await client.session.read(
-            shard, "meta.getlock", request, deadline=client.deadline()
+            shard, META_GETLOCK, request, deadline=client.deadline()
         )
         return reply.holder
 
@@ -329,7 +330,7 @@ class Locking:
         try:
             while not taken:
                 reply: meta.LockWaitReply = await client.session.read(
-                    shard, "meta.lockwait", request(), deadline=client.deadline()
+                    shard, META_LOCKWAIT, request(), deadline=client.deadline()
                 )
                 taken = reply.granted and await self._take(op, record, wait=True)
         finally:
@@ -340,7 +341,7 @@ class Locking:
     async def _leave(self, request: LockWait) -> None:
         try:
             await self.client.session.read(
-                request.shard, "meta.lockwait", request, deadline=self.client.deadline()
+                request.shard, META_LOCKWAIT, request, deadline=self.client.deadline()
             )
         except CfsError as error:
             LOG.info("lock_place_lapses", ino=request.ino, error=str(error))

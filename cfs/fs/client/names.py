@@ -24,6 +24,7 @@ from cfs.core.api import meta
 from cfs.core.api.annex import ANNEX
 from cfs.core.api.gateways import GetReceipt
 from cfs.core.api.meta import Attr, Caller, Lease
+from cfs.core.api.methods import META_GETATTR, META_LOOKUP, META_RECEIPT
 from cfs.core.api.protection import PROTECTION_LEVEL
 from cfs.core.errors import CfsError, FsError
 from cfs.core.ids import Ino, shard_of
@@ -171,7 +172,7 @@ class Names:
                 shard=shard, session=client.session.id, parent=parent, name=name, lease=lease
             )
             reply: meta.LookupReply = await client.session.read(
-                shard, "meta.lookup", request, deadline=client.deadline()
+                shard, META_LOOKUP, request, deadline=client.deadline()
             )
             entry = reply.entry
             leased = client.cache.grant_directory(parent, reply.directory_lease, token)
@@ -220,7 +221,7 @@ class Names:
             with client.fences.request() as token:
                 request = meta.GetAttr(shard=shard, session=client.session.id, ino=ino, lease=lease)
                 reply: meta.GetAttrReply = await client.session.read(
-                    shard, "meta.getattr", request, deadline=client.deadline()
+                    shard, META_GETATTR, request, deadline=client.deadline()
                 )
                 self.store_attr(reply.attr, reply.lease, token)
             # If the reply raced with a local change, use the cache or fetch again.
@@ -265,9 +266,7 @@ class Names:
         """Return whether a change with this id took effect in the (new) parent directory."""
         client, shard = self.client, shard_of(Ino(parent))
         request = GetReceipt(shard=shard, request_id=request_id)
-        reply = await client.session.read(
-            shard, "meta.receipt", request, deadline=client.deadline()
-        )
+        reply = await client.session.read(shard, META_RECEIPT, request, deadline=client.deadline())
         return bool(reply.exists)
 
     # --- creating

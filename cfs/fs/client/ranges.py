@@ -21,6 +21,7 @@ import trio
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, CopyRange, Extent, ExtentKind
+from cfs.core.api.methods import META_LAYOUT
 from cfs.core.errors import CfsError, Condemned, FsError
 from cfs.core.ids import Ino, shard_of
 from cfs.core.meta import extents, protection
@@ -312,7 +313,7 @@ class Ranges:
                 length=stop - start,
             )
             reply = await client.session.read(
-                shard, "meta.layout", request, deadline=client.deadline()
+                shard, META_LAYOUT, request, deadline=client.deadline()
             )
         stop = min(stop, reply.end, reply.attr.size)
         moved = [_moved(e, start, stop, to - start) for e in reply.extents if e.offset < stop]

@@ -10,6 +10,7 @@ import trio
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Extent, Lease
+from cfs.core.api.methods import META_LAYOUT
 from cfs.core.errors import CfsError, NotFound, Retryable
 from cfs.fs.client.buffers.file import RANDOM_READ_DIVISOR, File, clip
 from cfs.fs.client.client import Client
@@ -187,7 +188,7 @@ class Reader:
                     lease=int(lease),
                 )
                 reply: meta.LayoutReply = await client.session.read(
-                    file.inode.shard, "meta.layout", request, deadline=client.deadline()
+                    file.inode.shard, META_LAYOUT, request, deadline=client.deadline()
                 )
                 self._names.store_attr(reply.attr, reply.lease, token)
                 if lease & Lease.OPEN and not file.pinned:

@@ -12,13 +12,24 @@ import errno
 import stat
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import TypeVar
 
 import msgspec
 import trio
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Extent, Lookup
+from cfs.core.api.methods import (
+    META_GETATTR,
+    META_GETXATTR,
+    META_LAYOUT,
+    META_LISTXATTR,
+    META_LOOKUP,
+    META_READDIR,
+    ROOT_SNAPSHOTS,
+    Method,
+    ReplyT,
+)
 from cfs.core.api.snapshots import FAILBACK_PREFIX, GetSnapshots, GetSnapshotsReply, Snapshot
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_GROUP, ROOT_INO, Ino, group_of, shard_of
@@ -58,6 +69,9 @@ class SnapshotFile:
         self.next_offset = 0
 
 
+_Request = TypeVar("_Request", bound=msgspec.Struct)
+
+
 class SnapshotView:
     """Reads and caches snapshot metadata for one client."""
 
@@ -76,7 +90,7 @@ class SnapshotView:
     async def snapshots(self) -> tuple[Snapshot, ...]:
         """Fetch the current list of snapshots."""
         reply: GetSnapshotsReply = await self._router.call(
-            ROOT_GROUP, "root.snapshots", GetSnapshots(), deadline=self._deadline()
+            ROOT_GROUP, ROOT_SNAPSHOTS, GetSnapshots(), deadline=self._deadline()
         )
         epochs = {slot_of_epoch(s.epoch): s.epoch for s in reply.snapshots}
         if any(epochs.get(slot) != epoch for slot, epoch in self._epochs.items()):
@@ -125,7 +139,7 @@ class SnapshotView:
         if cached is not None:
             return cached
         request = meta.GetAttr(shard=0, session=0, ino=0)
-        reply: meta.GetAttrReply = await self._call("meta.getattr", number, request)
+        reply: meta.GetAttrReply = await self._call(META_GETATTR, number, request)
         return self._cache_attr(slot_of(number), reply.attr)
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
@@ -135,7 +149,7 @@ class SnapshotView:
         number = self._names.get((parent, name))
         if number is None:
             request = Lookup(shard=0, session=0, parent=0, name=name, lease=False)
-            reply: meta.LookupReply = await self._call("meta.lookup", parent, request)
+            reply: meta.LookupReply = await self._call(META_LOOKUP, parent, request)
             if reply.entry is None:
                 raise FsError(errno.ENOENT)
             slot = slot_of(parent)
@@ -150,7 +164,7 @@ class SnapshotView:
         if not slot_of(number):
             return await self._list_snapshots(number, cookie, limit)
         request = meta.ReadDir(shard=0, session=0, ino=0, cookie=cookie, limit=limit, lease=False)
-        reply: meta.ReadDirReply = await self._call("meta.readdir", number, request)
+        reply: meta.ReadDirReply = await self._call(META_READDIR, number, request)
         slot = slot_of(number)
         page: list[Listed] = []
         for entry in reply.entries:
@@ -165,7 +179,7 @@ class SnapshotView:
         if not slot_of(number):
             raise FsError(errno.ENODATA)
         request = meta.GetXattr(shard=0, session=0, ino=0, name=name)
-        reply: meta.XattrReply = await self._call("meta.getxattr", number, request)
+        reply: meta.XattrReply = await self._call(META_GETXATTR, number, request)
         return reply.value
 
     async def xattr_names(self, number: int) -> frozenset[bytes]:
@@ -173,7 +187,7 @@ class SnapshotView:
         if not slot_of(number):
             return frozenset()
         request = meta.ListXattr(shard=0, session=0, ino=0)
-        reply: meta.XattrReply = await self._call("meta.listxattr", number, request)
+        reply: meta.XattrReply = await self._call(META_LISTXATTR, number, request)
         return frozenset(reply.names)
 
     # --- extents
@@ -196,7 +210,7 @@ class SnapshotView:
         at = offset
         while at < stop:
             request = meta.Layout(shard=0, session=0, ino=0, offset=at, length=end - at)
-            reply: meta.LayoutReply = await self._call("meta.layout", number, request)
+            reply: meta.LayoutReply = await self._call(META_LAYOUT, number, request)
             covered = tiles[-1].offset + tiles[-1].length if tiles else 0
             tiles += [e for e in reply.extents if e.offset >= covered]
             at = max(reply.end, at + 1)
@@ -207,8 +221,7 @@ class SnapshotView:
 
         The request's shard, inode and snapshot are filled in here.
         """
-        reply: meta.LayoutReply = await self._call("meta.layout", number, request)
-        return reply
+        return await self._call(META_LAYOUT, number, request)
 
     def live_ino(self, number: int) -> int:
         """Return the live inode number that corresponds to a snapshot inode number."""
@@ -216,7 +229,9 @@ class SnapshotView:
 
     # --- internals
 
-    async def _call(self, method: str, number: int, request: Any) -> Any:
+    async def _call(
+        self, method: Method[_Request, ReplyT], number: int, request: _Request
+    ) -> ReplyT:
         ino = live_ino(number, self._site())
         shard = shard_of(Ino(ino))
         fields = {"shard": shard, "snapshot": await self.epoch(number)}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from cfs.core import levels
+from cfs.core.api.methods import META_SORTED_NAMES
 from cfs.core.api.sorted_names import SortedNames, SortedNamesReply
 from cfs.core.ids import Ino, shard_of
 from cfs.fs.client.files import Files
@@ -27,7 +28,7 @@ async def sorted_page(
         shard=shard, session=client.session.id, ino=ino, first=first, limit=PAGE, quoted=quoted
     )
     reply: SortedNamesReply = await client.session.read(
-        shard, "meta.sorted_names", request, deadline=client.deadline()
+        shard, META_SORTED_NAMES, request, deadline=client.deadline()
     )
     if reply.entries is None:
         return None

@@ -43,6 +43,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api.meta import Attr
+from cfs.core.api.methods import META_FIND_TRASH, META_PURGE, META_TRASH
 from cfs.core.api.trash import (
     FindTrash,
     FindTrashReply,
@@ -262,7 +263,7 @@ class Trash:
         async def purge(shard: int) -> None:
             request = PurgeTrash(shard=shard, inos=tuple(by_shard[shard]))
             await self._router.call(
-                group_of(ShardId(shard)), "meta.purge", request, deadline=self._deadline()
+                group_of(ShardId(shard)), META_PURGE, request, deadline=self._deadline()
             )
 
         await run_all(purge, by_shard)
@@ -422,7 +423,7 @@ class Trash:
             raise FsError(errno.ENODATA)
         await self._wait_for_removals(self._deadline())
         reply: FindTrashReply = await self._router.call(
-            group_of(ShardId(request.shard)), "meta.find_trash", request, deadline=self._deadline()
+            group_of(ShardId(request.shard)), META_FIND_TRASH, request, deadline=self._deadline()
         )
         if reply.total and not reply.indexed:
             raise FsError(errno.ENODATA)
@@ -434,7 +435,7 @@ class Trash:
         await self._wait_for_removals(self._deadline())
         reply: ListTrashReply = await self._router.call(
             group_of(ShardId(shard)),
-            "meta.trash",
+            META_TRASH,
             ListTrash(shard=shard, stamp=stamp, ino=ino, limit=limit, newest_first=newest_first),
             deadline=self._deadline(),
         )

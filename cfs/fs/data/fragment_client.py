@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from cfs.core.api.methods import STORE_FIND, STORE_GET, STORE_PUBLISH, STORE_PUT, STORE_TIER_READ
 from cfs.core.api.store import (
     ChunkRef,
     FindChunks,
@@ -30,7 +31,7 @@ class FragmentClient:
         self, node: int, header: PutFragment, fragment: Buffer, *, timeout_s: float
     ) -> None:
         """Store a fragment; durable on return."""
-        await self._pool.call(node, "store.put", header, fragment, timeout_s=timeout_s)
+        await self._pool.call(node, STORE_PUT, header, fragment, timeout_s=timeout_s)
 
     async def get(
         self, node: int, segment: bytes, index: int, offset: int, length: int, *, timeout_s: float
@@ -38,7 +39,7 @@ class FragmentClient:
         """Read exactly `length` (more than 0) bytes of a fragment."""
         request = GetFragment(segment=segment, index=index, offset=offset, length=length)
         payload: Buffer
-        _, payload = await self._pool.call(node, "store.get", request, timeout_s=timeout_s)
+        _, payload = await self._pool.call(node, STORE_GET, request, timeout_s=timeout_s)
         if len(payload) != length:
             raise Corrupt(
                 f"fragment {index} of segment {segment.hex()} on node {node}: "
@@ -52,7 +53,7 @@ class FragmentClient:
         """Read a range of a tiered segment through a node that has one of its stubs."""
         request = ReadTiered(segment=segment, at=at, length=length)
         payload: Buffer
-        _, payload = await self._pool.call(node, "store.tier_read", request, timeout_s=timeout_s)
+        _, payload = await self._pool.call(node, STORE_TIER_READ, request, timeout_s=timeout_s)
         if len(payload) != length:
             raise Corrupt(f"segment {segment.hex()}: {len(payload)} bytes at {at}, not {length}")
         return payload
@@ -62,7 +63,7 @@ class FragmentClient:
     ) -> tuple[FragmentInfo, Buffer]:
         """Return a fragment's header information and its first `length` bytes."""
         request = GetFragment(segment=segment, index=index, length=length)
-        info, payload = await self._pool.call(node, "store.get", request, timeout_s=timeout_s)
+        info, payload = await self._pool.call(node, STORE_GET, request, timeout_s=timeout_s)
         assert isinstance(info, FragmentInfo)
         return info, payload
 
@@ -71,12 +72,12 @@ class FragmentClient:
     ) -> Sequence[ChunkRef | None]:
         """Query the node's part of the dedupe index; return one result per chunk, in order."""
         request = FindChunks(chunk_ids=tuple(chunk_ids))
-        reply, _ = await self._pool.call(node, "store.find", request, timeout_s=timeout_s)
+        reply, _ = await self._pool.call(node, STORE_FIND, request, timeout_s=timeout_s)
         assert isinstance(reply, FindChunksReply)
         return reply.refs
 
     async def publish(self, node: int, refs: Sequence[ChunkRef], *, timeout_s: float) -> None:
         """Add durable chunks to the node's part of the dedupe index."""
         await self._pool.call(
-            node, "store.publish", PublishChunks(refs=tuple(refs)), timeout_s=timeout_s
+            node, STORE_PUBLISH, PublishChunks(refs=tuple(refs)), timeout_s=timeout_s
         )

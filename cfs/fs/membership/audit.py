@@ -15,6 +15,7 @@ import trio
 
 from cfs.core.api import audit
 from cfs.core.api.audit import AUDIT_LEVEL, Action
+from cfs.core.api.methods import ROOT_AUDIT
 from cfs.core.errors import CfsError
 from cfs.fs.membership.leader import RootLeader
 from cfs.fs.membership.view import ClusterView
@@ -64,7 +65,7 @@ class AuditReporter:
         if self._view.map.level < AUDIT_LEVEL:
             log_action("audit", action)
             return 0
-        reply: audit.Recorded = await self._leader.call("root.audit", action, timeout_s=timeout_s)
+        reply: audit.Recorded = await self._leader.call(ROOT_AUDIT, action, timeout_s=timeout_s)
         return reply.number
 
     async def try_send(self, action: Action, *, timeout_s: float) -> None:

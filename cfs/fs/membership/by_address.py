@@ -8,11 +8,11 @@ clock disagrees with ours, is skipped; if all nodes do so, that refusal is raise
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import trio
 
 from cfs.core.api import root
+from cfs.core.api.methods import ROOT_MAP, Method, ReplyT, RequestT
 from cfs.core.errors import (
     CfsError,
     DeadlineExceeded,
@@ -31,12 +31,12 @@ PAUSE_S = 0.25
 async def call_by_address(
     transport: Transport,
     addresses: Sequence[tuple[str, int]],
-    method: str,
-    request: Any,
+    method: Method[RequestT, ReplyT],
+    request: RequestT,
     *,
     timeout_s: float,
     needless: Callable[[root.GetMapReply], bool] = lambda _reply: False,
-) -> Any:
+) -> ReplyT | None:
     """Find the cluster leader, call it and return its reply.
 
     Returns None if `needless` decides from the map reply that the call is unnecessary. Raises the
@@ -64,8 +64,11 @@ async def call_by_address(
 
 
 async def call_any_address(
-    transport: Transport, addresses: Sequence[tuple[str, int]], method: str, request: Any
-) -> Any:
+    transport: Transport,
+    addresses: Sequence[tuple[str, int]],
+    method: Method[RequestT, ReplyT],
+    request: RequestT,
+) -> ReplyT:
     """Call each address in turn and return the first reply. Raises the last error."""
     search = _Search(transport, addresses)
     failure: CfsError = Unavailable("no address of a metadata node is known")
@@ -99,7 +102,7 @@ class _Search:
         if address is None:
             address = self.candidates[self._next_index % len(self.candidates)]
             self._next_index += 1
-        reply = await self.call(address, "root.map", root.GetMap())
+        reply = await self.call(address, ROOT_MAP, root.GetMap())
         if needless(reply):
             return None
         if reply.map is not None:
@@ -108,7 +111,9 @@ class _Search:
             self.candidates += [a for a in self._addresses.values() if a not in self.candidates]
         return self._addresses.get(reply.root_leader or 0, address)
 
-    async def call(self, address: tuple[str, int], method: str, request: Any) -> Any:
+    async def call(
+        self, address: tuple[str, int], method: Method[RequestT, ReplyT], request: RequestT
+    ) -> ReplyT:
         """Call one node over a dedicated connection."""
         reply, _ = await self._pool.call_address(*address, method, request, timeout_s=ATTEMPT_S)
         return reply

@@ -14,6 +14,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api.cluster import Role
+from cfs.core.api.methods import ROOT_HEARTBEAT
 from cfs.core.api.root import GroupLoad, Heartbeat, RequestTotals
 from cfs.core.api.store import StoreStat
 from cfs.core.errors import CfsError
@@ -105,7 +106,7 @@ class HeartbeatSender:
             try:
                 request = self.last = self.make()
                 reply = await self._leader.call(
-                    "root.heartbeat", request, timeout_s=TIMEOUT_S, attempt_s=ATTEMPT_S
+                    ROOT_HEARTBEAT, request, timeout_s=TIMEOUT_S, attempt_s=ATTEMPT_S
                 )
                 self._view.on_epoch(reply.epoch)
                 self._view.ahead_ms = reply.ahead_ms

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from cfs.core.api import root
 from cfs.core.api.cluster import Role
+from cfs.core.api.methods import ROOT_ENROL
 from cfs.core.errors import DeadlineExceeded, Malformed, Refused
 from cfs.fs.membership.by_address import call_by_address
 from cfs.fs.membership.directory import Membership, NodeDirectory
@@ -95,7 +96,7 @@ async def _enrol(
     """Enrol with the cluster leader. A refusal mentions the clocks if they may be the cause."""
     try:
         reply = await call_by_address(
-            transport, token.addresses, "root.enrol", request, timeout_s=timeout_s
+            transport, token.addresses, ROOT_ENROL, request, timeout_s=timeout_s
         )
     except DeadlineExceeded as error:
         raise DeadlineExceeded(f"could not enrol {request.name}: {error}") from None

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 import trio
 
+from cfs.core.api.methods import Method, ReplyT, RequestT
 from cfs.core.errors import CfsError, Unavailable
 from cfs.core.ids import ROOT_GROUP
 from cfs.fs.membership.view import ClusterView
@@ -25,8 +25,13 @@ class RootLeader:
         self._leaders = Leaders(self._call, self._voters, attempt_s=ATTEMPT_S)
 
     async def call(
-        self, method: str, request: Any, *, timeout_s: float = 15.0, attempt_s: float = ATTEMPT_S
-    ) -> Any:
+        self,
+        method: Method[RequestT, ReplyT],
+        request: RequestT,
+        *,
+        timeout_s: float = 15.0,
+        attempt_s: float = ATTEMPT_S,
+    ) -> ReplyT:
         """Call the cluster leader and return its reply.
 
         An unresponsive node delays the call by at most `attempt_s`. Raises the errors of `Leaders`.
@@ -45,8 +50,14 @@ class RootLeader:
                 self._view.root_leader = leader
 
     async def begin(
-        self, group: int, method: str, request: Any, *, timeout_s: float, attempt_s: float
-    ) -> tuple[int, Any]:
+        self,
+        group: int,
+        method: Method[RequestT, ReplyT],
+        request: RequestT,
+        *,
+        timeout_s: float,
+        attempt_s: float,
+    ) -> tuple[int, ReplyT]:
         """Call a Raft group's leader. Return its node id, for follow-up calls, and the reply."""
         deadline = trio.current_time() + timeout_s
         reply = await self._leaders.call(
@@ -59,11 +70,13 @@ class RootLeader:
             return self._view.meta_nodes()
         return next((g.voters for g in self._view.map.groups if g.group == group), ())
 
-    async def _call(self, node: int, method: str, request: Any, timeout_s: float) -> Any:
+    async def _call(
+        self, node: int, method: Method[RequestT, ReplyT], request: RequestT, timeout_s: float
+    ) -> ReplyT:
         reply, _ = await self._calls.call(node, method, request, timeout_s=timeout_s)
         return reply
 
-    async def call_any(self, method: str, request: Any) -> Any:
+    async def call_any(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Call each metadata node in turn and return the first reply. Raises the last error."""
         error: CfsError = Unavailable("the cluster map names no metadata node")
         for node in self._view.meta_nodes():

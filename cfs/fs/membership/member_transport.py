@@ -23,6 +23,7 @@ import trio
 
 from cfs.core.api import root
 from cfs.core.api.cluster import ClusterMap, Role
+from cfs.core.api.methods import ROOT_RENEW
 from cfs.core.errors import CfsError, Corrupt, DeadlineExceeded, Refused
 from cfs.fs.membership.by_address import call_any_address, call_by_address
 from cfs.fs.membership.directory import NodeDirectory
@@ -143,7 +144,7 @@ class MemberTransport(TlsTransport):
         request = root.RenewCertificate(csr=make_request(key))
         plain = TlsTransport(identity, self.counters, clock=self.clock)
         reply = await call_by_address(
-            plain, addresses, "root.renew", request, timeout_s=timeout_s, needless=needless
+            plain, addresses, ROOT_RENEW, request, timeout_s=timeout_s, needless=needless
         )
         return None if reply is None else (key, reply)
 
@@ -155,7 +156,7 @@ class MemberTransport(TlsTransport):
         key = new_key()
         request = root.RenewCertificate(csr=make_request(key), interim=True)
         plain = TlsTransport(self.identity, self.counters, clock=self.clock)
-        reply = await call_any_address(plain, addresses, "root.renew", request)
+        reply = await call_any_address(plain, addresses, ROOT_RENEW, request)
         return Identity(key, reply.certificate, reply.ca_bundle)
 
     def _renewal_error(self, error: Exception) -> CfsError:

@@ -13,6 +13,7 @@ import msgspec
 import trio
 
 from cfs.core.api import root
+from cfs.core.api.methods import ROOT_MAP, ROOT_RENEW
 from cfs.core.errors import CfsError, DeadlineExceeded
 from cfs.fs.membership.directory import Membership, NodeDirectory
 from cfs.fs.membership.leader import RootLeader
@@ -95,7 +96,7 @@ class Renewal:
         """Measure the offset to the cluster's clock. Older nodes do not report their time."""
         request = root.GetMap(have_epoch=self._view.epoch)
         try:
-            reply = await self._leader.call("root.map", request)
+            reply = await self._leader.call(ROOT_MAP, request)
         except CfsError as error:
             LOG.debug("clocks_not_compared", error=str(error))
             self._compare_at = trio.current_time() + RETRY_S
@@ -109,14 +110,14 @@ class Renewal:
         key = new_key()
         request = root.RenewCertificate(csr=make_request(key))
         try:
-            reply = await self._leader.call("root.renew", request)
+            reply = await self._leader.call(ROOT_RENEW, request)
         except DeadlineExceeded as error:
             if not error.is_turned_away:
                 raise
             # An older leader rejects expired certificates, but accepts an interim certificate from
             # another node.
             request = msgspec.structs.replace(request, interim=True)
-            reply = await self._leader.call_any("root.renew", request)
+            reply = await self._leader.call_any(ROOT_RENEW, request)
         self._view.offer(reply.map)
         member, identity = renewed(member, key, reply)
         try:

@@ -15,6 +15,7 @@ import trio
 
 from cfs.core.api import root
 from cfs.core.api.cluster import ClusterMap, Node
+from cfs.core.api.methods import ROOT_MAP
 from cfs.core.errors import CfsError, DeadlineExceeded, Unavailable
 from cfs.fs.membership import reach
 from cfs.fs.membership.map_delta import apply_delta
@@ -277,7 +278,7 @@ class ClusterView:
         old = self._map
         for accepts_delta in (True, False):
             request = root.GetMap(have_epoch=old.epoch, accepts_delta=accepts_delta)
-            reply, _ = await calls.call(node, "root.map", request, timeout_s=CALL_TIMEOUT_S)
+            reply, _ = await calls.call(node, ROOT_MAP, request, timeout_s=CALL_TIMEOUT_S)
             new = reply.map if reply.delta is None else apply_delta(old, reply.delta)
             self.offer(new, reply.root_leader)
             if reply.delta is None or new is not None:

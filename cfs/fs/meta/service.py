@@ -25,7 +25,7 @@ from cfs.core.api.insight import GetHolders
 from cfs.core.api.layout import Layouts, LayoutsReply
 from cfs.core.api.locking import LockGraph, LockGraphReply
 from cfs.core.api.meta import Lease
-from cfs.core.api.methods import Internal, InternalReply
+from cfs.core.api.methods import META_COLLECT, Internal, InternalReply
 from cfs.core.api.quota import GetLimits
 from cfs.core.api.reports import GetChanges
 from cfs.core.api.snapshots import (
@@ -447,7 +447,7 @@ class MetaService:
     async def _replay_journals(self, leader: ShardLeader) -> None:
         await leader.replayer.run(
             lambda node, request: self.transactions.leaders.call_node(
-                node, "meta.collect", request, CALL_S
+                node, META_COLLECT, request, CALL_S
             )
         )
 

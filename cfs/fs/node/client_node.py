@@ -17,7 +17,7 @@ import trio
 
 from cfs.core.api import root
 from cfs.core.api.meta import Recall
-from cfs.core.api.methods import BY_NAME
+from cfs.core.api.methods import BY_NAME, ROOT_KEYS, ROOT_SESSION
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError, Unavailable
 from cfs.fs.client.claim import Claim
 from cfs.fs.client.files import Files
@@ -90,7 +90,7 @@ class ClientNode:
 
     async def _reach_leader(self) -> None:
         await self.process.view.refresh()
-        await self.process.leader.call("root.keys", root.GetVolumeKeys(), timeout_s=PROBE_S)
+        await self.process.leader.call(ROOT_KEYS, root.GetVolumeKeys(), timeout_s=PROBE_S)
 
     async def add_client(self, nursery: trio.Nursery, *, delegate: bool = True) -> Files:
         """Create another client in this process, with its own leases; call after `start`."""
@@ -169,7 +169,7 @@ async def connect(
     keys = VolumeKeys(process)
     cipher = await keys.cipher()
     session = await process.leader.call(
-        "root.session", root.NewSession(client=process.member.name), timeout_s=60
+        ROOT_SESSION, root.NewSession(client=process.member.name), timeout_s=60
     )
     nodes = Nodes(lambda: process.view.map)
     fetcher = Fetcher(

@@ -15,6 +15,7 @@ import trio
 
 from cfs.core.api.cluster import Role
 from cfs.core.api.gateways import GATEWAYS_LEVEL, GatewayHeartbeat, GatewayOrders, ServiceReport
+from cfs.core.api.methods import ROOT_GATEWAY, ROOT_KEYS, ROOT_WEB
 from cfs.core.api.root import GetVolumeKeys, MakeWebCertificate, WebCertificate
 from cfs.core.api.s3 import Access, Key
 from cfs.core.errors import Refused
@@ -103,7 +104,7 @@ async def _run_services(process: Process, services: Sequence[Service], stopped: 
         if process.view.map.level < GATEWAYS_LEVEL:
             return GatewayOrders()
         orders: GatewayOrders = await process.leader.call(
-            "root.gateway", heartbeat, timeout_s=HEARTBEAT_TIMEOUT_S
+            ROOT_GATEWAY, heartbeat, timeout_s=HEARTBEAT_TIMEOUT_S
         )
         return orders
 
@@ -167,7 +168,7 @@ async def _cluster_certificate(
 
     async def fetch(request: MakeWebCertificate) -> WebCertificate:
         try:
-            reply = await process.leader.call("root.web", request, timeout_s=20)
+            reply = await process.leader.call(ROOT_WEB, request, timeout_s=20)
         except Refused as error:
             if process.member.role == Role.GATEWAY:
                 raise
@@ -237,7 +238,7 @@ async def serve_s3(
     """Serve S3 until `stopped`, then allow requests `stop_s` to finish."""
 
     async def fetch() -> Access | None:
-        reply = await process.leader.call("root.keys", GetVolumeKeys(access=True), timeout_s=20)
+        reply = await process.leader.call(ROOT_KEYS, GetVolumeKeys(access=True), timeout_s=20)
         table: Access | None = reply.access
         if table is None and process.member.role == Role.READER:
             raise Refused("a reader cannot be a gateway; join with the role gateway")

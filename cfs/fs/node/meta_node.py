@@ -13,6 +13,7 @@ from cfs.core import levels
 from cfs.core.api import root
 from cfs.core.api.cluster import Role
 from cfs.core.api.meta import Empty, Recall
+from cfs.core.api.methods import ROOT_SESSION
 from cfs.core.errors import CfsError, Corrupt
 from cfs.core.formats import UNREADABLE
 from cfs.core.ids import ROOT_GROUP
@@ -315,7 +316,7 @@ class MetaNode:
         while not self._session:
             try:
                 name = f"packer of {self.process.member.name}"
-                reply = await self.process.leader.call("root.session", root.NewSession(client=name))
+                reply = await self.process.leader.call(ROOT_SESSION, root.NewSession(client=name))
                 # The keys are needed to verify hits in the deduplication index.
                 self._uploader.cipher = await VolumeKeys(self.process).cipher()
                 self._session = reply.session

@@ -8,6 +8,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api.gateways import GATEWAYS_LEVEL, Exports
+from cfs.core.api.methods import ROOT_KEYS
 from cfs.core.api.root import GetVolumeKeys, GetVolumeKeysReply
 from cfs.fs.gateway.nfs.service import NfsService
 from cfs.fs.metrics import nfs
@@ -25,7 +26,7 @@ async def build(
     levels.require(GATEWAYS_LEVEL, process.view.map.level, "NFS")
 
     async def fetch() -> Exports:
-        reply: GetVolumeKeysReply = await process.leader.call("root.keys", GetVolumeKeys(nfs=True))
+        reply: GetVolumeKeysReply = await process.leader.call(ROOT_KEYS, GetVolumeKeys(nfs=True))
         return reply.nfs or Exports()
 
     files = await node.add_client(nursery, delegate=False)

@@ -12,13 +12,13 @@ import shutil
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import trio
 
 from cfs.core.api.cluster import ClusterMap
 from cfs.core.api.insight import KEEP_OPEN, ExportState, ExportStateReply
+from cfs.core.api.methods import SITE_EXPORT, Method, ReplyT, RequestT
 from cfs.core.api.root import GetVolumeKeysReply
 from cfs.core.errors import (
     CfsError,
@@ -207,7 +207,7 @@ class Incoming:
         if self._ended:
             return None
         request = self._request
-        reply, piece = await self._pool.call(self._node, "site.export", request, timeout_s=PIECE_S)
+        reply, piece = await self._pool.call(self._node, SITE_EXPORT, request, timeout_s=PIECE_S)
         self._request = msgspec.structs.replace(request, sequence=request.sequence + 1)
         self._ended = reply.end
         return bytes(piece) if piece or not request.sequence else None
@@ -215,7 +215,7 @@ class Incoming:
     async def keep_open(self) -> None:
         """Send the peer site a keep-alive for the metadata export stream."""
         request = msgspec.structs.replace(self._request, sequence=KEEP_OPEN)
-        await self._pool.call(self._node, "site.export", request, timeout_s=PIECE_S)
+        await self._pool.call(self._node, SITE_EXPORT, request, timeout_s=PIECE_S)
 
 
 class SiteLink:
@@ -240,7 +240,9 @@ class SiteLink:
         """The peer site's cluster map."""
         return self._process.view.map
 
-    async def call(self, method: str, request: Any, *, timeout_s: float = 15.0) -> Any:
+    async def call(
+        self, method: Method[RequestT, ReplyT], request: RequestT, *, timeout_s: float = 15.0
+    ) -> ReplyT:
         """Call a method on the peer site's cluster leader."""
         return await self._process.leader.call(
             method, request, timeout_s=timeout_s, attempt_s=timeout_s
@@ -254,6 +256,6 @@ class SiteLink:
         """Start fetching a Raft group's metadata from the peer site, as of a recovery point."""
         request = ExportState(group=group, mark=mark, since=since, after=after)
         node, reply = await self._process.leader.begin(
-            group, "site.export", request, timeout_s=BEGIN_S, attempt_s=PIECE_S
+            group, SITE_EXPORT, request, timeout_s=BEGIN_S, attempt_s=PIECE_S
         )
         return Incoming(self._process.pool, node, request, reply)

@@ -9,6 +9,7 @@ import trio
 from cfs.core import levels
 from cfs.core.api import smb
 from cfs.core.api.cluster import Role
+from cfs.core.api.methods import ROOT_SMB
 from cfs.core.errors import Refused
 from cfs.fs.gateway.smb.configuration import Configuration, runtime_directory
 from cfs.fs.gateway.smb.samba import check_machine
@@ -53,7 +54,7 @@ class SmbBuilder:
 
         async def poll(request: smb.Poll) -> smb.PollReply:
             reply: smb.PollReply = await process.leader.call(
-                "root.smb", request, timeout_s=POLL_TIMEOUT_S, attempt_s=ATTEMPT_S
+                ROOT_SMB, request, timeout_s=POLL_TIMEOUT_S, attempt_s=ATTEMPT_S
             )
             return reply
 

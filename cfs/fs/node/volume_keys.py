@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from cfs.core.api import root
+from cfs.core.api.methods import ROOT_KEYS
 from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import CfsError
 from cfs.fs.data.fetcher import Fetcher
@@ -50,6 +51,6 @@ class VolumeKeys:
 
     async def _request_keys(self) -> root.GetVolumeKeysReply:
         reply: root.GetVolumeKeysReply = await self._process.leader.call(
-            "root.keys", root.GetVolumeKeys(), timeout_s=60
+            ROOT_KEYS, root.GetVolumeKeys(), timeout_s=60
         )
         return reply

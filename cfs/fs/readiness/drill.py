@@ -9,6 +9,7 @@ from pathlib import Path
 
 from cfs.core.api import admin, root
 from cfs.core.api.cluster import Role
+from cfs.core.api.methods import ROOT_ADMIN, ROOT_STATUS
 from cfs.core.errors import Refused
 from cfs.core.root.records import JobState
 from cfs.fs.node.process import Process
@@ -57,7 +58,7 @@ async def administer(
 ) -> admin.A:
     """Send an administrative command to the root Raft leader."""
     reply = await process.leader.call(
-        "root.admin", admin.pack(command), timeout_s=timeout_s, attempt_s=timeout_s
+        ROOT_ADMIN, admin.pack(command), timeout_s=timeout_s, attempt_s=timeout_s
     )
     return admin.unpack(command, reply)
 
@@ -65,7 +66,7 @@ async def administer(
 async def fetch_status(process: Process) -> root.Status:
     """Fetch the cluster status from the root Raft leader."""
     status: root.Status = await process.leader.call(
-        "root.status", root.GetStatus(), timeout_s=CALL_TIMEOUT_S
+        ROOT_STATUS, root.GetStatus(), timeout_s=CALL_TIMEOUT_S
     )
     return status
 

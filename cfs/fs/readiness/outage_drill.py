@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 import trio
 
@@ -17,6 +18,7 @@ from cfs.core import levels
 from cfs.core.api import admin, meta
 from cfs.core.api.cluster import Node, NodeState, Role
 from cfs.core.api.drills import OUTAGE_S_MAX, Crash
+from cfs.core.api.methods import META_STATFS, NODE_CRASH, ROOT_KEYS, Method, RequestT
 from cfs.core.api.root import GetVolumeKeys, Status
 from cfs.core.errors import CfsError, NotFound, Refused
 from cfs.core.ids import ROOT_GROUP, ShardId, group_of
@@ -169,17 +171,17 @@ class _Load:
         async with open_tasks() as tasks:
             tasks.start_soon(self.probe.write, self.writer)
             tasks.start_soon(self._read)
-            tasks.start_soon(self._query, ROOT_GROUP, "root.keys", GetVolumeKeys())
+            tasks.start_soon(self._query, ROOT_GROUP, ROOT_KEYS, GetVolumeKeys())
             for shard in range(self.process.view.map.shard_count):
                 request = meta.StatFs(shard=shard)
-                tasks.start_soon(self._query, group_of(ShardId(shard)), "meta.statfs", request)
+                tasks.start_soon(self._query, group_of(ShardId(shard)), META_STATFS, request)
 
     async def _read(self) -> None:
         write = self.probe.writes[len(self.rounds)]
         if not await is_intact(self.reader, write):
             self.errors.append(f"{write.path} could not be read back")
 
-    async def _query(self, group: int, method: str, request: object) -> None:
+    async def _query(self, group: int, method: Method[RequestT, Any], request: RequestT) -> None:
         await self.process.leader.begin(
             group, method, request, timeout_s=drill.CALL_TIMEOUT_S, attempt_s=ATTEMPT_S
         )
@@ -188,7 +190,7 @@ class _Load:
 async def _crash(process: Process, started: dict[int, int], outage_s: int) -> None:
     async def crash(node_id: int) -> None:
         request = Crash(started_ms=started[node_id], outage_s=outage_s)
-        await process.pool.call(node_id, "node.crash", request, timeout_s=drill.CALL_TIMEOUT_S)
+        await process.pool.call(node_id, NODE_CRASH, request, timeout_s=drill.CALL_TIMEOUT_S)
 
     await run_all(crash, started)
 

@@ -28,6 +28,7 @@ import msgspec
 import trio
 
 from cfs.core.api.meta import Extent, ExtentKind, Layout
+from cfs.core.api.methods import META_LAYOUT
 from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import CfsError, FsError, NotFound, Refused
 from cfs.core.ids import ROOT_GROUP, Ino, group_of, shard_of
@@ -193,7 +194,7 @@ class _Verifier:
         try:
             _, live = await self._process.leader.begin(
                 group_of(shard),
-                "meta.layout",
+                META_LAYOUT,
                 request,
                 timeout_s=CALL_TIMEOUT_S,
                 attempt_s=CALL_TIMEOUT_S / 3,

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from cfs.core import levels
 from cfs.core.api.backup import BACKUP_LEVEL
+from cfs.core.api.methods import Method, ReplyT, RequestT
 from cfs.fs.backup.cluster import CALL_TIMEOUT_S, Cluster
 from cfs.fs.node.process import Process
 
@@ -18,7 +17,7 @@ def cluster_of(process: Process) -> Cluster:
     view = process.view
     levels.require(BACKUP_LEVEL, view.map.level, "cfs backup")
 
-    async def call(group: int, method: str, request: Any) -> Any:
+    async def call(group: int, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         _, reply = await process.leader.begin(
             group, method, request, timeout_s=CALL_TIMEOUT_S, attempt_s=ATTEMPT_S
         )

@@ -16,6 +16,7 @@ from cfs.core import levels
 from cfs.core.api import backup as api
 from cfs.core.api import root
 from cfs.core.api.meta import Extent, ExtentKind
+from cfs.core.api.methods import META_LOAD, ROOT_RESTORE_ADVANCE, ROOT_RESTORE_BEGIN, ROOT_SESSION
 from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import Condemned, NoSpace, Refused, Unavailable
@@ -96,16 +97,14 @@ class FullRestore:
         deadline = trio.current_time() + CALL_TIMEOUT_S
         while not self._versions:
             try:
-                state: api.RestoreState = await self._cluster.call_root(
-                    "root.restore_begin", request
-                )
+                state: api.RestoreState = await self._cluster.call_root(ROOT_RESTORE_BEGIN, request)
                 self._versions = state.versions
             except Refused as error:
                 if not error.detail.get("wait") or trio.current_time() > deadline:
                     raise
                 await trio.sleep(1)
         await process.view.refresh()
-        session = await self._cluster.call_root("root.session", root.NewSession(client="restore"))
+        session = await self._cluster.call_root(ROOT_SESSION, root.NewSession(client="restore"))
         self._uploader = Uploader(
             pool=process.pool,
             cluster_map=self._cluster.map,
@@ -122,7 +121,7 @@ class FullRestore:
         step = api.AdvanceRestore(
             backup=self._name, cursor=cursor, settings=settings, finish=finish
         )
-        await self._cluster.call_root("root.restore_advance", step)
+        await self._cluster.call_root(ROOT_RESTORE_ADVANCE, step)
 
     async def _linked(self, records: list[Record]) -> list[Record]:
         """Leave out deleted inodes and the extents beyond the end of truncated files."""
@@ -164,7 +163,7 @@ class FullRestore:
             loaded = tuple((key[2:], moved.get(key, value)) for key, value in records)
             request = api.LoadRecords(shard=shard, records=loaded)
             try:
-                await self._cluster.call(group_of(shard), "meta.load", request)
+                await self._cluster.call(group_of(shard), META_LOAD, request)
             except Condemned as error:
                 self._uploader.forget(error.detail.get("segments", ()))
             else:

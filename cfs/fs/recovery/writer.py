@@ -27,6 +27,7 @@ import zstandard
 
 from cfs.core.api import meta
 from cfs.core.api.insight import KEEP_OPEN, ExportState
+from cfs.core.api.methods import META_EXPORT, META_LOOKUP
 from cfs.core.errors import (
     CfsError,
     Corrupt,
@@ -275,7 +276,7 @@ async def _has_entry(process: Process, parent: int, name: bytes) -> bool:
     try:
         _, reply = await process.leader.begin(
             group_of(shard),
-            "meta.lookup",
+            META_LOOKUP,
             request,
             timeout_s=LEADER_TIMEOUT_S,
             attempt_s=CALL_TIMEOUT_S,
@@ -289,7 +290,7 @@ async def _open_stream(process: Process, group: int) -> _Stream:
     """Open an export stream at a Raft group's leader."""
     node, reply = await process.leader.begin(
         group,
-        "meta.export",
+        META_EXPORT,
         ExportState(group=group),
         timeout_s=LEADER_TIMEOUT_S,
         attempt_s=CALL_TIMEOUT_S,
@@ -336,4 +337,4 @@ class _Stream:
 
     async def _call(self, sequence: int) -> tuple[Any, Any]:
         request = ExportState(group=self._group, token=self._token, sequence=sequence)
-        return await self._pool.call(self._node, "meta.export", request, timeout_s=CALL_TIMEOUT_S)
+        return await self._pool.call(self._node, META_EXPORT, request, timeout_s=CALL_TIMEOUT_S)

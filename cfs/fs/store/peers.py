@@ -12,6 +12,15 @@ from typing import Any
 import trio
 
 from cfs.core.api.cluster import ClusterMap, NodeState, Profile, Role
+from cfs.core.api.methods import (
+    STORE_FORGET,
+    STORE_GET,
+    STORE_PUT,
+    STORE_TIER_RESTORE,
+    Method,
+    ReplyT,
+    RequestT,
+)
 from cfs.core.api.scrub import ForgetEntries
 from cfs.core.api.store import GetFragment, PutFragment
 from cfs.core.api.tier import Restore
@@ -71,22 +80,22 @@ class Peers:
         Raises NotFound, Corrupt, Unavailable.
         """
         request = GetFragment(segment=segment, index=index)
-        _, payload = await self._call(node, "store.get", request)
+        _, payload = await self._call(node, STORE_GET, request)
         return bytes(payload)
 
     async def put(self, node: int, request: PutFragment, payload: Buffer) -> None:
         """Store a fragment; durable on return."""
-        await self._call(node, "store.put", request, payload)
+        await self._call(node, STORE_PUT, request, payload)
 
     async def restore(self, node: int, request: Restore, payload: Buffer) -> None:
         """Replace another node's stub with its fragment; durable on return."""
-        await self._call(node, "store.tier_restore", request, payload)
+        await self._call(node, STORE_TIER_RESTORE, request, payload)
 
     async def forget_entries(self, segment: bytes) -> None:
         """Drop a data segment's dedupe entries on every node, skipping nodes that fail."""
         for node in self.serving():
             try:
-                await self._call(node, "store.forget", ForgetEntries(segments=(segment,)))
+                await self._call(node, STORE_FORGET, ForgetEntries(segments=(segment,)))
             except CfsError:
                 continue
 
@@ -129,8 +138,8 @@ class Peers:
         return sorted(others, key=lambda n: (n != first, n not in members, n))
 
     async def _call(
-        self, node: int, method: str, request: Any, payload: Buffer = b""
-    ) -> tuple[Any, Any]:
+        self, node: int, method: Method[RequestT, ReplyT], request: RequestT, payload: Buffer = b""
+    ) -> tuple[ReplyT, Any]:
         if node != self.node_id:
             return await self._calls.call(node, method, request, payload, timeout_s=CALL_TIMEOUT_S)
         with trio.move_on_after(CALL_TIMEOUT_S):

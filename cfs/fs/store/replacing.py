@@ -11,10 +11,11 @@ A root leader of an older release does not report the assignment; the other node
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Protocol
 
 from cfs.core.api import root
 from cfs.core.api.cluster import ClusterMap, Role
+from cfs.core.api.methods import ROOT_MAP, Method, ReplyT, RequestT
 from cfs.core.errors import Refused
 from cfs.fs.store.engine import Disk
 from cfs.net.ports import Threads
@@ -25,7 +26,9 @@ CALL_TIMEOUT_S = 5.0
 class Leader(Protocol):
     """An RPC client for the cluster leader."""
 
-    async def call(self, method: str, request: Any, *, timeout_s: float) -> Any:
+    async def call(
+        self, method: Method[RequestT, ReplyT], request: RequestT, *, timeout_s: float
+    ) -> ReplyT:
         """Call the cluster leader. Raises CfsError."""
         ...
 
@@ -47,7 +50,7 @@ class Replacements:
             return
         cluster_map = self._cluster_map()
         request = root.GetMap(have_epoch=cluster_map.epoch, repairing=segment)
-        repairer = (await self._leader.call("root.map", request, timeout_s=CALL_TIMEOUT_S)).repairer
+        repairer = (await self._leader.call(ROOT_MAP, request, timeout_s=CALL_TIMEOUT_S)).repairer
         nodes = [
             n.node_id for n in cluster_map.nodes if n.role == Role.STORAGE and n.name == requester
         ]

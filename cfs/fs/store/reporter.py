@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
-from typing import Any, Protocol
+from typing import Protocol
 
 import structlog
 import trio
 
+from cfs.core.api.methods import ROOT_FINDINGS, Method, ReplyT, RequestT
 from cfs.core.api.scrub import Finding, ReportFindings
 from cfs.core.errors import CfsError
 
@@ -26,7 +27,9 @@ RETRY_S = 1.0
 class Leader(Protocol):
     """An RPC client for the cluster leader."""
 
-    async def call(self, method: str, request: Any, *, timeout_s: float) -> Any:
+    async def call(
+        self, method: Method[RequestT, ReplyT], request: RequestT, *, timeout_s: float
+    ) -> ReplyT:
         """Call the cluster leader. Raises CfsError."""
         ...
 
@@ -64,7 +67,7 @@ class Reporter:
             while True:
                 try:
                     request = ReportFindings(findings=tuple(batch))
-                    await self._leader.call("root.findings", request, timeout_s=CALL_TIMEOUT_S)
+                    await self._leader.call(ROOT_FINDINGS, request, timeout_s=CALL_TIMEOUT_S)
                     break
                 except CfsError as error:
                     _LOG.info("findings_not_reported_yet", error=str(error))

@@ -21,6 +21,7 @@ import trio
 
 from cfs.core.api.cluster import ClusterMap, Profile
 from cfs.core.api.meta import Empty
+from cfs.core.api.methods import STORE_GET
 from cfs.core.api.moving import (
     DropFragments,
     DropReply,
@@ -265,7 +266,7 @@ class Transfers:
                 payload = await self._read_local(wanted.segment, index)
             else:
                 request = GetFragment(segment=wanted.segment, index=index)
-                _, payload = await self._calls.call(node, "store.get", request, timeout_s=GET_S)
+                _, payload = await self._calls.call(node, STORE_GET, request, timeout_s=GET_S)
         except CfsError as error:
             failed.append(error)
             return None

@@ -17,7 +17,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api.cluster import Role
-from cfs.core.api.methods import BY_NAME
+from cfs.core.api.methods import BY_NAME, ROOT_ROLLOUT, ROOT_STATUS
 from cfs.core.api.rollout import Order, Report
 from cfs.core.api.root import GetStatus
 from cfs.core.errors import CfsError, NotFound, Refused, Unavailable
@@ -121,7 +121,7 @@ async def _serve(directory: Path) -> None:
                 await _require_support(process)
                 while line:
                     report = _with_roles(msgspec.json.decode(line, type=Report), directory.parent)
-                    order = await process.leader.call("root.rollout", report, timeout_s=CALL_S)
+                    order = await process.leader.call(ROOT_ROLLOUT, report, timeout_s=CALL_S)
                     await agent.send_all(msgspec.json.encode(order) + b"\n")
                     line = await _read_line(agent)
                 tasks.cancel_scope.cancel()
@@ -138,7 +138,7 @@ async def _require_support(process: Process) -> None:
         raise Refused(f"a {process.member.role} takes no part in rollouts: upgrade it by hand")
     if process.view.map.level >= levels.ROLLOUTS:
         return
-    status = await process.leader.call("root.status", GetStatus(), timeout_s=CALL_S)
+    status = await process.leader.call(ROOT_STATUS, GetStatus(), timeout_s=CALL_S)
     for node in status.nodes:
         if node.role == Role.META and node.heartbeat and node.heartbeat.newest < levels.ROLLOUTS:
             raise Refused(f"metadata node {node.name} predates rollouts: upgrade it by hand")

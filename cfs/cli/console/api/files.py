@@ -17,6 +17,7 @@ from cfs.cli.console.routing import Call, FilePath, Input, Name, Routes, duratio
 from cfs.cli.console.trash_reader import read_latest, read_tree
 from cfs.core.api import admin
 from cfs.core.api.meta import Attr
+from cfs.core.api.methods import ROOT_SNAPSHOTS
 from cfs.core.api.snapshots import PATH_XATTR, ROOT_PREFIX, GetSnapshots, is_local
 from cfs.core.api.trees import CloneTree
 from cfs.core.errors import FsError, Malformed, NotFound, Refused
@@ -140,7 +141,7 @@ class Restored(msgspec.Struct, frozen=True, kw_only=True):
 @routes.query("/snapshots", "operator")
 async def list_snapshots(call: Call, _request: Input) -> Snapshots:
     """List the snapshots and their schedules."""
-    reply = await call.cluster.process.leader.call("root.snapshots", GetSnapshots())
+    reply = await call.cluster.process.leader.call(ROOT_SNAPSHOTS, GetSnapshots())
     snapshots = [
         Snapshot(
             name=s.name,

@@ -19,6 +19,7 @@ import trio
 
 from cfs.core.api.journal import EXTENTS_MAX, RECORDS_MAX, JournalId, JournalRecord, RecordKept
 from cfs.core.api.meta import Commit
+from cfs.core.api.methods import META_JOURNAL
 from cfs.core.ids import Ino, group_of, shard_of
 from cfs.fs.client.buffers.fifo_lock import FifoLock
 from cfs.fs.client.shards.lane import PendingOp
@@ -129,7 +130,7 @@ class Journal:
                 decided.set()
 
         for node in self._nodes:
-            self._router.start_call(node, "meta.journal", record, partial(on_reply, node))
+            self._router.start_call(node, META_JOURNAL, record, partial(on_reply, node))
         await decided.wait()  # at most until `AGE_S_MAX` closes the journal
 
 

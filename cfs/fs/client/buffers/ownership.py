@@ -16,6 +16,7 @@ import trio
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Lease
+from cfs.core.api.methods import META_GETATTR
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError
 from cfs.fs.client.buffers.buffer import Buffer
 from cfs.fs.client.buffers.file import File
@@ -190,7 +191,7 @@ class Ownership:
         while True:
             with self._fences.request() as token:
                 reply: meta.GetAttrReply = await self._session.read(
-                    inode.shard, "meta.getattr", request, deadline=deadline
+                    inode.shard, META_GETATTR, request, deadline=deadline
                 )
                 if reply.lease & (Lease.READ | Lease.WRITE):
                     self._cache.store_attr(reply.attr, reply.lease & Lease.READ, token)

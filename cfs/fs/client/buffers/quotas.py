@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Lease
+from cfs.core.api.methods import META_LIMITS, ROOT_QUOTA
 from cfs.core.api.quota import (
     GROUP,
     TREE,
@@ -118,7 +119,7 @@ class Quotas:
             return
         request = GetLimits(shard=shard)
         reply: GetLimitsReply = await self._session.read(
-            shard, "meta.limits", request, deadline=deadline
+            shard, META_LIMITS, request, deadline=deadline
         )
         self._cached_limits[shard] = reply.version, frozenset(reply.domains)
         state = self._session.shard_state(shard)
@@ -214,7 +215,7 @@ class Quotas:
     async def cap_totals(self, totals: Totals, tree: int, deadline: float) -> Totals:
         """Return the cluster's space statistics capped by a directory quota."""
         reply: GetQuotaReply = await self._router.call(
-            ROOT_GROUP, "root.quota", GetQuota(tree=tree), deadline=deadline
+            ROOT_GROUP, ROOT_QUOTA, GetQuota(tree=tree), deadline=deadline
         )
         if reply.bytes_max != UNLIMITED:
             free = max(0, reply.bytes_max - reply.bytes)

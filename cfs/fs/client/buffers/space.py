@@ -20,6 +20,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api import meta, root
+from cfs.core.api.methods import ROOT_SPACE, ROOT_STATUS
 from cfs.core.errors import CfsError, DeadlineExceeded
 from cfs.core.ids import ROOT_GROUP
 from cfs.core.place.capacity import Capacity
@@ -217,9 +218,9 @@ class Space:
         """Ask the root leader for the free space; an older one only offers its entire status."""
         call = self._router.call
         if self._router.level() >= levels.LARGE_CLUSTERS:
-            space = await call(ROOT_GROUP, "root.space", meta.Empty(), deadline=deadline)
+            space = await call(ROOT_GROUP, ROOT_SPACE, meta.Empty(), deadline=deadline)
             assert isinstance(space, root.FreeSpace)
             return space
-        status = await call(ROOT_GROUP, "root.status", root.GetStatus(), deadline=deadline)
+        status = await call(ROOT_GROUP, ROOT_STATUS, root.GetStatus(), deadline=deadline)
         assert isinstance(status, root.Status)
         return self._capacity.measure(status.map, status.nodes, status.inodes)

@@ -10,6 +10,7 @@ import trio
 
 from cfs.core.api.access_times import Accessed, is_due
 from cfs.core.api.meta import Attr
+from cfs.core.api.methods import META_ACCESSED
 from cfs.core.errors import CfsError, DeadlineExceeded, Retryable
 from cfs.core.ids import Ino, ShardId, group_of, shard_of
 from cfs.fs.client.inodes.inode import Inode, Inodes
@@ -77,7 +78,7 @@ class AccessTimes:
     async def _send(self, request: Accessed, deadline: float) -> None:
         group = group_of(ShardId(request.shard))
         try:
-            await self._router.call(group, "meta.accessed", request, deadline=deadline)
+            await self._router.call(group, META_ACCESSED, request, deadline=deadline)
         except (Retryable, DeadlineExceeded):
             self._pending = dict(request.times) | self._pending
         except CfsError as error:

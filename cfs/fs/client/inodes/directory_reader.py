@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Lease
+from cfs.core.api.methods import META_READDIR
 from cfs.core.meta.name_filter import NameFilter
 from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.inodes.inode import Inode
@@ -65,7 +66,7 @@ class DirectoryReader:
                     plain=large,
                 )
                 reply: meta.ReadDirReply = await self._session.read(
-                    inode.shard, "meta.readdir", request, deadline=deadline
+                    inode.shard, META_READDIR, request, deadline=deadline
                 )
                 if not self._fences.passes(token, ino):
                     return

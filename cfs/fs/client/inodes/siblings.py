@@ -19,6 +19,7 @@ import msgspec
 from cfs.core.api import meta
 from cfs.core.api.layout import Layouts, LayoutsReply
 from cfs.core.api.meta import Extent, Lease
+from cfs.core.api.methods import META_LAYOUTS
 from cfs.core.errors import CfsError
 from cfs.core.ids import Ino, shard_of
 from cfs.fs.client.buffers.file import File
@@ -135,7 +136,7 @@ class SiblingPrefetcher:
                 shard=shard, session=client.session.id, inos=tuple(inos), length=LENGTH
             )
             reply: LayoutsReply = await client.session.read(
-                shard, "meta.layouts", request, deadline=client.deadline()
+                shard, META_LAYOUTS, request, deadline=client.deadline()
             )
             for layout in reply.layouts:
                 ino = layout.attr.ino

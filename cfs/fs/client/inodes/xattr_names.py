@@ -14,6 +14,7 @@ import errno
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Caller
+from cfs.core.api.methods import META_GETXATTR, META_LISTXATTR
 from cfs.core.errors import FsError
 from cfs.core.meta import acl as lists
 from cfs.fs.client.inodes.cache import Cache
@@ -48,7 +49,7 @@ class XattrNames:
         with self._fences.request() as token:
             request = meta.ListXattr(shard=inode.shard, session=self._session.id, ino=ino)
             reply: meta.XattrReply = await self._session.read(
-                inode.shard, "meta.listxattr", request, deadline=deadline
+                inode.shard, META_LISTXATTR, request, deadline=deadline
             )
             names = frozenset(reply.names)
             self._store(inode, names, token)
@@ -66,7 +67,7 @@ class XattrNames:
         with self._fences.request() as token:
             request = meta.GetXattr(shard=inode.shard, session=self._session.id, ino=ino, name=name)
             reply: meta.XattrReply = await self._session.read(
-                inode.shard, "meta.getxattr", request, deadline=deadline
+                inode.shard, META_GETXATTR, request, deadline=deadline
             )
             cached = self._inodes.get(ino)
             if (

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Lease
+from cfs.core.api.methods import META_READDIR
 from cfs.core.errors import CfsError
 from cfs.core.ids import Ino, shard_of
 from cfs.fs.client.buffers.ownership import Ownership
@@ -204,7 +205,7 @@ class EntryLeases:
                 plain=True,
             )
             reply: meta.ReadDirReply = await self._session.read(
-                inode.shard, "meta.readdir", request, deadline=deadline
+                inode.shard, META_READDIR, request, deadline=deadline
             )
             for entry in reply.entries:
                 self._cache.store_entry(inode.ino, entry, reply.at, token)

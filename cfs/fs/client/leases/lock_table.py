@@ -19,6 +19,7 @@ from collections.abc import Iterator
 from cfs.core.api import meta
 from cfs.core.api.locking import OFFSET_MAX
 from cfs.core.api.meta import Lock, LockKind
+from cfs.core.api.methods import META_GETLOCK
 from cfs.core.errors import CfsError, FsError
 from cfs.core.ids import Ino, shard_of
 from cfs.core.meta import file_locks
@@ -194,7 +195,7 @@ class LockTable:
             )
             with self._fences.request() as token:
                 reply: meta.GetLockReply = await self._session.read(
-                    file.inode.shard, "meta.getlock", request, deadline=deadline
+                    file.inode.shard, META_GETLOCK, request, deadline=deadline
                 )
                 free = reply.holder is None and self._fences.passes(token, ino)
                 if free and file.inode.epoch == epoch and file.inode.writable:

@@ -9,6 +9,7 @@ import trio
 
 from cfs.core.api import root
 from cfs.core.api.cluster import ClusterMap
+from cfs.core.api.methods import ROOT_SESSION, ROOT_STATUS, Method, ReplyT, RequestT
 from cfs.core.errors import DeadlineExceeded, Refused, Retryable, Revoked
 from cfs.core.ids import ROOT_GROUP
 from cfs.fs.client.limits import Limits
@@ -53,7 +54,7 @@ class Router:
         """Return whether a shard exists, asking the root leader if the cached map lacks it."""
         if shard < self.shards():
             return True
-        status = await self.call(ROOT_GROUP, "root.status", root.GetStatus(), deadline=deadline)
+        status = await self.call(ROOT_GROUP, ROOT_STATUS, root.GetStatus(), deadline=deadline)
         return bool(shard < status.map.shard_count)
 
     def is_secondary(self) -> bool:
@@ -71,19 +72,25 @@ class Router:
         """Return the last known leader of a Raft group."""
         return self._leaders.known.get(group)
 
-    async def call_node(self, node: int, method: str, request: Any, *, timeout_s: float) -> Any:
+    async def call_node(
+        self, node: int, method: Method[RequestT, ReplyT], request: RequestT, *, timeout_s: float
+    ) -> ReplyT:
         """Call a specific node, without retries."""
         reply, _ = await self._calls.call(node, method, request, timeout_s=timeout_s)
         return reply
 
-    def start_call(self, node: int, method: str, request: Any, on_reply: ReplyCallback) -> None:
+    def start_call(
+        self, node: int, method: Method[RequestT, Any], request: RequestT, on_reply: ReplyCallback
+    ) -> None:
         """Send an RPC to a specific node, without retrying or waiting for the reply.
 
         See `EagerCalls`.
         """
         self._calls.start_call(node, method, request, on_reply, timeout_s=self._limits.attempt_s)
 
-    async def _call(self, node: int, method: str, request: Any, timeout_s: float) -> Any:
+    async def _call(
+        self, node: int, method: Method[RequestT, ReplyT], request: RequestT, timeout_s: float
+    ) -> ReplyT:
         try:
             reply, _ = await self._calls.call(node, method, request, timeout_s=timeout_s)
         except Revoked as error:  # permanent, so do not retry
@@ -113,7 +120,7 @@ class Router:
 async def new_session(router: Router, name: str, *, deadline: float) -> int:
     """Request a new, unique client session id from the root Raft group."""
     reply = await router.call(
-        ROOT_GROUP, "root.session", root.NewSession(client=name), deadline=deadline
+        ROOT_GROUP, ROOT_SESSION, root.NewSession(client=name), deadline=deadline
     )
     assert isinstance(reply, root.NewSessionReply)
     return reply.session

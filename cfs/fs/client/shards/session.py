@@ -23,6 +23,7 @@ import trio
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Held, Lease
+from cfs.core.api.methods import META_MUTATE, META_RENEW, META_SESSION, Method, ReplyT, RequestT
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError, SessionExpired, SessionUnknown
 from cfs.core.ids import Ino, ShardId, group_of, shard_of
 from cfs.fs.client.leases.fences import Fences
@@ -167,7 +168,9 @@ class Session:
 
     # --- requests
 
-    async def read(self, shard: int, method: str, request: Any, *, deadline: float) -> Any:
+    async def read(
+        self, shard: int, method: Method[RequestT, ReplyT], request: RequestT, *, deadline: float
+    ) -> ReplyT:
         """Send a read request to a shard, reopening the session if the leader requires it."""
         await self._queue.before_read(request, deadline)
         await self.ensure(shard, deadline)
@@ -244,7 +247,7 @@ class Session:
             while True:
                 deadline = trio.current_time() + self._limits.timeout_s
                 try:
-                    reply = await self._call(shard, "meta.mutate", request, deadline)
+                    reply = await self._call(shard, META_MUTATE, request, deadline)
                 except DeadlineExceeded:
                     LOG.warning("mutation_repeat", shard=shard, seq=request.first_seq)
                 else:
@@ -272,7 +275,9 @@ class Session:
         self._shards[shard] = state
         return state
 
-    async def _call(self, shard: int, method: str, request: Any, deadline: float) -> Any:
+    async def _call(
+        self, shard: int, method: Method[RequestT, ReplyT], request: RequestT, deadline: float
+    ) -> ReplyT:
         group = group_of(ShardId(shard))
         state = self._shards[shard]
         while True:
@@ -332,7 +337,7 @@ class Session:
         request = meta.OpenSession(shard=state.shard, session=self.id, held=held, renewed=renewed)
         sent = trio.current_time()
         reply = await self._router.call(
-            group_of(ShardId(state.shard)), "meta.session", request, deadline=deadline
+            group_of(ShardId(state.shard)), META_SESSION, request, deadline=deadline
         )
         assert isinstance(reply, meta.OpenSessionReply)
         self._fences.close_shard(state.shard)
@@ -382,7 +387,7 @@ class Session:
             answered = {s: numbers[s].next - 1 for s in shards if not numbers[s].open}
             request = meta.Renew(session=self.id, shards=tuple(shards), end=True, answered=answered)
             try:
-                await self._router.call_node(node, "meta.renew", request, timeout_s=CLOSE_TIMEOUT_S)
+                await self._router.call_node(node, META_RENEW, request, timeout_s=CLOSE_TIMEOUT_S)
             except CfsError as error:  # refusals too: ending the session is best effort
                 LOG.debug("session_end_failed", node=node, error=str(error))
 
@@ -398,7 +403,7 @@ class Session:
         sent = trio.current_time()
         try:
             reply = await self._router.call_node(
-                node, "meta.renew", request, timeout_s=min(s.term_s for s in states) / 2
+                node, META_RENEW, request, timeout_s=min(s.term_s for s in states) / 2
             )
         except CfsError as error:  # refusals too: the mount keeps running and logs them
             LOG.info("renew_failed", node=node, error=str(error))

@@ -14,6 +14,7 @@ from typing import Any
 from cfs.core import levels
 from cfs.core.api.journal import Collect, Collected, JournalRecord, RecordKept, ReplayAll
 from cfs.core.api.meta import Empty
+from cfs.core.api.methods import META_REPLAY
 from cfs.core.errors import Unavailable
 from cfs.core.ids import GroupId, Ino, group_of, shard_of, shard_of_group
 from cfs.core.meta import journal, read
@@ -58,7 +59,7 @@ class JournalService:
         async def finish_recovery(group: Group) -> None:
             """Ask the leader to replay all fsync journals, as this replica may have lost some."""
             request = ReplayAll(shard=shard_of_group(GroupId(group.group)), term=group.term)
-            await leaders.call(group.group, "meta.replay", request, timeout_s=CALL_S)
+            await leaders.call(group.group, META_REPLAY, request, timeout_s=CALL_S)
             group.end_doubt()
 
         async def step() -> None:

@@ -15,6 +15,7 @@ import structlog
 import trio
 
 from cfs.core.api.locking import LockEdge, LockGraph, LockGraphReply
+from cfs.core.api.methods import META_LOCKGRAPH
 from cfs.core.errors import DeadlineExceeded, Retryable
 from cfs.core.ids import ShardId, group_of
 from cfs.fs.meta.leases.lock_queue import LockQueue
@@ -88,7 +89,7 @@ async def report_waits(shard: int, queue: LockQueue, leaders: Leaders) -> None:
     request = LockGraph(shard=shard, edges=edges[:EDGES_MAX])
     try:
         reply = await leaders.call(
-            group_of(ShardId(0)), "meta.lockgraph", request, timeout_s=PERIOD_S
+            group_of(ShardId(0)), META_LOCKGRAPH, request, timeout_s=PERIOD_S
         )
     except (Retryable, DeadlineExceeded) as error:
         _LOG.info("lock_graph_failed", shard=shard, error=str(error))

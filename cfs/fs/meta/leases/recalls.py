@@ -21,6 +21,7 @@ import trio
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Held, Lease
+from cfs.core.api.methods import CLIENT_RECALL
 from cfs.core.errors import CfsError, DeadlineExceeded, Retryable, Unavailable
 from cfs.core.meta import commands, read
 from cfs.fs.meta.leases.leases import LeaseTable, Session, grace_ends
@@ -290,7 +291,7 @@ class Recalls:
             shard=self._shard, session=entry.session, at=self._group.applied, leases=leases
         )
         try:
-            await peer.call("client.recall", message, timeout_s=CALL_TIMEOUT_S)
+            await peer.call(CLIENT_RECALL, message, timeout_s=CALL_TIMEOUT_S)
         except (Unavailable, DeadlineExceeded):
             return False
         for ino in inos:

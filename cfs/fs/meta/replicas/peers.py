@@ -11,7 +11,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
 
-from cfs.core.api.methods import RaftMessages, SnapshotChunk
+from cfs.core.api.methods import (
+    RAFT_MESSAGES,
+    RAFT_SNAPSHOT,
+    Method,
+    RaftMessages,
+    ReplyT,
+    RequestT,
+    SnapshotChunk,
+)
 from cfs.core.errors import CfsError
 from cfs.core.raft import message as raft
 from cfs.net import frame
@@ -53,13 +61,21 @@ class Sender(Protocol):
 class Link(Protocol):
     """The interface that sending Raft messages needs from the connection pool."""
 
-    def post(self, node: int, method: str, request: Any, payload: bytes = b"") -> None:
+    def post(
+        self, node: int, method: Method[RequestT, Any], request: RequestT, payload: bytes = b""
+    ) -> None:
         """Send a one-way message to a node. Raises Unavailable."""
         ...
 
     async def call(
-        self, node: int, method: str, request: Any, payload: bytes = b"", *, timeout_s: float
-    ) -> tuple[Any, Any]:
+        self,
+        node: int,
+        method: Method[RequestT, ReplyT],
+        request: RequestT,
+        payload: bytes = b"",
+        *,
+        timeout_s: float,
+    ) -> tuple[ReplyT, Any]:
         """Send an RPC to a node and return its reply and payload."""
         ...
 
@@ -119,13 +135,13 @@ class PoolSender:
                 disk_full=self._disk_full(),
             )
             try:
-                self._pool.post(node, "raft.messages", request)
+                self._pool.post(node, RAFT_MESSAGES, request)
             except CfsError:
                 self.dropped += len(batch)
 
     async def send_snapshot(self, node: int, chunk: SnapshotChunk, payload: bytes) -> None:
         """Send one piece of a Raft snapshot to a node and wait for its reply."""
-        await self._pool.call(node, "raft.snapshot", chunk, payload, timeout_s=SNAPSHOT_PIECE_S_MAX)
+        await self._pool.call(node, RAFT_SNAPSHOT, chunk, payload, timeout_s=SNAPSHOT_PIECE_S_MAX)
 
 
 def _size(parts: Sequence[bytes]) -> int:

@@ -12,6 +12,7 @@ from typing import Any
 
 import trio
 
+from cfs.core.api.methods import ROOT_ROOM
 from cfs.core.api.quota import GetLimitsReply, RequestQuota
 from cfs.core.errors import CfsError, DeadlineExceeded, Unavailable
 from cfs.core.ids import ROOT_GROUP
@@ -61,7 +62,7 @@ class QuotaShares:
                 return
             request = RequestQuota(shard=self._shard, wants=wants)
             try:
-                await call(ROOT_GROUP, "root.room", request, timeout_s=CALL_TIMEOUT_S)
+                await call(ROOT_GROUP, ROOT_ROOM, request, timeout_s=CALL_TIMEOUT_S)
             except DeadlineExceeded as error:
                 raise Unavailable(
                     "the root leader, which distributes quotas, is unreachable"

@@ -24,6 +24,7 @@ import trio
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Entry, Lease, OpResult
+from cfs.core.api.methods import META_GETATTR, META_LOOKUP, Method, ReplyT, RequestT
 from cfs.core.errors import (
     CfsError,
     DeadlineExceeded,
@@ -63,7 +64,9 @@ class Transactions:
         self._shard_count = shard_count
         self._leader_of = leader_of
 
-    async def call(self, group: int, method: str, request: Any, *, timeout_s: float) -> Any:
+    async def call(
+        self, group: int, method: Method[RequestT, ReplyT], request: RequestT, *, timeout_s: float
+    ) -> ReplyT:
         """Call the leader of a Raft group; see `Leaders.call`."""
         return await self.leaders.call(group, method, request, timeout_s=timeout_s)
 
@@ -346,7 +349,7 @@ class _NamespaceReader:
         request = meta.Lookup(
             shard=shard, session=0, parent=parent, name=name, lease=False, on_behalf=self._session
         )
-        reply = await self._leaders.call(group_of(shard), "meta.lookup", request, timeout_s=STEP_S)
+        reply = await self._leaders.call(group_of(shard), META_LOOKUP, request, timeout_s=STEP_S)
         entry: Entry | None = reply.entry
         return entry
 
@@ -365,7 +368,7 @@ class _NamespaceReader:
                 self._check_free(ino)  # a committed entry is visible before its inode exists
                 raise
         request = meta.GetAttr(shard=shard, session=0, ino=ino, on_behalf=self._session)
-        reply = await self._leaders.call(group_of(shard), "meta.getattr", request, timeout_s=STEP_S)
+        reply = await self._leaders.call(group_of(shard), META_GETATTR, request, timeout_s=STEP_S)
         attr: Attr = reply.attr
         return attr
 

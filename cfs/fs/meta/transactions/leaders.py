@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
-from typing import Any
 
 import trio
 
 from cfs.core.api.cluster import ClusterMap
-from cfs.core.api.methods import Internal, InternalReply
+from cfs.core.api.methods import META_INTERNAL, Internal, InternalReply, Method, ReplyT, RequestT
 from cfs.core.errors import DeadlineExceeded, from_wire
 from cfs.core.meta import commands, results
 from cfs.net import leaders
@@ -44,7 +43,9 @@ class Leaders:
         """Register RPC handlers to call in-process when this node is the target Raft leader."""
         self._handlers |= handlers
 
-    async def call(self, group: int, method: str, request: Any, *, timeout_s: float) -> Any:
+    async def call(
+        self, group: int, method: Method[RequestT, ReplyT], request: RequestT, *, timeout_s: float
+    ) -> ReplyT:
         """Call the leader of a Raft group, retrying until it answers or the deadline passes.
 
         Raises as `cfs.net.leaders` does.
@@ -58,14 +59,16 @@ class Leaders:
     ) -> results.Result:
         """Run a command on a metadata shard's leader; return its result or raise its error."""
         request = Internal(group=group, command=commands.encode_command(command))
-        reply = await self.call(group, "meta.internal", request, timeout_s=timeout_s)
+        reply = await self.call(group, META_INTERNAL, request, timeout_s=timeout_s)
         assert isinstance(reply, InternalReply)
         result = results.decode_result(reply.result)
         if isinstance(result, results.Failed):
             raise from_wire(result.error)
         return result
 
-    async def call_node(self, node: int, method: str, request: Any, timeout_s: float) -> Any:
+    async def call_node(
+        self, node: int, method: Method[RequestT, ReplyT], request: RequestT, timeout_s: float
+    ) -> ReplyT:
         """Send one RPC to a given node, without retries, whether or not it is a Raft leader."""
         if node != self._node:
             reply, _ = await self._pool.call(node, method, request, timeout_s=timeout_s)
@@ -75,7 +78,8 @@ class Leaders:
             # A read may never wait, so a scan of a local shard would stall Raft and all clients.
             await trio.lowlevel.checkpoint()
             answer = self._handlers[method](context, request, b"")
-            return await answer if inspect.isawaitable(answer) else answer
+            local: ReplyT = await answer if inspect.isawaitable(answer) else answer
+            return local
         raise DeadlineExceeded(f"{method}: this node did not finish in time")
 
     def _voters(self, group: int) -> tuple[int, ...]:

@@ -17,6 +17,7 @@ import trio
 
 from cfs.core.api import admin
 from cfs.core.api import backup as api
+from cfs.core.api.methods import Method, ReplyT, RequestT
 from cfs.core.errors import CfsError, Malformed, NotFound, Refused
 from cfs.core.ids import ROOT_GROUP
 from cfs.core.root.records import JobState
@@ -140,9 +141,12 @@ class BackupScheduler:
             raise Refused(str(error)) from error
         return {"number": header.number, "added_bytes": header.added_bytes, "removed": removed}
 
-    async def _call(self, group: int, method: str, request: Any) -> Any:
+    async def _call(
+        self, group: int, method: Method[RequestT, ReplyT], request: RequestT
+    ) -> ReplyT:
         if group == ROOT_GROUP:
-            return await self._service.methods[method](request)
+            reply: ReplyT = await self._service.methods[method](request)
+            return reply
         return await self._shards.call(group, method, request, timeout_s=CALL_TIMEOUT_S)
 
     def _jobs_of(self, target: api.Target) -> list[Job]:

@@ -17,7 +17,7 @@ import msgspec
 import structlog
 import trio
 
-from cfs.core.api.methods import Internal
+from cfs.core.api.methods import META_INTERNAL, Internal
 from cfs.core.api.quota import UNLIMITED, Domain, QuotaNeed, RequestQuota
 from cfs.core.errors import Refused, Unavailable
 from cfs.core.ids import ShardId, group_of
@@ -277,7 +277,7 @@ class Quotas:
         """Run a read-only query on a metadata shard and decode the reply."""
         group = group_of(ShardId(shard))
         request = Internal(group=group, command=queries.encode(query), read=True)
-        reply = await self._shards.call(group, "meta.internal", request, timeout_s=CALL_TIMEOUT_S)
+        reply = await self._shards.call(group, META_INTERNAL, request, timeout_s=CALL_TIMEOUT_S)
         return msgspec.msgpack.decode(reply.result, type=kind)
 
     async def _for_all_shards(self, call: Callable[[int], Awaitable[None]]) -> None:

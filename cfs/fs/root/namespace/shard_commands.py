@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from cfs.core.api import admin, meta
+from cfs.core.api.methods import META_STATFS
 from cfs.core.api.root import NodeStatus
 from cfs.core.errors import DeadlineExceeded, Refused
 from cfs.core.ids import ShardId, group_of
@@ -66,7 +67,7 @@ class ShardCommands:
             group, totals = group_of(shard), None
             with suppress(DeadlineExceeded):
                 totals = await self._shards.call(
-                    group, "meta.statfs", meta.StatFs(shard=shard), timeout_s=CALL_TIMEOUT_S
+                    group, META_STATFS, meta.StatFs(shard=shard), timeout_s=CALL_TIMEOUT_S
                 )
             rows[shard] = admin.ShardRow(
                 shard=shard,

@@ -27,7 +27,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api.cluster import NodeState, ShardPlacement
-from cfs.core.api.methods import Internal
+from cfs.core.api.methods import META_INTERNAL, Internal
 from cfs.core.api.quota import UNLIMITED
 from cfs.core.api.snapshots import LOCAL
 from cfs.core.errors import Malformed, Refused, Unavailable
@@ -219,7 +219,7 @@ class ShardGrowth:
     async def _template(self, after: bytes) -> Template:
         group = group_of(ShardId(0))
         request = Internal(group=group, command=queries.encode(GetTemplate(after=after)), read=True)
-        reply = await self._shards.call(group, "meta.internal", request, timeout_s=LOCKED_COMMAND_S)
+        reply = await self._shards.call(group, META_INTERNAL, request, timeout_s=LOCKED_COMMAND_S)
         return msgspec.msgpack.decode(reply.result, type=Template)
 
     async def _send(self, shards: range, command: Command, timeout_s: float = COMMAND_S) -> None:

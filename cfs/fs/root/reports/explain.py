@@ -16,6 +16,7 @@ import trio
 from cfs.core.api import insight, meta, store
 from cfs.core.api.admin import Explained, Holder, SegmentRow
 from cfs.core.api.cluster import NodeState, Role
+from cfs.core.api.methods import META_HOLDERS, META_LAYOUT, STORE_LIST
 from cfs.core.errors import CfsError
 from cfs.core.ids import Ino, SegmentId, group_of, shard_of
 from cfs.core.place.group import placement_group_of
@@ -70,7 +71,7 @@ class Explainer:
         if not snapshot:
             held = await self._shards.call(
                 group_of(shard),
-                "meta.holders",
+                META_HOLDERS,
                 insight.GetHolders(shard=shard, ino=ino),
                 timeout_s=CALL_TIMEOUT_S,
             )
@@ -119,7 +120,7 @@ class Explainer:
                 shard=shard, session=0, ino=ino, offset=at, length=LAYOUT_BYTES, snapshot=snapshot
             )
             reply = await self._shards.call(
-                group_of(shard), "meta.layout", request, timeout_s=CALL_TIMEOUT_S
+                group_of(shard), META_LAYOUT, request, timeout_s=CALL_TIMEOUT_S
             )
             for extent in reply.extents:
                 kinds[extent.kind] += extent.length
@@ -146,9 +147,7 @@ class Explainer:
                 request = store.ListFragments(after=before, after_index=65535, limit=16)
                 began = trio.current_time()
                 try:
-                    reply, _ = await self._calls.call(
-                        node, "store.list", request, timeout_s=STORE_S
-                    )
+                    reply, _ = await self._calls.call(node, STORE_LIST, request, timeout_s=STORE_S)
                 except CfsError:
                     latencies[node] = None
                     return

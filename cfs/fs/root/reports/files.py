@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from cfs.core.api import admin
 from cfs.core.api.cluster import NodeState, Role
+from cfs.core.api.methods import META_FEED
 from cfs.core.api.reports import (
     REPORTS_LEVEL,
     Changes,
@@ -107,8 +108,7 @@ class FileCommands:
         if self._replica.require().level < REPORTS_LEVEL:
             require_support(self._nodes())
         group = group_of(ShardId(request.shard))
-        page: Changes = await self._shards.call(group, "meta.feed", request, timeout_s=FETCH_S)
-        return page
+        return await self._shards.call(group, META_FEED, request, timeout_s=FETCH_S)
 
 
 def require_support(nodes: Iterable[NodeStatus]) -> None:

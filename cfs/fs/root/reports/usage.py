@@ -7,6 +7,7 @@ import msgspec
 from cfs.core.api.admin import Usage, UsageRow
 from cfs.core.api.cluster import NodeState
 from cfs.core.api.insight import GetUsage, UsageReply
+from cfs.core.api.methods import NODE_USAGE
 from cfs.core.errors import CfsError
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime.paths import Paths
@@ -37,7 +38,7 @@ class ClusterUsage:
         async def fetch(node: int, name: str) -> None:
             try:
                 replies[name], _ = await self._calls.call(
-                    node, "node.usage", GetUsage(), timeout_s=CALL_TIMEOUT_S
+                    node, NODE_USAGE, GetUsage(), timeout_s=CALL_TIMEOUT_S
                 )
             except CfsError:
                 silent.append(name)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from cfs.core.api.methods import META_SNAPSHOT
 from cfs.core.api.snapshots import RunStage, Stage
 from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import commands as shard_commands
@@ -79,7 +80,7 @@ class AllShards:
         await self.each(
             lambda shard: self._shards.call(
                 group_of(shard),
-                "meta.snapshot",
+                META_SNAPSHOT,
                 RunStage(shard=shard, epoch=epoch, stage=stage),
                 timeout_s=timeout_s,
             )

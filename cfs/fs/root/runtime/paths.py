@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from cfs.core.api import meta
-from cfs.core.api.methods import Internal
+from cfs.core.api.methods import META_GETATTR, META_INTERNAL, META_LOOKUP, Internal
 from cfs.core.errors import CfsError, Malformed, NotFound
 from cfs.core.ids import ROOT_INO, Ino, ShardId, group_of, shard_of
 from cfs.core.meta import queries
@@ -56,7 +56,7 @@ class Paths:
                 shard=shard, session=0, parent=ino, name=name, lease=False, snapshot=snapshot
             )
             reply = await self._shards.call(
-                group_of(shard), "meta.lookup", request, timeout_s=CALL_TIMEOUT_S
+                group_of(shard), META_LOOKUP, request, timeout_s=CALL_TIMEOUT_S
             )
             if reply.entry is None:
                 raise NotFound(f"{path}: there is no '{component}' in the file system")
@@ -144,7 +144,7 @@ class Paths:
         shard = shard_of(Ino(ino))
         reply: Any = await self._shards.call(
             group_of(shard),
-            "meta.getattr",
+            META_GETATTR,
             meta.GetAttr(shard=shard, session=0, ino=ino, snapshot=snapshot),
             timeout_s=CALL_TIMEOUT_S,
         )
@@ -159,7 +159,7 @@ class Paths:
     async def _query(self, shard: int, query: queries.Query) -> bytes:
         group = group_of(ShardId(shard))
         request = Internal(group=group, command=queries.encode(query), read=True)
-        reply = await self._shards.call(group, "meta.internal", request, timeout_s=CALL_TIMEOUT_S)
+        reply = await self._shards.call(group, META_INTERNAL, request, timeout_s=CALL_TIMEOUT_S)
         answer: bytes = reply.result
         return answer
 

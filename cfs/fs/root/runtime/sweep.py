@@ -16,13 +16,21 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from itertools import islice
-from typing import Any, Protocol
+from typing import Protocol
 
 import structlog
 
 from cfs.core.api import store
 from cfs.core.api.cluster import NodeState, Role
-from cfs.core.api.methods import Internal
+from cfs.core.api.methods import (
+    META_INTERNAL,
+    STORE_FORGET,
+    STORE_LIST,
+    Internal,
+    Method,
+    ReplyT,
+    RequestT,
+)
 from cfs.core.api.scrub import ForgetEntries
 from cfs.core.errors import CfsError
 from cfs.core.ids import ShardId, group_of
@@ -53,7 +61,9 @@ class Shards(Protocol):
     `cfs.fs.meta.transactions.leaders.Leaders` implements it.
     """
 
-    async def call(self, group: int, method: str, request: Any, *, timeout_s: float) -> Any:
+    async def call(
+        self, group: int, method: Method[RequestT, ReplyT], request: RequestT, *, timeout_s: float
+    ) -> ReplyT:
         """Call the leader of a Raft group."""
         ...
 
@@ -161,7 +171,7 @@ class Sweep:
         async def forget(node: int) -> None:
             try:
                 for request in requests:
-                    await self._calls.call(node, "store.forget", request, timeout_s=FORGET_S)
+                    await self._calls.call(node, STORE_FORGET, request, timeout_s=FORGET_S)
             except CfsError as error:
                 _LOG.info("withhold_failed", node=node, error=str(error))
 
@@ -180,7 +190,7 @@ class Sweep:
             after=after, after_index=after_index, limit=PAGE, age_min_s=AGE_MIN_S
         )
         try:
-            reply, _ = await self._calls.call(node, "store.list", request, timeout_s=CALL_TIMEOUT_S)
+            reply, _ = await self._calls.call(node, STORE_LIST, request, timeout_s=CALL_TIMEOUT_S)
         except CfsError:
             return False  # the next round resumes at this cursor
         self._listed.update(dict.fromkeys(f.segment for f in reply.fragments))
@@ -199,9 +209,7 @@ class Sweep:
         async def call_shard(shard: int) -> None:
             group = group_of(ShardId(shard))
             request = Internal(group=group, command=queries.encode(query_of[shard]), read=True)
-            reply = await self._shards.call(
-                group, "meta.internal", request, timeout_s=CALL_TIMEOUT_S
-            )
+            reply = await self._shards.call(group, META_INTERNAL, request, timeout_s=CALL_TIMEOUT_S)
             answers[shard] = queries.decode_segments(reply.result)
 
         await run_all(call_shard, query_of, at_once=CONCURRENT_QUERIES)

@@ -21,6 +21,7 @@ import msgspec
 import trio
 
 from cfs.core.api import admin
+from cfs.core.api.methods import SITE_FOLLOW, SITE_GIVE, SITE_STATE, SITE_TAKE
 from cfs.core.api.site import (
     BecomeSecondary,
     FailbackProgress,
@@ -186,7 +187,7 @@ class Failback:
         """Return the other site's state. Raises Refused if it is unreachable."""
         try:
             async with self._connect() as link:
-                remote: Site = await link.call("site.state", GetSite(), timeout_s=PEER_TIMEOUT_S)
+                remote: Site = await link.call(SITE_STATE, GetSite(), timeout_s=PEER_TIMEOUT_S)
         except CfsError as error:
             peer = site.peer if site is not None else "the other site"
             raise Refused(
@@ -227,14 +228,14 @@ class Failback:
                     reply = await self._poll_remote(link, job, reply.job, context)
                     await trio.sleep(POLL_S)
                 return await self._result(name, link.map.name, context)
-            remote: Site = await link.call("site.state", GetSite())
+            remote: Site = await link.call(SITE_STATE, GetSite())
             site = self._site_state.record
             if site is not None and site.role == SiteRole.WRITES:
                 remote = await self._prepare(link, remote, site, spec, context)
             if remote.role != SiteRole.WRITES:  # otherwise this is a retry after a lost reply
                 context.message = f"promoting {remote.name} to primary"
                 conflicts = tuple(self._conflicts.known())
-                await link.call("site.take", ResumePrimary(conflicts=conflicts), timeout_s=TAKE_S)
+                await link.call(SITE_TAKE, ResumePrimary(conflicts=conflicts), timeout_s=TAKE_S)
         return await self._result(remote.name, name, context)
 
     async def plan(self, job: Job, context: JobContext) -> dict[str, Any]:
@@ -247,7 +248,7 @@ class Failback:
                     await trio.sleep(POLL_S)
                     reply = await self._poll_remote(link, job, reply.job, context)
                 return reply.plan
-            remote: Site = await link.call("site.state", GetSite())
+            remote: Site = await link.call(SITE_STATE, GetSite())
             site = self._site_state.record
             _require_stopped(remote)
             if site is None or remote.role != SiteRole.ASIDE:
@@ -272,7 +273,7 @@ class Failback:
             independent=spec.independent,
             rate=job.rate,
         )
-        reply: FailbackProgress = await link.call("site.give", request)
+        reply: FailbackProgress = await link.call(SITE_GIVE, request)
         if reply.state in (JobState.FAILED, JobState.CANCELLED):
             raise Refused(
                 f"the job at {link.map.name} did not finish: {reply.error or reply.state}"
@@ -290,17 +291,17 @@ class Failback:
         if remote.role == SiteRole.ASIDE:
             await self._merge(link, remote, site, spec, context)
             await self._take_keys(link)  # keys created there after the sites diverged
-            await link.call("site.follow", BecomeSecondary(term=site.term))
+            await link.call(SITE_FOLLOW, BecomeSecondary(term=site.term))
         site = self._site_state.record or site
         if site.common:  # its snapshot stays until an administrator deletes it
             async with self._client() as files:
                 await SetAside(files, mark_of(remote.name, site.term)).remove_if_empty()
             await self._site_state.change(site, msgspec.structs.replace(site, common=0))
         context.message = f"waiting for {remote.name} to catch up"
-        remote = await link.call("site.state", GetSite())
+        remote = await link.call(SITE_STATE, GetSite())
         while not remote.moment:
             await trio.sleep(POLL_S)
-            remote = await link.call("site.state", GetSite())
+            remote = await link.call(SITE_STATE, GetSite())
         return remote
 
     async def _merge(

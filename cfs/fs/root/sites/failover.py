@@ -17,6 +17,7 @@ from typing import Any, Protocol
 from cfs.core.api import admin
 from cfs.core.api.cluster import Role
 from cfs.core.api.meta import Empty
+from cfs.core.api.methods import SITE_MOMENT, SITE_STATE, SITE_TAKE, SITE_YIELD
 from cfs.core.api.site import (
     CreateRecoveryPoint,
     Demote,
@@ -148,9 +149,9 @@ class Failover:
         """Promote the other site, unless it is already the primary."""
         try:
             async with self._connect() as link:
-                remote: Site = await link.call("site.state", GetSite(), timeout_s=PEER_TIMEOUT_S)
+                remote: Site = await link.call(SITE_STATE, GetSite(), timeout_s=PEER_TIMEOUT_S)
                 if remote.role != SiteRole.WRITES:
-                    await link.call("site.take", ResumePrimary(), timeout_s=TAKE_S)
+                    await link.call(SITE_TAKE, ResumePrimary(), timeout_s=TAKE_S)
         except Refused:
             raise
         except CfsError as error:
@@ -242,7 +243,7 @@ class Failover:
 
     async def _planned_failover(self, link: Link, current: SiteRecord) -> None:
         """Run a planned failover: stop the primary, replicate the rest, promote this site."""
-        remote: Site = await link.call("site.state", GetSite(), timeout_s=PEER_TIMEOUT_S)
+        remote: Site = await link.call(SITE_STATE, GetSite(), timeout_s=PEER_TIMEOUT_S)
         if SiteRole.ASIDE in (current.role, remote.role):
             raise Impossible(
                 "the sites have diverged: run cfs failback at the primary to merge the "
@@ -258,17 +259,15 @@ class Failover:
                 link, None
             )  # catch up first, to keep the write pause short
             term = max(current.term, remote.term) + 1
-            last: RecoveryPoint = await link.call(
-                "site.yield", Demote(term=term), timeout_s=YIELD_S
-            )
+            last: RecoveryPoint = await link.call(SITE_YIELD, Demote(term=term), timeout_s=YIELD_S)
         elif remote.term > current.term:  # the other site stopped for an interrupted failover
             term = remote.term
-            last = await link.call("site.moment", CreateRecoveryPoint(shown=current.moment))
+            last = await link.call(SITE_MOMENT, CreateRecoveryPoint(shown=current.moment))
         else:  # this site stopped for a failover that never finished
             await self._site_state.promote(current, current.term + 1, alone=False)
             return
         published = await self._follower.fetch_point(link, last)
-        remote = await link.call("site.state", GetSite(), timeout_s=PEER_TIMEOUT_S)
+        remote = await link.call(SITE_STATE, GetSite(), timeout_s=PEER_TIMEOUT_S)
         if (remote.role, remote.term) != (SiteRole.FOLLOWS, term):
             raise Impossible(
                 f"{remote.name} is the primary again: another command has undone this failover"

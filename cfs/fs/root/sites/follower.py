@@ -29,6 +29,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api import root
+from cfs.core.api.methods import ROOT_KEYS, SITE_INTRODUCE, SITE_MOMENT, SITE_STATE
 from cfs.core.api.site import CreateRecoveryPoint, GetSite, Introduce, RecoveryPoint, Site
 from cfs.core.api.snapshots import Stage
 from cfs.core.errors import (
@@ -268,7 +269,7 @@ class Follower:
             self._check_pause()
             if not remote.can_call:  # the primary needs a link to this site after a failover
                 invitation = await self._invite()
-                await link.call("site.introduce", Introduce(invitation=invitation))
+                await link.call(SITE_INTRODUCE, Introduce(invitation=invitation))
             await self._match_level(link)
             async with open_tasks() as nursery:
                 nursery.start_soon(self._watch_peer, link)
@@ -276,7 +277,7 @@ class Follower:
                 nursery.cancel_scope.cancel()
 
     async def _fetch_peer_state(self, link: Link) -> Site:
-        remote: Site = await link.call("site.state", GetSite())
+        remote: Site = await link.call(SITE_STATE, GetSite())
         self._site_state.observed.peer = remote
         return remote
 
@@ -516,8 +517,7 @@ class Follower:
     async def _request_point(self, link: Link, site: SiteRecord) -> RecoveryPoint:
         self._worker.state = "asking"
         request = CreateRecoveryPoint(shown=site.moment)
-        point: RecoveryPoint = await link.call("site.moment", request, timeout_s=30)
-        return point
+        return await link.call(SITE_MOMENT, request, timeout_s=30)
 
     async def _keys(self, link: Link) -> None:
         """Copy the primary's volume keys and its settings for S3, NFS and SMB."""
@@ -536,7 +536,7 @@ class Follower:
         A version means the same key at both sites, because only one site creates keys at a time.
         """
         reply: root.GetVolumeKeysReply = await link.call(
-            "root.keys", root.GetVolumeKeys(access=True, nfs=True, smb=True)
+            ROOT_KEYS, root.GetVolumeKeys(access=True, nfs=True, smb=True)
         )
         have = get_counters(self._replica.state).key_version
         for version in range(have + 1, link.map.key_version + 1):

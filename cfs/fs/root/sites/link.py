@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Protocol
+from typing import Protocol
 
 import trio
 
 from cfs.core.api.cluster import ClusterMap
+from cfs.core.api.methods import Method, ReplyT, RequestT
 from cfs.core.kv import Reader
 from cfs.fs.client.files import Files
 from cfs.fs.data import segment_reader
@@ -56,7 +57,9 @@ class Link(Protocol):
         """The reader of the other site's segments."""
         ...
 
-    async def call(self, method: str, request: Any, *, timeout_s: float = 15.0) -> Any:
+    async def call(
+        self, method: Method[RequestT, ReplyT], request: RequestT, *, timeout_s: float = 15.0
+    ) -> ReplyT:
         """Call the other site's root Raft leader. Raises CfsError."""
         ...
 

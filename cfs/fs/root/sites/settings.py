@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from cfs.core.api import root
+from cfs.core.api.methods import ROOT_KEYS, SITE_SETTINGS
 from cfs.core.api.quota import NAMES, UNLIMITED
 from cfs.core.api.s3 import Access, Bucket
 from cfs.core.api.site import GetSettings, Site, SiteSettings
@@ -84,12 +85,10 @@ class Settings:
 
         Without `merge`, only revocations are carried over.
         """
-        reply: root.GetVolumeKeysReply = await link.call(
-            "root.keys", root.GetVolumeKeys(access=True)
-        )
+        reply: root.GetVolumeKeysReply = await link.call(ROOT_KEYS, root.GetVolumeKeys(access=True))
         theirs, records = reply.access or Access(), None
         if remote.safe_failback:
-            records = (await link.call("site.settings", GetSettings())).records
+            records = (await link.call(SITE_SETTINGS, GetSettings())).records
         async with self._vault.changing:
             state = await self._replica.read()
             ours, shared = s3.read_access(self._vault, state), sites.shared(state)

@@ -11,6 +11,7 @@ import structlog
 import trio
 
 from cfs.core.api import meta, site
+from cfs.core.api.methods import SITE_STATE
 from cfs.core.errors import DeadlineExceeded, Refused, Retryable, Unavailable
 from cfs.core.kv import Reader
 from cfs.core.meta import commands as shard_commands
@@ -214,7 +215,7 @@ class Source:
 
     async def _compare(self, link: Link, current: SiteRecord) -> None:
         while self._shards_open and self._is_primary(current.term):
-            remote: site.Site = await link.call("site.state", site.GetSite(), timeout_s=WATCH_S)
+            remote: site.Site = await link.call(SITE_STATE, site.GetSite(), timeout_s=WATCH_S)
             self._site_state.observed.peer = remote
             if remote.role == SiteRole.WRITES and remote.term > current.term:
                 await self._stop(current.term, remote)

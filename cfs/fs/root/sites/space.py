@@ -16,6 +16,7 @@ from functools import partial
 
 from cfs.core import levels
 from cfs.core.api import root
+from cfs.core.api.methods import ROOT_STATUS
 from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import pages
@@ -34,7 +35,7 @@ _PAGES = (b"e", b"he")
 
 async def stored_bytes(link: Link) -> int:
     """Return the amount of data at the other site, before erasure coding."""
-    status: root.Status = await link.call("root.status", root.GetStatus())
+    status: root.Status = await link.call(ROOT_STATUS, root.GetStatus())
     stores = [node.heartbeat.store for node in status.nodes if node.heartbeat is not None]
     return sum(store.sealed_bytes for store in stores if store is not None)
 

@@ -12,6 +12,7 @@ from typing import Protocol, TypeVar
 import trio
 
 from cfs.core.api.meta import Empty
+from cfs.core.api.methods import ROOT_TIER
 from cfs.core.api.tier import Target, TierConfig, TierState
 from cfs.core.errors import BucketUnavailable, CfsError, Corrupt, NotFound, Unavailable
 from cfs.fs.bucket.port import Account, Bucket, parse_url
@@ -104,7 +105,7 @@ class Link:
             if suffices(self.config):
                 return
             try:
-                config = await self._leader.call("root.tier", Empty(), timeout_s=CALL_TIMEOUT_S)
+                config = await self._leader.call(ROOT_TIER, Empty(), timeout_s=CALL_TIMEOUT_S)
             except CfsError as error:
                 raise BucketUnavailable(f"the tier's configuration is unknown: {error}") from error
             if config.target != self.config.target:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from types import MappingProxyType
-from typing import Any, Protocol
+from typing import Protocol
 
 import msgspec
 import trio
@@ -17,6 +17,7 @@ import trio
 from cfs.core.api import meta, root
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Role
 from cfs.core.api.gateways import AddressStatus, GatewayStatus
+from cfs.core.api.methods import META_STATFS, Method, ReplyT, RequestT
 from cfs.core.api.root import NodeStatus, WorkerStatus
 from cfs.core.api.tier import TierSummary
 from cfs.core.errors import CfsError
@@ -52,7 +53,9 @@ class Shards(Protocol):
     `cfs.fs.meta.transactions.leaders.Leaders` implements it.
     """
 
-    async def call(self, group: int, method: str, request: Any, *, timeout_s: float) -> Any:
+    async def call(
+        self, group: int, method: Method[RequestT, ReplyT], request: RequestT, *, timeout_s: float
+    ) -> ReplyT:
         """Call the leader of a Raft group; raises DeadlineExceeded when there is none."""
         ...
 
@@ -229,7 +232,7 @@ class StatusBuilder:
                 try:
                     self._totals[shard] = await self._shards.call(
                         group_of(ShardId(shard)),
-                        "meta.statfs",
+                        META_STATFS,
                         meta.StatFs(shard=shard),
                         timeout_s=CALL_TIMEOUT_S,
                     )

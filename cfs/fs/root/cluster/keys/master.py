@@ -22,6 +22,7 @@ import structlog
 import trio
 
 from cfs.core.api.cluster import Node, NodeState
+from cfs.core.api.methods import ROOT_MASTER
 from cfs.core.api.root import MasterKeys
 from cfs.core.errors import CfsError, Malformed, Refused, Unavailable
 from cfs.core.kv import Reader
@@ -152,7 +153,7 @@ class MasterKey:
         for node in self._others():
             try:
                 reply, _ = await self._calls.call(
-                    node.node_id, "root.master", MasterKeys(), timeout_s=CALL_S
+                    node.node_id, ROOT_MASTER, MasterKeys(), timeout_s=CALL_S
                 )
             except CfsError:
                 continue
@@ -233,7 +234,7 @@ class MasterKey:
         for node in nodes:
             try:
                 await self._calls.call(
-                    node.node_id, "root.master", MasterKeys(keys=(key,)), timeout_s=CALL_S
+                    node.node_id, ROOT_MASTER, MasterKeys(keys=(key,)), timeout_s=CALL_S
                 )
             except Malformed as error:
                 raise Refused(
@@ -263,7 +264,7 @@ class MasterKey:
         try:
             reply, _ = await self._calls.call(
                 node.node_id,
-                "root.master",
+                ROOT_MASTER,
                 MasterKeys(keys=(self._vault.master_key,), alone=True),
                 timeout_s=CALL_S,
             )

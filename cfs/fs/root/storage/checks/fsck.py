@@ -28,7 +28,7 @@ import msgspec
 import trio
 
 from cfs.core import levels
-from cfs.core.api.methods import Internal
+from cfs.core.api.methods import META_INTERNAL, Internal
 from cfs.core.api.scrub import Finding
 from cfs.core.errors import CfsError, DeadlineExceeded, Malformed, Refused, Retryable
 from cfs.core.ids import ROOT_INO, Ino, ShardId, group_of, shard_of
@@ -366,7 +366,7 @@ class FsckJob:
     async def _query(self, shard: int, query: queries.Query) -> bytes:
         group = group_of(ShardId(shard))
         request = Internal(group=group, command=queries.encode(query), read=True)
-        call = partial(self._shards.call, group, "meta.internal", request, timeout_s=CALL_TIMEOUT_S)
+        call = partial(self._shards.call, group, META_INTERNAL, request, timeout_s=CALL_TIMEOUT_S)
         answer: bytes = (await _retry(call)).result
         return answer
 

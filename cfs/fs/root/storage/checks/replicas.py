@@ -15,6 +15,7 @@ import structlog
 import trio
 
 from cfs.core.api.cluster import NodeState, ShardPlacement
+from cfs.core.api.methods import META_DIGEST, META_REBUILD
 from cfs.core.api.scrub import DigestOf, DigestReply, Finding, RebuildReplica
 from cfs.core.errors import CfsError, DeadlineExceeded
 from cfs.fs.membership.view import ClusterView
@@ -123,7 +124,7 @@ class Replicas:
     async def _rebuild(self, group: ShardPlacement, node: int) -> None:
         _LOG.warning("replica_rebuild", group=group.group, node=node)
         request = RebuildReplica(group=group.group)
-        await self._calls.call(node, "meta.rebuild", request, timeout_s=CALL_TIMEOUT_S)
+        await self._calls.call(node, META_REBUILD, request, timeout_s=CALL_TIMEOUT_S)
         peer = next(v for v in group.voters if v != node and self._up(v))
         with trio.move_on_after(REBUILT_S):
             while True:
@@ -138,7 +139,7 @@ class Replicas:
         )
 
     async def _call_digest(self, node: int, request: DigestOf, timeout_s: float) -> DigestReply:
-        reply, _ = await self._calls.call(node, "meta.digest", request, timeout_s=timeout_s)
+        reply, _ = await self._calls.call(node, META_DIGEST, request, timeout_s=timeout_s)
         assert isinstance(reply, DigestReply)
         return reply
 

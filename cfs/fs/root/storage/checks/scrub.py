@@ -24,6 +24,7 @@ import structlog
 import trio
 
 from cfs.core.api.cluster import NodeState, Role
+from cfs.core.api.methods import STORE_VERIFY
 from cfs.core.api.scrub import Finding, VerifyFragments
 from cfs.core.errors import DeadlineExceeded, Malformed, Retryable
 from cfs.core.root import commands, findings
@@ -174,7 +175,7 @@ class ScrubJob:
                 after=after, after_index=index, bytes_max=STEP_BYTES, repair=spec.repair
             )
             try:
-                reply, _ = await self._calls.call(node, "store.verify", request, timeout_s=VERIFY_S)
+                reply, _ = await self._calls.call(node, STORE_VERIFY, request, timeout_s=VERIFY_S)
             except (Retryable, DeadlineExceeded) as error:
                 attempts += 1
                 member = self._view.node(node)

@@ -13,15 +13,28 @@ garbage collector.
 from __future__ import annotations
 
 import stat
-from collections.abc import AsyncIterator, Callable
-from typing import Any, TypeVar
+from collections.abc import AsyncIterator
+from typing import Any
 
 import msgspec
 import trio
 
 from cfs.core.api import meta, scrub, store
 from cfs.core.api.cluster import NodeState, Role
-from cfs.core.api.methods import Internal
+from cfs.core.api.methods import (
+    META_GETATTR,
+    META_INTERNAL,
+    META_LAYOUT,
+    META_READDIR,
+    STORE_ENTRIES,
+    STORE_FORGET,
+    STORE_LIST,
+    STORE_PROVE,
+    Internal,
+    Method,
+    ReplyT,
+    RequestT,
+)
 from cfs.core.api.scrub import Chunk, Finding, Stripe
 from cfs.core.errors import FsError, Unavailable
 from cfs.core.ids import Ino, ShardId, group_of, shard_of
@@ -44,7 +57,6 @@ VERIFY_TIMEOUT_S = 120.0
 RECHECK_S = 2.0
 LAYOUT_BYTES = 64 << 20
 _SERVING = (NodeState.IN, NodeState.DRAINING)
-_T = TypeVar("_T")
 
 
 class Step(msgspec.Struct, kw_only=True):
@@ -130,7 +142,7 @@ class Stripes:
     ) -> None:
         async def list_node(node: int) -> None:
             request = store.ListFragments(after=after, after_index=65535, limit=_page(nodes))
-            reply = await self._call(node, "store.list", request)
+            reply = await self._call(node, STORE_LIST, request)
             for info in reply.fragments:
                 state = segments.setdefault(info.segment, _Segment())
                 state.form(info.data, info.parity, info.segment_length)
@@ -145,7 +157,7 @@ class Stripes:
     ) -> None:
         async def list_node(node: int) -> None:
             request = scrub.ListEntries(after=after, limit=_page(nodes))
-            reply = await self._call(node, "store.entries", request)
+            reply = await self._call(node, STORE_ENTRIES, request)
             for row in reply.segments:
                 state = segments.setdefault(row.segment, _Segment())
                 state.entries.update(dict.fromkeys(row.chunks))
@@ -198,12 +210,12 @@ class Stripes:
     async def _holders_of(self, node: int, segment: bytes, state: _Segment) -> None:
         before = (int.from_bytes(segment, "big") - 1).to_bytes(16, "big")
         request = store.ListFragments(after=before, after_index=65535, limit=16)
-        reply = await self._call(node, "store.list", request)
+        reply = await self._call(node, STORE_LIST, request)
         state.holders += [(node, i.index) for i in reply.fragments if i.segment == segment]
 
     async def _files(self, ino: int) -> AsyncIterator[dict[bytes, _Segment]]:
         """Yield the data segments of each file at or below an inode."""
-        attr = (await self._meta(ino, "meta.getattr", meta.GetAttr)).attr
+        attr = (await self._meta(ino, META_GETATTR)).attr
         pending = [ino]
         if not stat.S_ISDIR(attr.mode):
             yield await self._file(ino, attr.size)
@@ -212,7 +224,7 @@ class Stripes:
             directory, cookie = pending.pop(), 0
             while True:
                 page = await self._meta(
-                    directory, "meta.readdir", meta.ReadDir, cookie=cookie, limit=256, lease=False
+                    directory, META_READDIR, cookie=cookie, limit=256, lease=False
                 )
                 for entry in page.entries:
                     if entry.kind == stat.S_IFDIR:
@@ -227,9 +239,7 @@ class Stripes:
         segments: dict[bytes, _Segment] = {}
         at = 0
         while at < size:
-            reply = await self._meta(
-                ino, "meta.layout", meta.Layout, offset=at, length=LAYOUT_BYTES
-            )
+            reply = await self._meta(ino, META_LAYOUT, offset=at, length=LAYOUT_BYTES)
             for extent in reply.extents:
                 if extent.kind is not meta.ExtentKind.CHUNK:
                     continue
@@ -290,7 +300,7 @@ class Stripes:
             self._repairers |= announced
             try:
                 request = scrub.VerifyStripes(stripes=batch, repair=repair)
-                reply = await self._call(node, "store.prove", request, VERIFY_TIMEOUT_S)
+                reply = await self._call(node, STORE_PROVE, request, VERIFY_TIMEOUT_S)
             finally:
                 for segment in announced:
                     self._repairers.pop(segment, None)
@@ -312,7 +322,7 @@ class Stripes:
                 return
         if repair:
             for node in self._serving():
-                await self._call(node, "store.forget", scrub.ForgetEntries(segments=(segment,)))
+                await self._call(node, STORE_FORGET, scrub.ForgetEntries(segments=(segment,)))
         step.findings.append(
             Finding(
                 kind="dedupe",
@@ -335,21 +345,25 @@ class Stripes:
         ]
 
     async def _call(
-        self, node: int, method: str, request: Any, timeout_s: float = CALL_TIMEOUT_S
-    ) -> Any:
+        self,
+        node: int,
+        method: Method[RequestT, ReplyT],
+        request: RequestT,
+        timeout_s: float = CALL_TIMEOUT_S,
+    ) -> ReplyT:
         reply, _ = await self._calls.call(node, method, request, timeout_s=timeout_s)
         return reply
 
     async def _query(self, shard: int, query: queries.Query) -> bytes:
         group = group_of(ShardId(shard))
         request = Internal(group=group, command=queries.encode(query), read=True)
-        reply = await self._shards.call(group, "meta.internal", request, timeout_s=CALL_TIMEOUT_S)
+        reply = await self._shards.call(group, META_INTERNAL, request, timeout_s=CALL_TIMEOUT_S)
         answer: bytes = reply.result
         return answer
 
-    async def _meta(self, ino: int, method: str, kind: Callable[..., _T], **fields: Any) -> Any:
+    async def _meta(self, ino: int, method: Method[Any, ReplyT], **fields: Any) -> ReplyT:
         shard = shard_of(Ino(ino))
-        request = kind(shard=shard, session=0, ino=ino, **fields)
+        request = method.request(shard=shard, session=0, ino=ino, **fields)
         try:
             return await self._shards.call(
                 group_of(shard), method, request, timeout_s=CALL_TIMEOUT_S

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 import structlog
 
 from cfs.core.api.cluster import NodeState, Profile, Role
+from cfs.core.api.methods import STORE_DROP, STORE_FETCH, STORE_HELD, STORE_LIST, STORE_SEAL
 from cfs.core.api.moving import (
     DropFragments,
     Encoding,
@@ -111,7 +112,7 @@ class Fragments:
 
     async def _list_node(self, node: int, request: ListHeld) -> ListHeldReply:
         try:
-            reply, _ = await self._calls.call(node, "store.held", request, timeout_s=LIST_S)
+            reply, _ = await self._calls.call(node, STORE_HELD, request, timeout_s=LIST_S)
         except CfsError as error:
             raise Unavailable(f"{self.name_of(node)} cannot be listed: {error}") from error
         assert isinstance(reply, ListHeldReply)
@@ -162,7 +163,7 @@ class Fragments:
         source, _index = request.fragments[0].holders[0]  # a page rarely has another
         try:
             async with self.throttle.readers(source):
-                reply, _ = await self._calls.call(node, "store.fetch", request, timeout_s=FETCH_S)
+                reply, _ = await self._calls.call(node, STORE_FETCH, request, timeout_s=FETCH_S)
         except CfsError as error:
             return [Fetched(error=str(error))] * len(page)
         done: Sequence[Fetched] = reply.fragments
@@ -192,7 +193,7 @@ class Fragments:
         for node in self._view.map.nodes:
             if self.is_up(node.node_id):
                 reply, _ = await self._calls.call(
-                    node.node_id, "store.list", request, timeout_s=LIST_S
+                    node.node_id, STORE_LIST, request, timeout_s=LIST_S
                 )
                 infos = [info for info in reply.fragments if info.segment == segment]
                 if any(info.tiered for info in infos):
@@ -215,7 +216,7 @@ class Fragments:
 
         async def call_node(node: int) -> None:
             try:
-                await self._calls.call(node, "store.seal", FenceAt(epoch=epoch), timeout_s=SEAL_S)
+                await self._calls.call(node, STORE_SEAL, FenceAt(epoch=epoch), timeout_s=SEAL_S)
             except CfsError as error:
                 if self.is_up(node):
                     message = f"{self.name_of(node)} could not be fenced: {error}"
@@ -287,7 +288,7 @@ class Fragments:
         if not proofs:
             return len(rows)
         request = DropFragments(proofs=tuple(proofs))
-        reply, _ = await self._calls.call(node, "store.drop", request, timeout_s=DROP_S)
+        reply, _ = await self._calls.call(node, STORE_DROP, request, timeout_s=DROP_S)
         return len(rows) - int(reply.dropped)
 
 

@@ -14,6 +14,7 @@ from collections.abc import Collection
 import msgspec
 
 from cfs.core.api.cluster import NodeState, Role
+from cfs.core.api.methods import STORE_LIST
 from cfs.core.api.store import FragmentInfo, ListFragments
 from cfs.core.ids import SegmentId
 from cfs.core.place.group import placement_group_of
@@ -60,7 +61,7 @@ class Gaps:
 
         async def list_node(node: int) -> None:
             request = ListFragments(after=after, after_index=65535, limit=limit)
-            reply, _ = await self._calls.call(node, "store.list", request, timeout_s=CALL_TIMEOUT_S)
+            reply, _ = await self._calls.call(node, STORE_LIST, request, timeout_s=CALL_TIMEOUT_S)
             for info in reply.fragments:
                 held.setdefault(info.segment, []).append((node, info))
             if not reply.end and reply.fragments:

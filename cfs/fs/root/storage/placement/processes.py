@@ -9,7 +9,7 @@ from __future__ import annotations
 import trio
 
 from cfs.core.api.cluster import NodeState, Role, ShardPlacement
-from cfs.core.api.methods import DiscardReplica
+from cfs.core.api.methods import RAFT_DISCARD, DiscardReplica
 from cfs.core.api.root import GroupLoad, Heartbeat
 from cfs.core.ids import ROOT_GROUP
 from cfs.core.place.processes import Observed, plan
@@ -134,4 +134,4 @@ class ProcessPlacer:
             for load in beats[node].groups:
                 if load.group in members and node not in members[load.group]:
                     request = DiscardReplica(group=load.group, epoch=cluster_map.epoch)
-                    await self._calls.call(node, "raft.discard", request, timeout_s=CALL_S)
+                    await self._calls.call(node, RAFT_DISCARD, request, timeout_s=CALL_S)

@@ -35,6 +35,7 @@ import trio
 
 from cfs.core.api import store
 from cfs.core.api.cluster import NodeState, Role
+from cfs.core.api.methods import STORE_DELETE
 from cfs.core.errors import CfsError, Refused
 from cfs.core.ids import ShardId, group_of
 from cfs.core.levels import DISTRIBUTED_JOBS
@@ -344,7 +345,7 @@ class Collector:
 
         async def delete(node: int) -> None:
             try:
-                await self._calls.call(node, "store.delete", request, timeout_s=DELETE_S)
+                await self._calls.call(node, STORE_DELETE, request, timeout_s=DELETE_S)
                 done.append(node)
             except CfsError as error:
                 self._worker.last_error = f"round {record.number}: node {node}: {error}"

@@ -21,6 +21,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api.cluster import Role
+from cfs.core.api.methods import STORE_REPACK
 from cfs.core.api.repack import SOURCES_MAX, Repack, Repacked, Source, Unreadable
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import CfsError, Unavailable
@@ -159,9 +160,7 @@ class Dispatcher:
             await pace(node, moved)
             if self.throttle is not None:
                 await self.throttle(node, moved)
-            reply, _ = await self._calls.call(
-                node, "store.repack", request, timeout_s=CALL_TIMEOUT_S
-            )
+            reply, _ = await self._calls.call(node, STORE_REPACK, request, timeout_s=CALL_TIMEOUT_S)
         except CfsError as error:
             raise Unavailable(f"{self._name(node)}: {error}") from error
         finally:

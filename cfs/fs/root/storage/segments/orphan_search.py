@@ -22,7 +22,7 @@ from sortedcontainers import SortedDict
 
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.garbage import FindOrphans, Orphans, pack_bitmap, unpack_bitmap
-from cfs.core.api.methods import Internal
+from cfs.core.api.methods import META_INTERNAL, STORE_ORPHANS, Internal
 from cfs.core.errors import CfsError, Malformed
 from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import queries
@@ -149,9 +149,7 @@ class OrphanSearch:
         async with self._slots:
             while len(self._found) >= FOUND_MAX:  # noqa: ASYNC110 - a pass takes seconds
                 await trio.sleep(RETRY_S)
-            reply, _ = await self._calls.call(
-                node, "store.orphans", window, timeout_s=CALL_TIMEOUT_S
-            )
+            reply, _ = await self._calls.call(node, STORE_ORPHANS, window, timeout_s=CALL_TIMEOUT_S)
             assert isinstance(reply, Orphans)
             self._found.update(dict.fromkeys(reply.segments))
         if reply.resume and reply.resume <= window.start:
@@ -195,7 +193,7 @@ class _Windows:
         group = group_of(ShardId(shard))
         query = queries.encode(ListReferenced(start=self._cursors[shard]))
         request = Internal(group=group, command=query, read=True)
-        reply = await self._shards.call(group, "meta.internal", request, timeout_s=CALL_TIMEOUT_S)
+        reply = await self._shards.call(group, META_INTERNAL, request, timeout_s=CALL_TIMEOUT_S)
         page = msgspec.msgpack.decode(reply.result, type=ReferencedPage)
         for name, bitmap in page.segments.items():
             self._blocks[name] = self._blocks.get(name, 0) | unpack_bitmap(bitmap)

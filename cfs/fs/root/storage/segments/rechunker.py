@@ -18,6 +18,7 @@ import structlog
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Extent, ExtentKind
+from cfs.core.api.methods import META_LAYOUT
 from cfs.core.errors import FsError
 from cfs.core.ids import Ino, group_of, shard_of
 from cfs.core.meta.live import is_thin
@@ -93,7 +94,7 @@ class Rechunker:
         shard = shard_of(Ino(ino))
         request = meta.Layout(shard=shard, session=0, ino=ino, offset=at, length=WINDOW_BYTES)
         reply = await self._shards.call(
-            group_of(shard), "meta.layout", request, timeout_s=CALL_TIMEOUT_S
+            group_of(shard), META_LAYOUT, request, timeout_s=CALL_TIMEOUT_S
         )
         return reply.extents, reply.end, reply.attr.size
 

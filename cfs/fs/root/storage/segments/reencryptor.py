@@ -25,7 +25,7 @@ import trio
 from cfs.core import levels
 from cfs.core.api.cluster import Profile
 from cfs.core.api.meta import Extent, ExtentKind
-from cfs.core.api.methods import Internal
+from cfs.core.api.methods import META_INTERNAL, Internal
 from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import ChunkCipher, EncryptedChunk
 from cfs.core.errors import Condemned, Corrupt, NotFound, Refused, Unavailable
@@ -169,7 +169,7 @@ class Reencryptor:
     async def _query(self, shard: int, query: OldKeyQuery) -> Any:
         group = group_of(ShardId(shard))
         request = Internal(group=group, command=queries.encode(query), read=True)
-        reply = await self._shards.call(group, "meta.internal", request, timeout_s=CALL_TIMEOUT_S)
+        reply = await self._shards.call(group, META_INTERNAL, request, timeout_s=CALL_TIMEOUT_S)
         return queries.decode_old(reply.result)
 
     async def _reencrypt_pages(self, work: _Work, shard: int, pages: Sequence[OldPage]) -> int:

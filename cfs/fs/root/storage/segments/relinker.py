@@ -34,7 +34,16 @@ import trio
 
 from cfs.core.api import scrub, store
 from cfs.core.api.cluster import NodeState, Profile, Role
-from cfs.core.api.methods import Internal
+from cfs.core.api.methods import (
+    META_INTERNAL,
+    STORE_ENTRIES,
+    STORE_FORGET,
+    STORE_LIST,
+    Internal,
+    Method,
+    ReplyT,
+    RequestT,
+)
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import Condemned, Corrupt, DeadlineExceeded, NotFound, Retryable, Unavailable
 from cfs.core.ids import SegmentId, ShardId, group_of
@@ -253,7 +262,7 @@ class Relinker:
                 named: _Missing = named,
                 bounds: list[bytes] = bounds,
             ) -> None:
-                reply = await self._call(node, "store.entries", request)
+                reply = await self._call(node, STORE_ENTRIES, request)
                 named.update({row.segment: _Referred() for row in reply.segments})
                 if not reply.end and reply.segments:
                     bounds.append(reply.segments[-1].segment)
@@ -266,7 +275,7 @@ class Relinker:
             if stale:
                 forget = scrub.ForgetEntries(segments=stale)
                 await run_all(
-                    lambda node, f=forget: self._call(node, "store.forget", f),  # type: ignore[misc]
+                    lambda node, f=forget: self._call(node, STORE_FORGET, f),  # type: ignore[misc]
                     self._nodes(),
                 )
             after = bound
@@ -287,9 +296,7 @@ class Relinker:
             group = group_of(ShardId(shard))
             query = queries.encode(queries.Referred(limit=REFERRED_PAGE, after=after))
             request = Internal(group=group, command=query, read=True)
-            reply = await self._shards.call(
-                group, "meta.internal", request, timeout_s=CALL_TIMEOUT_S
-            )
+            reply = await self._shards.call(group, META_INTERNAL, request, timeout_s=CALL_TIMEOUT_S)
             rows = queries.decode_references(reply.result)
             for row in rows:
                 state = referred.setdefault(row.segment, _Referred(row.data))
@@ -502,11 +509,11 @@ class Relinker:
         self, node: int, after: bytes, index: int, limit: int = FRAGMENTS_PAGE
     ) -> store.ListFragmentsReply:
         request = store.ListFragments(after=after, after_index=index, limit=limit)
-        reply = await self._call(node, "store.list", request)
+        reply = await self._call(node, STORE_LIST, request)
         assert isinstance(reply, store.ListFragmentsReply)
         return reply
 
-    async def _call(self, node: int, method: str, request: Any) -> Any:
+    async def _call(self, node: int, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         async def call() -> Any:
             reply, _ = await self._calls.call(node, method, request, timeout_s=CALL_TIMEOUT_S)
             return reply

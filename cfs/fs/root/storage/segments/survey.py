@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from cfs.core.api.cluster import Profile
-from cfs.core.api.methods import Internal
+from cfs.core.api.methods import META_INTERNAL, Internal
 from cfs.core.ids import SEGMENT_ID_BYTES, ShardId, group_of
 from cfs.core.meta import queries
 from cfs.core.meta.live import SEGMENTS_MAX, Live, LiveReply, Part, Thin
@@ -170,7 +170,7 @@ class Survey:
     async def _query(self, shard: int, query: Live) -> LiveReply:
         group = group_of(ShardId(shard))
         request = Internal(group=group, command=queries.encode(query), read=True)
-        reply = await self._shards.call(group, "meta.internal", request, timeout_s=CALL_TIMEOUT_S)
+        reply = await self._shards.call(group, META_INTERNAL, request, timeout_s=CALL_TIMEOUT_S)
         return queries.decode_live(reply.result)
 
 

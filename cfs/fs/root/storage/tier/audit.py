@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 import trio
 
+from cfs.core.api.methods import STORE_TIER_DELETE, STORE_TIER_OBJECTS
 from cfs.core.api.tier import DeleteObjects, ListObjects, ObjectSizes, TierConfig
 from cfs.core.errors import Refused
 from cfs.fs.root.runtime.sweep import Sweep
@@ -81,8 +82,7 @@ class Audit:
     async def page(self, config: TierConfig, cursor: str) -> ObjectSizes:
         """List one page of the bucket."""
         request = ListObjects(revision=config.revision, cursor=cursor)
-        page: ObjectSizes = await self._nodes.call_any("store.tier_objects", request)
-        return page
+        return await self._nodes.call_any(STORE_TIER_OBJECTS, request)
 
     async def delete(self, config: TierConfig, segments: tuple[bytes, ...]) -> None:
         """Delete the objects of collected segments, or of any once the tier is being purged."""
@@ -90,7 +90,7 @@ class Audit:
             raise Refused("a restored cluster deletes no objects: run cfs tier set --take-over")
         for at in range(0, len(segments), DELETES):
             request = DeleteObjects(revision=config.revision, segments=segments[at : at + DELETES])
-            deleted = await self._nodes.call_any("store.tier_delete", request)
+            deleted = await self._nodes.call_any(STORE_TIER_DELETE, request)
             for segment, size in deleted.sizes.items():
                 self.count(segment, size, -1)
 

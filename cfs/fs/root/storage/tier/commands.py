@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api import admin, tier
+from cfs.core.api.methods import STORE_TIER_CLAIM
 from cfs.core.api.tier import Claim, Pin, Target, TierConfig, TierPolicy, TierState
 from cfs.core.errors import DeadlineExceeded, FsError, NotFound, Refused, Unavailable
 from cfs.fs.bucket.port import parse_url
@@ -117,7 +118,7 @@ class TierCommands:
     async def _claim(self, target: Target, tier_id: bytes) -> bytes:
         request = Claim(target=target, tier_id=tier_id)
         try:
-            claimed: tier.Claimed = await self._nodes.call_any("store.tier_claim", request)
+            claimed: tier.Claimed = await self._nodes.call_any(STORE_TIER_CLAIM, request)
         except NotFound:
             raise Refused(
                 f"{target.url} does not hold this cluster's tiered data; check the URL and "

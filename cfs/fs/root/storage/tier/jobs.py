@@ -14,6 +14,7 @@ import trio
 from msgspec.structs import replace
 
 from cfs.core.api import tier
+from cfs.core.api.methods import STORE_TIER_DISOWN, STORE_TIER_FENCE
 from cfs.core.api.tier import TierConfig, TierState
 from cfs.core.errors import Malformed, Refused, Unavailable
 from cfs.core.root.nodes import read_settings
@@ -167,7 +168,7 @@ class TierJobs:
     async def _recall_everything(self, config: TierConfig, context: JobContext) -> None:
         """Stop all nodes from storing stubs, and recall until a scan of all nodes finds none."""
         nodes = self._nodes.require_all()
-        await self._nodes.call_all("store.tier_fence", tier.AtRevision(revision=config.revision))
+        await self._nodes.call_all(STORE_TIER_FENCE, tier.AtRevision(revision=config.revision))
         moved, found = Moved(), True
 
         async def recall(page: list[Located]) -> None:
@@ -206,7 +207,7 @@ class TierJobs:
             await self._audit.delete(config, tuple(page.sizes))
             if not (cursor := page.cursor):
                 break
-        await self._nodes.call_any("store.tier_disown", tier.AtRevision(revision=config.revision))
+        await self._nodes.call_any(STORE_TIER_DISOWN, tier.AtRevision(revision=config.revision))
 
     def _tiered_bytes(self) -> int:
         return sum(stat.segment_bytes for stat in self._nodes.stats().values())

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 
+from cfs.core.api.methods import STORE_TIER_RECALL, STORE_TIER_RELEASE, STORE_TIER_UPLOAD
 from cfs.core.api.scrub import Finding
 from cfs.core.api.tier import Release, TierConfig, Transfer
 from cfs.core.errors import CfsError, Corrupt, NotFound
@@ -52,12 +53,12 @@ class Moves:
         async def evict(located: Located) -> None:
             holders = [node for node, _ in located.stubs or located.local]
             request = _transfer(config, located)
-            uploaded = await self._nodes.call_any("store.tier_upload", request, holders)
+            uploaded = await self._nodes.call_any(STORE_TIER_UPLOAD, request, holders)
             if uploaded.created:
                 self.on_upload(located.segment, located.length)
             release = Release(revision=config.revision, segment=located.segment, stub=uploaded.stub)
             await run_all(
-                lambda node: self._nodes.call(node, "store.tier_release", release),
+                lambda node: self._nodes.call(node, STORE_TIER_RELEASE, release),
                 sorted({node for node, _ in located.local}),
             )
 
@@ -80,7 +81,7 @@ class Moves:
 
         async def recall(located: Located) -> None:
             request = _transfer(config, located, only_if_damaged=only_if_damaged)
-            await self._nodes.call_any("store.tier_recall", request, [n for n, _ in located.stubs])
+            await self._nodes.call_any(STORE_TIER_RECALL, request, [n for n, _ in located.stubs])
 
         for batch in self.batches([located for located in segments if located.stubs]):
             await self._each(recall, batch, moved)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from cfs.core.api.cluster import NodeState, Profile, Role
+from cfs.core.api.methods import STORE_TIER_LOCATE, STORE_TIER_SCAN, Method, ReplyT, RequestT
 from cfs.core.api.tier import Locate, Scan, TierRows, TierStat
 from cfs.core.errors import CfsError, DeadlineExceeded, Unavailable
 from cfs.fs.membership.view import ClusterView
@@ -77,15 +78,22 @@ class StorageNodes:
         return sum(stat.stubs for stat in self.stats().values())
 
     async def call(
-        self, node: int, method: str, request: Any, timeout_s: float = CALL_TIMEOUT_S
-    ) -> Any:
+        self,
+        node: int,
+        method: Method[RequestT, ReplyT],
+        request: RequestT,
+        timeout_s: float = CALL_TIMEOUT_S,
+    ) -> ReplyT:
         """Call one storage node and return its reply."""
         reply, _ = await self._calls.call(node, method, request, timeout_s=timeout_s)
         return reply
 
     async def call_any(
-        self, method: str, request: Any, among: Collection[int] | None = None
-    ) -> Any:
+        self,
+        method: Method[RequestT, ReplyT],
+        request: RequestT,
+        among: Collection[int] | None = None,
+    ) -> ReplyT:
         """Call the next node in turn, and another if that one cannot use the bucket."""
         nodes = list(self.serving() if among is None else among)
         if not nodes:
@@ -98,7 +106,9 @@ class StorageNodes:
                 raise
         return await self.call(nodes[(turn + 1) % len(nodes)], method, request, BUCKET_TIMEOUT_S)
 
-    async def call_all(self, method: str, request: Any) -> dict[int, Any]:
+    async def call_all(
+        self, method: Method[RequestT, ReplyT], request: RequestT
+    ) -> dict[int, ReplyT]:
         """Call every serving node; raise Unavailable if one fails."""
         replies: dict[int, Any] = {}
 
@@ -116,7 +126,7 @@ class StorageNodes:
         if not segments:
             return []
         request = Locate(segments=tuple(dict.fromkeys(segments)))
-        return _merge(await self.call_all("store.tier_locate", request), b"")
+        return _merge(await self.call_all(STORE_TIER_LOCATE, request), b"")
 
     async def scan(
         self, visit: Visit, *, stubs: bool, after: bytes = b"", until: bytes = b""
@@ -124,7 +134,7 @@ class StorageNodes:
         """Pass the segments with stubs, or those with local fragments, to `visit` page by page."""
         while True:
             request = Scan(stubs=stubs, after=after, until=until)
-            pages = await self.call_all("store.tier_scan", request)
+            pages = await self.call_all(STORE_TIER_SCAN, request)
             after = min((page.after for page in pages.values() if page.after), default=b"")
             await visit(_merge(pages, after))
             if not after:

@@ -16,6 +16,7 @@ from functools import partial
 import trio
 
 from cfs.core.api.meta import Empty
+from cfs.core.api.methods import STORE_STAT
 from cfs.core.api.store import StoreStat
 from cfs.core.api.tier import TierConfig, TierPolicy, TierState
 from cfs.core.errors import BucketUnavailable, NoSpace
@@ -148,7 +149,8 @@ class Policy:
             if not self._wanted(state, planned):
                 continue
             began = trio.current_time()
-            self._measure(state.config.policy, await self._nodes.call_all("store.stat", Empty()))
+            stats = await self._nodes.call_all(STORE_STAT, Empty())
+            self._measure(state.config.policy, dict(stats))
             batch = self._wanted(state, await self._nodes.locate([s.segment for s in planned]))
             await self._moves.evict(state.config, self._enough(state, batch), state.moved)
             rate = read_settings(self._replica.state).move_rate

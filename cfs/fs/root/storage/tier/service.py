@@ -9,6 +9,7 @@ from typing import Any
 import trio
 from msgspec.structs import replace
 
+from cfs.core.api.methods import STORE_TIER_POLL, STORE_TIER_PROBE
 from cfs.core.api.tier import REMOVE_JOB, AtRevision, TierConfig, TierState, TierSummary
 from cfs.core.errors import CfsError, NoSpace
 from cfs.fs.membership.view import ClusterView
@@ -173,7 +174,7 @@ class Tiering:
         """Distribute the configuration and collect the nodes' hints, without using the bucket."""
 
         async def poll(node: int) -> None:
-            reply = await self._nodes.call(node, "store.tier_poll", request)
+            reply = await self._nodes.call(node, STORE_TIER_POLL, request)
             for segment in reply.hot:
                 self._hot.add(segment)
             for segment in reply.unreadable:
@@ -193,7 +194,7 @@ class Tiering:
         """Probe the bucket from every node, so that a failure shows before a reader meets it."""
         request = AtRevision(revision=config.revision)
         await run_all(
-            lambda node: self._nodes.call(node, "store.tier_probe", request, BUCKET_TIMEOUT_S),
+            lambda node: self._nodes.call(node, STORE_TIER_PROBE, request, BUCKET_TIMEOUT_S),
             self._nodes.serving(),
         )
 

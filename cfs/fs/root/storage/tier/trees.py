@@ -9,6 +9,7 @@ from hashlib import blake2b
 from typing import Any
 
 from cfs.core.api import meta
+from cfs.core.api.methods import META_GETATTR, META_LAYOUT, META_READDIR, Method, ReplyT
 from cfs.core.errors import FsError
 from cfs.core.ids import Ino, group_of, shard_of
 from cfs.fs.root.runtime.sweep import Shards
@@ -61,7 +62,7 @@ class TreeWalk:
     async def run(self, inos: Iterable[int]) -> None:
         """Walk files or directory trees."""
         for ino in inos:
-            reply = await self._call("meta.getattr", meta.GetAttr, ino)
+            reply = await self._call(META_GETATTR, ino)
             if reply is not None and stat.S_ISDIR(reply.attr.mode):
                 await self._tree(ino)
             elif reply is not None and stat.S_ISREG(reply.attr.mode):
@@ -72,9 +73,7 @@ class TreeWalk:
         pending = [(top, 0)]
         while pending:
             ino, cookie = pending.pop()
-            page = await self._call(
-                "meta.readdir", meta.ReadDir, ino, cookie=cookie, limit=ENTRIES, lease=False
-            )
+            page = await self._call(META_READDIR, ino, cookie=cookie, limit=ENTRIES, lease=False)
             if page is None or not page.entries:
                 continue
             if not page.end:
@@ -85,9 +84,7 @@ class TreeWalk:
 
     async def _file(self, ino: int) -> None:
         at = 0
-        while reply := await self._call(
-            "meta.layout", meta.Layout, ino, offset=at, length=LAYOUT_BYTES - at
-        ):
+        while reply := await self._call(META_LAYOUT, ino, offset=at, length=LAYOUT_BYTES - at):
             for extent in reply.extents:
                 if extent.kind is meta.ExtentKind.CHUNK:
                     self._batch[extent.segment] = None
@@ -102,9 +99,9 @@ class TreeWalk:
         if batch:
             await self._visit(batch)
 
-    async def _call(self, method: str, kind: Callable[..., Any], ino: int, **fields: Any) -> Any:
+    async def _call(self, method: Method[Any, ReplyT], ino: int, **fields: Any) -> ReplyT | None:
         shard = shard_of(Ino(ino))
-        request = kind(shard=shard, session=0, ino=ino, **fields)
+        request = method.request(shard=shard, session=0, ino=ino, **fields)
         try:
             return await self._shards.call(
                 group_of(shard), method, request, timeout_s=CALL_TIMEOUT_S
