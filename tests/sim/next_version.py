@@ -243,7 +243,8 @@ def _root_machine(machine, _version):
 
 @changes("cfs.core.api.admin")
 def _admin(admin, _version):
-    class Motto(admin.Request, frozen=True, kw_only=True):
+    class Motto(admin.Request[admin.Done], frozen=True, kw_only=True):
+        RULES = admin.Rules("motto")
         text: str
 
     admin.Motto = Motto

@@ -19,6 +19,7 @@ from cfs.cli.console.cluster import COMMAND_S, QUICK_S, Cluster
 from cfs.cli.output.screen import quoted
 from cfs.core.api import admin, audit
 from cfs.core.api.admin import API_ROLES, ApiRole
+from cfs.core.errors import Refused
 
 PREFIX = "/api/v1"
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255, pattern=r"^[^\x00]*$")]
@@ -68,7 +69,12 @@ class Call:
     async def command(
         self, request: admin.Request[admin.A], timeout_s: float = COMMAND_S
     ) -> admin.A:
-        """Run an administrative command, which the root leader audits under the caller's name."""
+        """Run an administrative command, which the root leader audits under the caller's name.
+
+        Raises Refused if the command's rules ask for a higher role than the route did.
+        """
+        if not self.may((rules := request.rules).role):
+            raise Refused(f"{rules.name} needs the role {rules.role}, not {self.token.role}")
         return await self.cluster.command(request, self.actor, timeout_s)
 
     @asynccontextmanager

@@ -108,7 +108,7 @@ def digest_of(entry: Entry) -> str:
 
 
 def is_read_only(name: str, request: object) -> bool:
-    """Return whether a command or RPC method changes nothing, by its name or `READ_ONLY`."""
+    """Return whether an RPC method changes nothing, by its name or `READ_ONLY`."""
     return bool(getattr(request, "READ_ONLY", _READ_ONLY.search(name)))
 
 

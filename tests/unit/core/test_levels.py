@@ -94,7 +94,7 @@ def test_only_the_levels_module_converts_stored_records_to_builtins() -> None:
     """
     core = Path(levels.__file__).parent
     users = [p for p in core.rglob("*.py") if "to_builtins" in p.read_text()]
-    assert users == [core / "api/admin.py"]
+    assert users == [core / "api/admin/request.py"]
 
 
 @pytest.fixture

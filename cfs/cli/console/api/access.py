@@ -7,6 +7,7 @@ from typing import Annotated
 import msgspec
 
 from cfs.cli.audit_log import PAGE, Verifier, as_csv
+from cfs.cli.console.cluster import COMMAND_S
 from cfs.cli.console.routing import Call, Input, Name, Number, Routes, duration, shell
 from cfs.core.api import admin, audit
 from cfs.core.errors import Corrupt
@@ -72,7 +73,8 @@ async def sign_in(call: Call, _request: Input) -> Session:
 @routes.action("/session/revoke", "viewer", lambda _: shell("admin token revoke", "ID"))
 async def sign_out(call: Call, _request: Input) -> admin.ApiToken:
     """Revoke the calling token."""
-    return await call.command(admin.ApiTokenRevoke(token_id=call.token.token_id))
+    own = admin.ApiTokenRevoke(token_id=call.token.token_id)
+    return await call.cluster.command(own, call.actor, COMMAND_S)  # every role may do this
 
 
 @routes.query("/tokens", "administrator")

@@ -129,7 +129,6 @@ class Gateways:
     async def _set_domains(
         self, request: admin.GatewayDomainsSet, _by: str
     ) -> admin.GatewayDomains:
-        levels.require(levels.GATEWAY_DOMAINS, self._replica.require().level, "cfs gateway domains")
         domains = tuple(sorted(set(map(web_names.canonical, request.domains))))
         if len(domains) > DOMAINS_MAX:
             raise Refused(f"the limit is {DOMAINS_MAX} domains and networks; name wider ones")

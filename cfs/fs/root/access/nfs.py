@@ -11,7 +11,6 @@ from ipaddress import ip_network
 import msgspec
 from msgspec.structs import replace
 
-from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.gateways import GATEWAYS_LEVEL, Export, Exports
 from cfs.core.errors import Malformed, NotFound, Refused
@@ -52,7 +51,6 @@ class NfsCommands:
         }
 
     async def _add(self, request: admin.NfsExportAdd, _by: str) -> admin.NfsExports:
-        levels.require(GATEWAYS_LEVEL, self._replica.require().level, "NFS")
         path, networks = _normal_path(request.path), _normal_networks(request.networks)
         if not networks:
             raise Malformed("an export needs a client network, such as 192.0.2.0/24")

@@ -13,14 +13,13 @@ from typing import Any, cast
 import trio
 from msgspec.structs import replace
 
-from cfs.core import levels
 from cfs.core.api import admin, audit, root
 from cfs.core.api.audit import AUDIT_LEVEL, Action
 from cfs.core.api.cluster import Role
-from cfs.core.errors import CfsError
+from cfs.core.errors import CfsError, Malformed
 from cfs.core.root.audit import Audit, read_entries, read_head
 from cfs.fs.membership.audit import log_action
-from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.dispatcher import Table, read_request
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.net.handlers import Context, Handler
 
@@ -28,20 +27,17 @@ PAGE_MAX = 200
 """The most entries in one reply, which must fit a frame even if all have the largest size."""
 OUTCOME_S = 5.0
 """How long the reply to a finished command may wait for its outcome to be recorded."""
-_QUERIES = frozenset(
-    {"settings", "findings", "events", "top", "explain", "resolve", "site_conflicts"}
-)
-"""The read-only commands that `audit.is_read_only` does not recognise."""
 
 
 def is_audited(message: root.Admin) -> bool:
     """Return whether an administrative command belongs in the audit log."""
     command = admin.BY_NAME.get(message.command)
-    if command is None or command.name in _QUERIES:
+    if command is None:
         return False
-    if command.request is admin.TrashKeep:
-        return message.arguments.get("keep_s") is not None
-    return not audit.is_read_only(command.name, command.request)
+    try:
+        return read_request(command, message.arguments).rules.audited
+    except Malformed:
+        return command.request.RULES.audited
 
 
 class AuditLog:
@@ -105,7 +101,6 @@ class AuditLog:
         return number
 
     async def _list(self, request: admin.AuditList, _by: str) -> admin.AuditPage:
-        levels.require(AUDIT_LEVEL, self._replica.require().level, "the audit log")
         head = read_head(self._replica.state)
         limit = min(max(request.limit, 0), PAGE_MAX)
         after = head.last - limit if request.after is None else min(request.after, head.last)

@@ -27,24 +27,6 @@ from cfs.net.ports import Entropy, WallClock
 from cfs.net.token import TOKEN_VALID_S, issue_token
 
 TOKEN_VALID_S_MAX = 30 * 86_400
-PRIMARY_ONLY = (
-    admin.SmbShareAdd,
-    admin.SmbShareRemove,
-    admin.SmbUserAdd,
-    admin.SmbUserRemove,
-    admin.NfsExportAdd,
-    admin.NfsExportRemove,
-    admin.KeyRotate,
-    admin.QuotaRemove,
-    admin.QuotaSet,
-    admin.TrashKeep,
-    admin.S3KeyCreate,
-    admin.S3KeyRemove,
-    admin.S3BucketSet,
-    admin.S3BucketRemove,
-    admin.S3DefaultsSet,
-)
-"""Commands that change settings which a secondary site replicates from its primary."""
 _SETTABLE = (NodeState.IN, NodeState.DRAINING, NodeState.OUT)
 
 Run = Callable[[Any, str], Awaitable[msgspec.Struct]]
@@ -115,12 +97,13 @@ class AdminCommands:
 
     async def answer(self, request: admin.Request[admin.A], *, by: str = "") -> admin.A:
         """Execute an administrative command against up-to-date (linearizable) cluster state."""
-        primary = sites.follows(await self._replica.read())
-        if primary and isinstance(request, PRIMARY_ONLY):
+        primary, rules = sites.follows(await self._replica.read()), request.rules
+        if primary and rules.primary_only:
             name = self._replica.cluster().name
             raise Refused(
                 f"{name} is a read-only secondary of {primary}: run this command at {primary}"
             )
+        levels.require(rules.level, self._replica.require().level, rules.feature)
         return cast("admin.A", await self.table[type(request)](request, by))
 
     # --- tokens

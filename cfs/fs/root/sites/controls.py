@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.errors import Malformed, Refused
 from cfs.core.root import commands
@@ -40,7 +39,6 @@ class Controls:
 
     async def _set(self, request: admin.SiteReplication, by: str) -> admin.SiteStatusReply:
         replica = self._replica
-        levels.require(levels.SITE_CONTROLS, replica.require().level, "controlling replication")
         site = read_site(replica.state)
         if request.rate and request.rate < RATE_MIN:
             raise Malformed(

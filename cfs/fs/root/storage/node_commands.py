@@ -96,7 +96,6 @@ class NodeCommands:
             )
 
     async def _processes(self, request: admin.NodeProcesses, _by: str) -> admin.ProcessAddresses:
-        levels.require(levels.META_PROCESSES, self._replica.require().level, "cfs node processes")
         node = self._find_newest(request.node)
         self._check_processes(node, request)
         await self._replica.propose(
@@ -198,7 +197,6 @@ class NodeCommands:
         return self._settings()
 
     async def _set_auto(self, request: admin.SettingAuto, _by: str) -> admin.Settings:
-        levels.require(levels.DISTRIBUTED_JOBS, self._replica.require().level, "the value auto")
         await self._replica.propose(commands.Set(name=request.name, value=0, automatic=True))
         return self._settings()
 

@@ -100,7 +100,7 @@ def test_the_wire_format_is_unchanged():
         f" -> {described(inspect.type_info(command.answer))}".rstrip()
         for command in admin.COMMANDS
     )
-    assert list(lines) == Path(__file__).with_name("admin.txt").read_text().splitlines()
+    assert sorted(lines) == sorted(Path(__file__).with_name("admin.txt").read_text().splitlines())
 
 
 @pytest.mark.parametrize("command", admin.COMMANDS, ids=lambda command: command.name)

@@ -124,11 +124,10 @@ def test_csv_cells_are_never_formulas_or_several_lines():
     assert cells == ["'=cmd|' calc'!A1", "' +1", "'@x", 'a\\n"b']
 
 
-def test_a_new_command_is_audited_unless_it_is_marked(monkeypatch):
-    for name, expected in (("frobnicate", True), ("thing_forget", True), ("thing_list", False)):
-        row = admin.Command(name=name, request=admin.Collect, answer=admin.Done)
-        monkeypatch.setitem(admin.BY_NAME, name, row)
-        assert is_audited(root.Admin(command=name)) == expected
+def test_a_command_is_audited_unless_its_rules_say_otherwise():
+    assert admin.Rules("thing_list").audited
+    assert is_audited(root.Admin(command="node_remove", arguments={"malformed": 1}))
+    assert not is_audited(root.Admin(command="node_list", arguments={"malformed": 1}))
     assert not is_audited(admin.pack(admin.TrashKeep()))
     assert is_audited(admin.pack(admin.TrashKeep(keep_s=0)))
 

@@ -3,15 +3,55 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
-from cfs.core.api import admin, root
-from cfs.fs.root.cluster.audit import is_audited
-from cfs.fs.root.runtime.dispatcher import PRIMARY_ONLY
+import pytest
+import trio
+from msgspec import inspect
+
+from cfs.cli.console.routing import Call
+from cfs.core.api import admin
+from cfs.core.errors import Refused
+from cfs.core.root import sites
+from cfs.fs.root.runtime.dispatcher import AdminCommands
+from tests.unit.fs.root.test_admin import example
 
 RECORDED = Path(__file__).with_name("rules.txt").read_text().splitlines()
 
 
 def test_the_rules_of_released_commands_are_unchanged():
-    for name, _role, audit, _level, site in map(str.split, RECORDED):
-        assert is_audited(root.Admin(command=name, arguments={"keep_s": 1})) == (audit == "audited")
-        assert (admin.BY_NAME[name].request in PRIMARY_ONLY) == (site == "primary")
+    for line in RECORDED:
+        rules = admin.BY_NAME[line.split()[0]].request.RULES
+        audit = "audited" if rules.audited else "query"
+        site = "primary" if rules.primary_only else "anywhere"
+        assert f"{rules.name} {rules.role} {audit} level={rules.level} {site}" == line
+
+
+def is_refused(run, request):
+    try:
+        trio.run(run, request)
+    except Refused:
+        return True
+    return False
+
+
+@pytest.mark.parametrize("command", admin.COMMANDS, ids=lambda command: command.name)
+def test_the_rules_are_enforced(command, monkeypatch):
+    request, rules = example(inspect.type_info(command.request)), command.request.RULES
+    for level, primary in ((rules.level, ""), (rules.level - 1, ""), (rules.level, "home")):
+        monkeypatch.setattr(sites, "follows", lambda _state, name=primary: name)
+        replica, handler = Mock(read=AsyncMock()), AsyncMock()
+        replica.require.return_value.level = level
+        commands = AdminCommands(
+            replica=replica,
+            vault=Mock(),
+            clock=Mock(),
+            entropy=Mock(),
+            collect=Mock(),
+            others={command.request: handler},
+        )
+        refused = level < rules.level or bool(primary and rules.primary_only)
+        assert (is_refused(commands.answer, request), handler.called) == (refused, not refused)
+    for rank, role in enumerate(admin.API_ROLES):
+        call = Call(cluster=AsyncMock(), token=Mock(role=role), secret="", actor=Mock())
+        assert is_refused(call.command, request) == (rank < admin.API_ROLES.index(rules.role))

@@ -44,7 +44,6 @@ class Splitter:
         return self._status()
 
     async def _set(self, request: admin.GroupsSet, _by: str) -> admin.PlacementGroups:
-        levels.require(levels.SPLITS, self._replica.require().level, "splitting placement groups")
         await self._split(request.count)
         return self._status()
 

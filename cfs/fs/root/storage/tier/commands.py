@@ -7,7 +7,6 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from cfs.core import levels
 from cfs.core.api import admin, tier
 from cfs.core.api.methods import STORE_TIER_CLAIM
 from cfs.core.api.tier import Claim, Pin, Target, TierConfig, TierPolicy, TierState
@@ -57,7 +56,6 @@ class TierCommands:
         }
 
     async def _add(self, request: admin.TierAdd, _by: str) -> admin.Done:
-        levels.require(levels.TIERING, self._replica.require().level, "tiering")
         url = "s3://" + "/".join(filter(None, parse_url(request.target.url)))
         target, policy = replace(request.target, url=url), _checked(request.policy)
 

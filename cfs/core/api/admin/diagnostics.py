@@ -1,0 +1,167 @@
+"""Administrative commands for findings, events, request statistics and `cfs explain`."""
+
+from __future__ import annotations
+
+import msgspec
+
+from cfs.core.api.admin.request import Request, Rules
+
+
+class FindingRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A problem found by a scrub or a consistency check."""
+
+    what: str
+    kind: str
+    where: str
+    detail: str
+    state: str
+    since_ms: int
+    seen_ms: int
+    count: int
+    files: tuple[str, ...] | None = None
+    """The paths of the files that this scrub finding puts at risk, if requested."""
+
+
+class Findings(msgspec.Struct, frozen=True, kw_only=True):
+    """Scrub findings, oldest first, and the number dropped because the list was full."""
+
+    findings: tuple[FindingRow, ...]
+    overflow: int
+
+
+class FindingList(Request[Findings], frozen=True, kw_only=True):
+    """List the unresolved problems that scrub and fsck have found.
+
+    `all` adds resolved ones, and `files` adds the files at risk.
+    """
+
+    RULES = Rules("findings", audited=False)
+
+    all: bool = False
+    files: bool = False
+
+
+class EventRow(msgspec.Struct, frozen=True, kw_only=True):
+    """One entry of the cluster's event log."""
+
+    number: int
+    at_ms: int
+    kind: str
+    text: str
+
+
+class Events(msgspec.Struct, frozen=True, kw_only=True):
+    """Cluster events, oldest first, and the number of the newest event in the log."""
+
+    events: tuple[EventRow, ...]
+    last: int
+
+
+class EventList(Request[Events], frozen=True, kw_only=True):
+    """List the events after number `after`, or the newest `limit` events if it is None."""
+
+    RULES = Rules("events", role="operator", audited=False)
+
+    after: int | None = None
+    limit: int = 50
+
+
+class UsageRow(msgspec.Struct, frozen=True, kw_only=True):
+    """Per-second request statistics for one client, user, directory or method."""
+
+    key: str
+    ops: float
+    bytes_in: float
+    bytes_out: float
+    latency_ms: float
+
+
+class Usage(msgspec.Struct, frozen=True, kw_only=True):
+    """Request statistics by dimension, busiest first; `silent` lists unresponsive nodes."""
+
+    silent: tuple[str, ...]
+    client: tuple[UsageRow, ...]
+    directory: tuple[UsageRow, ...]
+    user: tuple[UsageRow, ...]
+    method: tuple[UsageRow, ...]
+
+
+class Top(Request[Usage], frozen=True, kw_only=True):
+    """Return the cluster's request statistics for the last few seconds."""
+
+    RULES = Rules("top", audited=False)
+
+
+class Holder(msgspec.Struct, frozen=True, kw_only=True):
+    """A client with its leases and locks on an inode; see `insight.HolderInfo`."""
+
+    session: int
+    name: str
+    holds: str
+    silent_s: float
+
+
+class SegmentRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A data segment that stores part of a file."""
+
+    segment: str
+    form: str
+    """The data segment's redundancy, such as `3 copies` or `2+1`."""
+    bytes: int
+    """The number of the file's bytes in this segment."""
+    extents: int
+    fragments: dict[str, tuple[str, ...]]
+    """The nodes that store each fragment, by fragment index."""
+    belongs_on: tuple[str, ...]
+    survives: int
+    """How many more fragments may be lost; negative if the segment is unreadable now."""
+    tiered: bool = False
+    """Whether the data is in the tier's bucket, with stubs in place of fragments."""
+
+
+class Explained(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Diagnostic details of an inode, including data placement for a regular file."""
+
+    ino: int
+    kind: str
+    target: str
+    size: int
+    allocated: int
+    links: int
+    shard: int
+    replicas: tuple[str, ...]
+    holders: tuple[Holder, ...]
+    waits: tuple[str, ...]
+    """Descriptions of everything that would currently make a read of the inode wait."""
+    bytes: dict[str, int] | None = None
+    """The file's byte counts by extent kind."""
+    segments: tuple[SegmentRow, ...] | None = None
+    segments_not_shown: int | None = None
+    survives: int | msgspec.UnsetType | None = msgspec.UNSET
+    """The lowest fault tolerance among the file's segments; None without segments."""
+    nodes: dict[str, float | None] | None = None
+    """Each storage node's response time in milliseconds; None if it did not respond."""
+    slow: dict[str, float | None] | None = None
+
+
+class Explain(Request[Explained], frozen=True, kw_only=True):
+    """Return diagnostic details for a path, which may be in a snapshot. Raises NotFound."""
+
+    RULES = Rules("explain", audited=False)
+
+    path: str
+
+
+class Resolved(msgspec.Struct, frozen=True, kw_only=True):
+    """The inode that a path resolves to."""
+
+    ino: int
+    directory: bool
+
+
+class Resolve(Request[Resolved], frozen=True, kw_only=True):
+    """Find an inode by its path in the file system. Raises NotFound."""
+
+    RULES = Rules("resolve", role="operator", audited=False)
+
+    path: str

@@ -1,0 +1,41 @@
+"""Administrative commands for the rotation of the CA and the volume key."""
+
+from __future__ import annotations
+
+import msgspec
+
+from cfs.core.api.admin.request import Request, Rules
+
+
+class Version(msgspec.Struct, frozen=True, kw_only=True):
+    """The version number of the cluster CA or the volume encryption key after a rotation."""
+
+    version: int
+
+
+class CaRotate(Request[Version], frozen=True, kw_only=True):
+    """Start a CA rotation by adding a second trusted CA.
+
+    This step and the next two raise Refused until every node has renewed its certificate after the
+    previous step. Nodes do so automatically within seconds.
+    """
+
+    RULES = Rules("ca_rotate")
+
+
+class CaSwitch(Request[Version], frozen=True, kw_only=True):
+    """Start issuing certificates from the new CA. Raises Refused as `CaRotate` does."""
+
+    RULES = Rules("ca_switch")
+
+
+class CaRetire(Request[Version], frozen=True, kw_only=True):
+    """Stop trusting the old CA. Raises Refused as `CaRotate` does."""
+
+    RULES = Rules("ca_retire")
+
+
+class KeyRotate(Request[Version], frozen=True, kw_only=True):
+    """Create a new volume encryption key, which encrypts all data written from now on."""
+
+    RULES = Rules("key_rotate", primary_only=True)

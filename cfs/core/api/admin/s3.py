@@ -1,0 +1,120 @@
+"""Administrative commands for S3 access keys and buckets."""
+
+from __future__ import annotations
+
+import msgspec
+
+from cfs.core.api.admin.request import Done, Request, Rules
+
+
+class S3Secret(msgspec.Struct, frozen=True, kw_only=True):
+    """An S3 access key id and its secret."""
+
+    access: str
+    secret: str
+
+
+class S3KeyCreate(Request[S3Secret], frozen=True, kw_only=True):
+    """Create an S3 access key with the fields of `s3.Key`. Raises Refused if there are too many."""
+
+    RULES = Rules("s3_key_create", primary_only=True)
+
+    user: str
+    uid: int
+    gid: int
+    groups: tuple[int, ...] = ()
+    grants: dict[str, str] = {}
+
+
+class S3KeyRemove(Request[Done], frozen=True, kw_only=True):
+    """Remove an S3 access key. Raises NotFound."""
+
+    RULES = Rules("s3_key_remove", primary_only=True)
+
+    access: str
+
+
+class S3KeyRow(msgspec.Struct, frozen=True, kw_only=True):
+    """An S3 access key in a listing: the fields of `s3.Key`, with an empty secret."""
+
+    access: str
+    secret: str
+    user: str
+    uid: int
+    gid: int
+    groups: tuple[int, ...]
+    grants: dict[str, str]
+    created_ms: int
+
+
+class S3Keys(msgspec.Struct, frozen=True, kw_only=True):
+    """All S3 access keys."""
+
+    keys: tuple[S3KeyRow, ...]
+
+
+class S3KeyList(Request[S3Keys], frozen=True, kw_only=True):
+    """List the S3 access keys."""
+
+    RULES = Rules("s3_key_list", audited=False)
+
+
+class S3BucketSet(Request[Done], frozen=True, kw_only=True):
+    """Change a bucket's settings; omitted values are unchanged.
+
+    Raises Refused if too many buckets have settings.
+    """
+
+    RULES = Rules("s3_bucket_set", primary_only=True)
+
+    name: str
+    path: str | None = None
+    public: bool | None = None
+
+
+class S3BucketRemove(Request[Done], frozen=True, kw_only=True):
+    """Forget a bucket's settings; its directory stays. Raises NotFound."""
+
+    RULES = Rules("s3_bucket_remove", primary_only=True)
+
+    name: str
+
+
+class S3BucketRow(msgspec.Struct, frozen=True, kw_only=True):
+    """An S3 bucket's settings in a listing, with the fields of `s3.Bucket`."""
+
+    name: str
+    path: str
+    public: bool
+
+
+class S3Buckets(msgspec.Struct, frozen=True, kw_only=True):
+    """The S3 buckets that have settings."""
+
+    buckets: tuple[S3BucketRow, ...]
+
+
+class S3BucketList(Request[S3Buckets], frozen=True, kw_only=True):
+    """List the S3 buckets that have settings."""
+
+    RULES = Rules("s3_bucket_list", role="operator", audited=False)
+
+
+class S3Defaults(msgspec.Struct, frozen=True, kw_only=True):
+    """The cluster's defaults for new S3 buckets."""
+
+    private: bool
+
+
+class S3DefaultsShow(Request[S3Defaults], frozen=True, kw_only=True):
+    """Show the defaults for new S3 buckets."""
+
+    RULES = Rules("s3_defaults_show", audited=False)
+
+
+class S3DefaultsSet(Request[S3Defaults], frozen=True, kw_only=True):
+    """Choose whether new S3 buckets are private to their owner."""
+
+    RULES = Rules("s3_defaults_set", primary_only=True)
+
+    private: bool

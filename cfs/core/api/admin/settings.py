@@ -1,0 +1,39 @@
+"""Administrative commands for cluster settings."""
+
+from __future__ import annotations
+
+import msgspec
+
+from cfs.core import levels
+from cfs.core.api.admin.request import Request, Rules
+
+
+class Settings(msgspec.Struct, frozen=True, kw_only=True):
+    """All settings that the cluster leader knows, by name."""
+
+    settings: dict[str, int | float]
+    scaled: dict[str, int] = {}
+    """The limit for the whole cluster of each default rate that has grown with its size."""
+
+
+class SettingsGet(Request[Settings], frozen=True, kw_only=True):
+    """Return the cluster settings."""
+
+    RULES = Rules("settings", role="viewer", audited=False)
+
+
+class SettingAuto(Request[Settings], frozen=True, kw_only=True):
+    """Restore the default of a rate, which grows with the cluster. Raises NotFound, Refused."""
+
+    RULES = Rules("set_auto", level=levels.DISTRIBUTED_JOBS, feature="the value auto")
+
+    name: str
+
+
+class SettingSet(Request[Settings], frozen=True, kw_only=True):
+    """Change a cluster setting. Raises NotFound, and Refused for a value out of bounds."""
+
+    RULES = Rules("set")
+
+    name: str
+    value: float
