@@ -7,7 +7,6 @@ import re
 import struct
 import tempfile
 from pathlib import Path
-from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -40,10 +39,10 @@ from cfs.fs.meta.log.wal import Wal
 from cfs.fs.meta.log.wal_format import Kind, Record, encode_batch, segment_header
 from cfs.fs.root.access import s3 as s3_commands
 from cfs.fs.root.access import smb as smb_commands
-from cfs.fs.root.access.api_tokens import read_tokens
-from cfs.fs.root.access.gateways import read_registry
-from cfs.fs.root.access.nfs import read_exports
-from cfs.fs.root.backups.catalog import read_contents
+from cfs.fs.root.access.api_tokens import TOKENS
+from cfs.fs.root.access.gateways import REGISTRY
+from cfs.fs.root.access.nfs import EXPORTS
+from cfs.fs.root.backups.catalog import CATALOG
 from cfs.fs.root.runtime.vault import Vault
 from cfs.fs.root.storage.tier import settings as tier_settings
 from cfs.fs.store import identity, index, ledger
@@ -194,15 +193,12 @@ def opened(data):
         lmdb_store.LmdbStore(Path(path)).close()
 
 
-def s3_table(blob):
-    vault = SimpleNamespace(unwrap_named=lambda *_: wrapping.unwrap(KEY, blob, purpose="named/s3"))
-    return s3_commands.read_access(vault, None)
+def secret_table(table):
+    name = table.name
 
-
-def secret_table(name, read):
     def read_blob(blob):
         plain = wrapping.unwrap(KEY, blob, purpose=f"named/{name}")
-        return read(SimpleNamespace(unwrap_named=lambda *_: plain), None)
+        return table.decode(plain)
 
     return lambda: Vault(KEY, ENTROPY).wrap_named(name, b"\x92\x02\xa5later"), read_blob
 
@@ -261,32 +257,19 @@ SPECIMENS = {
         lambda data: log_owner._expected_log_id(Memory("note", data)),
     ),
     "cfs.fs.meta.log.wal_format": (lambda: log(Record(9, 1, ["later"])), replay),
-    "cfs.fs.root.access.gateways": secret_table("gateways", read_registry),
-    "cfs.fs.root.access.api_tokens": secret_table("api-tokens", read_tokens),
-    "cfs.fs.root.access.nfs": secret_table("nfs", read_exports),
-    "cfs.fs.root.backups.catalog": secret_table("backups", read_contents),
-    "cfs.fs.root.access.s3": (
-        lambda: Vault(KEY, ENTROPY).wrap_named("s3", b"\x92\x02\xa5later"),
-        s3_table,
-    ),
-    "cfs.fs.root.access.smb": (
-        lambda: Vault(KEY, ENTROPY).wrap_named("smb", b"\x92\x02\xa5later"),
-        lambda blob: smb_commands.read_table(
-            SimpleNamespace(
-                unwrap_named=lambda *_: wrapping.unwrap(KEY, blob, purpose="named/smb")
-            ),
-            None,
-        ),
-    ),
+    "cfs.fs.root.access.gateways": secret_table(REGISTRY),
+    "cfs.fs.root.access.api_tokens": secret_table(TOKENS),
+    "cfs.fs.root.access.nfs": secret_table(EXPORTS),
+    "cfs.fs.root.backups.catalog": secret_table(CATALOG),
+    "cfs.fs.root.access.s3": secret_table(s3_commands.ACCESS),
+    "cfs.fs.root.access.smb": secret_table(smb_commands.SMB),
     "cfs.fs.store.identity": (
         disk_identity,
         lambda data: identity._find(Memory("cfs-disk.json", data), "the disk"),
     ),
     "cfs.fs.store.index": (lambda: kept(b"\x03"), fragments),
     "cfs.core.segment.stub": (lambda: kept(b"\x02" + bytes(30)), stored(Stub.decode)),
-    "cfs.fs.root.storage.tier.settings": secret_table(
-        "tier", lambda vault, _state: tier_settings.decode(vault.unwrap_named())
-    ),
+    "cfs.fs.root.storage.tier.settings": secret_table(tier_settings.CONFIG),
     "cfs.fs.store.tier.objects": (
         lambda: with_check(b"CFSt\x02" + bytes(30)),
         lambda data: decode_owner(data, "the bucket"),

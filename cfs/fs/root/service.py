@@ -30,10 +30,10 @@ from cfs.core.root.machine import check_token
 from cfs.core.root.records import TokenRecord
 from cfs.fs.membership.map_delta import MapHistory
 from cfs.fs.membership.view import ClusterView
-from cfs.fs.root.access.gateways import read_registry
-from cfs.fs.root.access.nfs import read_exports
+from cfs.fs.root.access.gateways import REGISTRY
+from cfs.fs.root.access.nfs import EXPORTS
 from cfs.fs.root.access.s3 import read_access
-from cfs.fs.root.access.smb import read_table
+from cfs.fs.root.access.smb import SMB
 from cfs.fs.root.cluster.health import skew
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.cluster.health.status import StatusBuilder
@@ -161,8 +161,8 @@ class RootService:
             keys=self._vault.volume_keys(state),
             access=access,
             cuts=self._vault.cuts(state),
-            nfs=read_exports(self._vault, state) if wants_nfs else None,
-            smb=read_table(self._vault, state) if wants_smb else None,
+            nfs=EXPORTS.read(self._vault, state) if wants_nfs else None,
+            smb=SMB.read(self._vault, state) if wants_smb else None,
         )
 
     async def _enrol(self, context: Context, request: root.Enrol, _payload: Any) -> root.EnrolReply:
@@ -268,7 +268,7 @@ class RootService:
             raise Malformed(f"an HTTPS certificate needs 1 to {WEB_NAMES_MAX} names")
         # Below this level, a gateway may run a release that renews only every ten days.
         if context.peer.role == Role.GATEWAY and self._replica.require().level >= GATEWAY_DOMAINS:
-            domains, valid_s = read_registry(self._vault, state).domains, WEB_VALID_S
+            domains, valid_s = REGISTRY.read(self._vault, state).domains, WEB_VALID_S
             names = tuple(name for name in names if web_names.is_allowed(name, domains))
         certificate = self._vault.authority(state).issue_web(
             request.csr, names=names, now_s=self._now_ms() // 1000, valid_s=valid_s

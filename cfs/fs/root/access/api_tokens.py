@@ -16,14 +16,12 @@ import msgspec
 from cfs.core.api import admin
 from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.formats import Format
-from cfs.core.kv import Reader
-from cfs.core.root import commands
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.tables import Stored, StoredTable
 from cfs.fs.root.runtime.vault import Vault
 from cfs.net.ports import Entropy
 
-SECRET = "api-tokens"  # noqa: S105 - a name
 TOKENS_MAX = 500
 """The most tokens in the table, which is decrypted for every request."""
 VALID_S_MAX = 366 * 86_400
@@ -61,12 +59,15 @@ class StoredToken(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         return "valid" if now_ms < self.ends_ms else "expired"
 
 
+TOKENS = StoredTable("api-tokens", list[StoredToken], _FORMAT)
+
+
 class ApiTokenCommands:
     """Handles the commands for API tokens on the root leader."""
 
     def __init__(self, replica: RootReplica, vault: Vault, entropy: Entropy) -> None:
         self._replica = replica
-        self._vault = vault
+        self._tokens = Stored(TOKENS, replica, vault)
         self._entropy = entropy
         self.table: Table = {
             admin.ApiTokenCreate: self._create,
@@ -84,8 +85,8 @@ class ApiTokenCommands:
             )
         if not 0 < request.valid_s <= VALID_S_MAX:
             raise Malformed("an API token is valid for 1 second to 366 days: choose such a time")
-        async with self._vault.changing:
-            tokens, now_ms = await self._read_for_update(), self._replica.now_ms()
+        async with self._tokens.locked() as tokens:
+            now_ms = self._replica.now_ms()
             if sum(token.state(now_ms) == "valid" for token in tokens) >= TOKENS_MAX:
                 raise Refused(f"the limit of {TOKENS_MAX} API tokens is reached; revoke some")
             token_id = self._entropy.random_bytes(8).hex()
@@ -103,8 +104,7 @@ class ApiTokenCommands:
         return admin.ApiSecret(token=self._row(token), secret=secret)
 
     async def _revoke(self, request: admin.ApiTokenRevoke, _by: str) -> admin.ApiToken:
-        async with self._vault.changing:
-            tokens = await self._read_for_update()
+        async with self._tokens.locked() as tokens:
             token = next((t for t in tokens if t.token_id == request.token_id), None)
             if token is None:
                 raise NotFound("there is no API token with that id; see cfs admin token list")
@@ -113,15 +113,15 @@ class ApiTokenCommands:
         return self._row(token)
 
     async def _list(self, _request: admin.ApiTokenList, _by: str) -> admin.ApiTokens:
-        tokens = sorted(self._read(), key=lambda token: token.created_ms)
+        tokens = sorted(self._tokens.get(), key=lambda token: token.created_ms)
         return admin.ApiTokens(tokens=tuple(map(self._row, tokens)))
 
     async def _check(self, request: admin.ApiTokenCheck, _by: str) -> admin.ApiToken:
-        return self._row(self._valid(self._read(), request.secret))
+        return self._row(self._valid(self._tokens.get(), request.secret))
 
     async def _sign_in(self, request: admin.SignIn, _by: str) -> admin.ApiSecret:
-        async with self._vault.changing:
-            tokens, secret = await self._read_for_update(), request.secret
+        async with self._tokens.locked() as tokens:
+            secret = request.secret
             token = self._valid(tokens, secret)
             if token.link:
                 secret = self._new_secret(token.token_id)
@@ -153,33 +153,12 @@ class ApiTokenCommands:
             state=token.state(self._replica.now_ms()),
         )
 
-    def _read(self) -> list[StoredToken]:
-        return read_tokens(self._vault, self._replica.state)
-
-    async def _read_for_update(self) -> list[StoredToken]:
-        await self._replica.settle()  # a cancelled revocation may still be on its way to the log
-        return self._read()
-
     async def _store(self, tokens: list[StoredToken], changed: StoredToken) -> None:
         """Write the table with one token added or replaced, dropping those that ended first."""
         horizon_ms = self._replica.now_ms() - KEPT_MS
         others = [t for t in tokens if t.token_id != changed.token_id and t.ends_ms > horizon_ms]
         others.sort(key=lambda token: -token.ends_ms)
-        table = msgspec.msgpack.encode([_FORMAT.version, [changed, *others][:TOKENS_MAX]])
-        blob = self._vault.wrap_named(SECRET, table)
-        await self._replica.propose(commands.PutSecret(name=SECRET, blob=blob))
-
-
-def read_tokens(vault: Vault, state: Reader) -> list[StoredToken]:
-    """Read and decrypt the token table. Raises Corrupt, Newer."""
-    try:
-        blob = vault.unwrap_named(state, SECRET)
-    except NotFound:
-        return []
-    version, tokens, *_ = msgspec.msgpack.decode(blob)
-    if version != _FORMAT.version:
-        raise _FORMAT.later(version)
-    return msgspec.convert(tokens, list[StoredToken])
+        await self._tokens.put([changed, *others][:TOKENS_MAX])
 
 
 def _digest(secret: str) -> bytes:

@@ -7,7 +7,7 @@ removed by a planned stop, so that a later leader also reports one that has died
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from ipaddress import IPv4Address
 from typing import Annotated, Any
 
@@ -27,15 +27,13 @@ from cfs.core.api.gateways import (
 )
 from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.formats import Format
-from cfs.core.kv import Reader
-from cfs.core.root import commands
 from cfs.fs.root.cluster.keys import web_names
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.tables import Stored, StoredTable
 from cfs.fs.root.runtime.vault import Vault
 from cfs.net.handlers import Context, Handler
 
-SECRET = "gateways"  # noqa: S105 - a name
 ADDRESSES_MAX = 64
 GATEWAYS_MAX = 256
 DOMAINS_MAX = 256
@@ -55,12 +53,15 @@ class Registry(msgspec.Struct, frozen=True, array_like=True):
     """The limit on the names in gateways' HTTPS certificates; see `web_names`."""
 
 
+REGISTRY = StoredTable("gateways", Registry, _FORMAT, feature="gateway failover")
+
+
 class Gateways:
     """Handles gateway heartbeats and the `cfs gateway` commands."""
 
     def __init__(self, replica: RootReplica, vault: Vault) -> None:
         self._replica = replica
-        self._vault = vault
+        self._registry = Stored(REGISTRY, replica, vault)
         self._term = -1
         self._term_leases = AddressLeases(0.0)
         self.handlers: Mapping[str, Handler] = {"root.gateway": self._heartbeat}
@@ -74,7 +75,7 @@ class Gateways:
 
     def status(self) -> tuple[tuple[GatewayStatus, ...], tuple[AddressStatus, ...]]:
         """Return the state of every registered gateway and floating IP address."""
-        registry, leases, now = self._registry(), self._leases(), trio.current_time()
+        registry, leases, now = self._registry.get(), self._leases(), trio.current_time()
 
         def gateway(name: str) -> GatewayStatus:
             if not leases.is_up(now, name):
@@ -99,32 +100,34 @@ class Gateways:
         await self._replica.read()  # a deposed leader must not renew leases
         name = context.peer.name
         if request.leaving:
-            await self._change(lambda r: replace(r, names=_without(r.names, name)))
-        elif name not in self._registry().names:
-            await self._change(lambda r: replace(r, names=_with(r.names, name, GATEWAYS_MAX)))
-        addresses = self._registry().addresses
+            await self._registry.update(lambda r: replace(r, names=_without(r.names, name)))
+        elif name not in self._registry.get().names:
+            await self._registry.update(
+                lambda r: replace(r, names=_with(r.names, name, GATEWAYS_MAX))
+            )
+        addresses = self._registry.get().addresses
         return self._leases().heartbeat(trio.current_time(), name, request, addresses)
 
     async def _add_address(self, request: admin.GatewayAddressAdd, _by: str) -> admin.Done:
         address = _unicast(request.address)
         if any(record.node.host == address for record in self._replica.nodes()):
             raise Refused(f"{address} is the address of a node: choose an unused address")
-        await self._change(
+        await self._registry.update(
             lambda r: replace(r, addresses=_with(r.addresses, address, ADDRESSES_MAX))
         )
         return admin.Done()
 
     async def _remove_address(self, request: admin.GatewayAddressRemove, _by: str) -> admin.Done:
         address = request.address
-        if address not in self._registry().addresses:
+        if address not in self._registry.get().addresses:
             raise NotFound(f"{address} is not a service address; see 'cfs gateway address list'")
-        await self._change(lambda r: replace(r, addresses=_without(r.addresses, address)))
+        await self._registry.update(lambda r: replace(r, addresses=_without(r.addresses, address)))
         return admin.Done()
 
     async def _get_domains(
         self, _request: admin.GatewayDomainsGet, _by: str
     ) -> admin.GatewayDomains:
-        return admin.GatewayDomains(domains=self._registry().domains)
+        return admin.GatewayDomains(domains=self._registry.get().domains)
 
     async def _set_domains(
         self, request: admin.GatewayDomainsSet, _by: str
@@ -132,18 +135,18 @@ class Gateways:
         domains = tuple(sorted(set(map(web_names.canonical, request.domains))))
         if len(domains) > DOMAINS_MAX:
             raise Refused(f"the limit is {DOMAINS_MAX} domains and networks; name wider ones")
-        await self._change(lambda r: replace(r, domains=domains))
+        await self._registry.update(lambda r: replace(r, domains=domains))
         return admin.GatewayDomains(domains=domains)
 
     async def _forget(self, request: admin.GatewayForget, _by: str) -> admin.Done:
         name = request.name
-        if name not in self._registry().names:
+        if name not in self._registry.get().names:
             raise NotFound(f"there is no gateway {name}; see 'cfs gateway list'")
         if self._leases().is_up(trio.current_time(), name):
             raise Refused(
                 f"gateway {name} is running: stop it, which also removes it from the list"
             )
-        await self._change(lambda r: replace(r, names=_without(r.names, name)))
+        await self._registry.update(lambda r: replace(r, names=_without(r.names, name)))
         self._leases().gateways.pop(name, None)
         return admin.Done()
 
@@ -152,29 +155,6 @@ class Gateways:
         if term != self._term:
             self._term, self._term_leases = term, AddressLeases(trio.current_time())
         return self._term_leases
-
-    def _registry(self) -> Registry:
-        return read_registry(self._vault, self._replica.state)
-
-    async def _change(self, change: Callable[[Registry], Registry]) -> None:
-        levels.require(GATEWAYS_LEVEL, self._replica.require().level, "gateway failover")
-        async with self._vault.changing:
-            await self._replica.read()
-            registry = levels.plain(change(self._registry()))
-            packed = msgspec.msgpack.encode([_FORMAT.version, registry])
-            blob = self._vault.wrap_named(SECRET, packed)
-            await self._replica.propose(commands.PutSecret(name=SECRET, blob=blob))
-
-
-def read_registry(vault: Vault, state: Reader) -> Registry:
-    """Read the site's floating IP addresses and gateway names. Raises Corrupt, Newer."""
-    try:
-        version, registry, *_ = msgspec.msgpack.decode(vault.unwrap_named(state, SECRET))
-    except NotFound:
-        return Registry()
-    if version != _FORMAT.version:
-        raise _FORMAT.later(version)
-    return msgspec.convert(registry, Registry)
 
 
 def _with(items: tuple[str, ...], item: str, limit: int) -> tuple[str, ...]:

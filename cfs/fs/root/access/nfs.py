@@ -8,22 +8,19 @@ from __future__ import annotations
 
 from ipaddress import ip_network
 
-import msgspec
 from msgspec.structs import replace
 
 from cfs.core.api import admin
 from cfs.core.api.gateways import GATEWAYS_LEVEL, Export, Exports
 from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.formats import Format
-from cfs.core.kv import Reader
-from cfs.core.root import commands
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.paths import Paths, is_directory
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.tables import Stored, StoredTable
 from cfs.fs.root.runtime.vault import Vault
 from cfs.net.ports import Entropy
 
-SECRET = "nfs"  # noqa: S105 - a name
 EXPORTS_MAX = 1000
 """Maximum pairs of directory and network. Gateways fetch the table in one message."""
 PATH_BYTES_MAX = 1024
@@ -32,6 +29,7 @@ HANDLE_KEY_BYTES = 32
 _FORMAT = Format(
     "the table of NFS exports", "running gateways keep their copy", levels=(GATEWAYS_LEVEL,)
 )
+EXPORTS = StoredTable("nfs", Exports, _FORMAT, feature="NFS", in_backup=True)
 
 
 class NfsCommands:
@@ -40,8 +38,7 @@ class NfsCommands:
     def __init__(
         self, *, replica: RootReplica, vault: Vault, paths: Paths, entropy: Entropy
     ) -> None:
-        self._replica = replica
-        self._vault = vault
+        self._exports = Stored(EXPORTS, replica, vault)
         self._paths = paths
         self._entropy = entropy
         self.table: Table = {
@@ -68,8 +65,7 @@ class NfsCommands:
             )
             for network in networks
         )
-        async with self._vault.changing:
-            table = read_exports(self._vault, await self._replica.read())
+        async with self._exports.locked() as table:
             if any(e.path == path and e.ino != ino for e in table.exports):
                 raise Refused(
                     f"{path} is the export of a directory that was since moved or removed: "
@@ -81,14 +77,12 @@ class NfsCommands:
             if len(kept) + len(added) > EXPORTS_MAX:
                 raise Refused(f"the limit of {EXPORTS_MAX} exports is reached; remove some")
             key = table.handle_key or self._entropy.random_bytes(HANDLE_KEY_BYTES)
-            table = Exports(handle_key=key, exports=kept + added)
-            await write_exports(self._vault, self._replica, table)
+            await self._exports.put(Exports(handle_key=key, exports=kept + added))
         return admin.NfsExports(exports=added, changed=True)
 
     async def _remove(self, request: admin.NfsExportRemove, _by: str) -> admin.NfsExports:
         path, networks = _normal_path(request.path), _normal_networks(request.networks)
-        async with self._vault.changing:
-            table = read_exports(self._vault, await self._replica.read())
+        async with self._exports.locked() as table:
             of_path = {e.network: e for e in table.exports if e.path == path}
             missing = [network for network in networks if network not in of_path]
             if missing or not of_path:
@@ -96,29 +90,12 @@ class NfsCommands:
                 raise NotFound(f"{path} is not exported{to}; see 'cfs nfs export list'")
             removed = tuple(of_path[network] for network in networks or of_path)
             kept = tuple(e for e in table.exports if e not in removed)
-            await write_exports(self._vault, self._replica, replace(table, exports=kept))
+            await self._exports.put(replace(table, exports=kept))
         return admin.NfsExports(exports=removed, changed=True)
 
     async def _list(self, _request: admin.NfsExportList, _by: str) -> admin.NfsExports:
-        exports = read_exports(self._vault, await self._replica.read()).exports
+        exports = self._exports.get().exports
         return admin.NfsExports(exports=tuple(sorted(exports, key=lambda e: (e.path, e.network))))
-
-
-def read_exports(vault: Vault, state: Reader) -> Exports:
-    """Read and decrypt the export table. Raises Corrupt, Newer."""
-    try:
-        version, table, *_ = msgspec.msgpack.decode(vault.unwrap_named(state, SECRET))
-    except NotFound:
-        return Exports()
-    if version != _FORMAT.version:
-        raise _FORMAT.later(version)
-    return msgspec.convert(table, Exports)
-
-
-async def write_exports(vault: Vault, replica: RootReplica, table: Exports) -> None:
-    """Store the export table; durable on return."""
-    blob = vault.wrap_named(SECRET, msgspec.msgpack.encode([_FORMAT.version, table]))
-    await replica.propose(commands.PutSecret(name=SECRET, blob=blob))
 
 
 def _normal_path(path: str) -> str:

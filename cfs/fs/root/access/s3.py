@@ -14,7 +14,6 @@ import string
 from collections.abc import Callable
 
 import msgspec
-import trio
 
 from cfs.core.api import admin
 from cfs.core.api.s3 import READ, WRITE, Access, Bucket, Key
@@ -24,16 +23,16 @@ from cfs.core.kv import Reader
 from cfs.core.root import commands
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.tables import Stored, StoredTable
 from cfs.fs.root.runtime.vault import Vault
 from cfs.net.ports import Entropy, WallClock
 
-SECRET = "s3"  # noqa: S105 - a name
 SECRET_PRIVATE = "s3-private"  # noqa: S105 - a name
 KEYS_MAX = 1000
 """Maximum number of S3 keys. The table is sent in one message, at about 200 bytes per key."""
 BUCKETS_MAX = 1000
 _FORMAT = Format("the table of S3 access", "gateways that run keep the one they have")
-FORMAT = _FORMAT.version
+ACCESS = StoredTable("s3", Access, _FORMAT, inline=("keys", "buckets"), in_backup=True)
 _ACCESS_CHARACTERS = string.ascii_uppercase + "234567"
 _SECRET_CHARACTERS = string.ascii_letters + string.digits
 _BUCKET = re.compile(r"[A-Za-z0-9._-]{1,255}")
@@ -49,7 +48,6 @@ class S3Commands:
         self._vault = vault
         self._clock = clock
         self._entropy = entropy
-        self._changing = trio.Lock()
         self.table: Table = {
             admin.S3KeyCreate: self._create_key,
             admin.S3KeyRemove: self._remove_key,
@@ -164,8 +162,8 @@ class S3Commands:
 
         Raises NotFound with `missing` if nothing changes.
         """
-        async with self._changing, self._vault.changing:
-            before = read_access(self._vault, await self._replica.read())
+        async with Stored(ACCESS, self._replica, self._vault).locked():
+            before = read_access(self._vault, self._replica.state)
             after = change(before)
             if missing and after == before:
                 raise NotFound(missing)
@@ -185,9 +183,8 @@ class S3Commands:
 
 
 async def write_access(vault: Vault, replica: RootReplica, access: Access) -> None:
-    """Store the S3 access table; durable on return."""
-    packed = msgspec.msgpack.encode([FORMAT, access.keys, access.buckets])
-    await replica.propose(commands.PutSecret(name=SECRET, blob=vault.wrap_named(SECRET, packed)))
+    """Store the S3 access table inside `Stored.locked`; durable on return."""
+    await Stored(ACCESS, replica, vault).put(access)
     if access.private != _is_private(vault, replica.state):
         blob = wrap_private(vault, private=access.private)
         await replica.propose(commands.PutSecret(name=SECRET_PRIVATE, blob=blob))
@@ -207,14 +204,7 @@ def _is_private(vault: Vault, state: Reader) -> bool:
 
 def read_access(vault: Vault, state: Reader) -> Access:
     """Read and decrypt the S3 access table. Raises Corrupt, Newer."""
-    try:
-        packed = vault.unwrap_named(state, SECRET)
-    except NotFound:
-        return Access(private=_is_private(vault, state))
-    version, *fields = msgspec.msgpack.decode(packed)
-    if version != FORMAT:
-        raise _FORMAT.later(version)
-    return msgspec.convert([*fields[:2], _is_private(vault, state)], Access)
+    return msgspec.structs.replace(ACCESS.read(vault, state), private=_is_private(vault, state))
 
 
 def check_bucket_name(name: str) -> str:

@@ -10,23 +10,19 @@ import hashlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
-import msgspec
 import trio
 from msgspec.structs import asdict, replace
 
-from cfs.core import levels
 from cfs.core.api import admin, smb
 from cfs.core.errors import NotFound, Refused
 from cfs.core.formats import Format
-from cfs.core.kv import Reader
-from cfs.core.root import commands
 from cfs.core.root.smb_lease import SmbLease
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.tables import Stored, StoredTable
 from cfs.fs.root.runtime.vault import Vault
 from cfs.net.handlers import Context, Handler
 
-SECRET = "smb"  # noqa: S105 - a name
 TABLE_BYTES_MAX = 256 << 10
 """The size limit of the encoded table of SMB shares and users.
 
@@ -35,7 +31,9 @@ The table is one log entry and one message. This is room for about 5,000 users.
 _FORMAT = Format(
     "the table of SMB shares and users", "running gateways keep their table", levels=(smb.LEVEL,)
 )
-FORMAT = _FORMAT.version
+SMB = StoredTable(
+    "smb", smb.Table, _FORMAT, feature="SMB", inline=("shares", "users"), in_backup=True
+)
 
 
 class SmbCommands:
@@ -43,7 +41,7 @@ class SmbCommands:
 
     def __init__(self, replica: RootReplica, vault: Vault) -> None:
         self._replica = replica
-        self._vault = vault
+        self._stored = Stored(SMB, replica, vault)
         self._lease = SmbLease()
         self.table: Table = {
             admin.SmbShareAdd: self._add_share,
@@ -57,7 +55,7 @@ class SmbCommands:
 
     async def _poll(self, context: Context, request: smb.Poll, _payload: Any) -> smb.PollReply:
         table = await self._read()
-        digest = hashlib.sha256(encode(table)).digest()
+        digest = hashlib.sha256(SMB.encode(table)).digest()
         leased = self._lease.poll(
             context.peer.name, request, term=self._replica.require().term, now=trio.current_time()
         )
@@ -99,18 +97,15 @@ class SmbCommands:
         return admin.SmbUsers(users=tuple(rows))
 
     async def _read(self) -> smb.Table:
-        return read_table(self._vault, await self._replica.read())
+        await self._replica.read()
+        return self._stored.get()
 
     async def _change(self, change: Callable[[smb.Table], smb.Table]) -> admin.SmbChange:
-        levels.require(smb.LEVEL, self._replica.require().level, "SMB")
-        async with self._vault.changing:
-            before = await self._read()
+        async with self._stored.locked() as before:
             after = change(before)
-            if len(encode(after)) > TABLE_BYTES_MAX:
+            if len(SMB.encode(after)) > TABLE_BYTES_MAX:
                 raise Refused("the table of SMB shares and users is full; remove some")
-            if after != before:
-                await write_table(self._vault, self._replica, after)
-        return admin.SmbChange(changed=after != before)
+            return admin.SmbChange(changed=await self._stored.put(after))
 
 
 def with_share(table: smb.Table, share: smb.Share) -> smb.Table:
@@ -130,29 +125,6 @@ def with_user(table: smb.Table, user: smb.User) -> smb.Table:
                 f"uid {user.uid} already belongs to SMB user {other.name}; choose another --user"
             )
     return replace(table, users=tuple(sorted((*others, user), key=lambda one: one.name)))
-
-
-def encode(table: smb.Table) -> bytes:
-    """Serialize the table of SMB shares and users for storage, before encryption."""
-    return msgspec.msgpack.encode([FORMAT, table.shares, table.users])
-
-
-async def write_table(vault: Vault, replica: RootReplica, table: smb.Table) -> None:
-    """Store the SMB table; durable on return."""
-    blob = vault.wrap_named(SECRET, encode(table))
-    await replica.propose(commands.PutSecret(name=SECRET, blob=blob))
-
-
-def read_table(vault: Vault, state: Reader) -> smb.Table:
-    """Read and decrypt the SMB table. Raises Corrupt, Newer."""
-    try:
-        packed = vault.unwrap_named(state, SECRET)
-    except NotFound:
-        return smb.Table()
-    version, *fields = msgspec.msgpack.decode(packed)
-    if version != FORMAT:
-        raise _FORMAT.later(version)
-    return msgspec.convert(fields, smb.Table)
 
 
 def _without_share(table: smb.Table, name: str) -> smb.Table:

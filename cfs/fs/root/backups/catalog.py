@@ -10,20 +10,17 @@ from contextlib import asynccontextmanager
 
 import msgspec
 
-from cfs.core import levels
 from cfs.core.api.backup import BACKUP_LEVEL, Target
-from cfs.core.errors import CfsError, NotFound
+from cfs.core.errors import CfsError
 from cfs.core.formats import Format
-from cfs.core.kv import Reader
-from cfs.core.root import commands
 from cfs.fs.bucket.port import Account
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.kinds import DAY_S, Problem
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.tables import Stored, StoredTable
 from cfs.fs.root.runtime.vault import Vault
 from cfs.net.clocks import format_duration
 
-SECRET = "backups"  # noqa: S105 - a name
 MAX_AGE_S = 7 * DAY_S
 """The default age at which the last backup to an unscheduled destination is too old."""
 _FORMAT = Format("the list of backup destinations", "no backups are taken", levels=(BACKUP_LEVEL,))
@@ -75,41 +72,25 @@ class Contents(msgspec.Struct, kw_only=True):
         return next((known for known in self.destinations if known.target == target), None)
 
 
+CATALOG = StoredTable("backups", Contents, _FORMAT, feature="cfs backup")
+
+
 class Catalog:
     """Reads and changes the record of backup destinations on the root leader."""
 
     def __init__(self, replica: RootReplica, vault: Vault) -> None:
-        self._replica = replica
-        self._vault = vault
+        self._stored = Stored(CATALOG, replica, vault)
 
     def read(self) -> Contents:
         """Return the applied contents. Raises Corrupt, Newer."""
-        return read_contents(self._vault, self._replica.state)
+        return self._stored.get()
 
     @asynccontextmanager
     async def changing(self) -> AsyncIterator[Contents]:
         """Yield the contents, and store the block's changes durably unless it raises."""
-        levels.require(BACKUP_LEVEL, self._replica.require().level, "cfs backup")
-        async with self._vault.changing:
-            await self._replica.read()
-            contents = self.read()
+        async with self._stored.locked() as contents:
             yield contents
-            if contents != self.read():
-                secret = msgspec.msgpack.encode([_FORMAT.version, contents])
-                blob = self._vault.wrap_named(SECRET, secret)
-                await self._replica.propose(commands.PutSecret(name=SECRET, blob=blob))
-
-
-def read_contents(vault: Vault, state: Reader) -> Contents:
-    """Read and decrypt the record of backup destinations. Raises Corrupt, Newer."""
-    try:
-        secret = vault.unwrap_named(state, SECRET)
-    except NotFound:
-        return Contents()
-    version, contents, *_ = msgspec.msgpack.decode(secret)
-    if version != _FORMAT.version:
-        raise _FORMAT.later(version)
-    return msgspec.convert(contents, Contents)
+            await self._stored.put(contents)
 
 
 def backup_problems(catalog: Catalog, now_ms: int) -> tuple[Problem, ...]:

@@ -28,7 +28,7 @@ from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.vault import SECRET_CUTS, Vault
 
 COMMAND_S = 15.0
-SECRETS = (s3.SECRET, nfs.SECRET, smb.SECRET, SECRET_CUTS)
+SECRETS = (s3.ACCESS.name, nfs.EXPORTS.name, smb.SMB.name, SECRET_CUTS)
 
 
 def read_settings(state: Reader, vault: Vault) -> api.Settings:

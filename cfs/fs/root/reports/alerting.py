@@ -22,9 +22,10 @@ from cfs.core.errors import NotFound
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.kinds import Kind, Problem, Severity
 from cfs.fs.root.reports import webhook
-from cfs.fs.root.reports.stored import Notified, Settings, Stored
+from cfs.fs.root.reports.stored import Notified, Settings
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.tables import Stored
 from cfs.net.periodic import run_periodically
 
 POLL_S = 5.0

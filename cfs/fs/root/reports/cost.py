@@ -26,8 +26,9 @@ from cfs.fs.index.tasks import Ranking
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.kinds import Problem
 from cfs.fs.root.reports import pricing, space
-from cfs.fs.root.reports.stored import Settings, Stored
+from cfs.fs.root.reports.stored import Settings
 from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.tables import Stored
 from cfs.net.periodic import run_periodically
 
 CHECK_S = 60.0

@@ -19,9 +19,10 @@ from cfs.core.errors import Refused
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.kinds import Problem
 from cfs.fs.root.reports.space import Space
-from cfs.fs.root.reports.stored import History, Stored
+from cfs.fs.root.reports.stored import History
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.tables import Stored
 from cfs.net.periodic import run_periodically
 
 HOUR_MS = 3_600_000

@@ -18,9 +18,10 @@ from cfs.fs.root.reports.alerting import Alerter
 from cfs.fs.root.reports.cost import Costs
 from cfs.fs.root.reports.files import FileCommands
 from cfs.fs.root.reports.forecast import Forecaster
-from cfs.fs.root.reports.stored import History, Notified, Settings, Stored
+from cfs.fs.root.reports.stored import HISTORY, NOTIFIED, SETTINGS
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.tables import Stored
 from cfs.fs.root.runtime.vault import Vault
 from cfs.net.periodic import run_periodically
 
@@ -44,7 +45,7 @@ class Reports:
         self._node = node
         self._replica = replica
         self._status = status
-        self._settings = settings = Stored(Settings, replica, vault)
+        self._settings = settings = Stored(SETTINGS, replica, vault)
         files = FileCommands(
             node=node,
             directory=directory / INDEX_DIRECTORY,
@@ -56,14 +57,14 @@ class Reports:
         self.index = files.index
         self.costs = Costs(self.index, settings, status.build)
         self.forecaster = Forecaster(
-            replica, Stored(History, replica, vault), lambda: space.measure(status.nodes())
+            replica, Stored(HISTORY, replica, vault), lambda: space.measure(status.nodes())
         )
         self._alerter = Alerter(
             node=node,
             replica=replica,
             settings=settings,
             problems=self._all_problems,
-            notified=Stored(Notified, replica, vault),
+            notified=Stored(NOTIFIED, replica, vault),
             undecided=self._undecided,
         )
         self.table: Table = {

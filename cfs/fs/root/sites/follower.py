@@ -60,6 +60,7 @@ from cfs.fs.root.runtime.jobs.pace import Pace
 from cfs.fs.root.runtime.jobs.progress import amount
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
+from cfs.fs.root.runtime.tables import Stored
 from cfs.fs.root.runtime.vault import Vault
 from cfs.fs.root.runtime.workers import Worker
 from cfs.fs.root.sites import space
@@ -522,13 +523,12 @@ class Follower:
     async def _keys(self, link: Link) -> None:
         """Copy the primary's volume keys and its settings for S3, NFS and SMB."""
         reply = await self.take_volume_keys(link)
-        state = self._replica.state
-        if reply.access is not None and reply.access != s3.read_access(self._vault, state):
-            await s3.write_access(self._vault, self._replica, reply.access)
-        if reply.nfs not in (None, nfs.read_exports(self._vault, self._replica.state)):
-            await nfs.write_exports(self._vault, self._replica, reply.nfs)
-        if reply.smb is not None and reply.smb != smb.read_table(self._vault, self._replica.state):
-            await smb.write_table(self._vault, self._replica, reply.smb)
+        replica, vault = self._replica, self._vault
+        if reply.access is not None and reply.access != s3.read_access(vault, replica.state):
+            async with Stored(s3.ACCESS, replica, vault).locked():
+                await s3.write_access(vault, replica, reply.access)
+        await Stored(nfs.EXPORTS, replica, vault).follow(reply.nfs)
+        await Stored(smb.SMB, replica, vault).follow(reply.smb)
 
     async def take_volume_keys(self, link: Link) -> root.GetVolumeKeysReply:
         """Copy the other site's volume keys that this site lacks.

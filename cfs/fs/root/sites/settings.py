@@ -26,6 +26,7 @@ from cfs.core.kv import MemoryStore
 from cfs.core.root import commands, quotas, sites, snapshots
 from cfs.fs.root.access import s3
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.tables import Stored
 from cfs.fs.root.runtime.vault import Vault
 from cfs.fs.root.sites.link import Link
 from cfs.fs.root.sites.set_aside import SETTING, Entry
@@ -89,8 +90,8 @@ class Settings:
         theirs, records = reply.access or Access(), None
         if remote.safe_failback:
             records = (await link.call(SITE_SETTINGS, GetSettings())).records
-        async with self._vault.changing:
-            state = await self._replica.read()
+        async with Stored(s3.ACCESS, self._replica, self._vault).locked():
+            state = self._replica.state
             ours, shared = s3.read_access(self._vault, state), sites.shared(state)
             base = self._load(term) or _estimate(ours, shared, promoted_ms)
             outcome = merge_access(base, theirs, ours, merge=merge)

@@ -15,8 +15,8 @@ from cfs.core.errors import FsError
 from cfs.core.lock_hosts import host_id
 from cfs.core.meta.attributes import check_values
 from cfs.fs.gateway.nfs import encoding, handles
-from cfs.fs.root.access.gateways import Registry, read_registry
-from cfs.fs.root.access.nfs import read_exports
+from cfs.fs.root.access.gateways import REGISTRY, Registry
+from cfs.fs.root.access.nfs import EXPORTS
 from cfs.net.oncrpc.message import Origin, decode_call
 from cfs.net.oncrpc.xdr import FALSE, TRUE, Decoder, XdrError
 from tests.system.nfs_wire import NFS, REMOVE, message, pack
@@ -94,8 +94,8 @@ def test_the_tables_of_level_4_stay_readable():
         "squash": "all",
         "insecure_ports": False,
     }
-    table = read_exports(vault([KEY, [export]]), None)
+    table = EXPORTS.read(vault([KEY, [export]]), None)
     assert (table.handle_key, msgspec.to_builtins(table.exports)) == (KEY, (export,))
-    registry = read_registry(vault([["192.0.2.10"], ["a"]]), None)
+    registry = REGISTRY.read(vault([["192.0.2.10"], ["a"]]), None)
     assert registry == Registry(addresses=("192.0.2.10",), names=("a",))
-    assert read_registry(vault([[], [], ["s3.example"]]), None).domains == ("s3.example",)
+    assert REGISTRY.read(vault([[], [], ["s3.example"]]), None).domains == ("s3.example",)

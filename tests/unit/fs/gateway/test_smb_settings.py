@@ -12,7 +12,7 @@ from cfs.core.root.smb_lease import SmbLease
 from cfs.fs.gateway.smb.configuration import Configuration
 from cfs.fs.gateway.smb.passwords import md4, nt_hash
 from cfs.fs.gateway.smb.previous_versions import names_by_time
-from cfs.fs.root.access.smb import encode, with_share, with_user
+from cfs.fs.root.access.smb import SMB, with_share, with_user
 
 ANN = User(name="ann", uid=1, gid=2, groups=(3,), nt_hash=bytes(16))
 
@@ -25,7 +25,7 @@ def test_hashes_match_the_published_vectors():
 
 def test_golden_table():
     table = Table(shares=(Share(name="s", path="/p", smb_only=True),), users=(ANN,))
-    assert encode(table).hex() == "93019194a173a22f70c3c29195a3616e6e01029103c410" + "00" * 16
+    assert SMB.encode(table).hex() == "93019194a173a22f70c3c29195a3616e6e01029103c410" + "00" * 16
 
 
 @pytest.mark.parametrize(

@@ -134,10 +134,11 @@ def test_the_stored_formats_are_unchanged():
         b"\x92\x01\x83\xaastarted_ms\x81\xa1k\x01\xa6counts\x81\xa1k\x02\xa5at_ms\x03":
             stored.Notified(started_ms={"k": 1}, counts={"k": 2}, at_ms=3),
     }  # fmt: skip
-    for data, value in golden.items():
-        assert (stored.encode(value), stored.decode(data, type(value))) == (data, value)
+    tables = stored.SETTINGS, stored.HISTORY, stored.NOTIFIED
+    for table, (data, value) in zip(tables, golden.items(), strict=True):
+        assert (table.encode(value), table.decode(data)) == (data, value)
     with pytest.raises(Newer):
-        stored.decode(msgspec.msgpack.encode([2, {}]), stored.Settings)
+        stored.SETTINGS.decode(msgspec.msgpack.encode([2, {}]))
 
 
 def test_alerts_fire_once_and_survive_failed_deliveries_and_new_leaders(monkeypatch):

@@ -11,7 +11,7 @@ import trio
 from cfs.core.api.s3 import Access, Bucket
 from cfs.core.kv import MemoryStore
 from cfs.core.root import commands, records
-from cfs.fs.root.access.s3 import SECRET, read_access, write_access
+from cfs.fs.root.access.s3 import ACCESS, read_access, write_access
 from cfs.fs.root.runtime.vault import Vault
 from tests.unit.fs.root.fakes import SeededEntropy
 from tests.unit.fs.root.test_join import first_node
@@ -35,8 +35,15 @@ def test_the_setting_outlasts_an_older_leader_that_rewrites_the_table() -> None:
     async def propose(command: commands.PutSecret) -> None:
         records.put_secret(state, command.name, command.blob)
 
-    replica: Any = SimpleNamespace(state=state, propose=propose)
+    replica: Any = SimpleNamespace(
+        state=state, propose=propose, require=lambda: SimpleNamespace(level=1)
+    )
+
+    async def write(access: Access) -> None:
+        async with vault.changing:
+            await write_access(vault, replica, access)
+
     assert read_access(vault, state) == Access(private=False)
-    trio.run(write_access, vault, replica, Access(buckets=(Bucket(name="a"),), private=True))
-    records.put_secret(state, SECRET, vault.wrap_named(SECRET, b"\x93\x01\x90\x90"))
+    trio.run(write, Access(buckets=(Bucket(name="a"),), private=True))
+    records.put_secret(state, ACCESS.name, vault.wrap_named(ACCESS.name, b"\x93\x01\x90\x90"))
     assert read_access(vault, state) == Access(private=True)

@@ -1,4 +1,4 @@
-"""The stored bytes of every replicated table of the root group."""
+"""The replicated tables of the root group: their stored bytes, and changes that overlap."""
 
 from __future__ import annotations
 
@@ -7,17 +7,20 @@ from types import SimpleNamespace
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 from cfs.core.api import backup, reports, tier
 from cfs.core.api import smb as smb_api
 from cfs.core.api.gateways import Export, Exports
 from cfs.core.api.s3 import Access, Bucket, Key
+from cfs.core.errors import Refused
 from cfs.core.kv import MemoryStore
-from cfs.core.root import commands, records
+from cfs.core.root import records
 from cfs.fs.bucket.port import Account
 from cfs.fs.root.access import api_tokens, gateways, nfs, s3, smb
 from cfs.fs.root.backups import catalog
 from cfs.fs.root.reports import stored
+from cfs.fs.root.runtime.tables import Stored
 from cfs.fs.root.runtime.vault import Vault
 from cfs.fs.root.storage.tier import settings as tier_settings
 from tests.unit.fs.root.fakes import SeededEntropy
@@ -56,43 +59,76 @@ VALUES = {
     "capacity": stored.History(samples=(reports.Sample(at_ms=1, used=2, free=3),)),
     "alerts": stored.Notified(started_ms={"k": 1}, counts={"k": 2}, at_ms=3),
 }
-
-
-async def stored_bytes(name, value):
-    state, vault = MemoryStore(), Vault(bytes(32), SeededEntropy())
-
-    async def propose(command: commands.PutSecret) -> None:
-        records.put_secret(state, command.name, command.blob)
-
-    async def read():
-        return state
-
-    replica = SimpleNamespace(
-        state=state,
-        propose=propose,
-        read=read,
-        settle=read,
-        now_ms=lambda: 0,
-        require=lambda: SimpleNamespace(level=5),
+TABLES = {
+    table.name: table
+    for table in (
+        api_tokens.TOKENS,
+        s3.ACCESS,
+        nfs.EXPORTS,
+        smb.SMB,
+        gateways.REGISTRY,
+        tier_settings.CONFIG,
+        catalog.CATALOG,
+        stored.SETTINGS,
+        stored.HISTORY,
+        stored.NOTIFIED,
     )
-    if name == "api-tokens":
-        await api_tokens.ApiTokenCommands(replica, vault, None)._store([], *value)
-    elif name == "gateways":
-        await gateways.Gateways(replica, vault)._change(lambda _: value)
-    elif name == "tier":
-        await tier_settings.Settings(replica, vault).change(lambda _: value)
-    elif name == "backups":
-        async with catalog.Catalog(replica, vault).changing() as contents:
-            contents.destinations, contents.manifest_keys = value.destinations, value.manifest_keys
-    elif write := {"s3": s3.write_access, "nfs": nfs.write_exports, "smb": smb.write_table}.get(
-        name
-    ):
-        await write(vault, replica, value)
-    else:
-        await stored.Stored(type(value), replica, vault).update(lambda _: value)
-    return vault.unwrap_named(state, name)
+}
+
+
+class SlowReplica:
+    """A leader whose proposals take a second, and are applied even if the proposer gives up."""
+
+    def __init__(self, level=5):
+        self.state, self.level, self.log = MemoryStore(), level, []
+
+    def require(self):
+        return SimpleNamespace(level=self.level)
+
+    async def propose(self, command):
+        self.log.append(command)
+        await self.settle()
+
+    async def settle(self):
+        await trio.sleep(1)
+        while self.log:
+            command = self.log.pop(0)
+            records.put_secret(self.state, command.name, command.blob)
+
+
+def run(function, *arguments):
+    return trio.run(function, *arguments, clock=MockClock(autojump_threshold=0))
 
 
 @pytest.mark.parametrize("case", VALUES)
 def test_the_stored_bytes_are_unchanged(case):
-    assert trio.run(stored_bytes, case.partition("/")[0], VALUES[case]).hex() == RECORDED[case]
+    table, replica, vault = (
+        TABLES[case.partition("/")[0]],
+        SlowReplica(),
+        Vault(bytes(32), SeededEntropy()),
+    )
+    assert run(Stored(table, replica, vault).update, lambda _: VALUES[case])
+    assert vault.unwrap_named(replica.state, table.name).hex() == RECORDED[case]
+    assert table.decode(bytes.fromhex(RECORDED[case])) == VALUES[case]
+    assert not run(Stored(table, replica, vault).update, lambda value: value)
+
+
+@pytest.mark.parametrize("name", TABLES)
+def test_a_change_starts_from_a_cancelled_one_that_is_still_in_the_log(name):
+    async def story():
+        replica = SlowReplica()
+        table = Stored(TABLES[name], replica, Vault(bytes(32), SeededEntropy()))
+        with trio.move_on_after(1.5):
+            await table.update(lambda _: VALUES[name])
+        assert replica.log
+        async with table.locked() as value:
+            assert value == VALUES[name]
+
+    run(story)
+
+
+@pytest.mark.parametrize(("case", "level"), [("gateways", 4), ("gateways/domains", 5)])
+def test_neither_a_table_nor_a_field_is_written_below_its_level(case, level):
+    table = Stored(gateways.REGISTRY, SlowReplica(level - 1), Vault(bytes(32), SeededEntropy()))
+    with pytest.raises(Refused, match=f"requires feature level {level}"):
+        run(table.update, lambda _: VALUES[case])

@@ -61,7 +61,7 @@ def test_golden_configuration():
         b"\xa6policy\x84\xa7after_s\xce\x00\x27\x8d\x00\xachigh_percent\x4b\xablow_percent\x3c"
         b"\xacrecall_reads\x03\xa4pins\x91\x82\xa3ino\x02\xa4path\xa2/a\xa8restored\xc2"
     )
-    assert (settings.encode(config), settings.decode(golden)) == (golden, config)
+    assert (settings.CONFIG.encode(config), settings.CONFIG.decode(golden)) == (golden, config)
 
 
 @pytest.mark.parametrize("profile", [Profile(1, 1), Profile(2, 1), Profile(4, 2)])

@@ -17,14 +17,15 @@ from cfs.core.api.tier import TierConfig, TierState
 from cfs.core.errors import NotFound, Refused
 from cfs.core.formats import Format
 from cfs.core.kv import Writer
-from cfs.core.root import commands, records
+from cfs.core.root import records
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.tables import Stored, StoredTable
 from cfs.fs.root.runtime.vault import Vault
 
-SECRET = "tier"  # noqa: S105 - a name
 BYTES_MAX = 512 << 10
 """The size limit of the configuration, which is one log entry: room for thousands of pins."""
 _FORMAT = Format("the tier's configuration", "what needs it is refused", levels=(levels.TIERING,))
+CONFIG = StoredTable("tier", TierConfig, _FORMAT, feature="tiering")
 
 
 class Settings:
@@ -32,32 +33,26 @@ class Settings:
 
     def __init__(self, replica: RootReplica, vault: Vault) -> None:
         self._replica = replica
-        self._vault = vault
+        self._stored = Stored(CONFIG, replica, vault)
         self.changed = trio.Event()
         """Set, and then replaced, at every change."""
 
     def get(self) -> TierConfig:
         """Return the configuration as of the last applied log entry. Raises Corrupt, Newer."""
-        try:
-            return decode(self._vault.unwrap_named(self._replica.state, SECRET))
-        except NotFound:
-            return TierConfig()
+        return self._stored.get()
 
     async def change(self, change: Callable[[TierConfig], TierConfig]) -> TierConfig:
         """Apply a function to the configuration; the result is durable on return."""
-        async with self._vault.changing:
-            await self._replica.settle()  # a cancelled change may still be in the log
-            before = self.get()
+        async with self._stored.locked() as before:
             after = change(before)
             if after == before:
                 return before
             # The time keeps revisions distinct even after the metadata is restored from a backup.
             revision = max(before.revision + 1, self._replica.now_ms())
             after = msgspec.structs.replace(after, revision=revision)
-            if len(encode(after)) > BYTES_MAX:
+            if len(CONFIG.encode(after)) > BYTES_MAX:
                 raise Refused("the tier's configuration is too large: use fewer pins or CAs")
-            blob = self._vault.wrap_named(SECRET, encode(after))
-            await self._replica.propose(commands.PutSecret(name=SECRET, blob=blob))
+            await self._stored.put(after)
         self.changed.set()
         self.changed = trio.Event()
         return after
@@ -66,10 +61,10 @@ class Settings:
 def mark_restored(state: Writer, vault: Vault, now_ms: int) -> None:
     """Stop a root group that is being restored from a backup from deleting the tier's objects."""
     with suppress(NotFound):
-        config = require_tier(decode(vault.unwrap_named(state, SECRET)))
+        config = require_tier(CONFIG.read(vault, state))
         revision = max(config.revision + 1, now_ms)
         config = msgspec.structs.replace(config, restored=True, revision=revision)
-        records.put_secret(state, SECRET, vault.wrap_named(SECRET, encode(config)))
+        records.put_secret(state, CONFIG.name, vault.wrap_named(CONFIG.name, CONFIG.encode(config)))
 
 
 def require_tier(config: TierConfig) -> TierConfig:
@@ -84,16 +79,3 @@ def require_active(config: TierConfig) -> TierConfig:
     if require_tier(config).state != TierState.ACTIVE:
         raise Refused(f"the tier {config.target.url} is being removed; see cfs admin jobs")
     return config
-
-
-def encode(config: TierConfig) -> bytes:
-    """Serialize the configuration for storage, before encryption."""
-    return msgspec.msgpack.encode([_FORMAT.version, config])
-
-
-def decode(packed: bytes) -> TierConfig:
-    """Decode the stored configuration. Raises Newer."""
-    version, fields, *_ = msgspec.msgpack.decode(packed)
-    if version != _FORMAT.version:
-        raise _FORMAT.later(version)
-    return msgspec.convert(fields, TierConfig)
