@@ -62,6 +62,8 @@ SHARD_GROWTH = 5
 """The feature level for adding shards and for spreading directories automatically."""
 META_PROCESSES = 5
 """The feature level from which a metadata node can run several processes."""
+TRUSTED_TIME = 6
+"""From this level, commands carry a separate time by which retention and audit entries expire."""
 TIERING = 4
 """The cluster feature level that introduced tiering to an S3 bucket."""
 SHARD_INDEXES = 5

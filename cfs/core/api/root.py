@@ -21,6 +21,15 @@ NOT_REPORTED = -1
 """The placeholder for an RPC reply field that the server's older release does not send."""
 
 
+class ClusterTime(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The cluster's time; see `cfs.fs.membership.trusted_clock`."""
+
+    now_ms: int
+    """The time of most nodes' clocks, or 0 while the responder does not know it."""
+    leap_ms: int = 0
+    """The size of a sudden change of that time that has not been accepted yet."""
+
+
 class GetMap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Ask any metadata node for the cluster map; answered from its applied state.
 
@@ -46,6 +55,8 @@ class GetMapReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     repairer: int = NOT_REPORTED
     """The storage node assigned to repair the requested segment, or 0."""
     delta: MapDelta | None = None
+    time: ClusterTime | None = None
+    """None from a release that knows only its wall clock."""
 
 
 class NewSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -234,6 +245,8 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     """The offset of the caller's clock from most nodes' clocks; negative if it is behind."""
     avoid_leaders: tuple[int, ...] = ()
     """The nodes that should not lead a Raft group, because they are being upgraded."""
+    time: ClusterTime | None = None
+    """None from a release that reports only `ahead_ms`."""
 
 
 class NodeStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

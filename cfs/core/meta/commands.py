@@ -497,10 +497,12 @@ Command: TypeAlias = (
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True):
-    """The batch of commands in one Raft log entry; `time_ns` is the proposer's wall clock."""
+    """The batch of commands in one Raft log entry; `time_ns` is the cluster's time."""
 
     time_ns: int
     commands: tuple[Command, ...]
+    expiry_ns: Annotated[int, levels.Since(levels.TRUSTED_TIME)] = 0
+    """A time that has certainly been reached, by which retention ends; 0 uses the shard's clock."""
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -37,6 +37,9 @@ from cfs.core.meta.records import (
     State,
 )
 
+_AHEAD_NS_MAX = 3600 * 10**9
+"""How far a shard's clock may be ahead of a confirmed time before it is set back."""
+
 
 class Draft:
     """A write buffer for one operation's key-value changes, with shard state and decoded inodes.
@@ -44,7 +47,7 @@ class Draft:
     It is a `Writer` over the batch's view.
     """
 
-    def __init__(self, kv: Writer, site: int, shard: int, time_ns: int) -> None:
+    def __init__(self, kv: Writer, site: int, shard: int, time_ns: int, expiry_ns: int = 0) -> None:
         self.kv = kv
         self.shard = shard
         self._site = site
@@ -54,6 +57,7 @@ class Draft:
         self._saved = copy.copy(self.state)
         self.local = local_snapshots.read(kv)
         self._time_ns = time_ns
+        self._expiry_ns = expiry_ns
         self._changes: dict[bytes, bytes | None] = {}
         self._decoded: dict[int, Inode | None] = {}
         self._inodes: dict[int, Inode | None] = {}
@@ -63,10 +67,17 @@ class Draft:
         self._repacked: set[bytes] = set()
         self.ledger = Ledger(kv)
         self.now = 0
+        if expiry_ns and time_ns - expiry_ns < _AHEAD_NS_MAX < self.state.hlc - time_ns:
+            self.state.hlc = time_ns  # a wrong clock left it in the future
         self.tick()
         self._saved = copy.copy(self.state)
 
     # --- the operation as a whole
+
+    @property
+    def expiry_ns(self) -> int:
+        """The time by which retention periods end."""
+        return self._expiry_ns or self.now
 
     def tick(self) -> int:
         """Advance the hybrid logical clock and return a unique timestamp."""

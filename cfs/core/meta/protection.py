@@ -15,7 +15,7 @@ Protection changes only while no session holds the inode's WRITE lease. So buffe
 committed first, and the protection that a client receives with that lease stays true for as long
 as the client accepts writes under it. For the same reason no rule about contents depends on time:
 an expired retention period lets names change at once, but must be removed before the contents can.
-Time is the shard's own clock, never the time that a client puts into an operation.
+Time is the cluster's (`Batch.expiry_ns`), never the time that a client puts into an operation.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def protect(draft: Draft, _session: int, op: Protect) -> tuple[Attr, ...]:
     if (holder := leases.holder(draft, op.ino)) is not None:
         raise Unavailable(f"session {holder} holds WRITE on inode {op.ino}", session=holder)
     before = inode.protection or UNPROTECTED
-    if op.sets_retention and not _may_replace(before.retention, op, draft.now):
+    if op.sets_retention and not _may_replace(before.retention, op, draft.expiry_ns):
         raise _refusal(op.ino, replace(UNPROTECTED, retention=before.retention))
     after = Protection(
         immutable=before.immutable if op.immutable is None else op.immutable,
@@ -85,7 +85,9 @@ def check_names(draft: Draft, ino: int, difference: int, *, keeps_versions: bool
         return
     if protection.flagged or (protection.anchored and not difference):
         raise _refusal(ino, protection)
-    if is_locked(protection, draft.now) and not (keeps_versions and inode.nlink + difference > 0):
+    if is_locked(protection, draft.expiry_ns) and not (
+        keeps_versions and inode.nlink + difference > 0
+    ):
         raise _refusal(ino, protection)
 
 
@@ -128,7 +130,7 @@ def check_attributes(draft: Draft, inode: Inode, op: SetAttr) -> None:
     restricted = chosen_times or (op.mode, op.uid, op.gid) != (None, None, None)
     if protection.immutable or (protection.append_only and restricted):
         raise _refusal(op.ino, protection)
-    if op.mtime_ns is not None and is_locked(protection, draft.now):
+    if op.mtime_ns is not None and is_locked(protection, draft.expiry_ns):
         raise _refusal(op.ino, protection)
 
 

@@ -112,7 +112,7 @@ class Shard:
     def apply(self, kv: Writer, index: int, command: bytes) -> list[Any]:
         """Apply one Raft log entry and return one result per command."""
         batch = decode_committed(decode_batch, command, index)
-        draft = Draft(kv, self.site, self.shard, batch.time_ns)
+        draft = Draft(kv, self.site, self.shard, batch.time_ns, batch.expiry_ns)
         results: list[Any] = []
         for item in batch.commands:
             if type(item) is ClientOps:

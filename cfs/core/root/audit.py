@@ -16,6 +16,7 @@ import msgspec
 
 from cfs.core.api.audit import AUDIT_LEVEL, Action, Entry, digest_of
 from cfs.core.kv import Reader, Writer, prefix_end
+from cfs.core.levels import TRUSTED_TIME
 from cfs.core.root import records
 from cfs.core.root.command import Command
 from cfs.core.root.records import SettingsRecord
@@ -36,6 +37,14 @@ class Audit(Command, frozen=True, kw_only=True, tag="audit"):
 
     action: Action
     now_ms: int = 0
+
+
+class AuditWithExpiry(Audit, frozen=True, kw_only=True, tag="audit_expiry"):
+    """Append an entry while the cluster's time is in doubt; old ones expire by `expiry_ms`."""
+
+    LEVEL: ClassVar[int] = TRUSTED_TIME
+
+    expiry_ms: int = 0
 
 
 class AuditRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -71,6 +80,16 @@ def read_entries(kv: Reader, after: int, limit: int) -> tuple[Entry, ...]:
     return tuple(_entry(records.decode(AuditRecord, value)) for _, value in stored)
 
 
+def safe_time_ms(kv: Reader, now_ms: int, expiry_ms: int) -> int:
+    """Return the time for an entry below the level `TRUSTED_TIME`, where it also expires others.
+
+    It is `now_ms`, unless that would remove an entry which has not expired at `expiry_ms`.
+    """
+    entries, kept_ms = read_entries(kv, read_head(kv).first - 1, TRIM_MAX), _kept_ms(kv)
+    ends_ms = (entry.at_ms + kept_ms for entry in entries)
+    return min(now_ms, next((end_ms for end_ms in ends_ms if end_ms >= expiry_ms), now_ms))
+
+
 def append(kv: Writer, command: Audit) -> int:
     """Add an entry to the chain, and remove expired ones."""
     head = read_head(kv)
@@ -79,15 +98,15 @@ def append(kv: Writer, command: Audit) -> int:
     )
     record = msgspec.structs.replace(record, digest=bytes.fromhex(digest_of(_entry(record))))
     kv.put(_key(record.number), records.encode(record))
-    first = _trim(kv, head.first, record)
+    expiry_ms = command.expiry_ms if isinstance(command, AuditWithExpiry) else command.now_ms
+    first = _trim(kv, head.first, record, expiry_ms)
     kv.put(HEAD_KEY, records.encode(Head(first=first, last=record.number, digest=record.digest)))
     return record.number
 
 
-def _trim(kv: Writer, first: int, newest: AuditRecord) -> int:
+def _trim(kv: Writer, first: int, newest: AuditRecord, now_ms: int) -> int:
     """Remove expired entries, and return the number of the oldest that remains."""
-    settings = records.get(kv, SettingsRecord, records.SETTINGS_KEY) or SettingsRecord()
-    horizon_ms = newest.at_ms - settings.audit_days * DAY_MS
+    horizon_ms = now_ms - _kept_ms(kv)
     for number in range(first, first + TRIM_MAX):
         oldest = records.get(kv, AuditRecord, _key(number))
         # A missing entry is not skipped, so that verification keeps reporting it.
@@ -95,6 +114,11 @@ def _trim(kv: Writer, first: int, newest: AuditRecord) -> int:
             return number
         kv.delete(_key(number))
     return first + TRIM_MAX
+
+
+def _kept_ms(kv: Reader) -> int:
+    settings = records.get(kv, SettingsRecord, records.SETTINGS_KEY) or SettingsRecord()
+    return int(settings.audit_days * DAY_MS)
 
 
 def _key(number: int) -> bytes:

@@ -17,6 +17,7 @@ from cfs.core.errors import CfsError, Malformed
 from cfs.core.formats import UNREADABLE, Format
 from cfs.core.levels import Since
 from cfs.core.root.audit import Audit as Audit
+from cfs.core.root.audit import AuditWithExpiry as AuditWithExpiry
 from cfs.core.root.command import Command
 from cfs.core.root.notes import CloseFindings as CloseFindings
 from cfs.core.root.notes import NoteEvent as NoteEvent
@@ -458,6 +459,7 @@ AnyCommand = (
     | CloseFindings
     | NoteEvent
     | Audit
+    | AuditWithExpiry
     | SetDisks
     | Tidied
     | Whole

@@ -394,6 +394,7 @@ _APPLY: dict[type, Any] = {
     commands.CloseFindings: findings.close,
     commands.NoteEvent: events.note_event,
     commands.Audit: audit.append,
+    commands.AuditWithExpiry: audit.append,
     commands.StartJob: jobs.start,
     commands.ReportJob: jobs.report,
     commands.ControlJob: jobs.control,

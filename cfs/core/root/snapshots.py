@@ -33,6 +33,7 @@ from cfs.core.root.records import (
     get_counters,
     number_key,
 )
+from cfs.core.times import is_future
 
 SNAPSHOTS_MAX = 1000
 """The maximum number of snapshots in the cluster.
@@ -195,7 +196,8 @@ def due(kv: Reader, now_ms: int, *, local: bool = False) -> list[tuple[ScheduleR
         for period in plan.keep:
             length_ms = PERIODS_S[period] * 1000
             begun_ms = now_ms // length_ms * length_ms
-            if not any(r.snapshot.created_ms >= begun_ms for r in _of(existing, plan, period)):
+            taken_ms = (r.snapshot.created_ms for r in _of(existing, plan, period))
+            if not any(ms >= begun_ms and not is_future(ms, now_ms) for ms in taken_ms):
                 selected.append((plan, period))
     return selected
 

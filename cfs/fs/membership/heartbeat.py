@@ -15,7 +15,7 @@ import trio
 from cfs.core import levels
 from cfs.core.api.cluster import Role
 from cfs.core.api.methods import ROOT_HEARTBEAT
-from cfs.core.api.root import GroupLoad, Heartbeat, RequestTotals
+from cfs.core.api.root import GroupLoad, Heartbeat, HeartbeatReply, RequestTotals
 from cfs.core.api.store import StoreStat
 from cfs.core.errors import CfsError
 from cfs.fs.membership.leader import RootLeader
@@ -105,11 +105,12 @@ class HeartbeatSender:
         while True:
             try:
                 request = self.last = self.make()
+                sent_at = trio.current_time()
                 reply = await self._leader.call(
                     ROOT_HEARTBEAT, request, timeout_s=TIMEOUT_S, attempt_s=ATTEMPT_S
                 )
                 self._view.on_epoch(reply.epoch)
-                self._view.ahead_ms = reply.ahead_ms
+                self._learn_time(request, reply, trio.current_time() - sent_at)
                 self._view.avoid_leaders = frozenset(reply.avoid_leaders)
                 self._on_reply()
             except (CfsError, OSError) as error:
@@ -121,6 +122,12 @@ class HeartbeatSender:
     def is_rejected(self) -> bool:
         """Whether the cluster rejects this node."""
         return self._logged_event == REJECTED_EVENT
+
+    def _learn_time(self, request: Heartbeat, reply: HeartbeatReply, delay_s: float) -> None:
+        if reply.time is not None:
+            self._view.time.adopt(reply.time, delay_s)
+        else:
+            self._view.time.observe(request.now_ms - reply.ahead_ms + 1000 * delay_s)
 
     def _on_reply(self) -> None:
         """Note that a node heartbeat was answered, and log the end of any reported outage."""

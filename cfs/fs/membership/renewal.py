@@ -3,6 +3,8 @@
 A renewal also delivers the bundle of trusted CAs, so each of the three steps of a CA rotation waits
 for all members to renew. Every renewal uses a new key. The old identity stays valid and in use
 until the new one has been written to disk or the write has failed.
+
+The comparison of clocks that times the renewal also gives clients the cluster's time.
 """
 
 from __future__ import annotations
@@ -82,7 +84,7 @@ class Renewal:
 
     async def _due(self, identity: Identity) -> bool:
         """Return whether half of the certificate's lifetime has passed on the cluster's clock."""
-        if trio.current_time() >= self._compare_at:
+        if trio.current_time() >= self._compare_at or self._view.time.has_stepped():
             await self._compare()
         if not identity.needs_renewal(self._now_s()):
             return False
@@ -95,6 +97,7 @@ class Renewal:
     async def _compare(self) -> None:
         """Measure the offset to the cluster's clock. Older nodes do not report their time."""
         request = root.GetMap(have_epoch=self._view.epoch)
+        sent_at = trio.current_time()
         try:
             reply = await self._leader.call(ROOT_MAP, request)
         except CfsError as error:
@@ -104,7 +107,13 @@ class Renewal:
         self._view.offer(reply.map, reply.root_leader)
         if reply.now_ms:
             self._ahead_ms = reply.now_ms - self._clock.time_ns() // 1_000_000
-        self._compare_at = trio.current_time() + COMPARE_S
+        time = self._view.time
+        if reply.time is not None:
+            time.adopt(reply.time, trio.current_time() - sent_at)
+        elif not self._view.is_node:  # a node's heartbeats bring the majority's time
+            time.observe(reply.now_ms or self._clock.time_ns() / 1e6)
+        is_settled = time.is_confirmed and not time.leap_ms
+        self._compare_at = trio.current_time() + (COMPARE_S if is_settled else RETRY_S)
 
     async def _renew(self, member: Membership) -> tuple[Membership, Identity]:
         key = new_key()

@@ -19,9 +19,11 @@ from cfs.core.api.methods import ROOT_MAP
 from cfs.core.errors import CfsError, DeadlineExceeded, Unavailable
 from cfs.fs.membership import reach
 from cfs.fs.membership.map_delta import apply_delta
+from cfs.fs.membership.trusted_clock import TrustedClock
 from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
-from cfs.net.ports import Calls, Threads
+from cfs.net.ports import Calls, Threads, WallClock
+from cfs.net.system import SystemClock
 
 CALL_TIMEOUT_S = 2.0
 """Timeout for fetching the map from one metadata node."""
@@ -40,6 +42,7 @@ class ClusterView:
         node_id: int = 0,
         save: Callable[[ClusterMap], None] | None = None,
         threads: Threads | None = None,
+        clock: WallClock | None = None,
     ) -> None:
         self._map = cluster_map
         self._nodes: dict[int, Node] = {}
@@ -58,8 +61,8 @@ class ClusterView:
         self._save_lock = trio.Lock()
         self._watchers: list[Callable[[ClusterMap], None]] = []
         self._reach = reach.ReachabilityProbe(node_id)
-        self.ahead_ms = 0
-        """How far this node's clock is ahead of the cluster median, as last reported."""
+        self.time = TrustedClock(clock or SystemClock())
+        """The cluster's time, as last reported."""
         self.avoid_leaders: frozenset[int] = frozenset()
         """The nodes that should not lead a Raft group, as last reported."""
         self.root_leader: int | None = None
@@ -77,6 +80,11 @@ class ClusterView:
     def epoch(self) -> int:
         """The epoch of the current cluster map."""
         return self._map.epoch
+
+    @property
+    def is_node(self) -> bool:
+        """Whether this process is a metadata or storage node, and not a client."""
+        return bool(self._node_id)
 
     def node(self, node_id: int) -> Node | None:
         """Return the node with this id, or None."""

@@ -82,7 +82,7 @@ class MetaService:
         clock: WallClock,
         shard_count: Callable[[], int],
         workers: Sequence[Callable[[ShardLeader], Awaitable[None]]] = (),
-        trash_clock: WallClock | None = None,
+        expiry_clock: WallClock | None = None,
         level: Callable[[], int] = lambda: levels.OLDEST,
         belongs: Belongs = lambda _session, _role, _name: True,
         is_full: Callable[[Group], bool] = lambda _group: False,
@@ -90,7 +90,7 @@ class MetaService:
     ) -> None:
         """Create the RPC service for the metadata shards that this node leads.
 
-        `trash_clock` times trash expiry, and `level` is the feature level.
+        `expiry_clock` ends trash and file retention, and `level` is the feature level.
 
         `belongs` tells whose a session may be: `SessionNumbers.belongs`. `is_full` tells whether
         a group's disks are full: `DiskSpace.is_full`. `admit` paces changes: `CatchUp.admit`.
@@ -98,7 +98,7 @@ class MetaService:
         self.transactions = Transactions(shard_count=shard_count, leader_of=self.shard_leader)
         self._host = host
         self._clock = clock
-        self._trash_clock = trash_clock or clock
+        self._expiry_clock = expiry_clock or clock
         self._is_full = is_full
         self._name_indexes = NameIndexes(is_full)
         self._admit = admit
@@ -200,6 +200,7 @@ class MetaService:
                 shard=shard,
                 group=group,
                 clock=self._clock,
+                expiry_clock=self._expiry_clock,
                 resolve=self.transactions.resolve,
                 belongs=self._belongs,
                 level=self._level,
@@ -452,7 +453,7 @@ class MetaService:
         )
 
     async def _empty_trash(self, leader: ShardLeader) -> None:
-        await trash.maintain(leader, self._trash_clock, lambda: self._is_full(leader.group))
+        await trash.maintain(leader, self._expiry_clock, lambda: self._is_full(leader.group))
 
     async def _sync_level(self, leader: ShardLeader) -> None:
         """Keep a metadata shard at the cluster's feature level."""

@@ -14,6 +14,7 @@ Assembly
     site_link      the connection to the peer site
     cache_settings the directory and size of a client's disk cache
     volume_keys    fetches a client's encryption keys
+    time_note      stores the last known time of a metadata node
     s3_identity    looks up local users and groups for S3
     audited_methods  audits operators' RPCs other than `root.admin`
     metrics        serves /metrics and /health

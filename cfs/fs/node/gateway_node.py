@@ -251,7 +251,8 @@ async def serve_s3(
     gateway = Gateway(
         files=files,
         access=access,
-        clock=process.clock,
+        clock=process.time,
+        expiry_clock=process.time.earliest,
         threads=process.threads,
         entropy=process.entropy,
         hosts=Hosts(domains),

@@ -43,6 +43,7 @@ from cfs.fs.meta.transactions.leaders import Leaders
 from cfs.fs.metrics import nodes
 from cfs.fs.metrics.cluster import ClusterMetrics
 from cfs.fs.metrics.page import Page
+from cfs.fs.node import time_note
 from cfs.fs.node.audited_methods import report_denial, with_audit
 from cfs.fs.node.client_node import connect
 from cfs.fs.node.ports import Ports, SystemPorts
@@ -52,7 +53,6 @@ from cfs.fs.node.site_link import SiteLinks
 from cfs.fs.node.version import VERSION
 from cfs.fs.node.volume_keys import VolumeKeys
 from cfs.fs.root import bootstrap
-from cfs.fs.root.cluster.health.skew import MedianCappedClock
 from cfs.fs.root.cluster.upgrade import MOUNTS_MAX
 from cfs.fs.root.server import RootServer
 from cfs.fs.root.storage.segments.dispatcher import Dispatcher
@@ -103,13 +103,13 @@ class MetaNode:
             refresh=process.view.refresh,
         )
         pack_after_s = process.configuration.meta.pack_after_s
-        self.packer = Packer(uploader=uploader, clock=process.clock, after_s=pack_after_s)
+        self.packer = Packer(uploader=uploader, clock=process.time, after_s=pack_after_s)
         self.service = MetaService(
             host=self.host,
-            clock=process.clock,
+            clock=process.time,
             shard_count=lambda: process.view.map.shard_count,
             workers=(self._pack,),
-            trash_clock=MedianCappedClock(process.clock, lambda: process.view.ahead_ms),
+            expiry_clock=process.time.earliest,
             level=lambda: process.view.map.level,
             belongs=self._numbers.belongs,
             is_full=self.host.disk_space.is_full,
@@ -235,6 +235,8 @@ class MetaNode:
         )
         self._cluster = ClusterMetrics(self.root_server)
         await process.observe(nursery, self._show, lambda: nodes.health_error(self._heartbeat))
+        note = process.ports.note(time_note.FILE_NAME)
+        await nursery.start(time_note.TimeNote(note, process.time, process.threads).run)
         await nursery.start(process.pool.run)
         await nursery.start(process.view.run)
         await nursery.start(self.host.run)

@@ -82,8 +82,14 @@ class Process:
         if cluster_map is None:
             raise NotFound(f"{directory} holds no cluster map; enrol it again")
         self.view = ClusterView(
-            cluster_map, node_id=self.member.node_id, save=self.home.save_map, threads=self.threads
+            cluster_map,
+            node_id=self.member.node_id,
+            save=self.home.save_map,
+            threads=self.threads,
+            clock=self.clock,
         )
+        self.time = self.view.time
+        """The cluster's time. `clock` is this machine's own, for certificates and file times."""
         self.pool = Pool(
             transport=self.transport,
             resolve=self.view.resolve,

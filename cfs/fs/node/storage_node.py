@@ -46,7 +46,7 @@ class StorageNode:
             cluster_id=process.member.cluster_id,
             disks=process.ports.disks(),
             threads=process.threads,
-            clock=process.clock,
+            clock=process.time,
             entropy=process.entropy,
             cluster_map=lambda: process.view.map,
             reserve_bytes=section.reserve_bytes or None,
@@ -74,7 +74,7 @@ class StorageNode:
             peers=peers,
             reporter=Reporter(process.leader),
             threads=process.threads,
-            clock=process.clock,
+            clock=process.time,
             period_days=section.scrub_days,
             bytes_per_s_max=section.scrub_bytes_per_s,
         )
@@ -128,7 +128,7 @@ class StorageNode:
                 **self.transfers.handlers,
                 **self.tier.handlers,
                 **repacker.handlers,
-                **OrphanFinder(self.service.committers, process.threads, process.clock).handlers,
+                **OrphanFinder(self.service.committers, process.threads, process.time).handlers,
             }
         )
         await nursery.start(process.pool.run)
@@ -158,7 +158,7 @@ class StorageNode:
             link=Link(process.leader, process.ports.buckets()),
             cluster_id=process.member.cluster_id,
             threads=process.threads,
-            clock=process.clock,
+            clock=process.time,
         )
         peers.download = tier.objects.read_whole
         return tier

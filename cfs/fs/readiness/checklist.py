@@ -25,6 +25,7 @@ from cfs.core.root.nodes import read_settings
 from cfs.core.root.sites import SiteRole
 from cfs.fs.backup.manifest import Header
 from cfs.fs.backup.writer import incompleteness
+from cfs.fs.membership.trusted_clock import SKEW_MS_MAX
 from cfs.fs.recovery.format import find_master_key, read_manifest, root_state
 from cfs.fs.recovery.port import Objects
 from cfs.fs.root.cluster.health import conditions, skew, survival
@@ -165,7 +166,7 @@ def _clocks(facts: Facts) -> Verdict:
     if silent:
         detail = f"no time was reported by {conditions.join_names(silent)}"
         return Verdict(Result.WARN, detail, "start or upgrade those nodes")
-    return Verdict(Result.PASS, f"all clocks are within {skew.SKEW_MS_MAX // 1000} s of the median")
+    return Verdict(Result.PASS, f"all clocks are within {SKEW_MS_MAX // 1000} s of the median")
 
 
 def _certificates(facts: Facts) -> Verdict:

@@ -144,17 +144,20 @@ class RootServer:
         node_id, name = member.node_id, member.name
         self.workers = {n: Worker(n, name) for n in WORKERS}
         """The background workers in `cfs status` while this node leads; callers may add more."""
-        self.replica = RootReplica(host, view, now_ms=lambda: clock.time_ns() // 1_000_000)
+        time = self._time = view.time
+        self.replica = RootReplica(
+            host, view, now_ms=time.now_ms, earliest_ms=time.earliest_ms, latest_ms=time.latest_ms
+        )
         self.detector = Detector(limits)
         self.vault = Vault(home.master_key(), entropy)
         sweep_of_shards = Sweep(view=view, shards=shards, calls=calls)
         self.collector = self._collector(view, calls, shards, sweep_of_shards)
-        self.jobs = self._build_jobs(name, clock)
+        self.jobs = self._build_jobs(name, time)
         """The runner of background jobs (`root.runtime.jobs.jobs`); register job kinds first."""
-        insight = self._build_checks(view, calls, shards, clock, scrub_days)
+        insight = self._build_checks(view, calls, shards, time, scrub_days)
         fragments = self._build_fragments(view, calls, sweep_of_shards)
         mover = Mover(replica=self.replica, fragments=fragments)
-        scheduler = self._build_scheduler(mover, clock)
+        scheduler = self._build_scheduler(mover, time)
         plans = Plans(replica=self.replica, mover=mover, detector=self.detector, threads=threads)
         redundancy = self._redundancy(mover, fragments, scheduler, plans, threads)
         if data is not None:
@@ -162,7 +165,7 @@ class RootServer:
             self._register_relinker(view, calls, shards, data)
         all_shards = AllShards(shards, lambda: view.map.shard_count)
         self.snapshots = self._build_snapshots(all_shards)
-        quotas = self._build_quotas(view, shards, clock)
+        quotas = self._build_quotas(view, shards, time)
         self._build_backups(view, calls, shards, quotas)
         self._trees = self._build_tree_jobs(connect)
         compactor = self._compactor(shards, data, sweep_of_shards)
@@ -399,7 +402,7 @@ class RootServer:
                 **self._rollouts.table,
                 **SnapshotCommands(self.replica, self.snapshots).table,
                 **S3Commands(
-                    replica=self.replica, vault=self.vault, clock=clock, entropy=entropy
+                    replica=self.replica, vault=self.vault, clock=self._time, entropy=entropy
                 ).table,
                 **(self._replication.table if self._replication is not None else {}),
             },

@@ -99,7 +99,7 @@ class RootService:
         self._view = view
         self._history = MapHistory(view.map)
         view.watch(self._history.record)
-        self._median_clock = skew.MedianClock()
+        self._median_clock = skew.MajorityClock(view)
         self._vault = vault
         self._detector = detector
         self._status_builder = status
@@ -137,6 +137,7 @@ class RootService:
             root_leader=self._replica.leader,
             now_ms=self._now_ms(),
             repairer=repairer,
+            time=self._view.time.describe(),
         )
 
     async def _session(
@@ -172,7 +173,7 @@ class RootService:
             raise Refused("this token is unknown or expired: create a new one with cfs node token")
         version = self._replica.cluster().authority
         certificate, digest, subject = self._issue(request.csr, request.role, request.name)
-        now_ms = self._now_ms()
+        now_ms = self._replica.latest_ms()
         if token.expires_ms < now_ms:
             raise Refused(
                 (
@@ -326,7 +327,7 @@ class RootService:
                 name=subject.name,
                 node_id=node_id,
                 expires_ms=subject.not_after_s * 1000,
-                now_ms=max(1, self._now_ms() - admission.KEPT_MS),
+                now_ms=max(1, self._replica.earliest_ms() - admission.KEPT_MS),
             )
         )
 
@@ -338,12 +339,17 @@ class RootService:
         if node is None or (node.member_name, node.role) != (context.peer.name, context.peer.role):
             raise Refused(f"{context.peer.role} {context.peer.name} is not node {request.node_id}")
         now = trio.current_time()
+        clock_ms = request.now_ms
         if node.parent:  # a node's clock counts once for the median
             request = msgspec.structs.replace(request, now_ms=0)
         self._detector.beat(now, request)
-        ahead_ms = self._median_clock.ahead_ms(self._detector.beats, now, node.main_id)
+        self._median_clock.note(now, node.node_id, request.now_ms)
+        time = self._view.time
         return root.HeartbeatReply(
-            epoch=self._view.epoch, ahead_ms=ahead_ms, avoid_leaders=self._avoid_leaders()
+            epoch=self._view.epoch,
+            ahead_ms=clock_ms - time.now_ms() if clock_ms else 0,
+            avoid_leaders=self._avoid_leaders(),
+            time=time.describe(),
         )
 
     async def _status(
@@ -362,7 +368,7 @@ class RootService:
         self, _context: Context, request: scrub.ReportFindings, _payload: Any
     ) -> meta.Empty:
         await self._replica.propose(
-            commands.NoteFindings(findings=request.findings, now_ms=self._now_ms())
+            commands.NoteFindings(findings=request.findings, now_ms=self._replica.now_ms())
         )
         return meta.Empty()
 

@@ -69,6 +69,7 @@ class Gateway:
         clock: WallClock,
         threads: Threads,
         entropy: Entropy,
+        expiry_clock: WallClock | None = None,
         hosts: Hosts | None = None,
         proxies: TrustedProxies | None = None,
     ) -> None:
@@ -93,7 +94,7 @@ class Gateway:
             uploads=parts,
             versions=versions,
             access=access,
-            clock=clock,
+            clock=expiry_clock or clock,
         )
         """The lifecycle worker, which must run on at least one gateway."""
         self.migration = Migration(tree, registry, access)

@@ -107,6 +107,7 @@ class ShardLeader:
         shard: int,
         group: Group,
         clock: WallClock,
+        expiry_clock: WallClock,
         resolve: Resolve,
         belongs: Belongs = lambda _session, _role, _name: True,
         level: Callable[[], int] = lambda: levels.OLDEST,
@@ -155,6 +156,7 @@ class ShardLeader:
         self.unlocked: dict[bytes, trio.Event] = {}
         self._session_sweep = SessionSweep()
         self._clock = clock
+        self._expiry_clock = expiry_clock
         self._level = level
         self._resolve = resolve
         self._nursery: trio.Nursery | None = None
@@ -242,7 +244,9 @@ class ShardLeader:
             return await self._propose(*batch)
 
     async def _propose(self, *batch: commands.Command) -> tuple[int, list[Any]]:
-        entry = commands.Batch(self._clock.time_ns(), batch)
+        has_expiry = self._level() >= levels.TRUSTED_TIME
+        expiry_ns = max(1, self._expiry_clock.time_ns()) if has_expiry else 0
+        entry = commands.Batch(self._clock.time_ns(), batch, expiry_ns)
         if self.group.level < levels.newest():
             await self._ensure_level(levels.needed(entry))
         if self.group.term != self.term:

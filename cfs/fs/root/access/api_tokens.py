@@ -86,7 +86,7 @@ class ApiTokenCommands:
         if not 0 < request.valid_s <= VALID_S_MAX:
             raise Malformed("an API token is valid for 1 second to 366 days: choose such a time")
         async with self._tokens.locked() as tokens:
-            now_ms = self._replica.now_ms()
+            now_ms = self._replica.latest_ms()
             if sum(token.state(now_ms) == "valid" for token in tokens) >= TOKENS_MAX:
                 raise Refused(f"the limit of {TOKENS_MAX} API tokens is reached; revoke some")
             token_id = self._entropy.random_bytes(8).hex()
@@ -135,7 +135,7 @@ class ApiTokenCommands:
         token = next((t for t in tokens if hmac.compare_digest(t.digest, digest)), None)
         if token is None:
             raise Refused("the token is unknown, or the link was used already", user="")
-        if (state := token.state(self._replica.now_ms())) != "valid":
+        if (state := token.state(self._replica.latest_ms())) != "valid":
             raise Refused(f"the token is {state}", user=token.name)
         return token
 
@@ -150,12 +150,12 @@ class ApiTokenCommands:
             link=token.link,
             created_ms=token.created_ms,
             expires_ms=token.expires_ms,
-            state=token.state(self._replica.now_ms()),
+            state=token.state(self._replica.latest_ms()),
         )
 
     async def _store(self, tokens: list[StoredToken], changed: StoredToken) -> None:
         """Write the table with one token added or replaced, dropping those that ended first."""
-        horizon_ms = self._replica.now_ms() - KEPT_MS
+        horizon_ms = self._replica.earliest_ms() - KEPT_MS
         others = [t for t in tokens if t.token_id != changed.token_id and t.ends_ms > horizon_ms]
         others.sort(key=lambda token: -token.ends_ms)
         await self._tokens.put([changed, *others][:TOKENS_MAX])

@@ -17,7 +17,8 @@ from cfs.core.api import admin, audit, root
 from cfs.core.api.audit import AUDIT_LEVEL, Action
 from cfs.core.api.cluster import Role
 from cfs.core.errors import CfsError, Malformed
-from cfs.core.root.audit import Audit, read_entries, read_head
+from cfs.core.levels import TRUSTED_TIME
+from cfs.core.root.audit import Audit, AuditWithExpiry, read_entries, read_head, safe_time_ms
 from cfs.fs.membership.audit import log_action
 from cfs.fs.root.runtime.dispatcher import Table, read_request
 from cfs.fs.root.runtime.replica import RootReplica
@@ -95,10 +96,19 @@ class AuditLog:
         action = audit.bounded(action)
         number = 0
         if self._replica.require().level >= AUDIT_LEVEL:
-            number = await self._replica.propose(Audit(action=action))
+            number = await self._replica.propose(self._command(action))
         stored = read_entries(self._replica.state, number - 1, 1) if number else ()
         log_action("audit", action, anchor="".join(f"{e.number}:{e.digest}" for e in stored))
         return number
+
+    def _command(self, action: Action) -> Audit:
+        replica = self._replica
+        now_ms, expiry_ms = replica.now_ms(), replica.earliest_ms()
+        if expiry_ms >= now_ms:
+            return Audit(action=action, now_ms=now_ms)
+        if replica.require().level >= TRUSTED_TIME:
+            return AuditWithExpiry(action=action, now_ms=now_ms, expiry_ms=expiry_ms)
+        return Audit(action=action, now_ms=safe_time_ms(replica.state, now_ms, expiry_ms))
 
     async def _list(self, request: admin.AuditList, _by: str) -> admin.AuditPage:
         head = read_head(self._replica.state)

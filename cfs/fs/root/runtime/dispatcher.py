@@ -124,7 +124,7 @@ class AdminCommands:
             for r in self._replica.nodes()
             if r.node.is_meta_node and r.node.state != NodeState.OUT
         ]
-        now_ms = self._now_ms()
+        now_ms = self._replica.latest_ms()
         token = issue_token(
             self._vault.authority(self._replica.state),
             role=role,
@@ -139,7 +139,7 @@ class AdminCommands:
                 role=role,
                 expires_ms=token.expires_s * 1000,
                 serial=token.identity.subject.serial,
-                now_ms=now_ms,
+                now_ms=max(1, self._replica.earliest_ms()),
             )
         )
         return admin.Token(
@@ -293,7 +293,7 @@ class AdminCommands:
                 name=f"unknown-{serial:x}",
                 node_id=0,
                 expires_ms=now_ms + KEPT_MS,
-                now_ms=max(1, now_ms - KEPT_MS),
+                now_ms=max(1, self._replica.earliest_ms() - KEPT_MS),
             )
         )
 

@@ -32,9 +32,17 @@ class RootReplica:
     """Access to this node's replica of the root Raft group."""
 
     def __init__(
-        self, host: Host, view: ClusterView, *, now_ms: Callable[[], int] = lambda: 0
+        self,
+        host: Host,
+        view: ClusterView,
+        *,
+        now_ms: Callable[[], int] = lambda: 0,
+        earliest_ms: Callable[[], int] | None = None,
+        latest_ms: Callable[[], int] | None = None,
     ) -> None:
         self._now_ms = now_ms
+        self._earliest_ms = earliest_ms or now_ms
+        self._latest_ms = latest_ms or now_ms
         self._host = host
         self._view = view
         self._seen_index = -1
@@ -140,8 +148,16 @@ class RootReplica:
         return records.get_all(self.state, NodeRecord, records.NODE_PREFIX)
 
     def now_ms(self) -> int:
-        """Return the wall-clock time in milliseconds, for timestamping Raft commands."""
+        """Return the cluster's time in milliseconds, for timestamps and schedules."""
         return self._now_ms()
+
+    def earliest_ms(self) -> int:
+        """Return the time for deleting by age. It ignores a leap forward, and is 0 if unknown."""
+        return self._earliest_ms()
+
+    def latest_ms(self) -> int:
+        """Return the time for the validity of credentials. It ignores a leap backward."""
+        return self._latest_ms()
 
     # --- the map
 

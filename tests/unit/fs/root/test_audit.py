@@ -60,6 +60,8 @@ def test_the_stored_formats_are_unchanged():
         "4c17abd5b7d3079fac9650188a4b60f20ebd462f4b671d25acdd07ef394f7f34"
     )
     assert commands.encode(log.Audit(action=ACTION)) == b"\x01\x93\xa5audit" + action + b"\x00"
+    in_doubt = log.AuditWithExpiry(action=ACTION, now_ms=2, expiry_ms=1)
+    assert commands.encode(in_doubt) == b"\x01\x94\xacaudit_expiry" + action + b"\x02\x01"
     assert filled(1).get(key(1)) == b"\x01\x95\x01\x00" + action + b"\xc4\x00" + digest
     assert filled(1).get(b"A") == b"\x01\x93\x01\x01" + digest
     token = StoredToken(
@@ -142,6 +144,7 @@ def test_a_command_runs_only_after_it_is_recorded(commits, outcomes):
         return log.append(store, entry)
 
     replica = Mock(state=store, propose=propose, require=lambda: Mock(level=4))
+    replica.now_ms = replica.earliest_ms = lambda: 1
     call = AuditLog(replica).handlers(command)["root.admin"], CONTEXT, admin.pack(admin.Collect())
     if commits:
         assert trio.run(*call, b"") == "reply"
@@ -150,6 +153,22 @@ def test_a_command_runs_only_after_it_is_recorded(commits, outcomes):
             trio.run(*call, b"")
     assert command.await_count == len(outcomes)
     assert [entry.outcome for entry in completed(log.read_entries(store, 0, 9))] == outcomes
+
+
+@pytest.mark.parametrize("level", [5, 6])
+@pytest.mark.parametrize(("certain_days", "first"), [(0, 1), (1, 1), (700, 6)])
+def test_entries_expire_only_by_a_time_that_is_certain(level, certain_days, first):
+    store = filled(5)
+
+    async def propose(entry):
+        return log.append(store, commands.decode(commands.encode(entry)))
+
+    replica = Mock(state=store, propose=propose, require=lambda: Mock(level=level))
+    replica.now_ms = lambda: 730 * log.DAY_MS
+    replica.earliest_ms = lambda: certain_days * log.DAY_MS
+    audited = AuditLog(replica).handlers(AsyncMock())["root.admin"]
+    trio.run(audited, CONTEXT, admin.pack(admin.Collect()), b"")
+    assert (log.read_head(store).first, verify(store).count) == (first, 8 - first)
 
 
 def test_a_flood_of_refusals_is_summarised_and_hides_no_other_source():

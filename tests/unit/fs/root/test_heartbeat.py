@@ -12,12 +12,15 @@ from cfs.core.api.root import HeartbeatReply
 from cfs.core.errors import DeadlineExceeded, Unavailable
 from cfs.core.levels import Newer
 from cfs.fs.membership.heartbeat import PERIOD_S, SILENCE_S, HeartbeatSender
+from cfs.fs.membership.trusted_clock import TrustedClock
+from cfs.net.system import SystemClock
 
 
 class View:
     map = SimpleNamespace(nodes=())
     epoch = 3
     kept_level = 1
+    time = TrustedClock(SystemClock())
     unreached: ClassVar = {}
 
     def on_epoch(self, epoch):

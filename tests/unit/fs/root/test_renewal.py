@@ -13,6 +13,7 @@ import trio.testing
 from cfs.core.api import root
 from cfs.fs.membership.directory import Membership, NodeDirectory
 from cfs.fs.membership.renewal import Renewal
+from cfs.fs.membership.trusted_clock import TrustedClock
 from cfs.net.certificates import Authority, make_request, new_key
 from cfs.net.identity import Identity
 from tests.unit.fs.root.fakes import NOW_NS, InlineThreads
@@ -62,7 +63,13 @@ def renewals(
         Identity(key, certificate, AUTHORITY.bundle),
     )
     leader = Leader(reports_time=reports_time)
-    view = SimpleNamespace(map=SimpleNamespace(authority=0), epoch=1, offer=lambda *_: False)
+    view = SimpleNamespace(
+        map=SimpleNamespace(authority=0),
+        epoch=1,
+        offer=lambda *_: False,
+        is_node=False,
+        time=TrustedClock(Clock(own_day)),
+    )
     renewal = Renewal(
         home=home,
         view=view,

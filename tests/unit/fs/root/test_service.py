@@ -80,7 +80,9 @@ class Cluster:
         self.host = FakeHost(1)
         bootstrap.start_groups(self.host, self.home)
         self.view = ClusterView(cluster_map, node_id=1)
-        self.replica = RootReplica(self.host, self.view)
+        self.replica = RootReplica(
+            self.host, self.view, now_ms=lambda: self.clock.time_ns() // 10**6
+        )
         self.detector = Detector()
         self.vault = Vault(self.home.master_key(), self.entropy)
         self.calls = FakeCalls()

@@ -1,8 +1,8 @@
-"""Tests that the cluster status reports node clock skew, and that skew expires nothing early."""
+"""Tests that the cluster status reports node clock skew."""
 
 from cfs.core.api.root import Heartbeat, NodeStatus
-from cfs.fs.root.cluster.health.detector import Beat
-from cfs.fs.root.cluster.health.skew import SKEW_MS_MAX, MedianCappedClock, MedianClock, skews
+from cfs.fs.membership.trusted_clock import SKEW_MS_MAX
+from cfs.fs.root.cluster.health.skew import skews
 
 NOW_MS = 1_790_000_000_000
 HOUR_MS = 3_600_000
@@ -38,23 +38,3 @@ def test_skewed_clocks_are_reported_worst_first():
 def test_nodes_without_a_recent_clock_reading_are_ignored():
     assert skews([node("a", 0), node("old", 0, reports_time=False), node("b", 1)]) == ()
     assert skews([node("a", 0), node("b", HOUR_MS, seen_ms_ago=60_000)]) == ()
-
-
-def test_a_clock_that_is_a_year_ahead_is_capped_at_the_median():
-    year_ms = 365 * 24 * HOUR_MS
-    beats = {
-        number: Beat(
-            at=100.0,
-            heartbeat=Heartbeat(node_id=number, epoch=1, started_ms=1, now_ms=NOW_MS + ahead),
-        )
-        for number, ahead in ((1, year_ms), (2, 0), (3, -40))
-    }
-    ahead = {number: MedianClock().ahead_ms(beats, 100.5, number) for number in (1, 2, 3, 4)}
-    assert ahead == {1: year_ms, 2: 0, 3: -40, 4: 0}
-
-    class Wrong:
-        def time_ns(self):
-            return (NOW_MS + year_ms) * 1_000_000
-
-    assert MedianCappedClock(Wrong(), lambda: ahead[1]).time_ns() == NOW_MS * 1_000_000
-    assert MedianCappedClock(Wrong(), lambda: ahead[3]).time_ns() == Wrong().time_ns()

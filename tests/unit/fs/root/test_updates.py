@@ -13,8 +13,6 @@ from cfs.core.place.capacity import Capacity
 from cfs.core.root import commands
 from cfs.fs.membership.map_delta import STEPS_MAX, apply_delta
 from cfs.fs.membership.view import ClusterView
-from cfs.fs.root.cluster.health.detector import Beat
-from cfs.fs.root.cluster.health.skew import MedianClock
 from cfs.fs.root.cluster.health.status import SPACE_AGE_S
 from tests.unit.fs.root.test_rebuild import FIRST, Rig
 from tests.unit.fs.root.test_service import run
@@ -86,15 +84,3 @@ def test_free_space_agrees_with_the_status_and_is_cached_briefly(tmp_path):
             await c.call("root.space", meta.Empty())
 
     run(tmp_path, scenario)
-
-
-def test_the_median_of_many_clocks_follows_a_correction():
-    clock, beats = MedianClock(), {}
-    for common_ms in (50_000, 80_000):
-        for node in range(300):
-            now_ms = 90_000 if node == 299 else common_ms
-            beats[node] = Beat(
-                1.0, root.Heartbeat(node_id=node, epoch=1, started_ms=0, now_ms=now_ms)
-            )
-            ahead_ms = clock.ahead_ms(beats, 1.0, node)
-        assert ahead_ms == 90_000 - common_ms

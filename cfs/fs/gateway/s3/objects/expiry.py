@@ -20,6 +20,7 @@ import structlog
 
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import CfsError
+from cfs.core.times import past_ms
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.auth.access import AccessTable
 from cfs.fs.gateway.s3.objects.buckets import Buckets, Listed
@@ -83,7 +84,7 @@ class Expiry:
     async def _sweep(self, listed: Listed, now_ms: int) -> None:
         settings = await read_settings(self._files, listed.ino)
         rules = [rule for rule in settings.expiry if rule.enabled]
-        if not rules or now_ms - settings.swept_ms < SWEEP_MS:
+        if not rules or now_ms - past_ms(settings.swept_ms, now_ms) < SWEEP_MS:
             return
         await write_setting(self._files, Bucket(listed.name, listed.ino, ROOT), "swept_ms", now_ms)
         removed = 0

@@ -196,6 +196,13 @@ CLOCK_WRONG = Kind(
     fact="a node's clock differs from those of most nodes",
     action="timedatectl set-ntp true",
 )
+TIME_IN_FUTURE = Kind(
+    name="time_in_future",
+    severity=WARNING,
+    after_s=5 * MINUTE_S,
+    fact="a stored time lies in the future",
+    action="check the clocks; cfs status names the record",
+)
 VERSIONS_DIFFER = Kind(
     name="versions_differ",
     severity=INFO,

@@ -1,26 +1,23 @@
-"""Detects clock skew from the time that each node reports in its heartbeats.
+"""Derives the cluster's time from the clocks in the heartbeats, and reports wrong clocks.
 
 The reference is the median of all clocks, because the leader's own clock may be the wrong one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
-from statistics import median_low
+import math
+from collections.abc import Iterable
+from statistics import median_high, median_low
 
+from cfs.core.api.cluster import NodeState
 from cfs.core.api.root import NodeStatus
+from cfs.core.times import is_future
+from cfs.fs.membership.trusted_clock import SKEW_MS_MAX
+from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.detector import Beat
 from cfs.fs.root.cluster.health.kinds import Problem
-from cfs.net.clocks import format_duration
-from cfs.net.ports import WallClock
+from cfs.net.clocks import format_duration, format_time
 
-SKEW_MS_MAX = 5_000
-"""The largest clock skew that is not reported.
-
-It exceeds the maximum heartbeat delay (2 s) with a margin for busy machines, and is less than the
-skew that misleads `make`, snapshot schedules and people who compare logs.
-"""
 SILENT_MS = 10_000
 """Maximum age of a heartbeat that is used to measure a node's clock skew.
 
@@ -32,46 +29,64 @@ SMALL_CLUSTER = 16
 """The most clocks that are compared again for every heartbeat."""
 
 
-class MedianClock:
-    """The median of the nodes' clocks, at a constant cost per heartbeat.
+class MajorityClock:
+    """Sets the root leader's trusted clock to the median, at a constant cost per heartbeat.
 
-    A small cluster recomputes it for every heartbeat, and a large one a few times a second.
+    A small cluster recomputes it for every heartbeat, and a large one a few times a second. A new
+    leader waits for the clocks of a majority of the nodes, but at most `SILENT_MS`.
     """
 
-    def __init__(self) -> None:
-        self._offset_ms = 0.0
+    def __init__(self, view: ClusterView) -> None:
+        self._view = view
+        self._clocks: dict[int, tuple[float, int]] = {}
+        """Each node's last reading, with its arrival on the monotonic clock."""
+        self._began_at = self._noted_at = -math.inf
         self._uses = 0
 
-    def ahead_ms(self, beats: Mapping[int, Beat], now: float, node_id: int) -> int:
-        """Return how far a node's clock is ahead of the median, by the last heartbeats."""
-        own = _offset_ms(beats[node_id], now) if node_id in beats else None
-        if own is None:
-            return 0
-        if len(beats) <= SMALL_CLUSTER or not 0 < self._uses * CLOCKS_PER_HEARTBEAT < len(beats):
-            offsets = (_offset_ms(beat, now) for beat in beats.values())
-            self._offset_ms = median_low(offset for offset in offsets if offset is not None)
+    def note(self, now: float, node_id: int, clock_ms: int) -> None:
+        """Count the clock in a node's heartbeat; 0 means that it has none."""
+        if not clock_ms:
+            return
+        if 1000 * (now - self._noted_at) >= SILENT_MS / 4:  # a new term, or the end of a stall
+            self._began_at, self._uses = now, 0
+            self._clocks.clear()
+        self._noted_at = now
+        self._clocks[node_id] = now, clock_ms
+        count = len(self._clocks)
+        if count <= SMALL_CLUSTER or not 0 < self._uses * CLOCKS_PER_HEARTBEAT < count:
             self._uses = 0
+            self._vote(now)
         self._uses += 1
-        return round(own - self._offset_ms)
+
+    def _vote(self, now: float) -> None:
+        self._clocks = {n: c for n, c in self._clocks.items() if 1000 * (now - c[0]) < SILENT_MS}
+        readings = [clock_ms + 1000 * (now - at) for at, clock_ms in self._clocks.values()]
+        awaited = 0
+        if 1000 * (now - self._began_at) < SILENT_MS:
+            awaited = sum(
+                not node.parent and node.node_id not in self._clocks
+                for node in self._view.map.nodes
+                if node.state not in (NodeState.OUT, NodeState.JOINING)
+            )
+        if awaited >= len(readings):
+            return
+        # The median lies in this range, whatever the awaited clocks show. Of two clocks that
+        # disagree, the one that continues the steady time is right.
+        low = median_low([-math.inf] * awaited + readings)
+        high = median_high(readings + [math.inf] * awaited)
+        steady_ms = self._view.time.steady_ms()
+        self._view.time.observe(min(low, high, key=lambda ms: abs(ms - steady_ms)))
 
 
-def _offset_ms(beat: Beat, now: float) -> float | None:
-    """Return a node's wall clock minus this node's monotonic clock; None if it is unknown."""
-    if not beat.heartbeat.now_ms or 1000 * (now - beat.at) >= SILENT_MS:
-        return None
-    return beat.heartbeat.now_ms - 1000 * beat.at
-
-
-class MedianCappedClock:
-    """A wall clock that never runs ahead of the median of all nodes, so nothing expires early."""
-
-    def __init__(self, clock: WallClock, ahead_ms: Callable[[], int]) -> None:
-        self._clock = clock
-        self._ahead_ms = ahead_ms
-
-    def time_ns(self) -> int:
-        """Return the corrected wall-clock time in nanoseconds."""
-        return self._clock.time_ns() - max(0, self._ahead_ms()) * 1_000_000
+def future_time(what: str, stored_ms: int, now_ms: int) -> tuple[Problem, ...]:
+    """Report a stored time if it lies in the future. `what` is the subject of the sentence."""
+    if not is_future(stored_ms, now_ms):
+        return ()
+    message = (
+        f"{what} is dated {format_time(stored_ms)}, {format_duration((stored_ms - now_ms) / 1000)} "
+        "in the future: a clock was wrong then, or is wrong now; schedules continue"
+    )
+    return (Problem(kinds.TIME_IN_FUTURE, message),)
 
 
 def skews(nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
