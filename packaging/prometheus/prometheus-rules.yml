@@ -188,6 +188,13 @@ groups:
         annotations:
           summary: "A node's clock differs from those of most nodes"
           description: "timedatectl set-ntp true; cfs status shows the details"
+      - alert: CfsTimeInFuture
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="time_in_future"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="time_in_future"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A stored time lies in the future"
+          description: "check the clocks; cfs status names the record; cfs status shows the details"
       - alert: CfsVersionsDiffer
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="versions_differ"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="versions_differ"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1d

@@ -76,7 +76,7 @@ class Copy(Version):
             return builtins.__import__(name, variables, local, names, level)
         module = self.module(name)
         for attribute in names or ():
-            if not hasattr(module, attribute):
+            if attribute != "*" and not hasattr(module, attribute):
                 setattr(module, attribute, self.module(f"{name}.{attribute}"))
         return module if names else self.module("cfs")
 
