@@ -362,6 +362,12 @@ groups:
         annotations:
           summary: "Pinned data does not fit on the disks, or the tier's removal or takeover is unfinished"
           description: "follow the advice of cfs tier status; cfs status shows the details"
+      - alert: CfsClientLosses
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="client_losses"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="client_losses"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A mount or gateway has lost unsynced changes or file locks within the last day"
+          description: "look for data_lost, operation_lost and locks_lost in its log, and check those files; cfs status shows the details"
       - alert: CfsAddressUnserved
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="address_unserved"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="address_unserved"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 30s

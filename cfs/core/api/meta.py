@@ -44,6 +44,7 @@ from cfs.core.api.ranges import CopyRange as CopyRange
 from cfs.core.api.ranges import MakeOrphan as MakeOrphan
 from cfs.core.api.session import Empty as Empty
 from cfs.core.api.session import Held as Held
+from cfs.core.api.session import LossReport
 from cfs.core.api.session import OpenSession as OpenSession
 from cfs.core.api.session import OpenSessionReply as OpenSessionReply
 from cfs.core.api.session import Recall as Recall
@@ -527,3 +528,5 @@ class StatFsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The sum of the file sizes, excluding holes."""
     inline_bytes: int
     """The bytes of encrypted inline data stored in the metadata shard itself."""
+    losses: dict[str, LossReport] = {}
+    """What clients have recently reported as lost, by client name."""

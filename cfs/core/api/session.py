@@ -7,6 +7,9 @@ from __future__ import annotations
 
 import msgspec
 
+LOSSES_SHOWN_S = 86_400
+"""How long `cfs status` shows a client's lost changes and locks after its latest loss."""
+
 
 class Held(msgspec.Struct, frozen=True, array_like=True):
     """A lease that a client holds, as an inode number and its lease modes."""
@@ -49,6 +52,19 @@ class OpenSessionReply(msgspec.Struct, frozen=True, array_like=True, kw_only=Tru
     """
 
 
+class LossReport(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The acknowledged changes and the locks that a client process has lost since it started."""
+
+    changed: int
+    """The number of inodes that lost changes."""
+    locked: int
+    """The number of times that a file lost its locks."""
+    age_s: int
+    """The time since the latest loss."""
+    inos: tuple[int, ...] = ()
+    """A few of the inodes, the latest last."""
+
+
 class Renew(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Renew a client session in all shards that the receiving node leads.
 
@@ -63,6 +79,7 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     end: bool = False
     answered: dict[int, int] = {}
     """With `end`: the last sequence number of each shard from which no reply is outstanding."""
+    losses: LossReport | None = None
 
 
 class RenewReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

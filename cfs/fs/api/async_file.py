@@ -123,7 +123,7 @@ class AsyncFile(trio.abc.AsyncResource):
         self._check(offset=size, writes=True)
         with os_errors(self.name):
             await drop_privileges(self._files, self.ino, self._caller)
-            await self._files.setattr(self.ino, size=size)
+            await self._files.setattr(self.ino, size=size, fh=self._handle)
         return size
 
     async def stat(self) -> os.stat_result:

@@ -25,6 +25,7 @@ from cfs.core.meta.xattrs import check_space
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.space import Totals
 from cfs.fs.client.client import Client
+from cfs.fs.client.handles import Handle
 from cfs.fs.client.inodes.inode import UNREAD_NS
 from cfs.fs.client.inodes.xattr_names import acl_xattr, stored_acl, visible_xattrs
 from cfs.fs.client.locking import Locking
@@ -66,6 +67,7 @@ class Attributes:
         now: bool = False,
         drop_ids: bool = False,
         caller: Caller | None = None,
+        handle: Handle | None = None,
     ) -> Attr:
         """Change an inode's attributes; None leaves one unchanged. See `meta.SetAttr`."""
         op = meta.SetAttr(
@@ -80,9 +82,9 @@ class Attributes:
             drop_ids=drop_ids,
             caller=caller,
         )
-        return await self.change(op)
+        return await self.change(op, handle)
 
-    async def change(self, op: meta.SetAttr) -> Attr:
+    async def change(self, op: meta.SetAttr, handle: Handle | None = None) -> Attr:
         """Apply an attribute change that is given as a `SetAttr` operation.
 
         See `setattr`.
@@ -91,7 +93,7 @@ class Attributes:
         client, ino = self.client, op.ino
         attributes.check_values(op)  # an operation that cannot be encoded must not be queued
         if op.size is not None:
-            return await self._set_size(op, op.size)
+            return await self._set_size(op, op.size, handle)
         changed = await client.local.setattr(op, client.deadline())
         if changed is not None:
             return self._names.view(changed)
@@ -181,7 +183,7 @@ class Attributes:
                 return
             await client.quotas.reserve(file, size, deadline, ahead=0)
 
-    async def _set_size(self, op: meta.SetAttr, size: int) -> Attr:
+    async def _set_size(self, op: meta.SetAttr, size: int, handle: Handle | None) -> Attr:
         """Set a file's size under the WRITE lease, committing dirty data first."""
         client = self.client
         attr = await self._names.getattr(op.ino)
@@ -196,6 +198,7 @@ class Attributes:
             while True:
                 deadline = client.deadline()
                 await self._acquire_for_resize(file, size, deadline)
+                _check_fence(handle)
                 # Under the lease the attributes cannot change, and no data is discarded yet.
                 access.may_set(client.cache.attr(op.ino) or attr, op)
                 changed = await client.local.setattr(op, deadline)
@@ -204,11 +207,13 @@ class Attributes:
                 full = False
                 if file.unclean and size:
                     full = not await self._commit(file, size, deadline)
+                    _check_fence(handle)
                     changed = None if full else client.local.try_setattr(op)
                     if changed is not None:
                         return self._names.view(changed)
                 async with file.flush_lock:
                     if file.inode.writable:
+                        _check_fence(handle)
                         return await self._truncate(op, file, size, full=full)
         finally:
             self._locks.closed(file)
@@ -401,3 +406,8 @@ class Attributes:
                 client.fences.close_ino(op.ino)
             for attr in result.attrs:
                 client.cache.store_change(attr, token)
+
+
+def _check_fence(handle: Handle | None) -> None:
+    if handle is not None:
+        handle.check_fence()

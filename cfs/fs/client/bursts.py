@@ -148,6 +148,8 @@ class Bursts:
             and file.dirty.size <= journal.bytes_left
             and file.mtime_ns == file.written_ns
             and handle.errors_seen == file.error_count
+            and not file.fenced
+            and file.ino not in self._client.ownership.losses.unreported
             and file.protection is None
             and file.inode.pending is None
             and file.size + journal.bytes_left <= SIZE_MAX

@@ -18,6 +18,7 @@ import trio
 from cfs.core.api import meta
 from cfs.core.api.meta import Held, Lease
 from cfs.core.api.methods import META_GETATTR
+from cfs.core.api.session import LossReport
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError, Retryable, Unavailable
 from cfs.fs.client.buffers.buffer import Buffer
 from cfs.fs.client.buffers.ownership import Ownership
@@ -265,8 +266,28 @@ class Client:
             if file.inode.shard == shard:
                 file.pinned = False
         self.locks.expired(shard)
+        state = self.session.shard_state(shard)
+        assert state is not None
+        state.data.cancel(self._needs_lost_lease)
         for callback in self.on_expired:
             callback(shard)
+
+    def _needs_lost_lease(self, op: Any) -> FsError | None:
+        """Return the error for a pending operation that is safe only under a lease that is lost.
+
+        The shard itself refuses a commit without the lease. It would accept a truncation, which
+        could destroy what another client has written since, and the report of a lost local lock.
+        """
+        truncates = isinstance(op, meta.SetAttr) and op.size is not None
+        if truncates and not self.inodes[op.ino].local_only:
+            return FsError(errno.EIO, f"inode {op.ino}: the WRITE lease was lost while resizing")
+        if isinstance(op, meta.Lock) and op.held:
+            return FsError(errno.EIO, f"inode {op.ino}: its locks were lost")
+        return None
+
+    def loss_report(self) -> LossReport | None:
+        """Return the summary of recently lost changes and locks."""
+        return self.ownership.losses.summary()
 
     def touched(self, op: Any) -> Touched:
         """Return the directory entries and inodes that an operation changes."""

@@ -274,7 +274,7 @@ class Contents:
         """Close a handle and release its flocks and OFD locks."""
         if self.try_release(fh):
             return
-        file = self.handles.files.pop(fh).file
+        file = self.handles.close(fh)
         try:
             await self._locks.drop_orphaned(file.ino)
         finally:
@@ -285,7 +285,7 @@ class Contents:
         file = self.handles.handle(fh).file
         if self._locks.holds_locks(file.ino) and not self.client.locks.is_local(file.ino):
             return None
-        del self.handles.files[fh]
+        self.handles.close(fh)
         self._locks.drop_locks(file.ino)
         self._locks.closed(file)
         return True
@@ -297,45 +297,61 @@ class Contents:
         handle = self.handles.handle(fh)
         if owner is not None:
             await self._locks.drop(handle.file.ino, owner)
-        handle.report()
+        handle.report_at_close()
 
     def try_flush(self, fh: int, owner: int | None = None) -> bool | None:
         """Handle close(2) if that needs no waiting; return True on success. Raises EIO."""
         handle = self.handles.handle(fh)
         if owner is not None and not self._locks.drop_locks(handle.file.ino, owner):
             return None
-        handle.report()
+        handle.report_at_close()
         return True
 
     async def fsync(self, fh: int, *, datasync: bool = False) -> None:
         """Make everything written to the file durable.
 
-        Raises EIO once after lost changes, ENOSPC.
+        Raises EIO once after lost changes and always after a lost lock, ENOSPC.
         """
         del datasync  # attributes are committed with the data
         client = self.client
         handle = self.handles.handle(fh)
+        handle.check_fence()
+        if handle.file.inode.locks:  # they may be lost without the client knowing yet
+            await client.session.ensure(handle.file.inode.shard, client.deadline())
         if handle.file.unclean:
             try:
                 await client.writeback.sync(handle.file, client.deadline())
             except FsError:
-                handle.report()
+                self._report_at_fsync(handle)
                 raise
         await client.queue.wait_for_inode(handle.file.ino, client.deadline())
-        handle.report()
+        self._report_at_fsync(handle)
 
     def try_fsync(self, fh: int) -> bool | None:
         """Complete an fsync at once, returning True, if nothing is uncommitted. Raises EIO."""
         handle = self.handles.handle(fh)
-        if handle.file.unclean or handle.file.inode.pending is not None:
+        inode = handle.file.inode
+        if handle.file.unclean or inode.pending is not None:
             return None
-        handle.report()
+        if inode.locks and not self.client.session.trusted(inode.shard):
+            return None
+        self._report_at_fsync(handle)
         return True
 
+    def _report_at_fsync(self, handle: Handle) -> None:
+        handle.check_fence()  # first, so that lost data is still reported through another handle
+        try:
+            self.client.ownership.losses.report(handle.file.ino)
+        except FsError:
+            handle.errors_seen = handle.file.error_count
+            raise
+        handle.report()
+
     async def sync(self) -> None:
-        """Make all of this client's data and metadata changes durable."""
+        """Make all of this client's changes durable. Raises EIO once after lost changes."""
         await self.client.writeback.flush_all(self.client.deadline())
         await self.sync_names()
+        self.client.ownership.losses.report_all()
 
     async def sync_names(self) -> None:
         """Make all namespace and attribute changes durable, without flushing dirty data."""
@@ -411,8 +427,10 @@ class Contents:
         count = len(data)
         if not handle.writes:
             raise FsError(errno.EBADF)
-        if handle.errors_seen != file.error_count:
+        if handle.errors_seen != file.error_count or file.fenced:
             handle.report()
+            if placed:
+                self.handles.check_mapped(file)
         if not count:
             return 0
         if not self.may_write(file, at, count):

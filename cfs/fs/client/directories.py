@@ -80,10 +80,8 @@ class Directories:
         """
         client, ino = self.client, self._directories[handle].ino
         await client.queue.wait_for_inode(ino, client.deadline())
-        refused = client.delegations.unsynced.pop(ino, None)
-        error = client.delegations.failed.pop(ino, refused)
-        if error is not None:
-            raise error
+        client.delegations.failed.pop(ino, None)
+        client.ownership.losses.report(ino)
 
     async def readdir(
         self, handle: int, cookie: int, limit: int = READDIR_ENTRIES, *, plain: bool = False

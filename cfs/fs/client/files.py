@@ -126,6 +126,10 @@ class Files:
         """Register a kernel cache to invalidate before each lease is released."""
         self.client.kernel = kernel
 
+    def tell_processes_apart(self, is_elsewhere: Callable[[int, int], bool]) -> None:
+        """Spare other processes' handles when a POSIX lock is lost; see `Handles.is_elsewhere`."""
+        self._handles.is_elsewhere = is_elsewhere
+
     def lend_to(self, tables: Tables) -> Loans:
         """Return the means to lend the extents of open files to the native engine."""
         return Loans(self.client, tables, self._reader.tiles)
@@ -157,7 +161,7 @@ class Files:
             return 0.0
         if inode.changing:
             return 0.0
-        if inode.file is not None and not inode.file.attrs_predictable:
+        if inode.file is not None and (inode.file.fenced or not inode.file.attrs_predictable):
             return 0.0
         return client.session.trust_left_s(inode.shard)
 
@@ -486,10 +490,12 @@ class Files:
         now: bool = False,
         drop_ids: bool = False,
         caller: Caller | None = None,
+        fh: int | None = None,
     ) -> Attr:
         """Change an inode's attributes; None leaves one unchanged. See `meta.SetAttr`.
 
-        Raises EFBIG, EINVAL, EISDIR, ENOENT, ENOSPC, EACCES, EPERM.
+        `fh` is the handle of an ftruncate. Raises EFBIG, EINVAL, EISDIR, ENOENT, ENOSPC, EACCES,
+        EPERM, and EIO if that handle has lost a lock.
         """
         return await self.attributes.setattr(
             ino,
@@ -502,6 +508,7 @@ class Files:
             now=now,
             drop_ids=drop_ids,
             caller=caller,
+            handle=None if fh is None else self._handles.handle(fh),
         )
 
     def try_setattr(
@@ -694,7 +701,7 @@ class Files:
     async def fsync(self, fh: int, *, datasync: bool = False) -> None:
         """Make everything written to the file durable.
 
-        Raises EIO once after lost changes, ENOSPC.
+        Raises EIO once after lost changes and always after a lost lock, ENOSPC.
         """
         await self._contents.fsync(fh, datasync=datasync)
 

@@ -1,9 +1,20 @@
-"""The table of open files and directories, indexed by handle number."""
+"""The table of open files and directories, and how a handle reports lost data and locks.
+
+Lost data is reported once by each handle that is open at the time; `buffers.losses` covers the
+handles that are opened later.
+
+A handle whose lock was lost is *fenced*: all further I/O through it fails with EIO, as on NFS,
+because its program still believes that it excludes other writers. Only unlocking and closing work.
+The kernel's caches do not know handles, so while a file has a fenced handle, the kernel may not
+cache its attributes (each read then asks first), the engine does not serve it, and pages of a
+mapping are not written back if the fenced handle could have changed them.
+"""
 
 from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Callable, Collection
 
 import msgspec
 
@@ -17,17 +28,37 @@ class Handle(msgspec.Struct):
     file: File
     flags: int
     errors_seen: int
+    opener: int = 0
+    """The id of the thread that opened the file, if the gateway knows it."""
+    fence: str = ""
+    """Why all I/O through this handle fails; empty unless a lock was lost."""
+    fence_reported: bool = False
 
     @property
     def writes(self) -> bool:
         """Whether the file was opened for writing."""
         return self.flags & os.O_ACCMODE != os.O_RDONLY
 
+    def check_fence(self) -> None:
+        """Raise EIO if this handle has lost a lock."""
+        if self.fence:
+            self.fence_reported = True
+            raise FsError(errno.EIO, self.fence)
+
     def report(self) -> None:
-        """Raise EIO if the file has lost data that this handle has not yet reported."""
-        if self.errors_seen != self.file.error_count:
-            self.errors_seen = self.file.error_count
+        """Raise EIO after a lost lock, or for lost data that this handle has not yet reported."""
+        unreported, self.errors_seen = (
+            self.errors_seen != self.file.error_count,
+            self.file.error_count,
+        )
+        self.check_fence()
+        if unreported:
             raise FsError(errno.EIO, str(self.file.error))
+
+    def report_at_close(self) -> None:
+        """Raise EIO for a lost lock or lost data that this handle has not yet reported."""
+        if not self.fence_reported:
+            self.report()
 
 
 class Directory(msgspec.Struct):
@@ -45,6 +76,11 @@ class Handles:
         self.files: dict[int, Handle] = {}
         self.directories: dict[int, Directory] = {}
         self.next = 1
+        self.is_elsewhere: Callable[[int, int], bool] = lambda _thread, _pid: False
+        """Callback that returns whether a thread is known to belong to another process than `pid`.
+
+        A mount sets it.
+        """
 
     def handle(self, fh: int) -> Handle:
         """Return the open file for a handle number. Raises EBADF."""
@@ -59,6 +95,49 @@ class Handles:
         self.next = fh + 1
         self.files[fh] = Handle(file=file, flags=flags, errors_seen=file.error_count)
         return fh
+
+    def close(self, fh: int) -> File:
+        """Remove a file's handle, and return the file."""
+        file = self.files.pop(fh).file
+        if file.fenced:
+            file.fenced = tuple(other for other in file.fenced if other != fh)
+        return file
+
+    def fence(self, fh: int) -> None:
+        """Make all further I/O through a handle fail, because a lock that it relies on is lost."""
+        handle = self.files[fh]
+        file = handle.file
+        if not handle.fence:
+            handle.fence = (
+                f"inode {file.ino}: its locks were lost; close the file and open it again"
+            )
+            file.fenced += (fh,)
+        file.end_loan()
+        if handle.writes and file.suspect:
+            file.forfeited = True
+
+    def fence_owner(self, ino: int, fhs: Collection[int], pids: Collection[int]) -> None:
+        """Fence the handles of an owner that has lost its locks on a file.
+
+        `fhs` took the locks; if it is empty, any handle may have. A POSIX lock also protects the
+        other descriptors of the processes in `pids`.
+        """
+        for fh, handle in self.files.items():
+            if handle.file.ino == ino and (
+                not fhs
+                or fh in fhs
+                or not all(self.is_elsewhere(handle.opener, pid) for pid in pids)
+            ):
+                self.fence(fh)
+
+    def check_mapped(self, file: File) -> None:
+        """Raise EIO if a mapping's pages may have been changed under a lost lock.
+
+        The kernel writes them back through any writable handle of the file.
+        """
+        for fh in file.fenced:
+            if self.files[fh].writes:
+                raise FsError(errno.EIO, self.files[fh].fence)
 
     def open_directory(self, ino: int) -> int:
         """Allocate a handle for a directory."""

@@ -30,6 +30,7 @@ from cfs.fs.client.snapshot_view import SnapshotFile
 
 POLL_S = 0.01
 """Poll interval while waiting for in-flight operations to complete."""
+LOST_EARLIER = "data was lost before the daemon was replaced"
 
 
 class OpenFileState(msgspec.Struct, frozen=True, array_like=True):
@@ -42,6 +43,7 @@ class OpenFileState(msgspec.Struct, frozen=True, array_like=True):
     ino: int
     flags: int
     error: int = 0
+    fenced: bool = False
 
 
 class LockState(msgspec.Struct, frozen=True, array_like=True):
@@ -70,8 +72,10 @@ class ClientState(msgspec.Struct, frozen=True, array_like=True):
     losses: tuple[int, ...] = ()
     """Inodes with changes that were acknowledged to the application and then lost.
 
-    See `Ownership.losses`.
+    See `Losses`.
     """
+    unreported: tuple[int, ...] = ()
+    """Those of `losses` that no fsync has reported."""
 
 
 class Handover:
@@ -114,7 +118,8 @@ class Handover:
             ),
             next_handle=self._handles.next,
             next_ticket=next(self._locks.tickets),
-            losses=tuple(client.ownership.losses),
+            losses=tuple(client.ownership.losses.inos),
+            unreported=tuple(client.ownership.losses.unreported),
         )
 
     def keep_on(self) -> None:
@@ -130,11 +135,15 @@ class Handover:
         client.session.adopt(handed.numbering)
         handles.next = handed.next_handle
         self._locks.tickets = itertools.count(handed.next_ticket)
-        client.ownership.losses.update(handed.losses)
+        client.ownership.losses.inos.update(handed.losses)
+        for ino in handed.unreported:
+            client.ownership.losses.note(ino, FsError(errno.EIO, LOST_EARLIER))
         for opened in handed.files:
             handles.files[opened.fh] = Handle(
                 file=self._file_of(opened), flags=opened.flags, errors_seen=0
             )
+            if opened.fenced:
+                handles.fence(opened.fh)
         lost = {opened.fh for opened in handed.files if opened.error}
         for fh, handle in handles.files.items():
             if fh not in lost:
@@ -154,13 +163,13 @@ class Handover:
         file.opens += 1
         file.pinned = True
         if opened.error and file.error is None:
-            file.fail(FsError(opened.error, "data was lost before the daemon was replaced"))
+            file.fail(FsError(opened.error, LOST_EARLIER))
         return file
 
 
 def _opened_file(fh: int, handle: Handle) -> OpenFileState:
     file = handle.file
     if handle.errors_seen == file.error_count:
-        return OpenFileState(fh, file.ino, handle.flags)
+        return OpenFileState(fh, file.ino, handle.flags, fenced=bool(handle.fence))
     number = file.error.errno if isinstance(file.error, FsError) else None
-    return OpenFileState(fh, file.ino, handle.flags, number or errno.EIO)
+    return OpenFileState(fh, file.ino, handle.flags, number or errno.EIO, bool(handle.fence))

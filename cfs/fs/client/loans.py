@@ -4,7 +4,7 @@ Invariant: a lent byte is what `Reader.try_read` would return for it.
 
 * Only committed extents that no dirty data covers are lent, and only under a lease.
 * A write withdraws its range before it is acknowledged. Any other change of the content, the loss
-  of the lease and the last close withdraw the whole table (`File.end_loan`).
+  of the lease or of a lock, and the last close withdraw the whole table (`File.end_loan`).
 * The engine stops using a table when the lease would expire, even if this thread is stalled.
 
 A lent extent stays valid after the file's own cache has dropped it. If compaction moves its chunk,
@@ -106,6 +106,8 @@ class Loans:
         client, inode = self._client, file.inode
         attr = client.cache.attr(file.ino)
         if attr is None or inode.recall is not None or file.suspect or file.cut_to is not None:
+            return None
+        if file.fenced:
             return None
         if file.loan is None:
             if trio.current_time() < file.lend_after:

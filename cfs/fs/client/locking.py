@@ -6,7 +6,7 @@ queue and then retries.
 
 The client also records each owner's locks: to release them when the owner closes the file, to undo
 a lock whose caller was interrupted while the request was in flight, and to report locks lost with
-the session. Each open handle of such a file then reports EIO once, as for lost data.
+the session. The handles that relied on them are then fenced (`handles`).
 
 Lock operations use the strictly ordered data lane, so an unlock sent after a lock is applied after
 it.
@@ -50,6 +50,7 @@ class Locking:
         self.tickets = itertools.count(1)
         self._handles = handles
         self._waiters = 0
+        client.locks.on_lost = self._fence
 
     # --- the operations
 
@@ -74,6 +75,7 @@ class Locking:
         if kind == _NONE:
             await self._unlock(ino, owner, start, end, flock=flock)
             return
+        self._check_fence(fh)
         table, key = self.client.locks, (flock, owner)
         if not table.is_local(ino):
             await table.claim(ino, self.client.deadline())
@@ -99,6 +101,11 @@ class Locking:
         finally:
             record.busy -= 1
             table.tidy(ino, key, record)
+        try:
+            self._check_fence(fh)  # the owner's earlier locks may have been lost meanwhile
+        except FsError:
+            await self._unlock(ino, owner, op.start, op.end, flock=flock)
+            raise
 
     def try_setlk(
         self,
@@ -126,6 +133,7 @@ class Locking:
         if kind == _NONE:
             table.unlock(ino, key, start, end)
             return True
+        self._check_fence(fh)
         try:
             record = table.take(ino, key, Range(start, end, kind, pid))
         except FsError as error:
@@ -239,6 +247,17 @@ class Locking:
         if file.inode.locks:
             for flock, owner in self._orphaned_owners(file.ino):
                 try_start(client.nursery, self._unlock_later, file.ino, owner, flock)
+
+    # --- lost locks
+
+    def _fence(self, ino: int, key: Owner, record: OwnerLocks) -> None:
+        flock, _ = key
+        pids = () if flock else {held.pid for held in record.ranges}
+        self._handles.fence_owner(ino, record.fhs, pids)
+
+    def _check_fence(self, fh: int | None) -> None:
+        if fh is not None and (handle := self._handles.files.get(fh)) is not None:
+            handle.check_fence()
 
     # --- locking
 

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 from cfs.core.api.cluster import ClusterMap
 from cfs.core.api.meta import Extent, Held
+from cfs.core.api.session import LossReport
 from cfs.fs.client.leases.in_flight import MutationObserver
 from cfs.fs.data.disk_cache import DiskCache
 from cfs.fs.data.source import Feed, Run
@@ -122,6 +123,10 @@ class Holder(MutationObserver, Protocol):
 
     async def reopened(self, shard: int) -> None:
         """Register open files with a metadata shard again after an expired session is reopened."""
+        ...
+
+    def loss_report(self) -> LossReport | None:
+        """Return the summary of recently lost changes and locks."""
         ...
 
     def pinned(self, ino: int) -> bool:

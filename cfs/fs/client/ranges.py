@@ -80,6 +80,7 @@ class Ranges:
         handle = self._handles.handle(fh)
         file = handle.file
         _check_modes(handle, mode, offset, length)
+        handle.check_fence()
         stop = offset + length
         if mode in {0, KEEP_SIZE}:
             attr = await self._names.getattr(file.ino)
@@ -88,7 +89,7 @@ class Ranges:
         if mode == KEEP_SIZE:
             return
         handle.report()
-        if await self._punch(file, mode, offset, stop):
+        if await self._punch(handle, mode, offset, stop):
             if handle.flags & SYNCED:
                 await self._contents.fsync(fh)
             return
@@ -106,16 +107,16 @@ class Ranges:
                 mtime_ns=self.client.clock.time_ns(),
             )
 
-        await self._change(file, operation)
+        await self._change(handle, operation)
 
     async def _check_space(self, count: int) -> None:
         space = self.client.space
         if count > 0 and not space.admits(count) and not await space.check(count):
             raise FsError(errno.ENOSPC, f"not enough free space for {count} bytes")
 
-    async def _punch(self, file: File, mode: int, offset: int, stop: int) -> bool:
+    async def _punch(self, handle: Handle, mode: int, offset: int, stop: int) -> bool:
         """Buffer a hole for `fallocate`; return False if it is too long or cannot be buffered."""
-        client = self.client
+        client, file = self.client, handle.file
         if stop - offset > HOLE_BYTES_MAX:
             return False
         deadline = client.deadline()
@@ -124,6 +125,7 @@ class Ranges:
         await self._reader.tiles(file, offset, stop)  # needed to compute the space that is freed
         if file.stream is not None or not self._contents.may_write(file, offset, stop - offset):
             return False
+        handle.check_fence()
         file.check_write(appends=not mode)
         if mode & KEEP_SIZE:
             stop = min(stop, file.size)
@@ -138,7 +140,8 @@ class Ranges:
 
     async def lseek(self, fh: int, offset: int, whence: int) -> int:
         """Find the next data or hole (SEEK_DATA, SEEK_HOLE), including uncommitted writes."""
-        file = self._handles.handle(fh).file
+        handle = self._handles.handle(fh)
+        file = handle.file
         if whence not in {os.SEEK_DATA, os.SEEK_HOLE}:
             raise FsError(errno.EINVAL)
         if offset < 0:
@@ -152,6 +155,7 @@ class Ranges:
             position = await self._seek(file, offset, data=whence == os.SEEK_DATA)
             if file.changes == seen:
                 break
+        handle.check_fence()
         if position is None:
             raise FsError(errno.ENXIO)
         return position
@@ -205,7 +209,7 @@ class Ranges:
             return 0
         same_shard = shard_of(Ino(source.file.ino)) == shard_of(Ino(target.file.ino))
         share = self._share if same_shard and source.file.ino < SNAPSHOT_BIT else self._share_remote
-        done = await share(source.file, offset_in, target.file, offset_out, length)
+        done = await share(source.file, offset_in, target, offset_out, length)
         return done or await self._copy_bytes(fh_in, offset_in, fh_out, offset_out, length)
 
     async def _copyable(
@@ -217,6 +221,7 @@ class Ranges:
         """
         size = await self._size(source.file.ino)
         await self._size(target.file.ino)
+        source.check_fence()
         length = min(length, size - start)
         if length <= 0:
             return 0
@@ -231,7 +236,7 @@ class Ranges:
             raise FsError(errno.EISDIR if stat.S_ISDIR(attr.mode) else errno.EINVAL)
         return attr.size
 
-    async def _share(self, source: File, start: int, file: File, to: int, length: int) -> int:
+    async def _share(self, source: File, start: int, handle: Handle, to: int, length: int) -> int:
         """Clone a byte range between files of one metadata shard; return the bytes cloned.
 
         The count may be short.
@@ -241,7 +246,7 @@ class Ranges:
         while length - done > client.limits.copied:
             piece = min(piece, length - done)
             try:
-                copied = await self._share_once(source, start + done, file, to + done, piece)
+                copied = await self._share_once(source, start + done, handle, to + done, piece)
             except Condemned:
                 break
             except FsError as error:
@@ -256,7 +261,9 @@ class Ranges:
             done += copied
         return done
 
-    async def _share_once(self, source: File, start: int, file: File, to: int, length: int) -> int:
+    async def _share_once(
+        self, source: File, start: int, handle: Handle, to: int, length: int
+    ) -> int:
         client = self.client
         if source.unclean:
             await client.writeback.flush(source, client.deadline())
@@ -267,7 +274,7 @@ class Ranges:
 
         def operation() -> CopyRange:
             return CopyRange(
-                ino=file.ino,
+                ino=handle.file.ino,
                 to=to,
                 source=source.ino,
                 start=start,
@@ -275,17 +282,17 @@ class Ranges:
                 mtime_ns=client.clock.time_ns(),
             )
 
-        attrs = await self._change(file, operation)
+        attrs = await self._change(handle, operation)
         return max(0, min(length, attrs[1].size - start))
 
     async def _share_remote(
-        self, source: File, start: int, file: File, to: int, length: int
+        self, source: File, start: int, handle: Handle, to: int, length: int
     ) -> int:
         """Clone a file's byte range from a snapshot or another shard; return the bytes cloned."""
         done = 0
         while length - done > self.client.limits.copied:
             shared = await self._share_remote_once(
-                source, start + done, file, to + done, length - done
+                source, start + done, handle, to + done, length - done
             )
             if not shared:
                 break
@@ -293,7 +300,7 @@ class Ranges:
         return done
 
     async def _share_remote_once(
-        self, source: File, start: int, file: File, to: int, length: int
+        self, source: File, start: int, handle: Handle, to: int, length: int
     ) -> int:
         """Copy one batch of a file's extents by reference; return the byte count, or 0."""
         client = self.client
@@ -322,10 +329,10 @@ class Ranges:
 
         def operation() -> meta.Commit:
             now = client.clock.time_ns()
-            return meta.Commit(ino=file.ino, extents=tuple(moved), mtime_ns=now)
+            return meta.Commit(ino=handle.file.ino, extents=tuple(moved), mtime_ns=now)
 
         try:
-            await self._change(file, operation)
+            await self._change(handle, operation)
         except Condemned:
             return 0
         return stop - start
@@ -345,13 +352,13 @@ class Ranges:
     # --- internals
 
     async def _change(
-        self, file: File, operation: Callable[[], meta.Commit | CopyRange | None]
+        self, handle: Handle, operation: Callable[[], meta.Commit | CopyRange | None]
     ) -> tuple[Attr, ...]:
         """Apply a data operation in the file's shard, ordered after all earlier writes.
 
         `operation` is called once the lease is held, and returns None if there is nothing to do.
         """
-        client = self.client
+        client, file = self.client, handle.file
         while True:
             deadline = client.deadline()
             await client.session.ensure(file.inode.shard, deadline)
@@ -361,6 +368,7 @@ class Ranges:
             async with file.flush_lock:
                 if not file.inode.writable:
                     continue
+                handle.check_fence()
                 op = operation()
                 if op is None:
                     return ()

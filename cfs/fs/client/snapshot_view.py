@@ -56,6 +56,7 @@ class SnapshotFile:
 
     error = None
     error_count = 0
+    fenced = ()
     unclean = False
     opens = 1
     pinned = False

@@ -44,6 +44,7 @@ from cfs.core.kv import Reader
 from cfs.core.meta import changed_inodes, commands, keys, mirror, queries, read, receipts, results
 from cfs.core.meta.trash import is_enabled
 from cfs.fs.meta.leases import lock_graph
+from cfs.fs.meta.leases.client_losses import ClientLosses
 from cfs.fs.meta.leases.holders import holders
 from cfs.fs.meta.leases.leases import Session
 from cfs.fs.meta.replicas.host import Group, Host
@@ -116,6 +117,7 @@ class MetaService:
             *map(_while_primary, workers),
         )
         self._shard_leaders: dict[int, tuple[ShardLeader, trio.CancelScope]] = {}
+        self._losses = ClientLosses()
         self._wake = trio.Event()
         self.handlers: Mapping[str, Handler] = {
             "meta.mutate": self._mutate,
@@ -318,6 +320,7 @@ class MetaService:
                 inodes=totals.inodes,
                 logical_bytes=totals.logical_bytes,
                 inline_bytes=totals.inline_bytes,
+                losses=self._losses.recent(),
             )
 
         return leader.serve_read(now)
@@ -379,6 +382,8 @@ class MetaService:
         unknown: list[int] = []
         full: list[int] = []
         has_trash = False
+        if request.losses is not None:
+            self._losses.note(context.peer.name, request.losses)
         for shard in request.shards:
             entry = self._shard_leaders.get(shard)
             if entry is None or not entry[0].group.readable():

@@ -7,6 +7,7 @@ writeback  flushes dirty data on a timer, under pressure, on recall and on fsync
 stream     uploads a large file while it is being written
 journal    one round trip per fsync for frequently synced files
 unlinked   dirty data of files that have lost their last link
+losses     lost changes and locks, until they are reported
 buffer     the limit on dirty data across all files
 space      checks the cluster's free space before data is buffered
 quotas     reserves quota before data is buffered

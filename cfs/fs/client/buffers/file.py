@@ -8,7 +8,7 @@ A read searches these layers in that order. `tiles` is valid under the lease it 
 (the inode's epoch) and is updated by this client's commits. With the WRITE lease, the local `size`
 and `mtime_ns` are authoritative and the shard's attributes lag. Without that lease there is no
 dirty data, unless the lease was lost. The file is then *suspect*, and its dirty data is committed
-only if the shard's data version is still `base_version`.
+only if the shard's data version is still `base_version` and no lock was lost with the lease.
 
 Invariant: `flushing` changes only while `flush_lock` is held.
 """
@@ -78,9 +78,11 @@ class File:
         "dirty_since",
         "error",
         "error_count",
+        "fenced",
         "flush_after",
         "flush_lock",
         "flushing",
+        "forfeited",
         "ino",
         "inode",
         "journal",
@@ -110,12 +112,7 @@ class File:
         self.inode = inode
         self.opens = 0
         self.local_locks_epoch = -1
-        """Identifies the lease under which this client may grant the file's locks locally.
-
-        It is the lease generation during which no other client has locks on the file.
-
-        See `lock_table`.
-        """
+        """The lease generation under which locks are granted locally; see `lock_table`."""
         self.pinned = False
         """Whether the client holds the shard's reference that keeps an unlinked file alive.
 
@@ -126,8 +123,7 @@ class File:
         """
         self.dirty = Dirty()
         self.flushing: Dirty | None = None
-        self.size = 0
-        self.mtime_ns = 0
+        self.size = self.mtime_ns = 0
         self.written_ns = 0
         """Time of the last local write; `mtime_ns` may have been set explicitly since."""
         self.base_version = 0
@@ -146,8 +142,7 @@ class File:
         """Counts this client's commits and resizes of the file, to detect outdated replies."""
         self.cut_to: int | None = None
         """Target size of a truncate in progress; committed data beyond it must not be read."""
-        self.dirty_since = 0.0
-        self.flush_after = 0.0
+        self.dirty_since = self.flush_after = 0.0
         self.flush_lock = FifoLock()
         self.commit_queued = False
         """Whether the metadata commit of the file data being flushed is in the send queue.
@@ -172,6 +167,10 @@ class File:
         self.acquiring = FifoLock()
         self.error: CfsError | None = None
         self.error_count = 0
+        self.fenced: tuple[int, ...] = ()
+        """The open handles that have lost a lock; see `handles`."""
+        self.forfeited = False
+        """Whether the dirty data was written under a lost lock, and must not be committed."""
         self.tiles: list[Extent] = []
         self.tiles_start = self.tiles_end = 0
         self.tiles_epoch = -1
@@ -228,7 +227,8 @@ class File:
         own = self.base_version <= attr.data_version <= self.base_version + replayed
         appends = self.dirty.start >= self.base_size
         allowed = protection.permits_write(attr.protection, appends=appends)
-        lost = self.unclean and not (own and allowed)
+        lost = self.unclean and (self.forfeited or not (own and allowed))
+        self.forfeited = False
         self.protection = attr.protection
         if not self.unclean or lost:
             self.size = attr.size

@@ -20,6 +20,7 @@ from cfs.core.api.methods import META_GETATTR
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError
 from cfs.fs.client.buffers.buffer import Buffer
 from cfs.fs.client.buffers.file import File
+from cfs.fs.client.buffers.losses import Losses
 from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.inodes.inode import Inode, Inodes
 from cfs.fs.client.leases.fences import Fences
@@ -55,12 +56,7 @@ class Ownership:
         self.inodes = inodes
         self.files: OrderedDict[File, None] = OrderedDict()
         """The state objects of all files, ordered by when the files last became idle."""
-        self.losses: set[int] = set()
-        """Inodes with changes that were acknowledged to the application but not stored."""
-        self.loss_count = 0
-        """How often changes were lost; unlike `losses`, it counts repeats."""
-        self.losses_are_final = True
-        """False if the writers send lost changes again, as NFS clients do."""
+        self.losses = Losses()
         self.unclean: dict[File, None] = {}
         """Files that may have uncommitted data."""
         self._leases = leases
@@ -90,16 +86,10 @@ class Ownership:
         return file
 
     def fail(self, file: File, error: CfsError) -> None:
-        """Report data loss in the log, on each open handle, and at unmount."""
+        """Report data loss in the log, on each open handle, at the next fsync, and at unmount."""
         LOG.error("data_lost", ino=file.ino, error=str(error))
-        self.note_loss(file.ino)
+        self.losses.note(file.ino, error)
         file.fail(error)
-
-    def note_loss(self, ino: int) -> None:
-        """Record that an acknowledged change of an inode was not stored."""
-        self.loss_count += 1
-        if self.losses_are_final:
-            self.losses.add(ino)
 
     def discard(self, file: File) -> None:
         """Discard a file's dirty data after it has been declared lost."""
@@ -207,7 +197,8 @@ class Ownership:
         """Adopt a granted WRITE lease, unless it was recalled before the reply arrived."""
         if self._cache.store_attr(attr, Lease.WRITE, token) is None:
             return
+        cause = "its locks were" if file.forfeited else "the WRITE lease was"
         if not file.take_write(attr):
-            message = f"inode {file.ino}: dirty data was discarded because the WRITE lease was lost"
+            message = f"inode {file.ino}: dirty data was discarded because {cause} lost"
             self.fail(file, FsError(errno.EIO, message))
             self.discard(file)

@@ -62,8 +62,6 @@ class Delegations:
 
         The directory's next operation fails with the error.
         """
-        self.unsynced: dict[int, FsError] = {}
-        """Errors of refused asynchronous operations, by directory, for the next fsync to report."""
         self._session = session
         self._leases = leases
         self._fences = fences
@@ -243,17 +241,16 @@ class Delegations:
 
     def lost(self, ino: int, error: FsError, *, expired: bool) -> None:
         """Invalidate an inode after a queued operation failed, and record the error."""
-        self._ownership.note_loss(ino)
+        self._ownership.losses.note(ino, error)
         inode = self._inodes[ino]
         inode.newer = None
         file = inode.file
         if file is not None:
             file.fail(error)
-        else:
-            reports = self.failed if expired else self.unsynced
-            reports[ino] = error
-            if len(reports) > FAILED_MAX:
-                del reports[next(iter(reports))]
+        elif expired:
+            self.failed[ino] = error
+            if len(self.failed) > FAILED_MAX:
+                del self.failed[next(iter(self.failed))]
         if inode.modes & Lease.WRITE:
             self._leases.release(ino)
         self._cache.forget(ino)

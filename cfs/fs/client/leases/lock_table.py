@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import errno
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from cfs.core.api import meta
 from cfs.core.api.locking import OFFSET_MAX
@@ -52,6 +52,8 @@ class LockTable:
     ) -> None:
         self.expiries: Counter[int] = Counter()
         """How often this client's session, and so its file locks, expired in each shard."""
+        self.on_lost: Callable[[int, Owner, OwnerLocks], None] = lambda _ino, _key, _record: None
+        """Callback that receives an owner's locks on a file when they are lost."""
         self._session = session
         self._fences = fences
         self._ownership = ownership
@@ -228,17 +230,16 @@ class LockTable:
                 self._lose(ino)
 
     def _lose(self, ino: int) -> None:
-        """Drop a file's locks and report EIO on each of its open handles."""
+        """Drop a file's locks, and fence the handles that relied on them."""
         owned = self.of(ino)
-        held = any(record.ranges for record in owned.values())
+        if any(record.ranges for record in owned.values()):
+            LOG.error("locks_lost", ino=ino)
+            self._ownership.losses.note_locks(ino)
         for key, record in list(owned.items()):
+            if record.ranges:
+                self.on_lost(ino, key, record)
             record.ranges = record.reported = ()
             self.tidy(ino, key, record)
-        file = self._inodes.file(ino)
-        if held:
-            LOG.error("locks_lost", ino=ino)
-            if file is not None and file.opens:
-                file.fail(FsError(errno.EIO, f"inode {ino}: its locks were lost"))
 
 
 def restoring(op: Lock, ranges: tuple[Range, ...]) -> Iterator[Lock]:

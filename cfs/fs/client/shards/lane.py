@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import errno
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from itertools import chain
 from typing import Any
 
@@ -182,8 +182,9 @@ class Lane:
         self._abandoned = abandoned
         self._queue: deque[PendingOp] = deque()
         self._sent_at: dict[int, float] = {}
-        self._in_flight: set[PendingOp] = set()
-        """Operations that have been sent and await a reply."""
+        self._in_flight: dict[PendingOp, None] = {}
+        """Operations that have been sent and await a reply, in order."""
+        self._sending = trio.CancelScope()
         self._watching = False
         self._urgent = False
         self._ready = trio.Event()
@@ -221,6 +222,20 @@ class Lane:
         """Mark all pending metadata operations as having lost their leases to session expiry."""
         for waiting in chain(self._in_flight, self._queue):
             waiting.unleased = True
+
+    def cancel(self, refusal: Callable[[Any], CfsError | None]) -> None:
+        """Fail the pending operations for which `refusal` returns an error, and their dependents.
+
+        They are not sent again, but one that was in flight may have taken effect. This is only for
+        the data lane, which has one request in flight.
+        """
+        pending = [w for w in chain(self._in_flight, self._queue) if not w.done.is_set()]
+        for index, waiting in enumerate(pending):
+            if waiting.error is None and (error := refusal(waiting.op)) is not None:
+                waiting.error = error
+                self._fail_dependents(waiting, pending[index + 1 :])
+        if any(waiting.error is not None for waiting in self._in_flight):
+            self._sending.cancel()
 
     def hurry(self) -> None:
         """Send the queued metadata operations without waiting to fill a batch."""
@@ -311,11 +326,12 @@ class Lane:
                 break
             first, acked = self._numbers.take(len(batch))
             self._sent_at[first] = trio.current_time()
-            self._in_flight.update(batch)
+            self._in_flight.update(dict.fromkeys(batch))
             try:
                 await self._send_batch(batch, first, acked)
             finally:
-                self._in_flight.difference_update(batch)
+                for waiting in batch:
+                    del self._in_flight[waiting]
                 self._numbers.completed(first)
                 del self._sent_at[first]
             if self._sent_at:
@@ -352,7 +368,7 @@ class Lane:
                     continue
                 waiting.at, waiting.result, waiting.error = reply.at, result, None
                 if result.error is not None and waiting.chained:
-                    self._fail_dependents(waiting, batch[done:])
+                    self._fail_dependents(waiting, chain(batch[done:], self._queue))
                     step = 1
                 self._settle(waiting)
             if done < before + len(part):
@@ -368,9 +384,10 @@ class Lane:
             self._abandoned(waiting.op)
 
     async def _send_part(self, part: list[PendingOp], first: int, acked: int) -> meta.MutateReply:
-        """Send operations in one request, or raise if the first depends on one that failed."""
-        if part[0].error is not None:
-            raise part[0].error
+        """Send operations in one request, or raise if one of them must not run."""
+        for waiting in part:
+            if waiting.error is not None:
+                raise waiting.error
         request = meta.Mutate(
             shard=self._shard,
             session=self._session,
@@ -379,27 +396,29 @@ class Lane:
             ops=tuple(w.op for w in part),
             chained=part[0].chained,
         )
-        return await self._send(request)
+        with trio.CancelScope() as self._sending:
+            return await self._send(request)
+        return await self._send_part(part, first, acked)  # raises the error that `cancel` has set
 
     def _fail(self, waiting: PendingOp, error: CfsError, behind: list[PendingOp]) -> None:
         """Fail a metadata operation with an error that leaves its outcome unknown."""
         if waiting.error is None:
             waiting.error = error
-            self._fail_dependents(waiting, behind)
+            self._fail_dependents(waiting, chain(behind, self._queue))
         waiting.settle()
         if not waiting.chained:
             self._abandoned(waiting.op)
 
-    def _fail_dependents(self, failed: PendingOp, behind: list[PendingOp]) -> None:
+    def _fail_dependents(self, failed: PendingOp, behind: Iterable[PendingOp]) -> None:
         """Mark the queued operations that depend, directly or not, on a failed one as not to run.
 
-        `behind` is the rest of its batch. The marked ones are settled when their turn comes.
+        `behind` are the later operations. The marked ones are settled when their turn comes.
         """
         if not failed.chained:
             return
         cause = f"{describe(failed.op)} failed: {failed.failure}"
         lost = [failed]
-        for waiting in chain(behind, self._queue):
+        for waiting in behind:
             if not waiting.chained or waiting.error is not None:
                 continue
             if failed.unleased and waiting.unleased:

@@ -385,7 +385,13 @@ class Session:
         async def send_end(node: int, shards: list[int]) -> None:
             numbers = self._numberings
             answered = {s: numbers[s].next - 1 for s in shards if not numbers[s].open}
-            request = meta.Renew(session=self.id, shards=tuple(shards), end=True, answered=answered)
+            request = meta.Renew(
+                session=self.id,
+                shards=tuple(shards),
+                end=True,
+                answered=answered,
+                losses=self._holder.loss_report(),
+            )
             try:
                 await self._router.call_node(node, META_RENEW, request, timeout_s=CLOSE_TIMEOUT_S)
             except CfsError as error:  # refusals too: ending the session is best effort
@@ -398,7 +404,10 @@ class Session:
     async def _renew(self, node: int, states: list[ShardSession]) -> None:
         drops = self._take_drops(states)
         request = meta.Renew(
-            session=self.id, shards=tuple(s.shard for s in states), drop=tuple(drops)
+            session=self.id,
+            shards=tuple(s.shard for s in states),
+            drop=tuple(drops),
+            losses=self._holder.loss_report(),
         )
         sent = trio.current_time()
         try:

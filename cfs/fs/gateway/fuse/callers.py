@@ -106,6 +106,16 @@ class Creator(TypedDict):
     caller: Caller | None
 
 
+def is_elsewhere(thread: int, pid: int) -> bool:
+    """Return whether a thread is known to belong to another process than `pid`."""
+    try:
+        if Path("/proc/self").readlink().name != str(os.getpid()):
+            return False  # this /proc belongs to another pid namespace, with different ids
+        return bool(pid) and str(pid) not in os.listdir(f"/proc/{thread}/task")  # noqa: PTH208
+    except OSError:
+        return False
+
+
 class Callers:
     """Resolves and caches the credentials of the processes that use a mount."""
 

@@ -50,7 +50,7 @@ class NfsService:
         portmapper: bool,
     ) -> None:
         assert not files.client.limits.delegate
-        files.client.ownership.losses_are_final = False
+        files.client.ownership.losses.are_final = False
         self.meter: RequestMeter[str] = RequestMeter()
         self.serving = False
         self.last_error = ""

@@ -1,9 +1,10 @@
 """Concurrency control on a metadata shard leader: leases, file locks and latches.
 
-leases      the table of sessions and their READ leases and OPEN pins
-recalls     recalls leases from clients
-latch       in-process locks on directory entries and inodes
-lock_queue  wait queues for file locks
-lock_graph  detects file lock deadlocks across shards
-holders     lists an inode's leases and locks for `cfs explain`
+leases         the table of sessions and their READ leases and OPEN pins
+recalls        recalls leases from clients
+latch          in-process locks on directory entries and inodes
+lock_queue     wait queues for file locks
+lock_graph     detects file lock deadlocks across shards
+holders        lists an inode's leases and locks for `cfs explain`
+client_losses  the lost changes and locks that clients report, for `cfs status`
 """

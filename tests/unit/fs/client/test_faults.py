@@ -371,6 +371,8 @@ def test_size_reverts_to_the_committed_size_after_data_loss() -> None:
         with pytest.raises(FsError):
             await a.write(fh, 1, b"E")  # reports the loss
         await a.write(fh, 1, b"E")
+        with pytest.raises(FsError):
+            await a.fsync(fh)  # only an fsync ends the reports
         await a.fsync(fh)
         assert await a.read(fh, 0, 10) == b"kEpt"
 

@@ -292,9 +292,9 @@ def test_partitioned_client_loses_contended_locks_and_reports_it() -> None:
         assert await held(world, ino) == [(2, 0, 9, WRITE)]
         world.cut.clear()
         await trio.sleep(5)
-        with pytest.raises(FsError, match="locks were lost"):
-            await a.fsync(fa)
-        await a.fsync(fa)
+        for _ in range(2):
+            with pytest.raises(FsError, match="locks were lost"):
+                await a.fsync(fa)
         await refused(errno.EAGAIN, a.setlk(ino, 1, 0, 9, WRITE, 1, wait=False))
         await b.setlk(ino, 2, 0, 9, NONE, 1, wait=False)
         await a.setlk(ino, 1, 0, 9, WRITE, 1, wait=False)

@@ -69,13 +69,14 @@ class Attributes(Handlers):
 
     def getattr(self, request: Request) -> HandlerResult:
         """Handle the FUSE GETATTR request."""
-        ino = request.node
+        ino, (flags, _, fh) = request.node, request.fields
         if not self.invalidator.pending(ino):
             attr = self.files.try_getattr(ino)
             if attr is not None and not self.invalidator.padding_hides(ino, attr.size):
+                if flags & GETATTR_FH and stat.S_ISREG(attr.mode):
+                    self.files.handle(fh).check_fence()  # or the page cache would serve a read
                 self.inodes.reported(attr)
                 return message.attributes(attr, self.files.trust_left_s(ino))
-        flags, _, fh = request.fields
         return self._getattr(ino, fh if flags & GETATTR_FH else None)
 
     async def _getattr(self, ino: int, fh: int | None) -> bytes:
@@ -84,6 +85,8 @@ class Attributes(Handlers):
         dropped = dropped or self.invalidator.padding_hides(ino, attr.size)
         await self.invalidator.before_size(ino, attr.size)
         discarded = dropped or self.replies.overtaken(ino, began)
+        if fh is not None and stat.S_ISREG(attr.mode):
+            self.files.handle(fh).check_fence()
         if fh is not None and stat.S_ISREG(attr.mode) and discarded:
             await self._force_size(ino, fh, attr.size)
         return self.attributes(attr)
@@ -162,7 +165,12 @@ class Attributes(Handlers):
         async def change(caller: Caller | None) -> Attr:
             new_size = size if valid & _SIZE else None
             return await self.files.setattr(
-                ino, **values, size=new_size, drop_ids=drop_ids, caller=caller
+                ino,
+                **values,
+                size=new_size,
+                drop_ids=drop_ids,
+                caller=caller,
+                fh=fh if valid & _FH and valid & _SIZE else None,
             )
 
         if drop_ids and not squash:

@@ -62,7 +62,8 @@ class Contents(Handlers):
         self.receive_buffer = self.files.client.receive_buffer
         self.releasing: dict[int, list[trio.Event]] = {}
 
-    def _opened(self, fh: int, ino: int, flags: int) -> bytes:
+    def _opened(self, fh: int, ino: int, flags: int, thread: int) -> bytes:
+        self.files.handle(fh).opener = thread
         reply_flags = 0
         flags &= self.open_flags
         self.files.handle(fh).flags &= self.open_flags
@@ -81,8 +82,8 @@ class Contents(Handlers):
         filled = self.prefetcher.busy(ino) and flags & _CHANGING
         fh = None if filled else self.files.try_open(ino, flags, caller=caller)
         if fh is not None:
-            return self._opened(fh, ino, flags)
-        opening = self._open(ino, flags, fuse_flags, caller)
+            return self._opened(fh, ino, flags, request.pid)
+        opening = self._open(ino, flags, fuse_flags, caller, request.pid)
         # the same inode again: it is opened by its descriptor, and no lookup will find another
         return opening if again else self._open_or_refuse(opening, ino, request.pid)
 
@@ -96,7 +97,9 @@ class Contents(Handlers):
             self.reopening.refused(thread, ino)
             raise FsError(errno.ESTALE) from error
 
-    async def _open(self, ino: int, flags: int, fuse_flags: int, caller: Caller | None) -> bytes:
+    async def _open(
+        self, ino: int, flags: int, fuse_flags: int, caller: Caller | None, thread: int
+    ) -> bytes:
         ids = self.permissions.callers.squash or bool(fuse_flags & OPEN_KILL_SUIDGID)
         fh = await self.files.open(ino, flags, caller=caller, drop_ids=ids)
         if flags & os.O_TRUNC:
@@ -104,7 +107,7 @@ class Contents(Handlers):
             await self.strip(ino)
         if flags & _CHANGING:
             await self.prefetcher.wait_idle(ino)
-        return self._opened(fh, ino, flags)
+        return self._opened(fh, ino, flags, thread)
 
     def create(self, request: Request) -> HandlerResult:
         """Handle the FUSE CREATE request."""
@@ -117,7 +120,7 @@ class Contents(Handlers):
         if created is not None:
             fh, attr = created
             entry = self.entry(attr, request.node, request.names[0])
-            return entry + self._opened(fh, attr.ino, flags)
+            return entry + self._opened(fh, attr.ino, flags, request.pid)
         return self._create(request, mode, flags, umask)
 
     def tmpfile(self, request: Request) -> HandlerResult:
@@ -130,14 +133,14 @@ class Contents(Handlers):
         self, parent: int, mode: int, flags: int, umask: int, creator: Creator
     ) -> bytes:
         fh, attr = await self.files.create_unnamed(parent, mode, flags, umask=umask, **creator)
-        opened = self._opened(fh, attr.ino, flags)
+        opened = self._opened(fh, attr.ino, flags, 0)
         return self.entry(attr, parent, b"") + opened
 
     async def _create(self, request: Request, mode: int, flags: int, umask: int) -> bytes:
         parent, name = request.node, request.names[0]
         fh, attr = await self.permissions.create_file(request, (parent, name), mode, flags, umask)
         await self.prefetcher.wait_idle(attr.ino)  # the file may already have existed
-        opened = self._opened(fh, attr.ino, flags)
+        opened = self._opened(fh, attr.ino, flags, request.pid)
         return self.entry(attr, parent, name) + opened
 
     def read(self, request: Request) -> HandlerResult:

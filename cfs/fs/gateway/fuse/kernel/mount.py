@@ -20,7 +20,7 @@ from cfs.fs.client.client import NoKernel
 from cfs.fs.client.files import Files
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.gateway.fuse.attachment import MountOptions, abort, device_of, raise_readahead
-from cfs.fs.gateway.fuse.callers import ROOT_NODE, Callers, with_root_node
+from cfs.fs.gateway.fuse.callers import ROOT_NODE, Callers, is_elsewhere, with_root_node
 from cfs.fs.gateway.fuse.invalidate import Invalidator
 from cfs.fs.gateway.fuse.kernel import restrictions
 from cfs.fs.gateway.fuse.kernel.entries import Entries
@@ -120,6 +120,7 @@ def build(
     """Build the handlers, session and notifier for a FUSE connection."""
     inodes = Inodes(options.root)
     inodes.report_to(files.client.unlinked)
+    files.tell_processes_apart(is_elsewhere)
     notifier = Notifier(device)
     entries = Entries(with_root_node(options.root, notifier.expire))
     invalidator = Invalidator(

@@ -176,6 +176,7 @@ class FuseHandlers(pyfuse3.Operations):
                 now=self._sets_current_time(attr, fields),
                 drop_ids=drop_ids,
                 caller=caller,
+                fh=fh if fields.update_size else None,
             )
 
         if fields.update_size:

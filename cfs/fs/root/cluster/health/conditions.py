@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from cfs.core.api.cluster import ClusterMap, NodeState, Role
 from cfs.core.api.root import Heartbeat, NodeStatus, WorkerStatus
+from cfs.core.api.session import LossReport
 from cfs.core.api.store import StoreStat
 from cfs.core.kv import Reader
 from cfs.core.place.replicas import REPLICAS, size_of
@@ -545,3 +546,26 @@ def losses(records: Iterable[NodeRecord], nodes: Iterable[NodeStatus]) -> tuple[
 def group_name(group: int) -> str:
     """Return the display name of a Raft group."""
     return "the root group" if group == 0 else f"shard {group - 1}"
+
+
+def client_losses(shards: Iterable[Mapping[str, LossReport]]) -> tuple[Problem, ...]:
+    """Report the clients that recently lost changes or locks, given what each shard has heard."""
+    latest: dict[str, LossReport] = {}
+    for reports in shards:
+        for name, report in reports.items():
+            if name not in latest or report.age_s < latest[name].age_s:
+                latest[name] = report
+    names = sorted(latest, key=lambda name: (latest[name].age_s, name))
+    messages = [_describe_losses(name, latest[name]) for name in names[:NAMES_MAX]]
+    if others := names[NAMES_MAX:]:
+        messages.append(f"{join_names(others)} also lost changes or locks: see their logs")
+    return tuple(Problem(kinds.CLIENT_LOSSES, message) for message in messages)
+
+
+def _describe_losses(name: str, report: LossReport) -> str:
+    counts = {"unsynced changes to": report.changed, "its locks on": report.locked}
+    lost = " and ".join(f"{what} {n} file{'s' * (n > 1)}" for what, n in counts.items() if n)
+    return (
+        f"client {name} lost {lost}, most recently {report.age_s // 60} min ago (inode "
+        f"{', '.join(map(str, report.inos))}): its log lists them all; check those files"
+    )

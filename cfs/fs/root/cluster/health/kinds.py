@@ -377,6 +377,16 @@ TIER_STALLED = Kind(
     action="follow the advice of cfs tier status",
 )
 
+# --- clients
+
+CLIENT_LOSSES = Kind(
+    name="client_losses",
+    severity=WARNING,
+    after_s=0,
+    fact="a mount or gateway has lost unsynced changes or file locks within the last day",
+    action="look for data_lost, operation_lost and locks_lost in its log, and check those files",
+)
+
 # --- gateways
 
 ADDRESS_UNSERVED = Kind(

@@ -137,6 +137,7 @@ class StatusBuilder:
         notes += conditions.checksum_errors(nodes) + conditions.watermarks(nodes, settings)
         notes += conditions.stopped_jobs(jobs) + missing + self._backups()
         notes += tuple(problem for source in self.note_sources for problem in source())
+        notes += conditions.client_losses(totals.losses for totals in self._totals.values())
         if self._replica.degraded():
             notes += (conditions.reencoding_pending(cluster_map),)
         gateways, addresses = self._gateways()
