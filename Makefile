@@ -45,7 +45,7 @@ $(VENV)/clients/.installed: tests/system/clients.lock
 	touch $@
 
 up: setup
-	$(BIN)/cfs up --state $(STATE) --mount $(MOUNT) --newest-level $(UP_OPTIONS)
+	$(BIN)/cfs up --state $(STATE) --mount $(MOUNT) $(UP_OPTIONS)
 
 down:
 	$(BIN)/cfs down --state $(STATE)

@@ -28,7 +28,7 @@ from tests.system.conftest import running
 
 MIB = 1 << 20
 SMALL_BYTES = 4096
-CLUSTER = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 1, "--newest-level")
+CLUSTER = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 1)
 TIMEOUT_S = 3600
 
 

@@ -167,7 +167,6 @@ class Cluster:
             "1+0",
             "--shards",
             1,
-            "--newest-level",
             "--no-trial",
         )
         files = self._state.glob("*/run.pid")

@@ -24,7 +24,7 @@ from cfs.core.api.reports import Filter
 from cfs.fs.node import processes
 from cfs.fs.root.reports.service import INDEX_DIRECTORY
 
-SMALLEST = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 1, "--newest-level")
+SMALLEST = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 1)
 REPEATS = 5
 QUERIES = {
     "top-users": admin.TopUsers(),

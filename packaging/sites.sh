@@ -9,7 +9,6 @@ small="--meta 1 --groups 32 --no-trial"
 
 say "site a is the primary"
 $cfs up --name site-a --state "$base/a" --mount "$base/mnt-a" $small >/dev/null
-$cfs admin upgrade finish --dir "$base/a/admin" >/dev/null
 echo "written at a" >"$base/mnt-a/hello"
 
 say "site b is the read-only secondary: writes at a are replicated within seconds"

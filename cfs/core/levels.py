@@ -31,8 +31,6 @@ import msgspec
 from cfs.core.errors import Refused
 
 OLDEST = 1
-FIRST = 1
-"""The feature level of a new cluster, which earlier releases also support."""
 TABLE = {
     1: "the stored and wire formats of releases 0.1 and 0.2",
     2: (

@@ -83,11 +83,12 @@ def agree(theirs: Hello, ours: Hello = OURS) -> int:
             "upgrade the older one",
             reason="protocol",
         )
-    if min(ours.format_max, theirs.format_max) < max(ours.format_min, theirs.format_min):
-        raise (levels.Newer if ours.format_max < theirs.format_min else Refused)(
-            f"the peer runs cfs {theirs.software} at levels {theirs.format_min} to "
-            f"{theirs.format_max}, this side {ours.format_min} to {ours.format_max}: "
-            "upgrade the older one",
+    older, newer = sorted((ours, theirs), key=lambda side: side.format_max)
+    if older.format_max < newer.format_min:
+        raise (levels.Newer if older is ours else Refused)(
+            f"cfs {newer.software} is in a cluster at feature level {newer.format_min}, and cfs "
+            f"{older.software} supports levels up to {older.format_max}: upgrade the older one. "
+            f"A new cluster admits that release if it is created with --level {older.format_max}",
             reason="format",
         )
     return protocol

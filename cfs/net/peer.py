@@ -18,6 +18,7 @@ import msgspec
 import trio
 
 from cfs.core import levels
+from cfs.core.api.cluster import Role
 from cfs.core.api.methods import BY_NAME, BY_NUMBER, Method, ReplyT, RequestT
 from cfs.core.errors import (
     CfsError,
@@ -293,8 +294,13 @@ class Peer:
             with trio.fail_after(HELLO_LIMIT_S):
                 epoch = self._service.epoch()
                 ours = hello.ours(level=self._service.level(), now_ms=self.now_ms)
-                await self._connection.send([encode(_HELLO, ours, epoch=epoch)])
-                self._greet(await self._receiver.next(), ours)
+                if self.role == Role.ENROL:
+                    # Older software shows our reason for a refusal only if it replaces the HELLO.
+                    self._greet(await self._receiver.next(), ours)
+                    await self._connection.send([encode(_HELLO, ours, epoch=epoch)])
+                else:
+                    await self._connection.send([encode(_HELLO, ours, epoch=epoch)])
+                    self._greet(await self._receiver.next(), ours)
         except trio.TooSlowError:
             error = Unavailable(f"{self.role} {self.name} sent no hello in time")
             self._end(error)

@@ -60,7 +60,7 @@ def build_releases(directory, key):
 def create_cluster(a, b, c, d):
     a.run(
         "cfs cluster init --dir /var/lib/cfs/meta --admin /var/lib/cfs/admin --node a "
-        "--host a.example --port 7001 --shards 2 --groups 16 --start"
+        "--host a.example --port 7001 --shards 2 --groups 16 --level 1 --start"
     )
     for guest in (a, b, c):
         token = a.output(f"cfs node token --role {'' if guest is a else 'meta,'}storage,client")

@@ -69,7 +69,7 @@ def memory(tmp_path_factory):
 
 @pytest.fixture(scope="session")
 def shared_cluster(tmp_path_factory):
-    with running(tmp_path_factory.mktemp("cluster"), "--newest-level") as instance:
+    with running(tmp_path_factory.mktemp("cluster")) as instance:
         yield instance
 
 

@@ -24,7 +24,7 @@ from tests.system.databases import check_databases, create_databases, delete_dat
 
 GROUPS = 16
 SMALL = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 1)
-OPTIONS = (*SMALL, "--newest-level")
+OPTIONS = SMALL
 ROLES = ("viewer", "operator", "administrator")
 PRIVATE = "confidential"
 HOSTILE = {
@@ -367,7 +367,7 @@ def test_the_page_and_the_audit_log_outlive_the_leader(tmp_path):
 
 @pytest.mark.acceptance
 def test_other_addresses_get_tls_and_only_the_audit_log_needs_level_4(tmp_path):
-    with running(tmp_path, "--groups", GROUPS, *SMALL) as cluster:
+    with running(tmp_path, "--groups", GROUPS, *SMALL, "--level", 3) as cluster:
         token, directory, port = connect(cluster).token, cluster.state / "admin", free_port()
         admin(cluster, "console", "--stop")
         # This spelling of 127.0.0.1 is not taken for loopback, yet exposes nothing to the network.

@@ -88,7 +88,7 @@ def powered(tmp_path):
             directory.mkdir(parents=True)
             attach(image, directory)
             (directory / "lost+found").rmdir()
-        cluster.up("--newest-level")
+        cluster.up()
         yield cluster, images
     finally:
         cluster.down()

@@ -68,7 +68,7 @@ def start_with_history(site, clock):
         done = site.admin("admin", "forecast", "--json", check=False)
         return 0 if done.returncode else len(json.loads(done.stdout)["history"]) - 1
 
-    up(HOURS_AGO[0] + 2, "--name", site.name, "--newest-level", "--shards", 1, *TINY)
+    up(HOURS_AGO[0] + 2, "--name", site.name, "--shards", 1, *TINY)
     step = site.query("admin", "forecast")["free"] // 8000  # full within the ten-year horizon
     for count, hours_ago in enumerate(HOURS_AGO, 1):
         (site.mount / f"growth{count}").write_bytes(os.urandom(step))

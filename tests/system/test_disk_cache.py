@@ -18,7 +18,7 @@ from cfs.net import native
 from tests.system.cluster import cfs, cfs_json, make_accessible, run, until
 
 GROUPS = 16
-OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 1, "--newest-level")
+OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 1)
 MIB = 1 << 20
 
 

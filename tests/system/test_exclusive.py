@@ -8,7 +8,6 @@ import pytest
 
 from tests.system.cluster import cfs, full, run, until
 
-OPTIONS = ("--newest-level",)
 OPERATIONS = full(100_000, 1_500)
 
 

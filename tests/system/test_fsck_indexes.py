@@ -16,7 +16,7 @@ from tests.system.test_fsck import change, fsck
 from tests.system.test_full_backup import SMALL, command
 
 GROUPS = 8
-OPTIONS = (*SMALL, "--shards", 1, "--newest-level")
+OPTIONS = (*SMALL, "--shards", 1)
 
 
 def listed(cluster):

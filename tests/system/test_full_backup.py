@@ -34,7 +34,7 @@ SECRET_NAME = "a-name-that-must-stay-secret"
 
 
 def cluster_in(base, size=SMALL):
-    return running(base, *size, "--shards", 2, "--groups", 8, "--newest-level")
+    return running(base, *size, "--shards", 2, "--groups", 8)
 
 
 def command(cluster, *words, **options):

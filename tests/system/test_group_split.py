@@ -23,7 +23,7 @@ def groups(cluster):
 
 
 def test_a_split_needs_level_five_and_keeps_the_data(tmp_path):
-    with running(tmp_path, *SMALL, "--storage", 1, "--profile", "1+0") as cluster:
+    with running(tmp_path, *SMALL, "--storage", 1, "--profile", "1+0", "--level", 4) as cluster:
         tree = write_tree(cluster.mount, seed=1, small=2, medium=4, large_bytes=1 << 20)
         assert "feature level 5" in admin(cluster, "groups", "set", 6, check=False).stderr
         until(
@@ -44,7 +44,7 @@ def test_a_split_needs_level_five_and_keeps_the_data(tmp_path):
 
 @pytest.mark.acceptance
 def test_growth_under_load_and_a_restore_from_before_it(tmp_path):
-    options = (*SMALL, "--storage", 3, "--profile", "2+1", "--newest-level")
+    options = (*SMALL, "--storage", 3, "--profile", "2+1")
     with running(tmp_path / "c", *options) as cluster:
         tree = write_tree(cluster.mount / "tree", seed=2, small=20, medium=20, large_bytes=48 << 20)
         cfs("sync", cluster.mount)

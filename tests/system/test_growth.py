@@ -35,7 +35,7 @@ from tests.system.test_tier import tier
 from tests.system.users import UIDS, Users, shell
 
 pytestmark = pytest.mark.acceptance
-ONE_SHARD = ("--shards", 1, "--newest-level")
+ONE_SHARD = ("--shards", 1)
 REARRANGE = """
 umask 027
 for n in 1 2 3 4 5 6; do mkdir -p $1$n/a/b; seq ${n}0000 >$1$n/a/b/file; done

@@ -23,7 +23,7 @@ from tests.system.cluster import cfs, cfs_json, make_accessible, run, until
 from tests.system.conftest import running
 
 GROUPS = 16
-OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 2, "--newest-level")
+OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 2)
 HOSTILE = (
     "<script>alert(1)",
     "'); DROP VIEW files; --",

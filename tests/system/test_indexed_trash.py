@@ -16,7 +16,7 @@ from tests.system.random_trees import describe, grow
 from tests.system.test_snapshots import admin
 
 GROUPS = 16
-OPTIONS = (*unindexed.OPTIONS, "--newest-level")
+OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 3)
 
 
 @pytest.fixture(scope="module")

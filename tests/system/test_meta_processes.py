@@ -21,7 +21,7 @@ from tests.system.cluster import cfs, make_accessible, until
 from tests.system.conftest import running
 
 WAIT_S = 180
-SMALL = ("--storage", 1, "--profile", "1+0", "--groups", 8, "--newest-level")
+SMALL = ("--storage", 1, "--profile", "1+0", "--groups", 8)
 INSERTS = """
 for n in $(seq 100000); do
   test -e ../stop && exit

@@ -19,7 +19,7 @@ from tests.system.test_metrics import metric_value
 pytestmark = pytest.mark.skipif(not native.available(), reason="needs the native engine")
 
 GROUPS = 16
-OPTIONS = ("--newest-level", "--metrics", "--meta", 1, "--shards", 1)
+OPTIONS = ("--metrics", "--meta", 1, "--shards", 1)
 PAGE = 4096
 DATA = random.Random(1).randbytes(12 << 20)
 NATIVE_BYTES = "cfs_client_engine_fetched_bytes_total"

@@ -16,7 +16,7 @@ from tests.unit.chunks import mixed
 pytestmark = pytest.mark.acceptance
 
 GROUPS = 16
-OPTIONS = ("--newest-level", "--metrics", "--shards", 1)
+OPTIONS = ("--metrics", "--shards", 1)
 FSYNCS = "cfs_client_engine_fsyncs_total"
 RECORD = 1000
 PATIENT_BURSTS = """

@@ -13,7 +13,6 @@ ORACLES = {"ext2/ext3"}
 Others may fail test cases through their own quirks.
 """
 
-OPTIONS = ("--newest-level",)
 """Options for a separate test cluster, which is quicker than deleting the test files later."""
 
 

@@ -13,7 +13,6 @@ from tests.system.cluster import cfs, full, run, until
 CLIENTS = full(5, 3)
 ROUNDS = full(40, 1)
 STEPS = 220
-OPTIONS = ("--newest-level",)
 
 
 class Writer:

@@ -23,7 +23,7 @@ from cfs.core.errors import CfsError, Refused
 from tests.system.cluster import make_accessible, run, until
 
 TOP = Path(__file__).parents[2]
-OPTIONS = ("--meta", 1, "--storage", 3, "--shards", 2, "--newest-level")
+OPTIONS = ("--meta", 1, "--storage", 3, "--shards", 2)
 GROUPS = 16
 
 

@@ -13,7 +13,7 @@ from tests.system.cluster import cfs, cfs_json, run, until
 from tests.system.conftest import running
 
 GROUPS = 16
-OPTIONS = ("--shards", 2, "--newest-level")
+OPTIONS = ("--shards", 2)
 SMALLEST = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--groups", GROUPS)
 
 

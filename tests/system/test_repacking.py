@@ -27,7 +27,6 @@ def up(cluster):
         FEW_GROUPS,
         "--shards",
         1,
-        "--newest-level",
     )
 
 

@@ -130,7 +130,6 @@ def test_thirty_nodes_lose_one_and_recover_under_load(cluster):
         128,
         "--shards",
         1,
-        "--newest-level",
     )
     tree = write_tree(cluster.mount, seed=4, small=40, medium=40, large_bytes=200 << 20)
     run("sync", "-f", cluster.mount)

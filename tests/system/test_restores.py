@@ -1,6 +1,6 @@
 """`cfs undelete` and `cfs snapshot restore` reproduce the original tree exactly.
 
-The cluster has several shards and stays at level 1: nothing here needs a later format.
+The cluster has several shards and is at level 1, so that the oldest formats stay covered.
 """
 
 import json
@@ -19,7 +19,7 @@ from tests.system.random_trees import damage, describe, grow
 from tests.system.test_snapshots import admin, take
 
 GROUPS = 16
-OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 3)
+OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 3, "--level", 1)
 SEEDS = range(full(25, 1))
 MIB = 1 << 20
 ANN, EVE = 51001, 51002

@@ -21,7 +21,7 @@ from tests.system.test_metrics import metric_value
 from tests.system.test_secondary import TINY, Site
 
 GROUPS = 8
-OPTIONS = ("--shards", 1, "--newest-level")
+OPTIONS = ("--shards", 1)
 WAIT_S = 180
 FILES = {"figures.pdf": random.Random(1).randbytes(2 << 20), "thesis.tex": b"Chapter one\n"}
 THESIS = "home/ann/thesis"

@@ -62,7 +62,7 @@ def directory_in(shard, parent):
 
 
 def test_a_mounted_tree_extends_into_an_added_shard(tmp_path):
-    with running(tmp_path, "--shards", 1, "--newest-level") as cluster:
+    with running(tmp_path, "--shards", 1) as cluster:
         home, data = cluster.mount / "home", bytes(range(256)) * 2000
         home.mkdir()
         (home / "file").write_bytes(data)
@@ -88,7 +88,7 @@ def test_a_mounted_tree_extends_into_an_added_shard(tmp_path):
 
 @pytest.mark.acceptance
 def test_backups_the_index_and_s3_cover_added_shards(tmp_path):
-    with running(tmp_path / "old", "--shards", 1) as cluster:
+    with running(tmp_path / "old", "--shards", 1, "--level", 1) as cluster:
         assert "level 5" in admin(cluster, "admin", "shards", "set", 2, check=False).stderr
         admin(cluster, "admin", "upgrade", "finish")
         (cluster.mount / "early").write_bytes(b"early" * 50_000)
@@ -116,7 +116,7 @@ def test_backups_the_index_and_s3_cover_added_shards(tmp_path):
         shutil.copy(cluster.mount / "early", directory_in(2, cluster.mount))
         admin(cluster, "admin", "fsck")
 
-    with running(tmp_path / "new", "--shards", 1, "--newest-level") as new:
+    with running(tmp_path / "new", "--shards", 1) as new:
         restore = ("backup", "restore", tmp_path / "full", "--master-key", meta / "master.key")
         cfs("umount", new.mount)
         assert "cfs admin shards set 3" in admin(new, *restore, check=False).stderr
@@ -172,7 +172,7 @@ def _unpack_repeatedly(home, uid, archive, done):
 @pytest.mark.acceptance
 def test_a_busy_tree_spreads_over_added_shards_and_nodes(tmp_path):
     run("tar", "cf", archive := tmp_path / "tar", "--exclude=*.pyc", "-C", SOURCES.parent, "raft")
-    with running(tmp_path, "--shards", 1, "--newest-level", metas=3) as cluster:
+    with running(tmp_path, "--shards", 1, metas=3) as cluster:
         make_accessible(archive)
         home, done = cluster.mount / "home", threading.Event()
         home.mkdir()
@@ -213,7 +213,7 @@ def test_a_busy_tree_spreads_over_added_shards_and_nodes(tmp_path):
 
 @pytest.mark.acceptance
 def test_two_sites_agree_on_the_shards_through_failover_and_failback(tmp_path):
-    with running(tmp_path / "a", "--name", "a", "--shards", 1, "--newest-level") as a:
+    with running(tmp_path / "a", "--name", "a", "--shards", 1) as a:
         invitation = tmp_path / "invitation"
         invited = json.loads(admin(a, "site", "invite", "b", "--json").stdout)
         invitation.write_text(invited["invitation"])

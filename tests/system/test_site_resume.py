@@ -25,7 +25,7 @@ def sites(tmp_path_factory):
     base = tmp_path_factory.mktemp("resume")
     a, b = (Cluster(base / name / "state", base / name / "mnt") for name in "ab")
     try:
-        a.up("--name", "a", "--shards", 1, "--newest-level", *SMALLEST)
+        a.up("--name", "a", "--shards", 1, *SMALLEST)
         for number in range(FILES):
             (a.mount / str(number)).touch()
         cfs("sync", a.mount)

@@ -19,7 +19,7 @@ from tests.system.conftest import running
 from tests.system.samba import PASSWORD, USERS, needs, remove_runtime, smbclient, smbclient_words
 
 pytestmark = needs("smbd", "smbclient")
-OPTIONS = ("--meta=1", "--storage=1", "--profile=1+0", "--shards=1", "--newest-level", "--smb")
+OPTIONS = ("--meta=1", "--storage=1", "--profile=1+0", "--shards=1", "--smb")
 HOST, SHARE = "127.0.0.1", "Büro 1"
 DIRECTORY = '100%U  "x" ;\n[global]\\'
 """A name full of characters that have a meaning in smb.conf."""

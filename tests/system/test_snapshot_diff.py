@@ -13,7 +13,7 @@ from tests.system.random_trees import damage, grow
 from tests.system.test_full_backup import SMALL, command
 
 GROUPS = 8
-OPTIONS = (*SMALL, "--shards", 2, "--newest-level")
+OPTIONS = (*SMALL, "--shards", 2)
 
 
 @pytest.mark.parametrize("kind", [(), ("--local",)])

@@ -14,7 +14,6 @@ import pytest
 
 from tests.system.cluster import cfs, full, run
 
-OPTIONS = ("--newest-level",)
 VARIANTS = ((), (), ("-l", "4000000"), ("-l", "4000000", "-Z", "-r", "4096", "-w", "4096"))
 """Further options of each fsx process. Only large files are lent to the native engine."""
 FILES = len(VARIANTS)

@@ -19,7 +19,7 @@ from tests.system.nodes import allocated, find_bytes, remount, runs, stop
 from tests.system.test_full_disk import Image, move
 
 MIB = 1 << 20
-SMALL = ("--meta", 1, "--shards", 1, "--groups", 32, "--newest-level")
+SMALL = ("--meta", 1, "--shards", 1, "--groups", 32)
 SMALLEST = (*SMALL, "--storage", 1, "--profile", "1+0")
 DISK_BYTES = 96 * MIB
 FILE_BYTES = 12 * MIB

@@ -14,6 +14,7 @@ import sys
 
 import pytest
 
+from cfs.core import levels
 from tests.system.cluster import FULL, LENIENT, full, until
 from tests.system.nodes import stop
 from tests.system.redundancy import Load
@@ -144,7 +145,10 @@ def test_old_software_is_refused_once_the_upgrade_is_finished(fleet, was, old, n
         status_args = ("admin", "upgrade", "status", *admin(cluster))
         until(lambda: "mnt2" not in new.cfs(*status_args).stdout, seconds=60, what="mnt2 seen")
     new.cfs(*finish, *["--shut-out"] * FULL)
-    assert "at level 5" in new.cfs("admin", "upgrade", "status", *admin(cluster)).stdout
+    assert (
+        f"at level {levels.newest()}"
+        in new.cfs("admin", "upgrade", "status", *admin(cluster)).stdout
+    )
 
     new.cfs("admin", "backup", tmp_path / "backup", *admin(cluster))
     token = new.cfs("node", "token", "--role", "client", *admin(cluster)).stdout.strip()
@@ -154,7 +158,7 @@ def test_old_software_is_refused_once_the_upgrade_is_finished(fleet, was, old, n
         (("serve", "storage", "--dir", cluster.state / "storage1"), "unknown version: upgrade"),
         (
             ("node", "join", "--token", token, "--dir", tmp_path / "n", "--name", "n"),
-            "upgrade the older one",
+            "created with --level 1",
         ),
         (("admin", "restore", tmp_path / "backup", "--dir", tmp_path / "r"), "use a newer cfs"),
         *([(("mount", "--dir", late, empty), "upgrade the older one")] * FULL),

@@ -14,6 +14,7 @@ from cfs.cli.location import OneAdministrator
 from cfs.cli.output.placement import Domain
 from cfs.cli.output.report import Events, report
 from cfs.cli.output.screen import one_line, quoted
+from cfs.core import levels
 from cfs.core.api.methods import ROOT_KEYS
 from cfs.core.api.root import GetVolumeKeys
 from cfs.core.errors import Refused
@@ -36,6 +37,15 @@ from cfs.fs.root.bootstrap import (
 from cfs.net.system import SystemClock, SystemEntropy
 
 app = typer.Typer(help="Create a cluster, or rotate its CA.", no_args_is_help=True)
+Level = Annotated[
+    int | None,
+    typer.Option(
+        min=levels.OLDEST,
+        max=levels.newest(),
+        help="Feature level, for running beside older software. "
+        "Default: the newest, or the primary's with --follow.",
+    ),
+]
 
 
 @app.callback()
@@ -71,6 +81,7 @@ def init(
     ] = None,
     start: units.Start = False,  # noqa: FBT002
     as_json: Events = False,  # noqa: FBT002
+    level: Level = None,
 ) -> None:
     """Create a cluster and its first metadata node.
 
@@ -95,6 +106,7 @@ def init(
         groups=groups,
         log_file=log_file,
         followed=followed,
+        level=level,
     )
     report(
         "created",
@@ -168,6 +180,7 @@ def create(
     groups: int,
     log_file: str,
     followed: PrimarySite | None = None,
+    level: int | None = None,
 ) -> Path:
     """Create a cluster and its configuration, and return the administrator's directory."""
     host = parse_host(host)
@@ -181,6 +194,7 @@ def create(
         shard_count=shards if followed is None else followed.shard_count,
         placement_count=groups,
         followed=followed,
+        level=level or (levels.newest() if followed is None else followed.level),
     )
     if admin is not None and admin.exists() and (not admin.is_dir() or any(admin.iterdir())):
         raise Refused(f"{admin} already exists; specify a new directory with --admin")

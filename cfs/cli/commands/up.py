@@ -22,13 +22,14 @@ from cfs.cli import embedded_s3, up_gateway
 from cfs.cli.commands import cluster, mount, node
 from cfs.cli.commands.status import fetch, show
 from cfs.cli.commands.umount import is_gone
-from cfs.cli.commands.upgrade import raise_level
 from cfs.cli.console import launcher
 from cfs.cli.location import UpState
 from cfs.cli.mount_check import smoke_test
 from cfs.cli.output.report import Json, report
 from cfs.cli.output.screen import quoted
+from cfs.core import levels
 from cfs.core.api.cluster import ClusterMap, Profile
+from cfs.core.api.gateways import GATEWAYS_LEVEL
 from cfs.core.api.root import Status
 from cfs.core.errors import CfsError, DeadlineExceeded, Refused
 from cfs.fs.gateway.fuse.attachment import device_of
@@ -66,7 +67,7 @@ NewestLevel = Annotated[
     bool,
     typer.Option(
         "--newest-level",
-        help="Create the cluster at the newest feature level: faster fsync, but no downgrade.",
+        help="Create the cluster at the newest feature level, even with --follow.",
     ),
 ]
 Smb = Annotated[
@@ -75,9 +76,7 @@ Smb = Annotated[
 ]
 Nfs = Annotated[
     bool,
-    typer.Option(
-        "--nfs", help="Also serve NFS on loopback. Implies --newest-level for a new cluster."
-    ),
+    typer.Option("--nfs", help="Also serve NFS on loopback."),
 ]
 
 
@@ -113,6 +112,7 @@ def up(
     ] = True,
     metrics: WithMetrics = False,  # noqa: FBT002
     as_json: Json = False,  # noqa: FBT002
+    level: cluster.Level = None,
     newest_level: NewestLevel = False,  # noqa: FBT002
     nfs: Nfs = False,  # noqa: FBT002
     smb: Smb = False,  # noqa: FBT002
@@ -128,7 +128,8 @@ def up(
     _check_mount(state, mountpoint)
     if not exists:
         _check_counts(metas, storages, requested)
-        _create(state, requested, shards, groups, name, follow)
+        chosen = _level(level, newest=newest_level, protocols=protocols)
+        _create(state, requested, shards, groups, name, follow, chosen)
     elif follow is not None:
         _check_followed(state, follow)
     remember(state)
@@ -140,13 +141,11 @@ def up(
     addresses = _addresses(state) if metrics else NoMetrics()
     since_ms, stopped = time.time_ns() // 1_000_000, list(_missing(state, present))
     running = _start_cluster(state, wanted, present, addresses, exists=exists)
-    if (newest_level or protocols) and not exists:
-        raise_level(state / "admin")
     _mount(state, mountpoint, addresses)
     hints = _gateway(state, protocols, addresses)
     status = _settled_status(state, stopped, since_ms)
     test_result = smoke_test(mountpoint) if tried and not status.map.follows else ""
-    warnings = unapplied_options(status.map, requested if profile else None, shards, groups)
+    warnings = unapplied_options(status.map, requested if profile else None, shards, groups, level)
     warnings += map(str, _missing(state, running).values())
     hints += addresses.write()
     _report(status, state, mountpoint.absolute(), test_result, warnings, hints, as_json=as_json)
@@ -247,7 +246,11 @@ def _report(
 
 
 def unapplied_options(
-    cluster_map: ClusterMap, profile: Profile | None, shards: int | None, groups: int | None
+    cluster_map: ClusterMap,
+    profile: Profile | None,
+    shards: int | None,
+    groups: int | None,
+    level: int | None = None,
 ) -> list[str]:
     """Return a warning for each `cfs up` option that cannot apply to an existing cluster."""
     warnings = []
@@ -267,7 +270,23 @@ def unapplied_options(
             f"the cluster keeps its {len(cluster_map.placement)} placement groups; split them "
             "with 'cfs admin groups set'"
         )
+    if level not in (None, cluster_map.level):
+        warnings.append(
+            f"the cluster keeps its feature level {cluster_map.level}; raise it with "
+            "'cfs admin upgrade finish'"
+        )
     return warnings
+
+
+def _level(level: int | None, *, newest: bool, protocols: list[str]) -> int | None:
+    """Return the feature level that the options ask for, or None for the default."""
+    if newest and level not in (None, levels.newest()):
+        raise ConfigurationError(f"--level {level} contradicts --newest-level: omit one of them")
+    if protocols and level is not None and level < GATEWAYS_LEVEL:
+        raise ConfigurationError(
+            f"--{protocols[0]} needs feature level {GATEWAYS_LEVEL} or higher: omit --level {level}"
+        )
+    return level or (levels.newest() if newest or protocols else None)
 
 
 def _check_counts(metas: int, storages: int, profile: Profile) -> None:
@@ -354,6 +373,7 @@ def _create(
     groups: int | None,
     name: str,
     follow: Path | None,
+    level: int | None,
 ) -> None:
     cluster.create(
         directory=state / "meta1",
@@ -368,6 +388,7 @@ def _create(
         groups=PLACEMENT_COUNT if groups is None else groups,
         log_file=LOG_FILE,
         followed=None if follow is None else cluster.join_primary(state / "meta1", name, follow),
+        level=level,
     )
 
 

@@ -82,6 +82,7 @@ def inherited(
         volume_key=first,
         link=link,
         cuts=keys.cuts,
+        level=peer_map.level,
     )
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from cfs.core import levels
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role
 from cfs.core.errors import Malformed
 from cfs.core.ids import SHARD_COUNT_MAX
@@ -51,6 +52,8 @@ class PrimarySite(msgspec.Struct, frozen=True, kw_only=True):
     """
     cuts: int = 0
     """The primary's chunking seed, so that both sites deduplicate data identically."""
+    level: int = levels.OLDEST
+    """The primary's feature level. A higher one at the secondary would prevent a failback."""
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
@@ -67,6 +70,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     placement_count: int = PLACEMENT_COUNT
     site: int = 0
     followed: PrimarySite | None = None
+    level: int = msgspec.field(default_factory=levels.newest)
 
 
 def create_cluster(
@@ -86,7 +90,8 @@ def create_cluster(
     identity = _identity(authority, Role.META, plan.node, now_ms)
     admin = _identity(authority, Role.ADMIN, "admin", now_ms)
     genesis = _genesis(plan, authority, vault, (identity, admin), now_ms)
-    first_map = map_after(genesis)
+    # The first leader raises the cluster to the level of this map.
+    first_map = msgspec.structs.replace(map_after(genesis), level=plan.level)
 
     home.write_master_key(vault.master_key)
     home.write_genesis(commands.encode(genesis))
@@ -135,6 +140,16 @@ def start_groups(host: Host, home: NodeDirectory) -> None:
 def _check(plan: Plan) -> None:
     if not plan.cluster or not plan.node or not plan.host:
         raise Malformed("a cluster needs a name, and its first node needs a name and an address")
+    if not levels.OLDEST <= plan.level <= levels.newest():
+        raise Malformed(
+            f"there is no feature level {plan.level}: "
+            f"choose one from {levels.OLDEST} to {levels.newest()}"
+        )
+    if plan.followed is not None and plan.level < levels.of_records(plan.followed.level):
+        raise Malformed(
+            f"{plan.followed.name} is at feature level {plan.followed.level}, which a secondary "
+            f"at level {plan.level} cannot replicate: omit --level"
+        )
     if plan.domain:
         domains.check(plan.domain)
     if not 0 < plan.shard_count <= SHARD_COUNT_MAX:

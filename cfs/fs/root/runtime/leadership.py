@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 import structlog
 import trio
 
+from cfs.core import levels
 from cfs.core.errors import CfsError, Retryable
 from cfs.core.root import commands, records, sites
 from cfs.core.root.nodes import read_settings
@@ -146,8 +147,14 @@ class RootLeadership:
         genesis = await self._threads.run(self._directory.genesis)
         while genesis is not None:
             command = commands.decode(genesis)
+            first_map = await self._threads.run(self._directory.load_map)
             try:
+                group = self._replica.require(made=False)
+                if first_map is not None:
+                    await group.raise_level(first_map.level)
                 await self._replica.propose(command)
+                if group.level > levels.OLDEST:
+                    await self._replica.propose(commands.SetLevel(level=group.level))
             except CfsError as error:
                 self._worker.last_error = f"the cluster has not been created yet: {error}"
                 await trio.sleep(RETRY_S)

@@ -16,9 +16,3 @@
          + ([] if cfs_site == cfs_first_site else ['--follow=-']) + cfs_init_options }}
     cfs_stdin: "{{ cfs_secret.stdout | default('') }}"
   when: cfs_site_is_new
-
-# This cannot be undone, so it is left to the operator once the site can hold data.
-- name: Raise the feature level of a new site
-  ansible.builtin.command: cfs admin upgrade finish {{ cfs_admin_option }}
-  changed_when: true
-  when: not cfs_site_machines | selectattr('joined', 'contains', 'storage') | list
