@@ -20,6 +20,7 @@ from cfs.core.errors import CfsError, DeadlineExceeded, Refused, Retryable
 from cfs.fs.node import logs
 from cfs.fs.node.configuration import LogSection
 from cfs.fs.node.process import Process
+from cfs.net.retry import retry
 
 STEPS = (
     (admin.CaRotate(), "trusted", "the new CA is trusted"),
@@ -65,16 +66,9 @@ async def _step(directory: Path, command: admin.Request[admin.Version], wait_s: 
 async def _call_until_accepted(
     process: Process, command: admin.Request[admin.Version], deadline: float
 ) -> int:
-    while True:
-        failure: CfsError
-        try:
-            reply = await process.leader.call(
-                ROOT_ADMIN, admin.pack(command, actor()), timeout_s=CALL_TIMEOUT_S
-            )
-        except (Refused, Retryable) as error:
-            failure = error
-        else:
-            return admin.unpack(command, reply).version
-        if trio.current_time() > deadline:
-            raise failure
-        await trio.sleep(POLL_S)
+    request = admin.pack(command, actor())
+    reply = await retry(
+        lambda: process.leader.call(ROOT_ADMIN, request, timeout_s=CALL_TIMEOUT_S),
+        pause_s=POLL_S, deadline=deadline, when=lambda error: isinstance(error, Refused | Retryable),
+    )
+    return admin.unpack(command, reply).version

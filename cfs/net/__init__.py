@@ -5,6 +5,7 @@ frame         the wire format of a message: header, msgpack, payload
 hello         version negotiation at the start of a connection
 handlers      the dispatch table of this process's RPC methods
 tasks         concurrent tasks that raise one error instead of a group
+retry         repeats a call until it succeeds, or until a listing ends
 periodic      the loop that runs periodic background workers
 native        access to the optional native engine
 engine_events delivers the events and statistics of native threads

@@ -27,6 +27,7 @@ from cfs.fs.client.client import Client
 from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.fs.client.snapshot_view import SnapshotView
 from cfs.net.tasks import run_all
+from cfs.net.retry import pages
 
 CHANGES_MAX = 20_000
 """The number of changed inodes above which the caller must walk the trees instead."""
@@ -136,17 +137,15 @@ class Comparison:
         raise Refused("too much has changed")
 
     async def _list_changes(self, shard: int) -> None:
-        after = 0
-        while len(self._modified) + len(self._wanted) < CHANGES_MAX:
-            request = snapshots.GetChanged(
-                shard=shard, base=self._base, later=self._later, after=after
-            )
-            reply: snapshots.Changed = await self._call(META_CHANGED, request)
+        async def fetch(after: int) -> snapshots.Changed:
+            if len(self._modified) + len(self._wanted) >= CHANGES_MAX:
+                raise Refused("too much has changed")
+            request = snapshots.GetChanged(shard=shard, base=self._base, later=self._later, after=after)
+            return await self._call(META_CHANGED, request)
+
+        async for reply in pages(fetch, 0):
             self._modified.update(reply.directories)
             self._wanted |= reply.files
-            if not (after := reply.after):
-                return
-        raise Refused("too much has changed")
 
     async def _search_nearby(self, inos: Iterable[int], limit: int) -> None:
         """Search the directories with these inode numbers or just below, while that succeeds."""

@@ -23,6 +23,7 @@ from cfs.core.errors import CfsError, FsError, Unavailable
 from cfs.core.ids import ROOT_INO, shard_of
 from cfs.fs.client.client import Client
 from cfs.net.log import LOG
+from cfs.net.retry import retry
 
 OWNER = 0xCF_0000_0001
 """Lock owner id of a client's lock on the whole file system.
@@ -106,13 +107,4 @@ class Claim:
             LOG.warning("claim_taken_again")
 
     async def _retake(self) -> None:
-        while True:
-            try:
-                await self.take()
-            except FsError:
-                raise
-            except CfsError as error:
-                LOG.warning("claim_not_taken", error=str(error))
-                await trio.sleep(RETRY_S)
-            else:
-                return
+        await retry(self.take, pause_s=RETRY_S, when=lambda error: not isinstance(error, FsError), on_error=lambda error: LOG.warning("claim_not_taken", error=str(error)))

@@ -59,6 +59,7 @@ from cfs.fs.root.storage.segments.dispatcher import Dispatcher
 from cfs.fs.root.storage.segments.rewriter import DataPath
 from cfs.net.handlers import Handler
 from cfs.net.peer import Peer
+from cfs.net.retry import retry, any_error
 
 _LOG = structlog.get_logger()
 
@@ -315,16 +316,15 @@ class MetaNode:
 
     async def _ensure_session(self) -> None:
         """Wait until the uploader has the client session that it needs to allocate segment ids."""
-        while not self._session:
-            try:
+        async def open_session() -> None:
+            if not self._session:
                 name = f"packer of {self.process.member.name}"
                 reply = await self.process.leader.call(ROOT_SESSION, root.NewSession(client=name))
                 # The keys are needed to verify hits in the deduplication index.
                 self._uploader.cipher = await VolumeKeys(self.process).cipher()
                 self._session = reply.session
-            except CfsError as error:
-                _LOG.info("packer_waits", error=str(error))
-                await trio.sleep(SESSION_RETRY_S)
+
+        await retry(open_session, pause_s=SESSION_RETRY_S, when=any_error, on_error=lambda error: _LOG.info("packer_waits", error=str(error)))
 
 
 def _older_mounts(peers: Iterable[Peer]) -> list[str]:

@@ -24,6 +24,7 @@ from cfs.fs.readiness.drill import Announce, Outcome
 from cfs.fs.readiness.probe import Probe, is_intact, open_probe
 from cfs.fs.root.sites.failover import TAKE_S
 from cfs.net.tasks import open_tasks
+from cfs.net.retry import retry
 
 WRITE_EVERY_S = 0.5
 REPLICATION_S = 600.0
@@ -128,16 +129,8 @@ async def _fail_over(process: Process, site: str, probe: Probe, files: Files) ->
     began = trio.current_time()
     with trio.CancelScope(shield=True):
         await drill.administer(process, admin.SiteFailover(site=site), TAKE_S)
-    deadline = trio.current_time() + WRITABLE_S
-    while True:
-        try:
-            await probe.write(files)
-        except CfsError as error:
-            if error.errno != errno.EROFS or trio.current_time() > deadline:
-                raise
-            await trio.sleep(drill.POLL_S)
-        else:
-            return trio.current_time() - began
+    await retry(lambda: probe.write(files), pause_s=drill.POLL_S, deadline=trio.current_time() + WRITABLE_S, when=lambda error: error.errno == errno.EROFS)
+    return trio.current_time() - began
 
 
 async def _fail_back(process: Process, site: str, probe: Probe, files: Files) -> float:

@@ -15,6 +15,8 @@ import trio
 from cfs.core.api.methods import ROOT_FINDINGS, Method, ReplyT, RequestT
 from cfs.core.api.scrub import Finding, ReportFindings
 from cfs.core.errors import CfsError
+from cfs.net.retry import retry, any_error
+from functools import partial
 
 _LOG = structlog.get_logger()
 
@@ -64,11 +66,5 @@ class Reporter:
                 self._wake = trio.Event()
                 await self._wake.wait()
             batch = [self._queue.popleft() for _ in range(min(BATCH_MAX, len(self._queue)))]
-            while True:
-                try:
-                    request = ReportFindings(findings=tuple(batch))
-                    await self._leader.call(ROOT_FINDINGS, request, timeout_s=CALL_TIMEOUT_S)
-                    break
-                except CfsError as error:
-                    _LOG.info("findings_not_reported_yet", error=str(error))
-                    await trio.sleep(RETRY_S)
+            request = ReportFindings(findings=tuple(batch))
+            await retry(partial(self._leader.call, ROOT_FINDINGS, request, timeout_s=CALL_TIMEOUT_S), pause_s=RETRY_S, when=any_error, on_error=lambda error: _LOG.info("findings_not_reported_yet", error=str(error)))

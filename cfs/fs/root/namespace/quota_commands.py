@@ -34,6 +34,7 @@ from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.paths import Paths
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.net.handlers import Context, Handler
+from cfs.net.retry import pages
 
 JOB_POLL_S = 0.1
 TRIES = 3
@@ -217,14 +218,11 @@ class QuotaCommands:
         return usage
 
     async def _counted(self, shard: int) -> list[totals.UsageRow]:
-        rows: list[totals.UsageRow] = []
-        query = totals.UsagePage()
-        while True:
-            page: totals.UsageRows = await self._worker.query(shard, query, totals.UsageRows)
-            rows += page.rows
-            if page.end:
-                return rows
-            query = totals.UsagePage(after=page.rows[-1].domain)
+        listing = pages(
+            lambda query: self._worker.query(shard, query, totals.UsageRows), totals.UsagePage(),
+            lambda page: None if page.end else totals.UsagePage(after=page.rows[-1].domain),
+        )
+        return [row async for page in listing for row in page.rows]
 
     # --- checking
 
@@ -243,21 +241,20 @@ class QuotaCommands:
         The count is repeated if clients change the shard meanwhile. After `TRIES` attempts the
         shard is reported as busy.
         """
+
+        async def recount(after: int) -> totals.CountRows:
+            return await self._worker.query(shard, totals.CountPage(after=after), totals.CountRows)
+
         for _ in range(TRIES):
             first = await self._worker.query(shard, totals.UsageOf(domains=()), totals.UsageRows)
             sums: dict[Domain, tuple[int, int]] = {}
-            after, inodes, changes = 0, 0, first.changes
-            while True:
-                page = await self._worker.query(
-                    shard, totals.CountPage(after=after), totals.CountRows
-                )
+            inodes, changes = 0, first.changes
+            async for page in pages(recount, 0):
                 for row in page.rows:
                     before = sums.get(row.domain, (0, 0))
                     sums[row.domain] = before[0] + row.bytes, before[1] + row.inodes
                     inodes += row.inodes if row.domain.kind == USER else 0
-                after, changes = page.after, page.changes
-                if not after:
-                    break
+                changes = page.changes
             counted = {r.domain: (r.bytes, r.inodes) for r in await self._counted(shard)}
             last = await self._worker.query(shard, totals.UsageOf(domains=()), totals.UsageRows)
             if not last.changes == changes == first.changes:

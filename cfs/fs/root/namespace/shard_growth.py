@@ -50,6 +50,7 @@ from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
 from cfs.net.tasks import run_all
+from cfs.net.retry import pages
 
 KIND = "add-shards"
 SHARDS_MAX = 128
@@ -166,9 +167,7 @@ class ShardGrowth:
         for _ in range(COPIES_MAX):
             await _until(self._is_collector_idle, "garbage collection is stuck; see cfs status")
             next_round = get_counters(self._replica.state).next_round
-            page: Template | None = None
-            while page is None or page.after:
-                page = await self._template(page.after if page else b"")
+            async for page in pages(self._template, b""):
                 await self._send(new, AddDeleted(ranges=page.deleted))
             if next_round == get_counters(self._replica.state).next_round:
                 return next_round

@@ -15,6 +15,8 @@ from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import results
 from cfs.fs.root.runtime.sweep import Shards
 from cfs.net.tasks import run_all
+from cfs.net.retry import pages
+from functools import partial
 
 CONCURRENCY = 64
 
@@ -62,15 +64,15 @@ class AllShards:
         """
         changed = 0
 
+        async def fetch(shard: ShardId, after: bytes) -> results.Scanned:
+            done = await self._shards.command(group_of(shard), step(after), timeout_s=timeout_s)
+            assert isinstance(done, results.Scanned)
+            return done
+
         async def act(shard: ShardId) -> None:
             nonlocal changed
-            after = b""
-            while True:
-                done = await self._shards.command(group_of(shard), step(after), timeout_s=timeout_s)
-                assert isinstance(done, results.Scanned)
+            async for done in pages(partial(fetch, shard), b""):
                 changed += done.changed
-                if not (after := done.after):
-                    return
 
         await self.each(act)
         return changed

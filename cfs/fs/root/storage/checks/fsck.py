@@ -44,6 +44,9 @@ from cfs.fs.root.runtime.sweep import Shards
 from cfs.fs.root.storage.checks.ancestry import Ancestry
 from cfs.fs.root.storage.checks.tallies import Links, Tallies
 from cfs.net.ports import WallClock
+from cfs.net.retry import retry, pages
+from cfs.core.api.methods import ReplyT
+from functools import partial
 
 SUSPECTS_MAX = 1000
 RECHECK_S = 2.0
@@ -167,16 +170,14 @@ class FsckJob:
         *,
         totals: bool,
     ) -> None:
+        async def entries(shard: int, after: bytes) -> check.Entries:
+            return await self._entries(shard, check.EntryPage(after=after))
+
         for shard in self._shard_numbers():
-            after = b""
-            while True:
-                page = await self._entries(shard, check.EntryPage(after=after))
+            async for page in pages(partial(entries, shard), b""):
                 _count(page.rows, suspects, tallies, scan)
                 scan.faults += await self._dangling(page.rows, suspects)
                 del scan.faults[SUSPECTS_MAX:]
-                after = page.after
-                if not after:
-                    break
         if context is not None:
             context.message = "inodes"
         ancestry = Ancestry(self._parents)
@@ -277,15 +278,15 @@ class FsckJob:
         self, shard: int, prefixes: tuple[bytes, ...]
     ) -> AsyncGenerator[tuple[bytes, ...], None]:
         """Yield, in batches, the keys of the records on which an index and its source disagree."""
+
+        async def fetch(prefix: bytes, after: bytes) -> index_check.Mismatches:
+            answer = await self._query(shard, index_check.IndexPage(prefix=prefix, after=after))
+            return msgspec.msgpack.decode(answer, type=index_check.Mismatches)
+
         for prefix in prefixes:
-            after = b""
-            while True:
-                answer = await self._query(shard, index_check.IndexPage(prefix=prefix, after=after))
-                page = msgspec.msgpack.decode(answer, type=index_check.Mismatches)
+            async for page in pages(partial(fetch, prefix), b""):
                 if page.keys:
                     yield page.keys
-                if not (after := page.after):
-                    break
 
     # --- reporting and repair
 
@@ -371,16 +372,9 @@ class FsckJob:
         return answer
 
 
-async def _retry(call: Callable[[], Awaitable[Any]]) -> Any:
+async def _retry(call: Callable[[], Awaitable[ReplyT]]) -> ReplyT:
     """Repeat a request to a shard until it has a leader, for at most `RETRY_TIMEOUT_S`."""
-    deadline = trio.current_time() + RETRY_TIMEOUT_S
-    while True:
-        try:
-            return await call()
-        except (Retryable, DeadlineExceeded):
-            if trio.current_time() >= deadline:
-                raise
-            await trio.sleep(RETRY_S)
+    return await retry(call, pause_s=RETRY_S, deadline=trio.current_time() + RETRY_TIMEOUT_S)
 
 
 def _count(

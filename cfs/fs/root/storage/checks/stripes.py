@@ -44,6 +44,8 @@ from cfs.fs.root.runtime.jobs.pace import NodePace
 from cfs.fs.root.runtime.sweep import Shards, Sweep
 from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks, run_all
+from cfs.net.retry import pages
+from functools import partial
 
 PAGE = 500
 REFERRED_PAGE = 32
@@ -215,25 +217,22 @@ class Stripes:
 
     async def _files(self, ino: int) -> AsyncIterator[dict[bytes, _Segment]]:
         """Yield the data segments of each file at or below an inode."""
+
+        async def entries(directory: int, cookie: int) -> meta.ReadDirReply:
+            return await self._meta(directory, META_READDIR, cookie=cookie, limit=256, lease=False)
+
         attr = (await self._meta(ino, META_GETATTR)).attr
         pending = [ino]
         if not stat.S_ISDIR(attr.mode):
             yield await self._file(ino, attr.size)
             return
         while pending:
-            directory, cookie = pending.pop(), 0
-            while True:
-                page = await self._meta(
-                    directory, META_READDIR, cookie=cookie, limit=256, lease=False
-                )
+            async for page in pages(partial(entries, pending.pop()), 0, _next_cookie):
                 for entry in page.entries:
                     if entry.kind == stat.S_IFDIR:
                         pending.append(entry.ino)
                     elif entry.kind == stat.S_IFREG:
                         yield await self._file(entry.ino, 1 << 62)
-                if page.end or not page.entries:
-                    break
-                cookie = page.entries[-1].cookie
 
     async def _file(self, ino: int, size: int) -> dict[bytes, _Segment]:
         segments: dict[bytes, _Segment] = {}
@@ -401,3 +400,7 @@ def _count(segment: bytes, shard: int, counted: int, actual: int) -> Finding:
     detail = f"shard {shard} counts {counted} extents of this segment but has {actual}"
     key = f"count {segment.hex()} {shard}"
     return Finding(kind="extent", key=key, where=f"shard {shard}", detail=detail, segment=segment)
+
+
+def _next_cookie(page: meta.ReadDirReply) -> int | None:
+    return None if page.end or not page.entries else page.entries[-1].cookie
