@@ -16,7 +16,7 @@ import trio
 from cfs.cli.calls import actor
 from cfs.core.api import admin
 from cfs.core.api.methods import ROOT_ADMIN
-from cfs.core.errors import CfsError, DeadlineExceeded, Refused, Retryable
+from cfs.core.errors import DeadlineExceeded, Refused, Retryable
 from cfs.fs.node import logs
 from cfs.fs.node.configuration import LogSection
 from cfs.fs.node.process import Process
@@ -69,6 +69,8 @@ async def _call_until_accepted(
     request = admin.pack(command, actor())
     reply = await retry(
         lambda: process.leader.call(ROOT_ADMIN, request, timeout_s=CALL_TIMEOUT_S),
-        pause_s=POLL_S, deadline=deadline, when=lambda error: isinstance(error, Refused | Retryable),
+        pause_s=POLL_S,
+        deadline=deadline,
+        when=lambda error: isinstance(error, Refused | Retryable),
     )
     return admin.unpack(command, reply).version

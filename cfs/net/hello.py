@@ -83,7 +83,7 @@ def agree(theirs: Hello, ours: Hello = OURS) -> int:
             "upgrade the older one",
             reason="protocol",
         )
-    older, newer = sorted((ours, theirs), key=lambda side: side.format_max)
+    older, newer = (ours, theirs) if ours.format_max < theirs.format_min else (theirs, ours)
     if older.format_max < newer.format_min:
         raise (levels.Newer if older is ours else Refused)(
             f"cfs {newer.software} is in a cluster at feature level {newer.format_min}, and cfs "

@@ -26,8 +26,8 @@ from cfs.core.meta import access, keys
 from cfs.fs.client.client import Client
 from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.fs.client.snapshot_view import SnapshotView
-from cfs.net.tasks import run_all
 from cfs.net.retry import pages
+from cfs.net.tasks import run_all
 
 CHANGES_MAX = 20_000
 """The number of changed inodes above which the caller must walk the trees instead."""
@@ -140,7 +140,9 @@ class Comparison:
         async def fetch(after: int) -> snapshots.Changed:
             if len(self._modified) + len(self._wanted) >= CHANGES_MAX:
                 raise Refused("too much has changed")
-            request = snapshots.GetChanged(shard=shard, base=self._base, later=self._later, after=after)
+            request = snapshots.GetChanged(
+                shard=shard, base=self._base, later=self._later, after=after
+            )
             return await self._call(META_CHANGED, request)
 
         async for reply in pages(fetch, 0):

@@ -19,7 +19,7 @@ from cfs.core.api import meta
 from cfs.core.api.locking import OFFSET_MAX
 from cfs.core.api.meta import Lock, LockKind
 from cfs.core.api.methods import META_GETLOCK
-from cfs.core.errors import CfsError, FsError, Unavailable
+from cfs.core.errors import FsError, Unavailable
 from cfs.core.ids import ROOT_INO, shard_of
 from cfs.fs.client.client import Client
 from cfs.net.log import LOG
@@ -107,4 +107,9 @@ class Claim:
             LOG.warning("claim_taken_again")
 
     async def _retake(self) -> None:
-        await retry(self.take, pause_s=RETRY_S, when=lambda error: not isinstance(error, FsError), on_error=lambda error: LOG.warning("claim_not_taken", error=str(error)))
+        await retry(
+            self.take,
+            pause_s=RETRY_S,
+            when=lambda error: not isinstance(error, FsError),
+            on_error=lambda error: LOG.warning("claim_not_taken", error=str(error)),
+        )

@@ -62,7 +62,10 @@ class NativeReader:
 
     async def run(self) -> None:
         """Deliver the engine's results and statistics until cancelled."""
-        await engine_events.follow(self.engine, self._complete, self.collect)
+        try:
+            await engine_events.follow(self.engine, self._complete, self.collect)
+        finally:
+            self.engine.set_map([], [])  # closes the connections
 
     def set_map(self, cluster_map: ClusterMap) -> None:
         """Update the engine's storage nodes and placement groups."""

@@ -9,7 +9,8 @@ also probes whether the other nodes are reachable.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 import trio
 
@@ -119,6 +120,19 @@ class ClusterView:
     def watch(self, callback: Callable[[ClusterMap], None]) -> None:
         """Call `callback` immediately after each newer map is adopted. It must not block."""
         self._watchers.append(callback)
+
+    @contextmanager
+    def watching(self, callback: Callable[[ClusterMap], None]) -> Iterator[None]:
+        """Call `callback` with the current map and each newer one, until the block ends.
+
+        Objects that end before the process must use this, because `watch` keeps them alive.
+        """
+        callback(self.map)
+        self._watchers.append(callback)
+        try:
+            yield
+        finally:
+            self._watchers.remove(callback)
 
     # --- updating
 

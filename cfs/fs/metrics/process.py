@@ -31,6 +31,7 @@ def resources(page: Page, *, version: str, role: str, started_ms: int, epoch: in
     resident = int((_PROCESS / "statm").read_text().split()[1])
     page.put(table.MEMORY, resident * _PAGE_BYTES)
     page.put(table.OPEN_FILES, len(os.listdir(_PROCESS / "fd")))  # noqa: PTH208 - three times faster
+    page.put(table.THREADS, (_PROCESS / "task").stat().st_nlink - 2)
     page.put(table.OPEN_FILES_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[0])
     page.put(table.EPOCH, epoch)
 

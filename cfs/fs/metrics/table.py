@@ -89,6 +89,12 @@ OPEN_FILES_MAX = Metric(
     exported_by=ExportedBy.EVERY,
     meaning="limit on open files and sockets",
 )
+THREADS = Metric(
+    name="process_threads",
+    type=GAUGE,
+    exported_by=ExportedBy.EVERY,
+    meaning="threads, including those of the native engine",
+)
 EPOCH = Metric(
     name="cfs_map_epoch",
     type=GAUGE,

@@ -231,12 +231,15 @@ async def connect(
 
 def _start_engine(process: Process, nursery: trio.Nursery, fetcher: Fetcher) -> None:
     """Let the native engine serve a client's healthy reads, if it is available."""
+
+    async def run(reader: NativeReader) -> None:
+        with process.view.watching(reader.set_map):
+            await reader.run()
+
     if process.trust is not None:
         reader = NativeReader(process.trust, lambda: fetcher.cipher)
-        reader.set_map(process.view.map)
-        process.view.watch(reader.set_map)
         fetcher.use(reader)
-        nursery.start_soon(reader.run)
+        nursery.start_soon(run, reader)
 
 
 @asynccontextmanager

@@ -14,7 +14,7 @@ from cfs.core.api import root
 from cfs.core.api.cluster import Role
 from cfs.core.api.meta import Empty, Recall
 from cfs.core.api.methods import ROOT_SESSION
-from cfs.core.errors import CfsError, Corrupt
+from cfs.core.errors import Corrupt
 from cfs.core.formats import UNREADABLE
 from cfs.core.ids import ROOT_GROUP
 from cfs.core.machine import StateMachine
@@ -59,7 +59,7 @@ from cfs.fs.root.storage.segments.dispatcher import Dispatcher
 from cfs.fs.root.storage.segments.rewriter import DataPath
 from cfs.net.handlers import Handler
 from cfs.net.peer import Peer
-from cfs.net.retry import retry, any_error
+from cfs.net.retry import any_error, retry
 
 _LOG = structlog.get_logger()
 
@@ -316,6 +316,7 @@ class MetaNode:
 
     async def _ensure_session(self) -> None:
         """Wait until the uploader has the client session that it needs to allocate segment ids."""
+
         async def open_session() -> None:
             if not self._session:
                 name = f"packer of {self.process.member.name}"
@@ -324,7 +325,12 @@ class MetaNode:
                 self._uploader.cipher = await VolumeKeys(self.process).cipher()
                 self._session = reply.session
 
-        await retry(open_session, pause_s=SESSION_RETRY_S, when=any_error, on_error=lambda error: _LOG.info("packer_waits", error=str(error)))
+        await retry(
+            open_session,
+            pause_s=SESSION_RETRY_S,
+            when=any_error,
+            on_error=lambda error: _LOG.info("packer_waits", error=str(error)),
+        )
 
 
 def _older_mounts(peers: Iterable[Peer]) -> list[str]:

@@ -23,8 +23,8 @@ from cfs.fs.readiness import drill
 from cfs.fs.readiness.drill import Announce, Outcome
 from cfs.fs.readiness.probe import Probe, is_intact, open_probe
 from cfs.fs.root.sites.failover import TAKE_S
-from cfs.net.tasks import open_tasks
 from cfs.net.retry import retry
+from cfs.net.tasks import open_tasks
 
 WRITE_EVERY_S = 0.5
 REPLICATION_S = 600.0
@@ -129,7 +129,12 @@ async def _fail_over(process: Process, site: str, probe: Probe, files: Files) ->
     began = trio.current_time()
     with trio.CancelScope(shield=True):
         await drill.administer(process, admin.SiteFailover(site=site), TAKE_S)
-    await retry(lambda: probe.write(files), pause_s=drill.POLL_S, deadline=trio.current_time() + WRITABLE_S, when=lambda error: error.errno == errno.EROFS)
+    await retry(
+        lambda: probe.write(files),
+        pause_s=drill.POLL_S,
+        deadline=trio.current_time() + WRITABLE_S,
+        when=lambda error: error.errno == errno.EROFS,
+    )
     return trio.current_time() - began
 
 

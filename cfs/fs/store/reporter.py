@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
+from functools import partial
 from typing import Protocol
 
 import structlog
@@ -14,9 +15,7 @@ import trio
 
 from cfs.core.api.methods import ROOT_FINDINGS, Method, ReplyT, RequestT
 from cfs.core.api.scrub import Finding, ReportFindings
-from cfs.core.errors import CfsError
-from cfs.net.retry import retry, any_error
-from functools import partial
+from cfs.net.retry import any_error, retry
 
 _LOG = structlog.get_logger()
 
@@ -67,4 +66,9 @@ class Reporter:
                 await self._wake.wait()
             batch = [self._queue.popleft() for _ in range(min(BATCH_MAX, len(self._queue)))]
             request = ReportFindings(findings=tuple(batch))
-            await retry(partial(self._leader.call, ROOT_FINDINGS, request, timeout_s=CALL_TIMEOUT_S), pause_s=RETRY_S, when=any_error, on_error=lambda error: _LOG.info("findings_not_reported_yet", error=str(error)))
+            await retry(
+                partial(self._leader.call, ROOT_FINDINGS, request, timeout_s=CALL_TIMEOUT_S),
+                pause_s=RETRY_S,
+                when=any_error,
+                on_error=lambda error: _LOG.info("findings_not_reported_yet", error=str(error)),
+            )

@@ -219,7 +219,8 @@ class QuotaCommands:
 
     async def _counted(self, shard: int) -> list[totals.UsageRow]:
         listing = pages(
-            lambda query: self._worker.query(shard, query, totals.UsageRows), totals.UsagePage(),
+            lambda query: self._worker.query(shard, query, totals.UsageRows),
+            totals.UsagePage(),
             lambda page: None if page.end else totals.UsagePage(after=page.rows[-1].domain),
         )
         return [row async for page in listing for row in page.rows]

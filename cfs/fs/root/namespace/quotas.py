@@ -17,7 +17,7 @@ import msgspec
 import structlog
 import trio
 
-from cfs.core.api.methods import META_INTERNAL, Internal
+from cfs.core.api.methods import META_INTERNAL, Internal, ReplyT
 from cfs.core.api.quota import UNLIMITED, Domain, QuotaNeed, RequestQuota
 from cfs.core.errors import Refused, Unavailable
 from cfs.core.ids import ShardId, group_of
@@ -273,7 +273,7 @@ class Quotas:
         await self._for_all_shards(call_shard)
         return [answers[shard] for shard in sorted(answers)]
 
-    async def query(self, shard: int, query: queries.Query, kind: type[Any]) -> Any:
+    async def query(self, shard: int, query: queries.Query, kind: type[ReplyT]) -> ReplyT:
         """Run a read-only query on a metadata shard and decode the reply."""
         group = group_of(ShardId(shard))
         request = Internal(group=group, command=queries.encode(query), read=True)

@@ -49,8 +49,8 @@ from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
-from cfs.net.tasks import run_all
 from cfs.net.retry import pages
+from cfs.net.tasks import run_all
 
 KIND = "add-shards"
 SHARDS_MAX = 128

@@ -6,6 +6,7 @@ The first failure is raised after all calls have finished.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 from cfs.core.api.methods import META_SNAPSHOT
@@ -14,9 +15,8 @@ from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import results
 from cfs.fs.root.runtime.sweep import Shards
-from cfs.net.tasks import run_all
 from cfs.net.retry import pages
-from functools import partial
+from cfs.net.tasks import run_all
 
 CONCURRENCY = 64
 

@@ -28,7 +28,7 @@ import msgspec
 import trio
 
 from cfs.core import levels
-from cfs.core.api.methods import META_INTERNAL, Internal
+from cfs.core.api.methods import META_INTERNAL, Internal, ReplyT
 from cfs.core.api.scrub import Finding
 from cfs.core.errors import CfsError, DeadlineExceeded, Malformed, Refused, Retryable
 from cfs.core.ids import ROOT_INO, Ino, ShardId, group_of, shard_of
@@ -44,9 +44,7 @@ from cfs.fs.root.runtime.sweep import Shards
 from cfs.fs.root.storage.checks.ancestry import Ancestry
 from cfs.fs.root.storage.checks.tallies import Links, Tallies
 from cfs.net.ports import WallClock
-from cfs.net.retry import retry, pages
-from cfs.core.api.methods import ReplyT
-from functools import partial
+from cfs.net.retry import pages, retry
 
 SUSPECTS_MAX = 1000
 RECHECK_S = 2.0
@@ -170,7 +168,7 @@ class FsckJob:
         *,
         totals: bool,
     ) -> None:
-        async def entries(shard: int, after: bytes) -> check.Entries:
+        async def entries(shard: int, after: bytes) -> check.EntryRows:
             return await self._entries(shard, check.EntryPage(after=after))
 
         for shard in self._shard_numbers():

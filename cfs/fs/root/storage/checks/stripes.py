@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import stat
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -43,9 +44,8 @@ from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime.jobs.pace import NodePace
 from cfs.fs.root.runtime.sweep import Shards, Sweep
 from cfs.net.ports import Calls
-from cfs.net.tasks import open_tasks, run_all
 from cfs.net.retry import pages
-from functools import partial
+from cfs.net.tasks import open_tasks, run_all
 
 PAGE = 500
 REFERRED_PAGE = 32

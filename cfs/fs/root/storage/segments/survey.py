@@ -20,8 +20,8 @@ from cfs.core.meta.live import SEGMENTS_MAX, Live, LiveReply, Part, Thin
 from cfs.core.segment.container import ROW_BYTES
 from cfs.fs.data.fragments import Segment
 from cfs.fs.root.runtime.sweep import CONCURRENT_QUERIES, Shards
-from cfs.net.tasks import run_all
 from cfs.net.retry import pages
+from cfs.net.tasks import run_all
 
 CALL_TIMEOUT_S = 10.0
 
@@ -149,11 +149,15 @@ class Survey:
         names = sorted(segments)
 
         async def fetch(page: tuple[bytes, ...], shard: int) -> None:
-            async for reply in pages(lambda after: self._query(shard, Live(after=after, segments=page)), b""):
+            async for reply in pages(
+                lambda after: self._query(shard, Live(after=after, segments=page)), b""
+            ):
                 _add(usages, shard, reply.parts)
                 for name in page:
                     if _contains(reply.full, name):
-                        usages.setdefault(name, SegmentUsage(Segment(name, Profile(1, 0), 0))).full = True
+                        usages.setdefault(
+                            name, SegmentUsage(Segment(name, Profile(1, 0), 0))
+                        ).full = True
 
         for start in range(0, len(names), SEGMENTS_MAX):
             page = tuple(names[start : start + SEGMENTS_MAX])
