@@ -51,4 +51,5 @@ Help and generated files
     manual          man pages; run by `make man`
     reference       the configuration reference
     formats         the list of stored formats
+    settings_page   the table of cluster settings
 """

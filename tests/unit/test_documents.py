@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from cfs.core.root.records import SettingsRecord
+from cfs.core.root.settings import SettingsRecord
 
 TOP = Path(__file__).parents[2]
 PAGES = [

@@ -44,6 +44,7 @@ from cfs.cli.output.placement import show_plan
 from cfs.cli.output.report import Events, Json, report
 from cfs.cli.output.totals import size
 from cfs.core.api import admin
+from cfs.core.root.settings import SETTINGS, Unit
 from cfs.fs.node.configuration import ConfigurationError, nearest
 from cfs.fs.node.quantity import parse_duration, parse_fraction, parse_profile, parse_rate
 
@@ -163,20 +164,21 @@ def set_profile(
 
 
 def _parse_setting(name: str, value: str) -> float:
-    """Parse a setting's value, with the unit that its name implies. Raises ConfigurationError."""
-    if name.endswith("_rate"):
+    """Parse a setting's value, which may have a unit. Raises ConfigurationError."""
+    unit = SETTINGS[name].unit if name in SETTINGS else None  # the leader may be newer
+    if unit == Unit.RATE:
         return float(parse_rate(value))
     try:
         number = float(value)
     except ValueError:
-        if name.endswith("_s"):
+        if unit == Unit.SECONDS:
             return float(parse_duration(value))
-        if name.endswith("_share") or name.startswith("share_"):
+        if unit == Unit.FRACTION:
             return parse_fraction(value)
         raise ConfigurationError(f"'{value}' is not a number; use 0 or more") from None
     if not math.isfinite(number) or number < 0:
         raise ConfigurationError(f"{name} cannot be {value}; use 0 or more")
-    if name == "groups_per_node" and not number.is_integer():
+    if unit == Unit.COUNT and not number.is_integer():
         raise ConfigurationError(f"{name} cannot be {value}; use a whole number")
     return number
 
@@ -184,8 +186,10 @@ def _parse_setting(name: str, value: str) -> float:
 def _settings_text(reply: admin.Settings) -> str:
     lines = []
     for name, value in reply.settings.items():
-        shown = f"{size(int(value))}/s" if name.endswith("_rate") and value else f"{value:g}"
-        lines.append(f"{name:16} {shown:>12}   {_MEANING.get(name, '')}")
+        setting = SETTINGS.get(name)
+        is_rate = setting is not None and setting.unit == Unit.RATE
+        shown = f"{size(int(value))}/s" if is_rate and value else f"{value:g}"
+        lines.append(f"{name:16} {shown:>12}   {setting.meaning if setting else ''}")
         if name in reply.scaled:
             lines[-1] += f", for each node; {size(reply.scaled[name])}/s in all (auto)"
     return "\n".join(lines)
@@ -212,19 +216,3 @@ def _attach_to_existing(
     if not detach:
         follow(directory, job.id, as_json=as_json)
     return True
-
-
-_MEANING = {
-    "grace_s": "seconds a node or disk may be offline before its data is rebuilt elsewhere",
-    "share_max": "fraction of a role offline beyond which no data is moved (a network fault)",
-    "repair_rate": "rate limit of new repair jobs",
-    "move_rate": "rate limit of new drain and rebalance jobs",
-    "node_rate": "rate limit of each node that receives repaired or moved data; 0 disables it",
-    "warn_share": "storage disk usage that raises a warning",
-    "critical_share": "storage disk usage that raises a critical alert",
-    "uneven_share": "deviation from a node's fair share that triggers a rebalance; 0 disables it",
-    "groups_per_node": "placement groups per storage node below which they split; 0 disables it",
-    "quiet_rate": "rate limit of automatic rebalancing and compaction",
-    "site_period_s": "seconds between recovery points fetched by the secondary site",
-    "audit_days": "days that entries stay in the audit log",
-}

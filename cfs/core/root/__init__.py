@@ -5,7 +5,8 @@ command            the base class of commands
 notes              commands that record findings and events
 commands           all commands and their encoding
 machine            the deterministic state machine
-nodes              nodes, placement, settings and session ids
+nodes              nodes, placement and session ids
+settings           the cluster settings, each declared once
 rates              default rate limits, which grow with the cluster
 shards             the addition of metadata shards
 processes          the number of processes of a metadata node

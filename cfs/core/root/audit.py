@@ -19,7 +19,7 @@ from cfs.core.kv import Reader, Writer, prefix_end
 from cfs.core.levels import TRUSTED_TIME
 from cfs.core.root import records
 from cfs.core.root.command import Command
-from cfs.core.root.records import SettingsRecord
+from cfs.core.root.settings import SettingsRecord
 
 AUDIT_PREFIX = b"a"
 HEAD_KEY = b"A"

@@ -28,6 +28,7 @@ from cfs.core.root.quotas import PutQuota as PutQuota
 from cfs.core.root.quotas import RaiseTerm as RaiseTerm
 from cfs.core.root.records import CertificateRecord
 from cfs.core.root.replication import SetReplication as SetReplication
+from cfs.core.root.settings import Set as Set
 from cfs.core.root.shards import ActivateShards as ActivateShards
 from cfs.core.root.shards import AddShards as AddShards
 from cfs.core.root.sites import Mirror as Mirror
@@ -216,16 +217,6 @@ class SetProfile(Command, frozen=True, kw_only=True, tag="profile"):
 
     profile: Profile
     now_ms: int = 0
-
-
-class Set(Command, frozen=True, kw_only=True, tag="set"):
-    """Change one cluster setting (a field of `SettingsRecord`)."""
-
-    name: str
-    value: float
-    now_ms: int = 0
-    automatic: Annotated[bool, Since(5)] = False
-    """Restore the default of a rate, which grows with the cluster, instead of using `value`."""
 
 
 class Replacement(msgspec.Struct, frozen=True, array_like=True):

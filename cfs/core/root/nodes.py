@@ -13,7 +13,6 @@ import msgspec
 from cfs.core.api.cluster import Node, NodeState, Role, ShardPlacement
 from cfs.core.errors import Malformed, NotFound, Refused, Retryable
 from cfs.core.kv import Reader, Writer
-from cfs.core.levels import DISTRIBUTED_JOBS
 from cfs.core.root import commands, records
 from cfs.core.root.records import (
     ClusterRecord,
@@ -21,7 +20,6 @@ from cfs.core.root.records import (
     MoveRecord,
     NodeRecord,
     PlacementRecord,
-    SettingsRecord,
     get,
     get_counters,
     number_key,
@@ -30,23 +28,6 @@ from cfs.core.root.records import (
 _OFFLINE = (NodeState.DOWN, NodeState.OUT)
 PROFILE_DATA_MAX = 16
 PROFILE_PARITY_MAX = 4
-SCALING_RATES = ("repair_rate", "move_rate", "quiet_rate")
-"""The settings whose defaults grow with the cluster; see `cfs.core.root.rates`."""
-_SETTINGS = {
-    "grace_s": (1.0, 30 * 86_400.0),
-    "share_max": (0.0, 1.0),
-    "repair_rate": (0.0, float(1 << 40)),
-    "move_rate": (0.0, float(1 << 40)),
-    "node_rate": (0.0, float(1 << 40)),
-    "warn_share": (0.0, 1.0),
-    "critical_share": (0.0, 1.0),
-    "uneven_share": (0.0, 1.0),
-    "groups_per_node": (0.0, 200.0),
-    "quiet_rate": (0.0, float(1 << 40)),
-    "site_period_s": (1.0, 86_400.0),
-    "audit_days": (1.0, 36_500.0),
-}
-"""The allowed range of each cluster setting."""
 
 
 def set_states(kv: Writer, command: commands.SetStates) -> int:
@@ -277,32 +258,6 @@ def degraded_since(kv: Reader) -> int:
 def _note_degraded(kv: Writer) -> None:
     record = records.DegradedRecord(epoch=get_counters(kv).epoch)
     kv.put(records.DEGRADED_KEY, records.encode(record))
-
-
-def set_setting(kv: Writer, command: commands.Set) -> int:
-    """Change a cluster setting."""
-    settings = read_settings(kv)
-    if command.name not in _SETTINGS:
-        raise NotFound(f"there is no setting {command.name!r}; choose from {', '.join(_SETTINGS)}")
-    if command.automatic and command.name not in SCALING_RATES:
-        raise Refused(f"{command.name} cannot be auto; only {', '.join(SCALING_RATES)} can")
-    low, high = _SETTINGS[command.name]
-    if not low <= command.value <= high:
-        raise Refused(f"{command.name} must be between {low:g} and {high:g}")
-    value = type(getattr(settings, command.name))(command.value)
-    fixed = tuple(name for name in settings.fixed_rates if name != command.name)
-    if command.automatic:
-        value = getattr(SettingsRecord(), command.name)
-    elif command.name in SCALING_RATES and records.get_counters(kv).level >= DISTRIBUTED_JOBS:
-        fixed += (command.name,)
-    changed = msgspec.structs.replace(settings, fixed_rates=fixed, **{command.name: value})
-    kv.put(records.SETTINGS_KEY, records.encode(changed))
-    return 0
-
-
-def read_settings(kv: Reader) -> SettingsRecord:
-    """Return the current cluster settings."""
-    return get(kv, SettingsRecord, records.SETTINGS_KEY) or SettingsRecord()
 
 
 def _node(kv: Reader, node_id: int) -> NodeRecord:

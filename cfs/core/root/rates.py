@@ -12,8 +12,8 @@ from cfs.core.api.cluster import NodeState, Role
 from cfs.core.kv import Reader
 from cfs.core.levels import DISTRIBUTED_JOBS
 from cfs.core.root import records
-from cfs.core.root.nodes import SCALING_RATES, read_settings
-from cfs.core.root.records import NodeRecord, SettingsRecord
+from cfs.core.root.records import NodeRecord
+from cfs.core.root.settings import SCALING_RATES, SettingsRecord, read_settings
 
 BASE_NODES = 6
 NODES_MAX = 128

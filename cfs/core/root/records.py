@@ -221,39 +221,6 @@ class RoundRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The storage nodes that have not confirmed deleting this garbage collection's segments."""
 
 
-class SettingsRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The cluster settings that an administrator can change at run time."""
-
-    grace_s: float = 600.0
-    """How long a node may be down before its data is rebuilt elsewhere."""
-    share_max: float = 0.34
-    """The fraction of nodes down above which a network partition is assumed and nothing rebuilt.
-
-    It applies to the nodes of each role separately.
-    """
-    repair_rate: int = 100 << 20
-    """The default rate limit of repair jobs, in bytes per second."""
-    move_rate: int = 50 << 20
-    """The default rate limit of drain and rebalance jobs, in bytes per second."""
-    warn_share: float = 0.80
-    """The disk usage fraction above which a warning is raised."""
-    critical_share: float = 0.92
-    uneven_share: float = 0.10
-    """The relative imbalance of a node that triggers a rebalance; 0 disables it."""
-    quiet_rate: int = 20 << 20
-    """The rate limit of an automatic rebalance, in bytes per second."""
-    site_period_s: Annotated[float, Since(2)] = 15.0
-    """The interval at which a secondary site fetches a recovery point."""
-    audit_days: Annotated[float, Since(4)] = 365.0
-    """How long entries stay in the audit log."""
-    node_rate: Annotated[int, Since(4)] = 0
-    """The bytes per second that one node may receive from repairs and moves; 0 is unlimited."""
-    groups_per_node: Annotated[int, Since(5)] = 20
-    """Placement groups split when there are fewer than this per storage node; 0 disables it."""
-    fixed_rates: Annotated[tuple[str, ...], Since(5)] = ()
-    """The names of the rates that an administrator has set; not itself a setting."""
-
-
 class DegradedRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The cluster map epoch since which data may lack the configured erasure coding layout."""
 
@@ -352,7 +319,6 @@ _DECODERS: dict[type, msgspec.msgpack.Decoder[Any]] = {
         SecretRecord,
         RoundRecord,
         JobRecord,
-        SettingsRecord,
         DegradedRecord,
         SnapshotRecord,
         ScheduleRecord,

@@ -21,7 +21,7 @@ from cfs.core.place.domains import SEPARATOR
 from cfs.core.root import records
 from cfs.core.root.machine import read_secret, read_volume_keys
 from cfs.core.root.map import read_map
-from cfs.core.root.nodes import read_settings
+from cfs.core.root.settings import read_settings
 from cfs.core.root.sites import SiteRole
 from cfs.fs.backup.manifest import Header
 from cfs.fs.backup.writer import incompleteness

@@ -15,7 +15,7 @@ import trio
 
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.root import WorkerStatus
-from cfs.core.root.nodes import read_settings
+from cfs.core.root.settings import read_settings
 from cfs.fs.membership.directory import Membership, NodeDirectory
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.access.api_tokens import ApiTokenCommands
@@ -35,6 +35,7 @@ from cfs.fs.root.cluster.health.status import StatusBuilder
 from cfs.fs.root.cluster.keys.master import MasterKey
 from cfs.fs.root.cluster.members import Members
 from cfs.fs.root.cluster.rollout.service import Rollouts
+from cfs.fs.root.cluster.settings import SettingCommands
 from cfs.fs.root.cluster.upgrade import Upgrade
 from cfs.fs.root.namespace.quota_commands import QuotaCommands
 from cfs.fs.root.namespace.quota_job import QuotaJob
@@ -385,6 +386,7 @@ class RootServer:
                 **ApiTokenCommands(self.replica, self.vault, entropy).table,
                 **JobCommands(self.jobs).table,
                 **NodeCommands(self.replica, redundancy, plans, self.jobs).table,
+                **SettingCommands(self.replica).table,
                 **insight.table,
                 **splitter.table,
                 **self._shard_commands.table,

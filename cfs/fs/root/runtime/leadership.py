@@ -17,7 +17,7 @@ import trio
 from cfs.core import levels
 from cfs.core.errors import CfsError, Retryable
 from cfs.core.root import commands, records, sites
-from cfs.core.root.nodes import read_settings
+from cfs.core.root.settings import read_settings
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.root.backups.scheduler import BackupScheduler
 from cfs.fs.root.cluster.health.detector import Detector

@@ -47,9 +47,9 @@ from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import commands as shard_commands
 from cfs.core.root import commands, rounds
 from cfs.core.root.machine import read_secret
-from cfs.core.root.nodes import read_settings
 from cfs.core.root.records import Phase, get_counters
 from cfs.core.root.replication import read_replication
+from cfs.core.root.settings import read_settings
 from cfs.core.root.sites import SECRET_FOLLOWS, SiteRecord, SiteRole, is_new, read_site
 from cfs.fs.meta.state.recovery_point import DELETED
 from cfs.fs.meta.state.snapshot import records_of

@@ -1,20 +1,17 @@
-"""Administrative commands for nodes, the erasure profile and cluster settings."""
+"""Administrative commands for draining and removing nodes, rebalancing and the erasure profile."""
 
 from __future__ import annotations
 
 import msgspec
 
-from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.cluster import Node, NodeState, Profile, Role
 from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.place import domains
 from cfs.core.place.replicas import REPLICAS
 from cfs.core.root import commands
-from cfs.core.root.nodes import SCALING_RATES, read_settings
 from cfs.core.root.processes import PROCESSES_MAX, require_node
-from cfs.core.root.rates import default_rate
-from cfs.core.root.records import JobState, NodeRecord, SettingsRecord
+from cfs.core.root.records import JobState, NodeRecord
 from cfs.fs.root.cluster.rollout.progress import KIND as UPGRADE
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.runner import Jobs
@@ -27,7 +24,7 @@ _PORTS = range(1024, 1 << 16)
 
 
 class NodeCommands:
-    """Handles the node, profile and settings commands on the root Raft leader."""
+    """Handles the node and profile commands on the root Raft leader."""
 
     def __init__(
         self, replica: RootReplica, redundancy: Redundancy, plans: Plans, jobs: Jobs
@@ -45,9 +42,6 @@ class NodeCommands:
             admin.RebalancePlan: self._plan,
             admin.ProfileGet: self._profile_get,
             admin.ProfileSet: self._profile_set,
-            admin.SettingsGet: self._settings_get,
-            admin.SettingSet: self._set,
-            admin.SettingAuto: self._set_auto,
         }
 
     async def _drain_check(self, request: admin.DrainCheck, _by: str) -> admin.Done:
@@ -186,27 +180,6 @@ class NodeCommands:
         profile = Profile(request.data, request.parity)
         await self._replica.propose(commands.SetProfile(profile=profile))
         return self._profile()
-
-    async def _settings_get(self, _request: admin.SettingsGet, _by: str) -> admin.Settings:
-        return self._settings()
-
-    async def _set(self, request: admin.SettingSet, _by: str) -> admin.Settings:
-        since = levels.later_fields(SettingsRecord).get(request.name, levels.OLDEST)
-        levels.require(since, self._replica.require().level, f"the setting {request.name}")
-        await self._replica.propose(commands.Set(name=request.name, value=request.value))
-        return self._settings()
-
-    async def _set_auto(self, request: admin.SettingAuto, _by: str) -> admin.Settings:
-        await self._replica.propose(commands.Set(name=request.name, value=0, automatic=True))
-        return self._settings()
-
-    def _settings(self) -> admin.Settings:
-        state = self._replica.state
-        values = msgspec.structs.asdict(read_settings(state))
-        del values["fixed_rates"]
-        rates = {name: default_rate(state, name) for name in SCALING_RATES}
-        scaled = {name: rate.total for name, rate in rates.items() if rate.per_node}
-        return admin.Settings(settings=values, scaled=scaled)
 
     def _profile(self) -> admin.CurrentProfile:
         profile = self._replica.cluster().profile

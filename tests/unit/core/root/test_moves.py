@@ -12,7 +12,8 @@ from cfs.core.errors import Malformed, NotFound, Refused, Retryable
 from cfs.core.root import commands as c
 from cfs.core.root import records
 from cfs.core.root.map import read_map
-from cfs.core.root.nodes import degraded_since, read_settings
+from cfs.core.root.nodes import degraded_since
+from cfs.core.root.settings import read_settings
 from tests.unit.core.root.test_root_machine import CREATE, Root
 
 

@@ -8,6 +8,7 @@ from cfs.core.api.cluster import Node, NodeState, Profile, Role, ShardPlacement
 from cfs.core.api.snapshots import Snapshot
 from cfs.core.levels import Newer
 from cfs.core.root import commands, records
+from cfs.core.root.settings import SettingsRecord
 
 NODE = Node(
     node_id=1, name="m", role=Role.META, host="h", port=2, domain="d", state=NodeState.IN, serial=9
@@ -42,7 +43,7 @@ GOLDEN = [
         "01939201020394010204c3",
     ),
     (
-        records.SettingsRecord(),
+        SettingsRecord(),
         (
             "0198cb4082c00000000000cb3fd5c28f5c28f5c3ce06400000ce03200000cb3fe999999999999acb3fed70a3d7"
             "0a3d71cb3fb999999999999ace01400000"
@@ -106,7 +107,7 @@ OLDER = [
     (records.Counters(), "0199010101010101c20101"),
     (records.PlacementRecord(members=(1, 2)), "0191920102"),
     (
-        records.SettingsRecord(),
+        SettingsRecord(),
         (
             "0196cb4082c00000000000cb3fd5c28f5c28f5c3ce06400000ce03200000cb3fe999999999999acb3fed70a3d7"
             "0a3d71"

@@ -21,6 +21,7 @@ from cfs.core.errors import Corrupt, Refused, Unavailable
 from cfs.core.kv import MemoryStore
 from cfs.core.root import audit as log
 from cfs.core.root import commands, records
+from cfs.core.root.settings import SettingsRecord
 from cfs.fs.membership import audit as reporting
 from cfs.fs.root.access.api_tokens import StoredToken
 from cfs.fs.root.cluster.audit import AuditLog, is_audited
@@ -97,7 +98,7 @@ def test_an_anchor_exposes_a_recomputed_or_shortened_chain():
 def test_the_log_is_bounded_by_age_and_by_count(monkeypatch):
     assert verify(filled(400)).count == 366
     store = filled(20)
-    store.put(records.SETTINGS_KEY, records.encode(records.SettingsRecord(audit_days=2.0)))
+    store.put(records.SETTINGS_KEY, records.encode(SettingsRecord(audit_days=2.0)))
     log.append(store, log.Audit(action=ACTION, now_ms=20 * log.DAY_MS))
     assert verify(store).count == 3
     monkeypatch.setattr(log, "KEPT_MAX", 7)

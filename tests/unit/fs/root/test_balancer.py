@@ -15,6 +15,7 @@ from cfs.core.kv import MemoryStore
 from cfs.core.root import records
 from cfs.core.root.rates import Rate
 from cfs.core.root.records import NodeRecord
+from cfs.core.root.settings import SettingsRecord
 from cfs.fs.root.storage.placement.balancer import SETTLED_S, Balancer
 from cfs.fs.root.storage.placement.plans import Plans
 
@@ -32,7 +33,7 @@ class Cluster:
         self.started: list[tuple[float, str, int]] = []
         self.busy = False
         self.change(epoch=1)
-        record = records.SettingsRecord(quiet_rate=RATE, **settings)
+        record = SettingsRecord(quiet_rate=RATE, **settings)
         self.state.put(records.SETTINGS_KEY, records.encode(record))
         anything = cast("Any", self)
         plans = Plans(replica=anything, mover=anything, detector=anything, threads=anything)

@@ -18,7 +18,7 @@ from cfs.core.api.cluster import NodeState, Profile
 from cfs.core.api.store import DiskStat, StoreStat
 from cfs.core.errors import CfsError, Malformed, NotFound, NotLeader, Refused, Unavailable
 from cfs.core.root import commands
-from cfs.core.root.records import SettingsRecord
+from cfs.core.root.settings import SettingsRecord
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.membership.heartbeat import HeartbeatSender, rss_anon_bytes
 from cfs.fs.membership.leader import RootLeader

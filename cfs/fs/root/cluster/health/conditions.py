@@ -18,13 +18,8 @@ from cfs.core.kv import Reader
 from cfs.core.place.replicas import REPLICAS, size_of
 from cfs.core.root import findings, records, sites, snapshots
 from cfs.core.root.findings import FindingState
-from cfs.core.root.records import (
-    CertificateRecord,
-    JobRecord,
-    JobState,
-    NodeRecord,
-    SettingsRecord,
-)
+from cfs.core.root.records import CertificateRecord, JobRecord, JobState, NodeRecord
+from cfs.core.root.settings import SettingsRecord
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.detector import used_of
 from cfs.fs.root.cluster.health.kinds import Problem

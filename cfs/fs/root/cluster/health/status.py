@@ -25,7 +25,7 @@ from cfs.core.ids import ShardId, group_of
 from cfs.core.place.capacity import Capacity
 from cfs.core.root import records
 from cfs.core.root.jobs import read_jobs
-from cfs.core.root.nodes import read_settings
+from cfs.core.root.settings import read_settings
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster import upgrade
 from cfs.fs.root.cluster.health import conditions, replication_lag, survival

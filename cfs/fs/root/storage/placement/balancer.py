@@ -14,8 +14,8 @@ import trio
 
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.root import records
-from cfs.core.root.nodes import read_settings
 from cfs.core.root.rates import default_rate
+from cfs.core.root.settings import read_settings
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.storage.placement.plans import Plans
 from cfs.fs.root.storage.placement.repair_scheduler import RepairScheduler

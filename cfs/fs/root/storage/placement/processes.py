@@ -14,8 +14,8 @@ from cfs.core.api.root import GroupLoad, Heartbeat
 from cfs.core.ids import ROOT_GROUP
 from cfs.core.place.processes import Observed, plan
 from cfs.core.root import commands, records
-from cfs.core.root.nodes import read_settings
 from cfs.core.root.records import NodeRecord
+from cfs.core.root.settings import read_settings
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.runtime.replica import RootReplica

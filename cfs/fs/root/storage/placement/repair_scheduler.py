@@ -15,9 +15,9 @@ from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.store import StoreStat
 from cfs.core.errors import Refused
 from cfs.core.root import commands, jobs
-from cfs.core.root.nodes import read_settings
 from cfs.core.root.rates import Rate
 from cfs.core.root.records import JobRecord, JobState, NodeRecord, get_counters
+from cfs.core.root.settings import read_settings
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.replica import RootReplica

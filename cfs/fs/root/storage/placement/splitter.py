@@ -11,7 +11,7 @@ from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.root import commands, records, splits
-from cfs.core.root.nodes import read_settings
+from cfs.core.root.settings import read_settings
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.runner import POLL_S as JOB_POLL_S
 from cfs.fs.root.runtime.jobs.runner import Jobs

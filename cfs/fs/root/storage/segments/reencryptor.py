@@ -35,8 +35,8 @@ from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import queries
 from cfs.core.meta.reencryption import OldKeyQuery, OldPage
 from cfs.core.root import commands
-from cfs.core.root.nodes import read_settings
 from cfs.core.root.records import get_counters
+from cfs.core.root.settings import read_settings
 from cfs.core.root.sites import read_site
 from cfs.fs.data.fragments import Segment
 from cfs.fs.root.runtime.all_shards import AllShards

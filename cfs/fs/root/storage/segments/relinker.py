@@ -51,8 +51,8 @@ from cfs.core.kv import Writer
 from cfs.core.meta import queries
 from cfs.core.place.group import placement_group_of
 from cfs.core.root import jobs, records, rounds
-from cfs.core.root.nodes import read_settings
 from cfs.core.root.records import JobRecord, JobState, Phase
+from cfs.core.root.settings import read_settings
 from cfs.core.segment.container import Row
 from cfs.fs.data.fragments import Segment
 from cfs.fs.data.segment_reader import HEAD_BYTES

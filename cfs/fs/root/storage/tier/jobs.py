@@ -17,7 +17,7 @@ from cfs.core.api import tier
 from cfs.core.api.methods import STORE_TIER_DISOWN, STORE_TIER_FENCE
 from cfs.core.api.tier import TierConfig, TierState
 from cfs.core.errors import Malformed, Refused, Unavailable
-from cfs.core.root.nodes import read_settings
+from cfs.core.root.settings import read_settings
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.jobs.progress import amount

@@ -20,7 +20,7 @@ from cfs.core.api.methods import STORE_STAT
 from cfs.core.api.store import StoreStat
 from cfs.core.api.tier import TierConfig, TierPolicy, TierState
 from cfs.core.errors import BucketUnavailable, NoSpace
-from cfs.core.root.nodes import read_settings
+from cfs.core.root.settings import read_settings
 from cfs.fs.root.cluster.health.detector import Detector, used_of
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
