@@ -4,8 +4,6 @@ Commands and output
     main            the entry point, command tree and exit codes
     commands/       one module per command or command group
     output/         tables, progress bars, JSON events and escaping
-    console/        the web console and the admin API
-    audit_log       verifies and formats the audit log
 
 Reaching the cluster
     location        finds the identity directory that a command uses
@@ -21,11 +19,8 @@ Mounts and files
     mount_control   sends control requests to a mount daemon
     copy_job        starts the job of a clone or snapshot restore
     trees           compares two directory trees
-    trash_entries   reads and purges the trash
-    trash_journals  recognises obsolete SQLite journals in the trash
-    trash_search    finds the trash entries of a path
-    undelete        restores entries from the trash
-    recreated       recreates deleted directories
+    mount_calls     the system calls of `cfs trash` and `cfs undelete`
+    recreated       recreates the parents of a restored path
 
 Nodes
     joining         enrols a machine with all its roles

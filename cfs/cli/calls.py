@@ -15,6 +15,7 @@ import typer
 from cfs.core.api.audit import Actor
 from cfs.core.api.methods import ROOT_ADMIN, Method, ReplyT, RequestT
 from cfs.core.errors import Malformed, Refused
+from cfs.fs.display.escaping import stored_path
 
 if TYPE_CHECKING:
     from cfs.core.api import admin
@@ -24,11 +25,6 @@ _T = TypeVar("_T")
 CALL_TIMEOUT_S = 20.0
 _UNKNOWN = ("there is no command", " takes no ")
 """Error texts with which an older cluster rejects an admin command or argument unknown to it."""
-
-
-def stored_path(path: str) -> str:
-    r"""Return a path as the cluster stores it, with non-UTF-8 bytes escaped as `\xff`."""
-    return os.fsencode(path).decode(errors="backslashreplace")
 
 
 def call_root(

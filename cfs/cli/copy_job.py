@@ -11,11 +11,11 @@ from typing import Annotated
 
 import typer
 
-from cfs.cli.calls import stored_path
 from cfs.cli.commands.jobs import follow_on
 from cfs.cli.mount_control import open_control
 from cfs.cli.mounted import MountedPath
 from cfs.cli.output.report import report
+from cfs.fs.display.escaping import stored_path
 from cfs.fs.gateway.fuse.control_requests import ControlRequest
 from cfs.fs.node.quantity import parse_rate
 

@@ -12,12 +12,13 @@ from typing import Annotated, Any
 
 import typer
 
-from cfs.cli.calls import call_admin, stored_path
+from cfs.cli.calls import call_admin
 from cfs.cli.mounted import path_inside
 from cfs.cli.output.report import json_requested
 from cfs.core.api import admin
 from cfs.core.api.reports import BUILDING, QUERY_S_MAX, ROWS_MAX, Consumers, Rows
 from cfs.core.errors import Refused
+from cfs.fs.display.escaping import stored_path
 from cfs.fs.node.quantity import ConfigurationError, parse_duration
 
 OVERHEAD_S = 30

@@ -15,9 +15,9 @@ import trio
 import typer
 
 from cfs.cli.output.report import report
-from cfs.cli.output.screen import quoted
 from cfs.core.api.cluster import Role
 from cfs.core.errors import CfsError, Refused
+from cfs.fs.display.escaping import quoted
 from cfs.fs.membership.directory import Membership, NodeDirectory
 from cfs.fs.membership.join import join
 from cfs.fs.node.configuration import (

@@ -14,8 +14,8 @@ from typing import Annotated, Any
 
 import typer
 
-from cfs.cli.output.screen import quoted
 from cfs.core.errors import CfsError
+from cfs.fs.display.escaping import quoted
 from cfs.fs.node.configuration import FILE_NAME, ConfigurationError
 from cfs.fs.node.discovery import (
     ADMINISTRATORS,

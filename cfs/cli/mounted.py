@@ -7,14 +7,14 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from cfs.cli.calls import stored_path
 from cfs.core.api.snapshots import PATH_XATTR, ROOT_PREFIX
 from cfs.core.errors import Refused
+from cfs.fs.display.escaping import stored_path
 from cfs.fs.gateway.fuse.mount_table import KIND, mounts, resolved
 from cfs.fs.node.quantity import ConfigurationError
+from cfs.fs.trash.calls import TRASH
 
 SNAPSHOTS = ".snapshots"
-TRASH = Path(SNAPSHOTS, ".trash")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cfs.cli.backup_store import check_directory, read_account, report_proxy
-from cfs.cli.calls import stored_path
 from cfs.cli.output.meter import Meter
 from cfs.core.api import backup as api
 from cfs.core.api.methods import ROOT_BACKUP_KEYS, ROOT_BACKUP_REPORT
@@ -17,6 +16,7 @@ from cfs.fs.backup.directory import LocalObjects
 from cfs.fs.backup.manifest import Keyring, derive_key
 from cfs.fs.backup.store import Objects, Store
 from cfs.fs.bucket.port import Account, parse_url
+from cfs.fs.display.escaping import stored_path
 from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.process import configuration_of
 from cfs.fs.readiness.drill import open_admin

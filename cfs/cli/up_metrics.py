@@ -15,8 +15,8 @@ import socket
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
-from cfs.cli.output.screen import quoted
 from cfs.fs.disk.whole import write_whole
+from cfs.fs.display.escaping import quoted
 from cfs.fs.metrics import alerts
 from cfs.fs.node.process import configuration_of
 from cfs.fs.node.quantity import parse_address

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from cfs.cli.commands.up import free_port
-from cfs.cli.console.local_tokens import LocalTokens
+from cfs.fs.console.local_tokens import LocalTokens
 from cfs.fs.node import processes
 from tests.system.cluster import FULL, cfs, cfs_json, run, until
 from tests.system.conftest import running
@@ -199,6 +199,16 @@ def test_a_deleted_tree_returns_with_its_owners_links_and_attributes(cluster, ap
     assert (top / "symbolic").read_text() == "kept"
     assert os.getxattr(top / "inner", "user.colour") == b"red"
     assert api.get("/trash", search="/tree")["entries"] == []
+
+    (limited := cluster.mount / "limited").mkdir()
+    admin(cluster, "quota", "set", limited, "--bytes", "1M")
+    (limited / "file").write_text("counted")
+    (limited / "link").hardlink_to(limited / "file")
+    shutil.rmtree(limited)
+    cfs("sync", cluster.mount)
+    assert api.post("/trash/restore", path="/limited") == {"restored": 3}
+    assert (limited / "link").read_text() == "counted"
+    assert os.statvfs(limited).f_blocks * os.statvfs(limited).f_frsize == 1 << 20
 
     create_databases(databases := cluster.mount / "databases")
     delete_databases(databases)

@@ -6,9 +6,10 @@ import shutil
 
 import pytest
 
-from cfs.cli import trash_search, undelete
-from cfs.cli.mounted import locate
-from cfs.cli.trash_entries import all_entries
+from cfs.cli.mount_calls import place_of
+from cfs.fs.trash import search as trash_search
+from cfs.fs.trash import undelete
+from cfs.fs.trash.entries import all_entries
 from tests.system import test_restores as unindexed
 from tests.system.cluster import LENIENT, cfs, until
 from tests.system.databases import check_databases, create_databases, delete_databases
@@ -27,7 +28,7 @@ def mount(cluster):
 
 def wait_for_index(mount):
     until(
-        lambda: trash_search.Search.open(locate(mount / "any")),
+        lambda: trash_search.Search.open(place_of(mount / "any")),
         seconds=60 * LENIENT,
         what="the trash is indexed",
     )
@@ -45,29 +46,29 @@ def test_a_tree_is_found_and_restored_without_a_scan(mount, monkeypatch):
     before = describe(top / "once", directory_times=False)
     shutil.rmtree(top / "once")
     wait_for_index(mount)
-    everything = all_entries(mount)
+    everything = all_entries(place_of(mount).calls)
     monkeypatch.delattr(trash_search, "scan")
-    monkeypatch.delattr(undelete, "all_entries")
+    monkeypatch.delattr(undelete, "scan")
     for path in {"/indexed", *(entry.path for entry in everything if entry.is_directory)}:
-        found = trash_search.entries_below(locate(mount / path[1:]))
+        found = trash_search.entries_below(place_of(mount / path[1:]))
         expected = [entry for entry in everything if entry.path.startswith(path + "/")]
         assert sorted(found, key=lambda e: e.ino) == sorted(expected, key=lambda e: e.ino)
     for path in ("once/file", "once/link", "once"):
-        assert not undelete.undelete_at(locate(top / path)).failures
+        assert not undelete.undelete_at(place_of(top / path)).failures
     assert describe(top / "once", directory_times=False) == before
     cfs("trash", "empty", top)
-    assert all_entries(mount) == []
+    assert all_entries(place_of(mount).calls) == []
 
 
 def test_databases_keep_their_commits(mount):
     top = mount / "databases"
     create_databases(top)
-    undelete.undelete_at(locate(top))
+    undelete.undelete_at(place_of(top))
     assert not (top / "wal-journal").exists()
     delete_databases(top)
-    assert not undelete.undelete_at(locate(top)).failures
+    assert not undelete.undelete_at(place_of(top)).failures
     check_databases(top)
-    assert undelete.undelete_at(locate(top / "wal-journal")).restored
+    assert undelete.undelete_at(place_of(top / "wal-journal")).restored
 
 
 @pytest.mark.acceptance

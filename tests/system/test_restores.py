@@ -11,9 +11,9 @@ import stat
 
 import pytest
 
-from cfs.cli import undelete
-from cfs.cli.mounted import locate
+from cfs.cli.mount_calls import place_of
 from cfs.core.ids import shard_of
+from cfs.fs.trash import undelete
 from tests.system.cluster import cfs, full, make_accessible, run
 from tests.system.random_trees import damage, describe, grow
 from tests.system.test_snapshots import admin, take
@@ -47,7 +47,7 @@ def quotas(cluster, top):
 def test_a_file_removed_right_after_the_trash_is_turned_on_keeps_its_bytes(mount):
     (mount / "early").write_text("text")
     (mount / "early").unlink()
-    assert undelete.undelete_at(locate(mount / "early")).restored == 1
+    assert undelete.undelete_at(place_of(mount / "early")).restored == 1
     assert (mount / "early").read_text() == "text"
 
 
@@ -95,7 +95,7 @@ def test_an_undelete_that_is_killed_at_any_step_is_finished_by_the_next(mount, m
         for kills in range(500):
             budget = 1 + kills % 9  # a directory's attributes take up to eight steps
             try:
-                assert not undelete.undelete_at(locate(top)).failures
+                assert not undelete.undelete_at(place_of(top)).failures
                 break
             except KilledError:
                 continue

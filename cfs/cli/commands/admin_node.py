@@ -17,13 +17,14 @@ from cfs.cli.commands.node import app, enrol_here, make_token
 from cfs.cli.commands.status import fetch
 from cfs.cli.output.placement import WIDTH, Domain, describe_tolerance, show_plan
 from cfs.cli.output.report import Events, Json, report
-from cfs.cli.output.screen import Console, one_line
+from cfs.cli.output.screen import Console
 from cfs.cli.output.totals import size
 from cfs.cli.sections import SectionedGroup
 from cfs.core.api import admin
 from cfs.core.api.root import Status
 from cfs.core.errors import Refused
 from cfs.core.place.domains import exposure
+from cfs.fs.display.escaping import one_line
 
 aliases = typer.Typer(
     help="Aliases of `cfs node` commands.", no_args_is_help=True, cls=SectionedGroup

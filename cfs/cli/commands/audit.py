@@ -10,13 +10,13 @@ from typing import Annotated
 
 import typer
 
-from cfs.cli.audit_log import PAGE, Verifier, as_csv, completed, time_of
 from cfs.cli.calls import call_admin
 from cfs.cli.location import ADMIN, Administrator
 from cfs.cli.output.report import Events, report
-from cfs.cli.output.screen import one_line
 from cfs.core.api import admin
 from cfs.core.api.audit import Entry
+from cfs.fs.display.audit_log import PAGE, Verifier, as_csv, completed, time_of
+from cfs.fs.display.escaping import one_line
 from cfs.fs.node.quantity import ConfigurationError
 
 LIMIT = 100

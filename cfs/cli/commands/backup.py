@@ -25,7 +25,6 @@ from cfs.cli.location import ADMIN, Administrator, OptionalAdministrator
 from cfs.cli.mounted import path_inside
 from cfs.cli.output.backups import describe, print_table
 from cfs.cli.output.report import Events, Json, report
-from cfs.cli.output.screen import one_line
 from cfs.cli.repository import Keys, Repository, location_of, open_repository
 from cfs.cli.saved_key import read_saved_key
 from cfs.core.api import admin
@@ -39,6 +38,7 @@ from cfs.fs.backup.prune import prune as prune_repository
 from cfs.fs.backup.store import Damaged, Store, gather
 from cfs.fs.backup.verify import Verifier
 from cfs.fs.backup.writer import Options, Writer, incompleteness
+from cfs.fs.display.escaping import one_line
 from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.quantity import parse_duration, parse_rate
 from cfs.fs.readiness.drill import open_admin

@@ -16,9 +16,9 @@ from cfs.cli.location import ImpliedByPath
 from cfs.cli.mount_control import open_control
 from cfs.cli.mounted import default_mount
 from cfs.cli.output.report import Json
-from cfs.cli.output.screen import quoted
 from cfs.cli.output.totals import size as format_size
 from cfs.core.errors import Refused
+from cfs.fs.display.escaping import quoted
 from cfs.fs.node.discovery import mount_of
 from cfs.fs.node.quantity import ConfigurationError, parse_size
 from cfs.fs.readiness import benchmark

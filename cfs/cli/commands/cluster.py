@@ -13,11 +13,11 @@ from cfs.cli.calls import call_root
 from cfs.cli.location import OneAdministrator
 from cfs.cli.output.placement import Domain
 from cfs.cli.output.report import Events, report
-from cfs.cli.output.screen import one_line, quoted
 from cfs.core import levels
 from cfs.core.api.methods import ROOT_KEYS
 from cfs.core.api.root import GetVolumeKeys
 from cfs.core.errors import Refused
+from cfs.fs.display.escaping import one_line, quoted
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node import address
 from cfs.fs.node.configuration import (

@@ -10,11 +10,11 @@ import typer
 
 from cfs.cli.calls import actor, call_admin
 from cfs.cli.commands.api_token import RoleName, Valid, parse_role
-from cfs.cli.console import launcher
-from cfs.cli.console.local_tokens import LocalTokens
 from cfs.cli.location import ADMIN, Administrator
 from cfs.cli.output.report import Json, report
 from cfs.core.api import admin
+from cfs.fs.console import launcher
+from cfs.fs.console.local_tokens import LocalTokens
 from cfs.fs.node.quantity import ConfigurationError, parse_duration
 
 ROLE = "administrator"

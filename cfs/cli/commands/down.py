@@ -8,11 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from cfs.cli.commands.umount import clear_dead
-from cfs.cli.console import launcher
 from cfs.cli.location import ExistingState
 from cfs.cli.output.report import Json, report
 from cfs.cli.serving import last_mountpoint
 from cfs.core.errors import CfsError, Refused
+from cfs.fs.console import launcher
 from cfs.fs.gateway.fuse import user_table
 from cfs.fs.gateway.fuse.attachment import detach
 from cfs.fs.gateway.fuse.mount_table import KIND, mount_at

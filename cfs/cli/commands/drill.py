@@ -22,10 +22,10 @@ from cfs.cli.commands import status
 from cfs.cli.commands.jobs import ADMIN, Directory
 from cfs.cli.output.meter import Meter
 from cfs.cli.output.report import Events, report
-from cfs.cli.output.screen import one_line
 from cfs.cli.saved_key import SavedKey, read_saved_key
 from cfs.core.api.cluster import Node
 from cfs.core.errors import CfsError, Refused
+from cfs.fs.display.escaping import one_line
 from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.discovery import client_in, mount_of
 from cfs.fs.node.process import Process, configuration_of

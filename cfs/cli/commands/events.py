@@ -13,9 +13,9 @@ import typer
 from cfs.cli.calls import call_admin, until_interrupted
 from cfs.cli.commands.jobs import ADMIN, Directory
 from cfs.cli.output.report import Events
-from cfs.cli.output.screen import one_line
 from cfs.core.api import admin
 from cfs.core.errors import DeadlineExceeded, Retryable
+from cfs.fs.display.escaping import one_line
 
 WATCH_S = 1.0
 

@@ -13,9 +13,9 @@ from cfs.cli.commands.status import fetch
 from cfs.cli.location import ADMIN, Administrator, AnyMember
 from cfs.cli.output.gateways import addresses_of, print_table
 from cfs.cli.output.report import Json, report
-from cfs.cli.output.screen import one_line
 from cfs.core.api import admin
 from cfs.core.api.gateways import ServiceReport
+from cfs.fs.display.escaping import one_line
 from cfs.fs.node.quantity import ConfigurationError
 
 app = typer.Typer(help="List gateways, and manage their service addresses.", no_args_is_help=True)

@@ -12,7 +12,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from cfs.cli.calls import call_admin, stored_path
+from cfs.cli.calls import call_admin
 from cfs.cli.commands.jobs import ADMIN, Directory
 from cfs.cli.index_calls import (
     ROOT,
@@ -28,10 +28,10 @@ from cfs.cli.index_calls import (
 )
 from cfs.cli.output.report import Json
 from cfs.cli.output.rows import Csv, one_format, print_csv, print_json, print_table
-from cfs.cli.output.screen import one_line
 from cfs.cli.output.totals import size
 from cfs.core.api import admin
 from cfs.core.api.reports import Consumers, Filter, IndexMode, Rows
+from cfs.fs.display.escaping import one_line, stored_path
 from cfs.fs.node.quantity import ConfigurationError, parse_duration, parse_size
 
 NUMBER_MAX = (1 << 63) - 1

@@ -24,11 +24,12 @@ from cfs.cli.calls import call_admin, run_once
 from cfs.cli.mount_control import MountControl, open_control
 from cfs.cli.output import watching
 from cfs.cli.output.report import Events, Json, report
-from cfs.cli.output.screen import Console, one_line, quoted
+from cfs.cli.output.screen import Console
 from cfs.core.api import admin
 from cfs.core.api.admin import Job
 from cfs.core.api.methods import ROOT_ADMIN
 from cfs.core.errors import DeadlineExceeded, Refused, Retryable
+from cfs.fs.display.escaping import one_line, quoted
 from cfs.fs.gateway.fuse.control_requests import ControlRequest
 from cfs.fs.node.quantity import parse_rate, rate_text
 from cfs.fs.root.runtime.jobs.progress import progress_text

@@ -26,10 +26,10 @@ from cfs.cli.calls import call_admin
 from cfs.cli.commands.jobs import ADMIN, Detach, Directory, MaxRate, resume_or_start
 from cfs.cli.output.backups import old_keys
 from cfs.cli.output.report import Events, Json, report
-from cfs.cli.output.screen import one_line
 from cfs.cli.propagation import wait_for_clients
 from cfs.core.api import admin
 from cfs.core.errors import Malformed, Refused
+from cfs.fs.display.escaping import one_line
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node.saved_text import read_secret
 from cfs.net.wrapping import MASTER_KEY_BYTES

@@ -15,11 +15,12 @@ from cfs.cli.calls import run_once
 from cfs.cli.commands.jobs import ADMIN, Directory
 from cfs.cli.commands.status import fetch
 from cfs.cli.output.report import Json
-from cfs.cli.output.screen import Console, one_line
+from cfs.cli.output.screen import Console
 from cfs.core.api.links import GetLinks
 from cfs.core.api.methods import NODE_LINKS
 from cfs.core.api.root import Status
 from cfs.core.errors import CfsError
+from cfs.fs.display.escaping import one_line
 
 TIMEOUT_S = 15.0
 CALLS_MAX = 32

@@ -14,13 +14,13 @@ from cfs.cli.location import ADMIN, Administrator
 from cfs.cli.mounted import path_inside
 from cfs.cli.output.gateways import print_table
 from cfs.cli.output.report import Json, report
-from cfs.cli.output.screen import one_line
 from cfs.cli.propagation import wait_for_exports
 from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.gateways import GATEWAYS_LEVEL
 from cfs.core.api.locking import UnlockHosts
 from cfs.core.lock_hosts import hosts_at
+from cfs.fs.display.escaping import one_line
 from cfs.fs.node.quantity import ConfigurationError
 
 app = typer.Typer(help="Export directories over NFS.", no_args_is_help=True)

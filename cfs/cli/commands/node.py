@@ -20,13 +20,14 @@ from cfs.cli.commands.restore import recover_meta
 from cfs.cli.location import OneAdministrator
 from cfs.cli.output.placement import Domain
 from cfs.cli.output.report import Events, Json, report
-from cfs.cli.output.screen import Console, one_line
+from cfs.cli.output.screen import Console
 from cfs.cli.sections import SectionedGroup
 from cfs.core.api import admin as api
 from cfs.core.api import root
 from cfs.core.api.cluster import Role
 from cfs.core.api.methods import ROOT_RENEW
 from cfs.core.errors import NotFound, Refused
+from cfs.fs.display.escaping import one_line
 from cfs.fs.membership.directory import Membership, NodeDirectory
 from cfs.fs.node import address
 from cfs.fs.node.configuration import (

@@ -22,8 +22,8 @@ import typer
 
 from cfs.cli.node_files import Pinned, acting_as, pin, pin_entry
 from cfs.cli.output.report import Json, report
-from cfs.cli.output.screen import quoted
 from cfs.core.errors import Refused
+from cfs.fs.display.escaping import quoted
 from cfs.fs.node.configuration import FILE_NAME as CONFIGURATION
 from cfs.fs.node.process import configuration_of
 from cfs.fs.store.ledger import FILE_NAME as LEDGER

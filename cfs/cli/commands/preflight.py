@@ -16,7 +16,6 @@ from cfs.cli.calls import call_admin, run_once
 from cfs.cli.commands import status
 from cfs.cli.commands.jobs import ADMIN, Directory
 from cfs.cli.output.report import Json
-from cfs.cli.output.screen import one_line
 from cfs.cli.repository import Keys
 from cfs.cli.saved_key import SavedKey, read_saved_key
 from cfs.core.api import admin
@@ -25,6 +24,7 @@ from cfs.core.kv import Reader
 from cfs.fs.backup import manifest, store
 from cfs.fs.backup.directory import LocalObjects
 from cfs.fs.backup.tree import Tree
+from cfs.fs.display.escaping import one_line
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.discovery import mount_of

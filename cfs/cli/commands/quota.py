@@ -17,16 +17,16 @@ import typer
 from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
-from cfs.cli.calls import stored_path
 from cfs.cli.commands.jobs import follow
 from cfs.cli.commands.snapshot import ADMIN, WIDTH, Directory, call_admin
 from cfs.cli.mounted import locate, related
 from cfs.cli.output.report import Events, Json, report
-from cfs.cli.output.screen import Console, one_line
+from cfs.cli.output.screen import Console
 from cfs.cli.output.totals import size
 from cfs.core.api import admin
 from cfs.core.api.quota import GROUP, NAMES, TREE, UNLIMITED, USER
 from cfs.core.errors import NotFound, Refused
+from cfs.fs.display.escaping import one_line, stored_path
 from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.quantity import parse_count, parse_duration, parse_size
 

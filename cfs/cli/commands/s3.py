@@ -16,12 +16,13 @@ from cfs.cli.commands import s3_bucket
 from cfs.cli.commands.snapshot import WIDTH, call_admin
 from cfs.cli.location import ADMIN, Administrator
 from cfs.cli.output.report import Json, report
-from cfs.cli.output.screen import Console, one_line
+from cfs.cli.output.screen import Console
 from cfs.cli.propagation import wait_for_gateways
 from cfs.core.api import admin
 from cfs.core.api.methods import ROOT_MAP
 from cfs.core.api.root import GetMap
 from cfs.core.api.s3 import READ, WRITE
+from cfs.fs.display.escaping import one_line
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node.s3_identity import identity_of
 

@@ -17,13 +17,14 @@ from cfs.cli.commands.snapshot import WIDTH, call_admin
 from cfs.cli.location import ADMIN, Administrator
 from cfs.cli.mounted import locate
 from cfs.cli.output.report import Json, report
-from cfs.cli.output.screen import Console, one_line
+from cfs.cli.output.screen import Console
 from cfs.cli.propagation import wait_for_gateways
 from cfs.core.api import admin
 from cfs.core.api.methods import ROOT_KEYS
 from cfs.core.api.root import GetVolumeKeys
 from cfs.core.errors import FsError, Refused
 from cfs.core.ids import ROOT_INO
+from cfs.fs.display.escaping import one_line
 from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.s3_identity import Identity, identity_of
 

@@ -15,9 +15,10 @@ from rich.table import Table
 from cfs.cli.calls import call_admin
 from cfs.cli.commands.jobs import ADMIN, Detach, Directory, MaxRate, start_and_follow
 from cfs.cli.output.report import Events, Json
-from cfs.cli.output.screen import Console, one_line
+from cfs.cli.output.screen import Console
 from cfs.core.api import admin
 from cfs.core.errors import NotFound, Refused
+from cfs.fs.display.escaping import one_line
 from cfs.fs.node.discovery import mount_of
 
 WIDTH = 160

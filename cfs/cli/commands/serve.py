@@ -228,7 +228,7 @@ def console(
     host, port = parse_address(listen)
     if NodeDirectory(directory).membership().role != Role.ADMIN:
         raise Refused(f"{directory} is not an administrator's directory; specify one with --dir")
-    server = importlib.import_module("cfs.cli.console.server")
+    server = importlib.import_module("cfs.fs.console.server")
     endpoint = server.Endpoint(
         host=host,
         port=port,

@@ -13,14 +13,14 @@ from rich.table import Table
 from cfs.cli.calls import call_admin
 from cfs.cli.commands.jobs import ADMIN, Detach, Directory, MaxRate, follow, show_started
 from cfs.cli.output.report import Events, Json, report
-from cfs.cli.output.screen import Console, one_line
+from cfs.cli.output.screen import Console
 from cfs.core.api import admin
+from cfs.core.api.site import FAILOVER_TIMEOUT_S
+from cfs.fs.display.escaping import one_line
 from cfs.fs.node.quantity import parse_rate
 from cfs.net.clocks import format_duration
 
 INVITATION_S = 3600
-FAILOVER_TIMEOUT_S = 3600.0
-"""Timeout of a failover; long, since aborting the final sync would leave no writable site."""
 WIDTH = 100
 ROLE_LABELS = {"writes": "primary", "follows": "secondary", "aside": "diverged, needs cfs failback"}
 

@@ -12,8 +12,8 @@ from cfs.cli.calls import call_admin
 from cfs.cli.commands.jobs import ADMIN, Directory
 from cfs.cli.commands.site import app
 from cfs.cli.output.report import Json
-from cfs.cli.output.screen import one_line
 from cfs.core.api import admin
+from cfs.fs.display.escaping import one_line
 from cfs.fs.node.quantity import parse_rate
 
 PAUSE_S = 60.0

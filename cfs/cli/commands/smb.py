@@ -15,10 +15,10 @@ from cfs.cli.location import ADMIN, Administrator
 from cfs.cli.mounted import path_inside
 from cfs.cli.output.gateways import print_table
 from cfs.cli.output.report import Json, report
-from cfs.cli.output.screen import one_line
 from cfs.core.api import admin
 from cfs.core.api.smb import POLL_S
 from cfs.core.errors import Refused
+from cfs.fs.display.escaping import one_line
 from cfs.fs.gateway.smb.passwords import nt_hash
 from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.s3_identity import identity_of

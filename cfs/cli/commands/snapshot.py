@@ -19,12 +19,12 @@ from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
 from cfs.cli import calls, location
-from cfs.cli.calls import call_root, stored_path
+from cfs.cli.calls import call_root
 from cfs.cli.commands.jobs import Detach
 from cfs.cli.copy_job import Rate, run_copy_job
 from cfs.cli.mounted import SNAPSHOTS, directory_of, in_snapshot, locate, related
 from cfs.cli.output.report import Events, Json, report
-from cfs.cli.output.screen import Console, one_line
+from cfs.cli.output.screen import Console
 from cfs.cli.recreated import recreate_parents
 from cfs.cli.trees import Change, differences
 from cfs.core.api import admin
@@ -33,6 +33,7 @@ from cfs.core.api.snapshots import GetSnapshots, GetSnapshotsReply, is_local
 from cfs.core.errors import NotFound
 from cfs.core.ids import ROOT_INO
 from cfs.core.root.snapshots import PERIODS_S
+from cfs.fs.display.escaping import one_line, stored_path
 from cfs.fs.node.configuration import ConfigurationError, nearest
 
 app = typer.Typer(

@@ -13,11 +13,11 @@ from cfs.cli.calls import call_root
 from cfs.cli.location import ADMIN, AnyMember
 from cfs.cli.output import data_paths
 from cfs.cli.output.totals import size as size  # noqa: PLC0414
-from cfs.cli.output.totals import totals, with_domains
 from cfs.core.api import root
 from cfs.core.api.methods import ROOT_STATUS
 from cfs.core.api.root import NodeStatus, Status
 from cfs.core.api.store import StoreStat
+from cfs.fs.display.totals import totals, with_domains
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

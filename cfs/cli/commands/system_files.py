@@ -29,8 +29,8 @@ from typing import Annotated
 import typer
 
 from cfs.cli.output.report import Json, report
-from cfs.cli.output.screen import one_line, quoted
 from cfs.core.errors import Refused
+from cfs.fs.display.escaping import one_line, quoted
 
 PREFIX = Path("usr/local")
 HELPERS = Path("sbin")

@@ -22,12 +22,12 @@ from cfs.cli.commands import jobs
 from cfs.cli.commands.jobs import ADMIN, Detach, Directory, MaxRate
 from cfs.cli.commands.scrub import path_inside
 from cfs.cli.output.report import Events, Json, report
-from cfs.cli.output.screen import one_line
 from cfs.cli.output.tier import describe
 from cfs.cli.output.totals import size
 from cfs.core.api import admin
 from cfs.core.api.tier import REMOVE_JOB, BucketCredentials, Target, TierPolicy
 from cfs.fs.bucket.port import parse_url
+from cfs.fs.display.escaping import one_line
 from cfs.fs.node.quantity import ConfigurationError, parse_duration, parse_fraction, parse_rate
 
 app = typer.Typer(help="Move cold data to an S3 bucket, and back.", no_args_is_help=True)

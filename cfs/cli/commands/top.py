@@ -14,9 +14,10 @@ from cfs.cli.calls import call_admin
 from cfs.cli.commands.jobs import ADMIN, Directory
 from cfs.cli.output import watching
 from cfs.cli.output.report import Json
-from cfs.cli.output.screen import Console, one_line, styled
+from cfs.cli.output.screen import Console, styled
 from cfs.cli.output.totals import size
 from cfs.core.api import admin
+from cfs.fs.display.escaping import one_line
 
 WATCH_S = 2.0
 WIDTH = 120

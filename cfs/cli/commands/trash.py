@@ -19,16 +19,17 @@ from rich.table import Table
 
 from cfs.cli.commands.snapshot import ADMIN, WIDTH, Directory, call_admin
 from cfs.cli.location import ImpliedByPath
-from cfs.cli.mounted import default_mount, locate
+from cfs.cli.mount_calls import place_of
+from cfs.cli.mounted import default_mount
 from cfs.cli.output.report import Json, report
-from cfs.cli.output.screen import Console, one_line
+from cfs.cli.output.screen import Console
 from cfs.cli.output.totals import size
-from cfs.cli.trash_entries import oldest_first, purge_while_reading
-from cfs.cli.trash_search import entries_below
-from cfs.cli.undelete import undelete_at
 from cfs.core.api.admin import TrashKeep
-from cfs.core.errors import Refused
+from cfs.fs.display.escaping import one_line
 from cfs.fs.node.quantity import parse_duration
+from cfs.fs.trash.entries import oldest_first, purge_while_reading
+from cfs.fs.trash.search import entries_below
+from cfs.fs.trash.undelete import undelete_at
 
 app = typer.Typer(help="List, restore and purge deleted files.", no_args_is_help=True)
 
@@ -45,7 +46,7 @@ def list_trash(
     _cluster: ImpliedByPath = None,
 ) -> None:
     """List the deleted files below a directory, oldest first."""
-    entries = oldest_first(entries_below(locate(directory or default_mount())))
+    entries = oldest_first(entries_below(place_of(directory or default_mount())))
     if as_json:
         plain = [
             {"path": e.path, "removed_ns": e.removed_ns, "mode": e.mode, "size": e.size}
@@ -80,8 +81,10 @@ def empty(
 ) -> None:
     """Permanently purge the deleted files below a directory."""
     horizon_ns = time.time_ns() - parse_duration(older) * 10**9
-    place = locate(directory)
-    count = purge_while_reading(e for e in entries_below(place) if e.removed_ns <= horizon_ns)
+    place = place_of(directory)
+    count = purge_while_reading(
+        place.calls, (e for e in entries_below(place) if e.removed_ns <= horizon_ns)
+    )
     message = f"purged {count} from the trash"
     report("emptied", message, as_json=as_json, path=place.inside, entries=count)
 
@@ -123,7 +126,7 @@ def undelete(
     several times, the latest version is restored. Existing files are never overwritten, and deleted
     parent directories are restored too. If it is interrupted, run it again.
     """
-    place = locate(path)
+    place = place_of(path)
     inside, outcome = place.inside, undelete_at(place)
     restored, skipped, failures = outcome.restored, outcome.left, outcome.failures
     message = f"{inside}: {restored} restored" + (
@@ -133,7 +136,4 @@ def undelete(
     for failed, reason in failures.items():
         message = f"not restored: {one_line(failed)}: {one_line(reason)}"
         report("not_restored", message, as_json=as_json, path=failed, reason=reason)
-    if failures:
-        failed, reason = next(iter(failures.items()))
-        more = f" (and {len(failures) - 1} more)" if len(failures) > 1 else ""
-        raise Refused(f"{failed}{more} was not restored: {reason}")
+    outcome.check()

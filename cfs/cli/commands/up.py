@@ -22,16 +22,16 @@ from cfs.cli import embedded_s3, up_gateway
 from cfs.cli.commands import cluster, mount, node
 from cfs.cli.commands.status import fetch, show
 from cfs.cli.commands.umount import is_gone
-from cfs.cli.console import launcher
 from cfs.cli.location import UpState
 from cfs.cli.mount_check import smoke_test
 from cfs.cli.output.report import Json, report
-from cfs.cli.output.screen import quoted
 from cfs.core import levels
 from cfs.core.api.cluster import ClusterMap, Profile
 from cfs.core.api.gateways import GATEWAYS_LEVEL
 from cfs.core.api.root import Status
 from cfs.core.errors import CfsError, DeadlineExceeded, Refused
+from cfs.fs.console import launcher
+from cfs.fs.display.escaping import quoted
 from cfs.fs.gateway.fuse.attachment import device_of
 from cfs.fs.gateway.fuse.mount_table import resolved
 from cfs.fs.membership.directory import NodeDirectory

@@ -13,9 +13,9 @@ from cfs.cli.calls import call_admin
 from cfs.cli.commands import jobs
 from cfs.cli.commands.jobs import ADMIN, Detach, Directory
 from cfs.cli.output.report import Events, Json, report
-from cfs.cli.output.screen import one_line
 from cfs.cli.waiting import poll_while
 from cfs.core.api import admin
+from cfs.fs.display.escaping import one_line
 from cfs.fs.node.quantity import parse_duration
 from cfs.fs.root.runtime.jobs.progress import progress_text
 

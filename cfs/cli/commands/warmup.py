@@ -16,10 +16,10 @@ from cfs.cli.location import ImpliedByPath
 from cfs.cli.mount_control import open_control
 from cfs.cli.output.meter import Meter
 from cfs.cli.output.report import Events, report
-from cfs.cli.output.screen import one_line
 from cfs.cli.output.totals import size
 from cfs.core.errors import Refused
 from cfs.fs.data.cache_directory import LOW_WATERMARK
+from cfs.fs.display.escaping import one_line
 from cfs.fs.gateway.fuse.control_requests import ControlRequest
 from cfs.fs.gateway.fuse.warmup import PART_BYTES, PARTS_MAX, Part, WarmupReply
 from cfs.fs.node.discovery import mount_of

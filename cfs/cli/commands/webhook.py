@@ -8,11 +8,12 @@ from typing import Annotated
 
 import typer
 
-from cfs.cli.calls import call_admin, stored_path
+from cfs.cli.calls import call_admin
 from cfs.cli.commands.jobs import ADMIN, Directory
 from cfs.cli.output.report import Json, report
 from cfs.core.api import admin
 from cfs.core.api.reports import Severity, WebhookState
+from cfs.fs.display.escaping import stored_path
 
 LINE_BYTES_MAX = 4096
 

@@ -7,8 +7,9 @@ from collections.abc import Iterable, Sequence
 from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
-from cfs.cli.output.screen import Console, one_line
+from cfs.cli.output.screen import Console
 from cfs.core.api.admin import BackupDestination
+from cfs.fs.display.escaping import one_line
 from cfs.net.clocks import format_duration, format_time
 
 WIDTH = 140

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from cfs.cli.output.screen import one_line
 from cfs.core.api.root import Status
+from cfs.fs.display.escaping import one_line
 
 NAMES_MAX = 12
 """Names per line of text; JSON has all that were reported."""

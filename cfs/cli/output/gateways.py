@@ -9,9 +9,10 @@ from rich.box import SIMPLE_HEAD
 from rich.table import Table
 from rich.text import Text
 
-from cfs.cli.output.screen import Console, one_line
+from cfs.cli.output.screen import Console
 from cfs.core.api.gateways import GatewayStatus
 from cfs.core.api.root import Status
+from cfs.fs.display.escaping import one_line
 
 PIPE_WIDTH = 200
 

@@ -20,10 +20,12 @@ from rich.table import Table
 from rich.text import Text
 
 from cfs.cli.output import data_paths, gateways, tier, transports
-from cfs.cli.output.screen import Console, one_line, styled
-from cfs.cli.output.totals import size, totals, with_domains
+from cfs.cli.output.screen import Console, styled
+from cfs.cli.output.totals import size
 from cfs.core import levels
 from cfs.core.api.root import NodeStatus, Status, WorkerStatus
+from cfs.fs.display.escaping import one_line
+from cfs.fs.display.totals import totals, with_domains
 
 UNBOUNDED = 100_000
 """The output width when standard output is not a terminal."""

@@ -14,7 +14,7 @@ from typing import Annotated, Any
 
 import typer
 
-from cfs.cli.output.screen import one_line
+from cfs.fs.display.escaping import one_line
 
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Events = Annotated[bool, typer.Option("--json", help="Print JSON events, one per line.")]

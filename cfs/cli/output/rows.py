@@ -17,7 +17,7 @@ from typing import Annotated, Any
 import typer
 from rich.cells import cell_len
 
-from cfs.cli.output.screen import one_line
+from cfs.fs.display.escaping import one_line
 from cfs.fs.node.quantity import ConfigurationError
 
 Csv = Annotated[

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from cfs.cli.output.screen import one_line
 from cfs.cli.output.totals import size
 from cfs.core.api.tier import TierState, TierSummary
+from cfs.fs.display.escaping import one_line
 
 if TYPE_CHECKING:
     from cfs.core.api.admin import TierReport

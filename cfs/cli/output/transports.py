@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from cfs.cli.output.screen import one_line
 from cfs.core.api.root import Status
+from cfs.fs.display.escaping import one_line
 
 
 def lines(status: Status) -> Iterator[str]:

@@ -9,6 +9,9 @@ from typing import Any
 
 import msgspec
 
+FAILOVER_TIMEOUT_S = 3600.0
+"""Timeout of a failover; long, since aborting the final sync would leave no writable site."""
+
 
 class CreateRecoveryPoint(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Ask the primary site for a consistent point in time that the secondary can replicate.

@@ -13,8 +13,9 @@ from rich.table import Table
 
 from cfs.cli.commands.jobs import Bar
 from cfs.cli.output import screen
-from cfs.cli.output.screen import Console, one_line, quoted, styled
+from cfs.cli.output.screen import Console, styled
 from cfs.core.api.admin import Job
+from cfs.fs.display.escaping import one_line, quoted
 
 COMMANDS = Path(screen.__file__).parents[1]
 NAMES = ["[id]", "a[/b]", "[red]", "[/]", ":smile:", "[link=x]y", "\\[x]", "a  b", "Größe ☃"]

@@ -14,7 +14,6 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from cfs.cli.audit_log import Verifier, as_csv, completed
 from cfs.core.api import admin, audit, root
 from cfs.core.api.audit import Action, Actor
 from cfs.core.errors import Corrupt, Refused, Unavailable
@@ -22,6 +21,7 @@ from cfs.core.kv import MemoryStore
 from cfs.core.root import audit as log
 from cfs.core.root import commands, records
 from cfs.core.root.settings import SettingsRecord
+from cfs.fs.display.audit_log import Verifier, as_csv, completed
 from cfs.fs.membership import audit as reporting
 from cfs.fs.root.access.api_tokens import StoredToken
 from cfs.fs.root.cluster.audit import AuditLog, is_audited

@@ -9,10 +9,10 @@ import pytest
 import trio
 from msgspec import inspect
 
-from cfs.cli.console.routing import Call
 from cfs.core.api import admin
 from cfs.core.errors import Refused
 from cfs.core.root import sites
+from cfs.fs.console.routing import Call
 from cfs.fs.root.runtime.dispatcher import AdminCommands
 from tests.unit.fs.root.test_admin import example
 

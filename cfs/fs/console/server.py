@@ -11,13 +11,13 @@ from pathlib import Path
 
 import trio
 
-from cfs.cli.console import launcher
-from cfs.cli.console.cluster import Cluster
-from cfs.cli.console.handler import Handler, refuse
-from cfs.cli.console.local_tokens import LocalTokens
 from cfs.core.api.methods import ROOT_WEB
 from cfs.core.api.root import MakeWebCertificate, WebCertificate
 from cfs.core.errors import Unavailable
+from cfs.fs.console import launcher
+from cfs.fs.console.cluster import Cluster
+from cfs.fs.console.handler import Handler, refuse
+from cfs.fs.console.local_tokens import LocalTokens
 from cfs.fs.gateway import supervisor
 from cfs.fs.gateway.https import ClusterCertificate
 from cfs.fs.node import logs, processes

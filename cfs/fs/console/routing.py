@@ -15,11 +15,11 @@ from typing import Annotated, Any, TypeVar, get_type_hints
 import msgspec
 from msgspec.structs import replace
 
-from cfs.cli.console.cluster import COMMAND_S, QUICK_S, Cluster
-from cfs.cli.output.screen import quoted
 from cfs.core.api import admin, audit
 from cfs.core.api.admin import API_ROLES, ApiRole
 from cfs.core.errors import Refused
+from cfs.fs.console.cluster import COMMAND_S, QUICK_S, Cluster
+from cfs.fs.display.escaping import quoted
 
 PREFIX = "/api/v1"
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255, pattern=r"^[^\x00]*$")]

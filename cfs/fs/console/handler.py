@@ -19,13 +19,13 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
-from cfs.cli.console import openapi
-from cfs.cli.console.api import access, data, files, health, operations
-from cfs.cli.console.cluster import QUICK_S, Cluster
-from cfs.cli.console.local_tokens import LocalTokens
-from cfs.cli.console.routing import Call, Explanation, Failure, Route
 from cfs.core.api import admin, audit
 from cfs.core.errors import CfsError, DeadlineExceeded, Malformed, NotFound, Refused, Retryable
+from cfs.fs.console import openapi
+from cfs.fs.console.api import access, data, files, health, operations
+from cfs.fs.console.cluster import QUICK_S, Cluster
+from cfs.fs.console.local_tokens import LocalTokens
+from cfs.fs.console.routing import Call, Explanation, Failure, Route
 from cfs.net.http.message import BadRequest, Request, Response
 from cfs.net.log import LOG
 

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from cfs.cli.console.routing import Explanation, Failure, Input, Route
+from cfs.fs.console.routing import Explanation, Failure, Input, Route
 from cfs.fs.node.version import VERSION
 
 _FAILURES = {

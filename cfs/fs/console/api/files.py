@@ -7,14 +7,13 @@ import heapq
 import os
 import stat
 from contextlib import aclosing
+from functools import partial
 from pathlib import PurePath
 from typing import Annotated, Literal
 
 import msgspec
+import trio
 
-from cfs.cli.calls import stored_path
-from cfs.cli.console.routing import Call, FilePath, Input, Name, Routes, duration, shell
-from cfs.cli.console.trash_reader import read_latest, read_tree
 from cfs.core.api import admin
 from cfs.core.api.meta import Attr
 from cfs.core.api.methods import ROOT_SNAPSHOTS
@@ -25,6 +24,12 @@ from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
 from cfs.fs.client.trash import NAME as TRASH_NAME
 from cfs.fs.client.trash import TRASH
+from cfs.fs.console.routing import Call, FilePath, Input, Name, Routes, duration, shell
+from cfs.fs.console.trash_reader import ENTRIES_MAX, read_latest
+from cfs.fs.display.escaping import stored_path
+from cfs.fs.trash.calls import Place
+from cfs.fs.trash.client_calls import ClientCalls
+from cfs.fs.trash.undelete import undelete_at
 
 routes = Routes()
 ROWS_MAX = 500
@@ -260,9 +265,17 @@ async def undelete(call: Call, request: DeletedPath) -> Restored:
     """Restore a deleted file or tree. Nothing is overwritten."""
     async with call.audited("undelete", request), call.cluster.files() as files:
         _require_primary(call)
-        trash = await read_tree(files, request.path)
-        restored = await trash.restore(files, request.path)
-    return Restored(restored=restored)
+        names = _components(request.path)
+        if not names or request.path != "/" + os.fsdecode(b"/".join(names)):
+            raise NotFound(f"{request.path} is not in the trash; use a path from its listing")
+        if await _walk(files, names) is not None:
+            raise Refused(f"{request.path}: File exists; move it away, or run cfs undelete")
+        place = Place(ClientCalls(files), request.path)
+        outcome = await trio.to_thread.run_sync(
+            partial(undelete_at, place, entries_max=ENTRIES_MAX)
+        )
+        outcome.check()
+    return Restored(restored=outcome.restored)
 
 
 @routes.action(

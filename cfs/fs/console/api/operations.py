@@ -7,10 +7,10 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec.structs import replace
 
-from cfs.cli.commands.site import FAILOVER_TIMEOUT_S
-from cfs.cli.console.routing import Call, Input, Name, Number, Routes, shell
 from cfs.core.api import admin
 from cfs.core.api.gateways import Export
+from cfs.core.api.site import FAILOVER_TIMEOUT_S
+from cfs.fs.console.routing import Call, Input, Name, Number, Routes, shell
 
 routes = Routes()
 _JOB_SPECS = {"scrub": {"deep": False, "repair": True}, "fsck": {"repair": False}, "rebalance": {}}

@@ -6,11 +6,11 @@ from typing import Annotated
 
 import msgspec
 
-from cfs.cli.audit_log import PAGE, Verifier, as_csv
-from cfs.cli.console.cluster import COMMAND_S
-from cfs.cli.console.routing import Call, Input, Name, Number, Routes, duration, shell
 from cfs.core.api import admin, audit
 from cfs.core.errors import Corrupt
+from cfs.fs.console.cluster import COMMAND_S
+from cfs.fs.console.routing import Call, Input, Name, Number, Routes, duration, shell
+from cfs.fs.display.audit_log import PAGE, Verifier, as_csv
 
 routes = Routes()
 

@@ -1,4 +1,4 @@
-"""The routes of the admin API; `cfs.cli.console.routing` says how to declare one.
+"""The routes of the admin API; `cfs.fs.console.routing` says how to declare one.
 
 A viewer must see no file name. Routes for viewers therefore copy the fields that are safe, and pass
 free text through `Call.private`.

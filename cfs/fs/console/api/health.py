@@ -7,12 +7,12 @@ from itertools import zip_longest
 import msgspec
 from msgspec.structs import replace
 
-from cfs.cli.console.performance import PerformanceSample
-from cfs.cli.console.routing import Call, Input, Routes
-from cfs.cli.output.totals import totals, with_domains
 from cfs.core.api import admin, root
 from cfs.core.api.gateways import AddressStatus, GatewayStatus
 from cfs.core.api.tier import TierSummary
+from cfs.fs.console.performance import PerformanceSample
+from cfs.fs.console.routing import Call, Input, Routes
+from cfs.fs.display.totals import totals, with_domains
 from cfs.fs.root.cluster.health import kinds
 
 routes = Routes()

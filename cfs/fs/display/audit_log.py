@@ -7,10 +7,10 @@ import io
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 
-from cfs.cli.output.screen import one_line
 from cfs.core.api import admin
 from cfs.core.api.audit import STARTED, Entry, digest_of
 from cfs.core.errors import Corrupt, Refused
+from cfs.fs.display.escaping import one_line
 
 PAGE = 200
 _FORMULA = ("=", "+", "-", "@")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
-from cfs.cli.console.routing import Call, FilePath, Input, Routes
 from cfs.core.api import admin, reports
 from cfs.core.errors import NotFound, Refused
+from cfs.fs.console.routing import Call, FilePath, Input, Routes
 
 routes = Routes()
 ROWS_MAX = 40

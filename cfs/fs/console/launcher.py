@@ -17,7 +17,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from cfs.cli.console.local_tokens import LocalTokens
+from cfs.fs.console.local_tokens import LocalTokens
 from cfs.fs.disk.whole import write_whole
 from cfs.fs.gateway import supervisor
 from cfs.fs.node import processes

@@ -1,4 +1,4 @@
-"""Restores trash entries to their original paths, through a mount, as root.
+"""Restores trash entries to their original paths, as root.
 
 A file gets its own inode back, so everything about it is as it was. A directory is recreated: it
 stays root's, with mode 000, until it is filled, and only then gets its quota and attributes. That
@@ -15,20 +15,19 @@ import errno
 import os
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from itertools import islice
 from pathlib import Path
+from typing import Any
 
-from cfs.cli import trash_journals
-from cfs.cli.calls import stored_path
-from cfs.cli.mount_control import MountControl
-from cfs.cli.mounted import MountedPath
-from cfs.cli.recreated import admits_more, copy_attributes, create_directory, open_directory
-from cfs.cli.trash_entries import Entry, all_entries, oldest_first, purge, removed_in
-from cfs.cli.trash_search import Search
 from cfs.core.api.annex import TRASHED_PREFIX
 from cfs.core.errors import NotFound, Refused
-from cfs.fs.gateway.fuse.control_requests import ControlRequest
+from cfs.fs.trash import journals
+from cfs.fs.trash.calls import FileCalls, Node, Place
+from cfs.fs.trash.directories import admits_more, copy_attributes, create_directory
+from cfs.fs.trash.entries import Entry, oldest_first, purge, removed_in, scan
+from cfs.fs.trash.search import Search
 
 POLL_S = 0.1
 _SCRATCH = ".cfs-taking-over-"
@@ -50,6 +49,12 @@ class Outcome:
     failures: dict[str, str] = field(default_factory=dict)
     """The error message for each path that could not be restored from the trash."""
 
+    def check(self) -> None:
+        """Raise Refused if a path could not be restored."""
+        for path, reason in self.failures.items():
+            more = f" (and {len(self.failures) - 1} more)" if len(self.failures) > 1 else ""
+            raise Refused(f"{path}{more} was not restored: {reason}")
+
 
 @dataclass(frozen=True, slots=True)
 class _Directory:
@@ -59,19 +64,41 @@ class _Directory:
     descriptor: int
 
 
-def undelete_at(place: MountedPath) -> Outcome:
+def undelete_at(place: Place, *, entries_max: int | None = None) -> Outcome:
     """Restore the newest trash entry of each path at and below a given path.
 
-    Raises NotFound, Refused.
+    Raises NotFound, and Refused if more than `entries_max` entries would have to be read.
     """
+
+    def limited(entries: Iterable[Entry]) -> list[Entry]:
+        read = list(entries if entries_max is None else islice(entries, entries_max + 1))
+        if entries_max is not None and len(read) > entries_max:
+            raise Refused(
+                f"{place.inside} is too large to restore here, with over {entries_max} trash "
+                "entries to read; use cfs undelete"
+            )
+        return oldest_first(read)
+
     search = Search.open(place)
-    if search is not None and (entries := _related(search)) is not None:
+    if search is not None and (entries := _related(search, limited)) is not None:
         return _Undelete(place, entries, search).run()
     single = _single_file(place) if search is None else []
-    return _Undelete(place, single or all_entries(place.root)).run()
+    return _Undelete(place, single or limited(scan(place.calls))).run()
 
 
-def _related(search: Search) -> list[Entry] | None:
+def wait_for_job(state: Callable[[], Mapping[str, Any]], cancel: Callable[[], object]) -> None:
+    """Wait until a copy job is done. Raises Refused if it stops, and cancels it if it failed."""
+    while (job := state())["state"] != "done":
+        if job["state"] != "running":
+            if job["state"] == "failed":
+                cancel()
+            raise Refused(f"job {job['id']} is {job['state']}: {job['last_error']}")
+        time.sleep(POLL_S)
+
+
+def _related(
+    search: Search, limited: Callable[[Iterable[Entry]], list[Entry]]
+) -> list[Entry] | None:
     """Return the entries that restoring a path involves; None if a full scan is cheaper."""
     deleted = {entry.ino for entry in search.ancestors}
     if single := _newest_if_file([e for e in search.versions if e.parent not in deleted]):
@@ -79,15 +106,15 @@ def _related(search: Search) -> list[Entry] | None:
     below = search.below()
     if below is None:
         return None
-    entries = [*search.ancestors, *search.versions, *below]
+    entries = [*search.ancestors, *search.versions, *limited(below)]
     linked = {entry.file for entry in entries} - {entry.ino for entry in entries}
     return oldest_first([*entries, *filter(None, map(search.entry_of, linked))])
 
 
-def _single_file(place: MountedPath) -> list[Entry]:
+def _single_file(place: Place) -> list[Entry]:
     """Return one deleted file's trash entry without the index, if its directory still exists."""
     try:
-        entries = removed_in(place.root, place.path.parent.stat().st_ino)
+        entries = removed_in(place.calls, place.calls.stat(place.path.parent).st_ino)
     except OSError:
         return []
     return _newest_if_file([entry for entry in entries if entry.path == place.inside])
@@ -101,12 +128,11 @@ def _newest_if_file(versions: list[Entry]) -> list[Entry]:
 class _Undelete:
     """The state of one undelete operation."""
 
-    def __init__(
-        self, place: MountedPath, entries: list[Entry], search: Search | None = None
-    ) -> None:
+    def __init__(self, place: Place, entries: list[Entry], search: Search | None = None) -> None:
         """`search` finds the rest of the trash, if `entries` are only those related to the path."""
         self._search = search
-        self._root = place.root
+        self._calls = place.calls
+        self._root = place.calls.root
         self._top = place.inside
         self._entries = entries
         self._by_ino = {entry.ino: entry for entry in entries}
@@ -159,13 +185,12 @@ class _Undelete:
         return plan
 
     def _omit_obsolete_journals(self) -> None:
-        for journal in trash_journals.candidates(list(self._plan.values()), self._top):
+        for journal in journals.candidates(list(self._plan.values()), self._top):
             entry = journal.entry
             try:
-                with entry.trash_path.open("rb", buffering=0) as file:
-                    header = file.read(len(trash_journals.MAGIC))
-                    if not journal.is_obsolete(header, os.fstat(file.fileno()).st_mtime_ns):
-                        continue
+                header = self._calls.read(entry.trash_path, len(journals.MAGIC))
+                if not journal.is_obsolete(header, self._calls.stat(entry.trash_path).st_mtime_ns):
+                    continue
             except OSError as error:
                 self._fail(entry, error)
             del self._plan[_names(entry.path)]
@@ -173,14 +198,14 @@ class _Undelete:
     def _was_begun(self, entry: Entry) -> bool:
         """Return whether a killed undelete left an unfinished directory at a trash entry's path."""
         try:
-            return _is_unfinished(self._root.joinpath(*_names(entry.path)), entry)
+            return _is_unfinished(self._calls, self._root.joinpath(*_names(entry.path)), entry)
         except OSError:
             return False
 
     # --- walking
 
     def _walk(self, order: Iterable[_Names], *, finish: bool) -> None:
-        self._stack = [_Directory((), open_directory(self._root))]
+        self._stack = [_Directory((), self._calls.open_directory(self._root))]
         try:
             for names in order:
                 while names[: len(self._stack[-1].names)] != self._stack[-1].names:
@@ -190,7 +215,7 @@ class _Undelete:
                 self._leave(finish=finish)
         finally:
             for directory in self._stack:
-                os.close(directory.descriptor)
+                self._calls.close(directory.descriptor)
 
     def _visit(self, names: _Names, *, finish: bool) -> None:
         entry = self._plan[names]
@@ -214,7 +239,9 @@ class _Undelete:
             self._fail(entry, error)
 
     def _enter(self, names: _Names) -> None:
-        self._stack.append(_Directory(names, open_directory(names[-1], self._stack[-1].descriptor)))
+        self._stack.append(
+            _Directory(names, self._calls.open_directory(names[-1], self._stack[-1].descriptor))
+        )
 
     def _leave(self, *, finish: bool) -> None:
         directory = self._stack.pop()
@@ -223,7 +250,7 @@ class _Undelete:
             if finish and entry is not None and entry.is_directory:
                 self._finish(entry, directory)
         finally:
-            os.close(directory.descriptor)
+            self._calls.close(directory.descriptor)
 
     def _exposure(self, parent: int) -> str:
         """Find a recreated parent directory that would expose undeleted files to more users.
@@ -238,10 +265,12 @@ class _Undelete:
         for former in reversed(chain):
             now = self._stack[len(_names(former.path))]
             planned = self._plan.get(now.names)
-            if planned is not None and _is_unfinished(now.descriptor, planned):
-                wider = planned is not former and admits_more(planned.trash_path, former.trash_path)
+            if planned is not None and _is_unfinished(self._calls, now.descriptor, planned):
+                wider = planned is not former and admits_more(
+                    self._calls, planned.trash_path, former.trash_path
+                )
             else:
-                wider = admits_more(now.descriptor, former.trash_path)
+                wider = admits_more(self._calls, now.descriptor, former.trash_path)
             exposed = self._exposed[former.ino] = exposed or (former.path if wider else "")
         return exposed
 
@@ -253,7 +282,7 @@ class _Undelete:
 
     def _directory(self, names: _Names) -> None:
         try:
-            created = create_directory(names[-1], self._stack[-1].descriptor, 0)
+            created = create_directory(self._calls, names[-1], self._stack[-1].descriptor, 0)
         except FileExistsError:
             self._enter(names)
         else:
@@ -261,12 +290,14 @@ class _Undelete:
 
     def _finish(self, entry: Entry, directory: _Directory) -> None:
         try:
-            if _is_unfinished(directory.descriptor, entry):
+            if _is_unfinished(self._calls, directory.descriptor, entry):
                 try:
                     if entry.had_quota:  # only the cluster can move a quota
-                        self._restore_by_job(entry, directory, "")
+                        self._calls.copy(
+                            entry.trash_path, "", directory.descriptor, destination=entry.path
+                        )
                 finally:
-                    copy_attributes(entry.trash_path, directory.descriptor)
+                    copy_attributes(self._calls, entry.trash_path, directory.descriptor)
                 self._outcome.restored += 1
         except (OSError, Refused) as error:
             self._fail(entry, error)
@@ -278,12 +309,14 @@ class _Undelete:
 
     def _file(self, entry: Entry, name: str) -> None:
         directory = self._stack[-1]
-        if (existing := _inode(name, directory)) is not None:
+        if (existing := _inode(self._calls, name, directory)) is not None:
             if existing != entry.file:
                 raise FileExistsError
             self._to_purge.append(entry)  # a killed run has linked it
         elif entry.file in self._copies:
-            self._link_to_copy(entry, name)
+            path, ino = self._copies[entry.file]
+            if not self._calls.link(path, ino, name, directory.descriptor):
+                raise Refused(f"its other name, {path}, was replaced meanwhile; undelete again")
             self._to_purge.append(entry)
         else:
             self._move_out(entry, name)
@@ -292,52 +325,27 @@ class _Undelete:
 
     def _move_out(self, entry: Entry, name: str) -> None:
         directory = self._stack[-1]
-        if entry.is_note and entry.trash_path.lstat().st_ino != entry.file:
+        if entry.is_note and self._calls.stat(entry.trash_path).st_ino != entry.file:
             self._done.add(entry.ino)
             self._to_purge.append(entry)
             raise Refused("the file of this hard link was replaced or purged; try a snapshot")
         last = self._by_ino.get(entry.file)
         if entry.is_note and last is not None and last.ino not in self._done:
             # The file is about to leave the trash, which would forget its last name.
-            inode = os.fstat(directory.descriptor).st_ino
+            inode = self._calls.stat(directory.descriptor).st_ino
             order = b"%d %s" % (inode, os.fsencode(last.trash_path.name))
-            os.setxattr(last.trash_path.parent, "user.cfs.note", order)
+            self._calls.setxattr(last.trash_path.parent, "user.cfs.note", order)
             del self._by_ino[last.ino]
         try:
-            os.rename(entry.trash_path, name, dst_dir_fd=directory.descriptor)  # it never replaces
+            self._calls.rename(entry.trash_path, name, directory.descriptor)  # it never replaces
         except OSError as error:
             if error.errno != errno.EXDEV:
                 raise
             # The file is charged to another quota tree, which a rename cannot change.
-            self._restore_by_job(entry, directory, name)
+            self._calls.copy(entry.trash_path, name, directory.descriptor, destination=entry.path)
             copy = self._root.joinpath(*directory.names, name)
-            self._copies[entry.file] = copy, _inode(name, directory) or 0
+            self._copies[entry.file] = copy, _inode(self._calls, name, directory) or 0
             self._to_purge.append(entry)
-
-    def _link_to_copy(self, entry: Entry, name: str) -> None:
-        path, ino = self._copies[entry.file]
-        copy = os.open(path, os.O_PATH | os.O_NOFOLLOW)
-        try:
-            if os.fstat(copy).st_ino != ino:
-                raise Refused(f"its other name, {path}, was replaced meanwhile; undelete again")
-            os.link(f"/proc/self/fd/{copy}", name, dst_dir_fd=self._stack[-1].descriptor)
-        finally:
-            os.close(copy)
-
-    def _restore_by_job(self, entry: Entry, directory: _Directory, name: str) -> None:
-        """Restore a trash entry with a tree copy job, as from a snapshot. Raises Refused."""
-        mount = MountControl(self._root.joinpath(*directory.names), directory.descriptor)
-        source = os.fsencode(entry.trash_path.relative_to(self._root))
-        order = ControlRequest(
-            source=source, name=os.fsencode(name), path=stored_path(entry.path), restore=True
-        )
-        number = mount.call(order)["id"]
-        while number and (job := mount.call(ControlRequest(job=number)))["state"] != "done":
-            if job["state"] != "running":
-                if job["state"] == "failed":
-                    mount.call(ControlRequest(job=number, action="cancel"))
-                raise Refused(f"job {number} is {job['state']}: {job['last_error']}")
-            time.sleep(POLL_S)
 
     def _purge(self) -> None:
         """Purge restored trash entries, except parents and link targets of those that remain."""
@@ -355,7 +363,7 @@ class _Undelete:
                     continue
                 purged.append(entry)
             needed[entry.parent] -= 1
-        purge(purged)
+        purge(self._calls, purged)
 
     def _is_needed_elsewhere(self, entry: Entry) -> bool:
         """Return whether an entry that this undelete has not read depends on the given one."""
@@ -368,16 +376,16 @@ def _names(path: str) -> _Names:
     return tuple(name for name in path.split("/") if name)
 
 
-def _inode(name: str, directory: _Directory) -> int | None:
+def _inode(calls: FileCalls, name: str, directory: _Directory) -> int | None:
     try:
-        return os.lstat(name, dir_fd=directory.descriptor).st_ino
+        return calls.stat(Path(name), directory.descriptor).st_ino
     except FileNotFoundError:
         return None
 
 
-def _is_unfinished(directory: int | Path, entry: Entry) -> bool:
+def _is_unfinished(calls: FileCalls, directory: Node, entry: Entry) -> bool:
     """Return whether a directory was created by an undelete and still lacks its attributes."""
-    status = os.fstat(directory) if isinstance(directory, int) else directory.lstat()
+    status = calls.stat(directory)
     if status.st_mode & 0o777 or not entry.is_directory:
         return False
-    return status.st_uid in {os.geteuid(), entry.trash_path.lstat().st_uid}
+    return status.st_uid in {calls.uid, calls.stat(entry.trash_path).st_uid}

@@ -12,13 +12,13 @@ import pytest
 import trio
 from msgspec import inspect
 
-from cfs.cli.console import launcher
-from cfs.cli.console.api import health, operations
-from cfs.cli.console.handler import ROUTES
-from cfs.cli.console.routing import PREFIX, Call, Input, shell
 from cfs.core.api import admin, gateways, root
 from cfs.core.api.audit import Actor
 from cfs.core.api.cluster import ClusterMap, Profile
+from cfs.fs.console import launcher
+from cfs.fs.console.api import health, operations
+from cfs.fs.console.handler import ROUTES
+from cfs.fs.console.routing import PREFIX, Call, Input, shell
 from cfs.fs.node.processes import ProcessError
 from tests.unit.cli.test_manual import accept
 from tests.unit.fs.root.test_admin import example

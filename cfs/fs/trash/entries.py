@@ -1,19 +1,18 @@
-"""Reads and purges trash entries through a mount, as root (`cfs.fs.client.trash`)."""
+"""Reads and purges trash entries, as root (`cfs.fs.client.trash`)."""
 
 from __future__ import annotations
 
 import contextlib
 import errno
 import json
-import os
 import stat
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from cfs.cli.mounted import TRASH
 from cfs.core.errors import Refused
+from cfs.fs.trash.calls import TRASH, FileCalls
 
 PURGE_BATCH = 2000
 """Trash entries purged per batch; their inode numbers must fit in one extended attribute."""
@@ -51,9 +50,9 @@ class Entry:
         return self.file != self.ino
 
 
-def all_entries(root: Path) -> list[Entry]:
+def all_entries(calls: FileCalls) -> list[Entry]:
     """Return all trash entries, oldest first. Raises Refused."""
-    return oldest_first(scan(root))
+    return oldest_first(scan(calls))
 
 
 def oldest_first(entries: Iterable[Entry]) -> list[Entry]:
@@ -61,35 +60,34 @@ def oldest_first(entries: Iterable[Entry]) -> list[Entry]:
     return sorted(entries, key=lambda entry: entry.removed_ns)
 
 
-def scan(root: Path) -> Iterator[Entry]:
+def scan(calls: FileCalls) -> Iterator[Entry]:
     """Yield all trash entries, shard by shard. Raises Refused."""
-    trash_path = root / TRASH
     try:
-        yield from _read_entries(trash_path)
+        yield from _read_entries(calls)
     except PermissionError as error:
         raise Refused("only root may read the trash; use sudo") from error
     except FileNotFoundError as error:
         raise Refused(
-            f"{root} shows a subdirectory; use a mount of the whole file system for the trash"
+            f"{calls.root} shows a subdirectory; use a mount of the whole file system for the trash"
         ) from error
     except OSError as error:
         if error.errno != errno.ENODATA:
             raise
-        yield from _read_entries_singly(trash_path)
+        yield from _read_entries_singly(calls)
 
 
-def removed_in(root: Path, directory: int) -> list[Entry]:
+def removed_in(calls: FileCalls, directory: int) -> list[Entry]:
     """Return the trash entries deleted from the directory with this inode. Raises OSError."""
-    return list(_read_entries(root / TRASH, f".{directory}"))
+    return list(_read_entries(calls, f".{directory}"))
 
 
-def purge(entries: Sequence[Entry]) -> None:
+def purge(calls: FileCalls, entries: Sequence[Entry]) -> None:
     """Delete trash entries permanently."""
     for start in range(0, len(entries), PURGE_BATCH):
-        _purge(entries[start : start + PURGE_BATCH])
+        _purge(calls, entries[start : start + PURGE_BATCH])
 
 
-def purge_while_reading(entries: Iterable[Entry]) -> int:
+def purge_while_reading(calls: FileCalls, entries: Iterable[Entry]) -> int:
     """Delete trash entries permanently as a search yields them, and return their number.
 
     Directories go last, because the paths of the other entries depend on them.
@@ -101,17 +99,17 @@ def purge_while_reading(entries: Iterable[Entry]) -> int:
         count += 1
         (directories if entry.is_directory else files).append(entry)
         if len(files) == PURGE_BATCH:
-            purge(files)
+            purge(calls, files)
             files.clear()
-    purge(files + oldest_first(directories))
+    purge(calls, files + oldest_first(directories))
     return count
 
 
-def _purge(entries: Sequence[Entry]) -> None:
+def _purge(calls: FileCalls, entries: Sequence[Entry]) -> None:
     """Purge one batch of trash entries, one by one if the mount runs an older release."""
     numbers = b" ".join(b"%d" % entry.ino for entry in entries)
     try:
-        os.setxattr(entries[0].trash_path.parent, "user.cfs.purge", numbers)
+        calls.setxattr(entries[0].trash_path.parent, "user.cfs.purge", numbers)
     except OSError as error:
         if error.errno != errno.EROFS:
             raise
@@ -119,25 +117,27 @@ def _purge(entries: Sequence[Entry]) -> None:
         return
     for entry in entries:
         with contextlib.suppress(FileNotFoundError):
-            (entry.trash_path.rmdir if stat.S_ISDIR(entry.mode) else entry.trash_path.unlink)()
+            calls.remove(entry.trash_path, is_directory=entry.is_directory)
 
 
-def _read_entries(trash_path: Path, among: str = "") -> Iterator[Entry]:
-    """Yield the mount's trash entries, fetched in pages; see `cfs.fs.client.trash`."""
+def _read_entries(calls: FileCalls, among: str = "") -> Iterator[Entry]:
+    """Yield the trash entries, fetched in pages; see `cfs.fs.client.trash`."""
+    trash_path = calls.root / TRASH
     position = f"0.0.0{among}"
     while position:
-        page = json.loads(os.getxattr(trash_path, f"user.cfs.entries.{position}"))
+        page = json.loads(calls.getxattr(trash_path, f"user.cfs.entries.{position}"))
         for fields in page["entries"]:
             yield parse_entry(trash_path / fields["entry"], fields)
         position = page["next"]
 
 
-def _read_entries_singly(trash_path: Path) -> Iterator[Entry]:
+def _read_entries_singly(calls: FileCalls) -> Iterator[Entry]:
     """Yield the trash entries of a mount whose older release does not support paging."""
+    trash_path = calls.root / TRASH
     for name in sorted(path.name for path in trash_path.iterdir()):
         with contextlib.suppress(OSError):  # purged since the listing
             yield parse_entry(
-                trash_path / name, json.loads(os.getxattr(trash_path, f"user.cfs.entry.{name}"))
+                trash_path / name, json.loads(calls.getxattr(trash_path, f"user.cfs.entry.{name}"))
             )
 
 

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import trio
 
-from cfs.cli.console.performance import Sampler
 from cfs.core.api import admin, root
 from cfs.core.api.audit import Actor
 from cfs.core.api.meta import Empty, Recall
 from cfs.core.api.methods import ROOT_ADMIN, ROOT_STATUS
 from cfs.fs.client.files import Files
+from cfs.fs.console.performance import Sampler
 from cfs.fs.membership.audit import AuditReporter
 from cfs.fs.node.client_node import connect
 from cfs.fs.node.process import Process

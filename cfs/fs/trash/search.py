@@ -1,4 +1,4 @@
-"""Finds the trash entries at and below a path with the trash index, through a mount.
+"""Finds the trash entries at and below a path with the trash index.
 
 Deleted directories are searched in time proportional to their entries. Directories that still exist
 have to be visited as well, so a search gives up when that costs more than reading the whole trash.
@@ -11,12 +11,11 @@ import json
 import os
 import stat
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
-from cfs.cli.mounted import TRASH, MountedPath
-from cfs.cli.trash_entries import Entry, parse_entry, scan
 from cfs.core.meta.keys import name_hash
+from cfs.fs.trash.calls import TRASH, Place
+from cfs.fs.trash.entries import Entry, parse_entry, scan
 
 QUERY_COST = 8
 """The cost of one query to one shard, in trash entries that could be read instead."""
@@ -26,24 +25,25 @@ _Directory = tuple[int, str]
 """The inode number of a live or deleted directory, and its path without a final slash."""
 
 
-def entries_below(place: MountedPath) -> Iterator[Entry]:
+def entries_below(place: Place) -> Iterator[Entry]:
     """Yield the trash entries below a directory, in any order. Raises Refused."""
     search = Search.open(place)
     if search is not None and (entries := search.below()) is not None:
         return entries
     prefix = place.inside.rstrip("/") + "/"
-    return (entry for entry in scan(place.root) if entry.path.startswith(prefix))
+    return (entry for entry in scan(place.calls) if entry.path.startswith(prefix))
 
 
 class Search:
     """An indexed search of the trash for one path."""
 
-    def __init__(self, place: MountedPath, *, entries: int, shards: int) -> None:
+    def __init__(self, place: Place, *, entries: int, shards: int) -> None:
         self._place = place
-        self._trash = place.root / TRASH
+        self._calls = place.calls
+        self._trash = place.calls.root / TRASH
         self._budget = max(BUDGET_MIN, entries)
         self._query_cost = QUERY_COST * shards
-        self._live: os.stat_result | None = place.root.stat()
+        self._live: os.stat_result | None = place.calls.stat(place.calls.root)
         """The directory that is at the path now, if any."""
         self.ancestors: list[Entry] = []
         """The deleted directories above the path."""
@@ -52,12 +52,12 @@ class Search:
         self._descend()
 
     @classmethod
-    def open(cls, place: MountedPath) -> Search | None:
+    def open(cls, place: Place) -> Search | None:
         """Look up a path. Returns None if the whole trash has to be read instead."""
         if place.inside == "/":
             return None
         try:
-            totals = json.loads(os.getxattr(place.root / TRASH, "user.cfs.index"))
+            totals = json.loads(place.calls.getxattr(place.calls.root / TRASH, "user.cfs.index"))
             return cls(place, entries=totals["entries"], shards=totals["shards"])
         except OSError as error:  # there is no index, or a scan explains the error
             if error.errno in {errno.ENODATA, errno.ENOENT, errno.EACCES, errno.EPERM}:
@@ -77,7 +77,7 @@ class Search:
 
     def entry_of(self, ino: int) -> Entry | None:
         """Return an inode's own trash entry, if it has one. The path starts with `?`."""
-        fields = json.loads(os.getxattr(self._trash, f"user.cfs.inode.{ino}"))
+        fields = json.loads(self._calls.getxattr(self._trash, f"user.cfs.inode.{ino}"))
         return None if fields is None else self._entry(fields, "?")
 
     def _descend(self) -> None:
@@ -89,7 +89,7 @@ class Search:
             parents = {entry.ino for entry in deleted}
             if self._live is not None:
                 parents.add(self._live.st_ino)
-                self._live = _directory_at(Path(f"{self._place.root}{path}/{name}"))
+                self._live = _directory_at(Place(self._calls, f"{path}/{name}"))
             self.versions = [e for ino in parents for e in self._children((ino, path), name)]
             path += "/" + name
 
@@ -107,7 +107,7 @@ class Search:
             if budget < 0:
                 return None
             try:
-                children = _subdirectories(f"{self._place.root}{path}", status)
+                children = _subdirectories(Place(self._calls, path), status)
                 found += [(child, f"{path}/{name}") for name, child in children.items()]
             except OSError:  # the tree is changing, or too deep for a path
                 return None
@@ -128,7 +128,7 @@ class Search:
         ino, path = directory
         position = f"0.0.0.{ino}" + (f".{name_hash(os.fsencode(name))}" if name else "")
         while position:
-            page = json.loads(os.getxattr(self._trash, f"user.cfs.children.{position}"))
+            page = json.loads(self._calls.getxattr(self._trash, f"user.cfs.children.{position}"))
             for fields in page["entries"]:
                 if name in {"", fields["name"]}:
                     yield self._entry(fields, path)
@@ -138,28 +138,23 @@ class Search:
         return parse_entry(self._trash / fields["entry"], fields | {"directory": directory})
 
 
-def _directory_at(path: Path) -> os.stat_result | None:
+def _directory_at(place: Place) -> os.stat_result | None:
     try:
-        status = path.lstat()
+        status = place.calls.stat(place.path)
     except (FileNotFoundError, NotADirectoryError):
         return None
     return status if stat.S_ISDIR(status.st_mode) else None
 
 
-def _subdirectories(path: str, expected: os.stat_result) -> dict[str, os.stat_result]:
+def _subdirectories(place: Place, expected: os.stat_result) -> dict[str, os.stat_result]:
     """List a directory's subdirectories. Raises OSError if the path now leads elsewhere.
 
     With a symbolic link, its owner could otherwise make root purge another directory's trash.
     """
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    directory = place.calls.open_directory(place.path)
     try:
-        if not os.path.samestat(os.fstat(descriptor), expected):
-            raise OSError(errno.ESTALE, "the directory was replaced", path)
-        with os.scandir(descriptor) as listing:
-            return {
-                child.name: child.stat(follow_symlinks=False)
-                for child in listing
-                if child.is_dir(follow_symlinks=False)
-            }
+        if not os.path.samestat(place.calls.stat(directory), expected):
+            raise OSError(errno.ESTALE, "the directory was replaced", place.path)
+        return place.calls.subdirectories(directory)
     finally:
-        os.close(descriptor)
+        place.calls.close(directory)

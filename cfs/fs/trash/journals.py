@@ -14,7 +14,7 @@ import stat
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
-from cfs.cli.trash_entries import Entry
+from cfs.fs.trash.entries import Entry
 
 MAGIC = bytes.fromhex("d9d505f920a163d7")
 _SUFFIX = "-journal"

@@ -1,6 +1,6 @@
 """Reads the part of the trash that a console request needs, with the trash index.
 
-As in `cfs.cli.trash_search`, the whole trash is read instead if it has no index or if that is
+As in `cfs.fs.trash.search`, the whole trash is read instead if it has no index or if that is
 cheaper. Either way a request costs about as much as reading `ENTRIES_MAX` entries, at most.
 """
 
@@ -13,28 +13,19 @@ from contextlib import aclosing
 from pathlib import Path
 from typing import Any
 
-from cfs.cli.console.trash import DeletedTrees
-from cfs.cli.trash_entries import Entry, parse_entry
-from cfs.cli.trash_search import BUDGET_MIN, QUERY_COST
-from cfs.cli.undelete import ONLY_BY_NAME
 from cfs.core.errors import FsError, Refused
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta.entries import RESERVED
 from cfs.core.meta.keys import name_hash
 from cfs.fs.client.files import Files
-from cfs.fs.client.trash import CHILDREN, ENTRIES, INDEX, INODE, TRASH
+from cfs.fs.client.trash import CHILDREN, ENTRIES, INDEX, TRASH
+from cfs.fs.console.trash import DeletedTrees
+from cfs.fs.trash.entries import Entry, parse_entry
+from cfs.fs.trash.search import BUDGET_MIN, QUERY_COST
+from cfs.fs.trash.undelete import ONLY_BY_NAME
 
 ENTRIES_MAX = 100_000
 """The most entries that a request reads, since it holds them in memory."""
-
-
-async def read_tree(files: Files, path: str) -> DeletedTrees:
-    """Read what it takes to restore the tree that was last deleted at a path. Raises Refused."""
-    if (search := await _Search.open(files)) is None:
-        return await _read_all(files)
-    await search.add_path(path)
-    await search.add_linked_files()
-    return await search.result()
 
 
 async def read_latest(files: Files, count: int, text: str) -> DeletedTrees:
@@ -96,14 +87,6 @@ class _Search:
                     return
                 if fields is not None and not fields["name"].startswith(ONLY_BY_NAME):
                     await self._add_tree(_entry(fields))
-
-    async def add_linked_files(self) -> None:
-        """Add the deleted files outside the trees that removed hard links refer to."""
-        if self._cut:
-            return
-        for ino in {entry.file for entry in self._entries.values()} - self._entries.keys():
-            if fields := await _query(self._files, INODE + b"%d" % ino):
-                self._entries[ino] = _entry(fields | {"directory": "?"})
 
     async def _add_tree(self, top: Entry) -> None:
         if (known := self._tops.get(top.path)) and known.removed_ns >= top.removed_ns:

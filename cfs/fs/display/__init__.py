@@ -1,0 +1,6 @@
+"""Prepares values for people, in the same way for the command line and the console.
+
+escaping   keeps untrusted names from controlling a terminal or a shell
+totals     cluster-wide totals from a status
+audit_log  verifies and formats the audit log
+"""
