@@ -15,6 +15,7 @@ from cfs.cli.commands.jobs import follow_on
 from cfs.cli.mount_control import open_control
 from cfs.cli.mounted import MountedPath
 from cfs.cli.output.report import report
+from cfs.core.errors import Refused
 from cfs.fs.display.escaping import stored_path
 from cfs.fs.gateway.fuse.control_requests import ControlRequest
 from cfs.fs.node.quantity import parse_rate
@@ -55,7 +56,12 @@ def run_copy_job(
         mount.flush()
         number = mount.call(request)["id"]
         if not detach:
-            follow_on(mount, number, as_json=as_json)
+            job = follow_on(mount, number, as_json=as_json)
+            if locked := (job.result or {}).get("locked"):
+                raise Refused(
+                    f"{target.path}: files under Object Lock were left as they are ({locked}); "
+                    "everything else is done. Run the command again when their locks have ended"
+                )
         else:
             message = (
                 f"job {number} started; follow it with: cfs admin job attach {number} --on "

@@ -34,4 +34,4 @@ def recreate_parents(place: MountedPath, former: Path) -> None:
         for path, model in reversed(missing):
             directory = create_directory(calls, path.name, directory, stat.S_IRWXU)
             stack.callback(os.close, directory)
-            stack.callback(copy_attributes, calls, model, directory)
+            stack.callback(copy_attributes, calls, model, directory, outdated=True)

@@ -11,10 +11,13 @@ import stat
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
 
+from msgspec.structs import replace
+
 from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
 from cfs.core.meta import acl
+from cfs.fs.client import bucket_settings
 from cfs.fs.client.annexes import S3_METADATA_XATTR, rebind_etag
 from cfs.fs.client.files import Files
 from cfs.fs.client.listing import Listed
@@ -122,25 +125,18 @@ class EntryCopier:
         """Copy the owner, extended attributes, ACLs, mode and times to another inode.
 
         The order matters: changing the owner clears the set-id bits, and the mode's group bits act
-        as a mask only once the ACL is set.
+        as a mask only once the ACL is set. A directory's S3 settings stay as they are.
         """
         files, caller = self._files, self._caller
         existing = await files.getattr(ino)
+        keeps_acl = stat.S_ISDIR(wanted.mode) and await self._keeps_s3_acl(wanted.ino, ino)
+        if keeps_acl:
+            wanted = replace(wanted, mode=existing.mode, uid=existing.uid, gid=existing.gid)
         if existing.uid != wanted.uid:
             await self._try(files.setattr(ino, uid=wanted.uid, caller=caller))
         if existing.gid != wanted.gid:
             await self._try(files.setattr(ino, gid=wanted.gid, caller=caller))
-        before, after = await self.xattrs(wanted.ino), await self.xattrs(ino)
-        if S3_METADATA_XATTR in before:
-            await files.client.commit(ino)
-            before[S3_METADATA_XATTR] = rebind_etag(
-                before[S3_METADATA_XATTR], wanted, await files.getattr(ino)
-            )
-        for name in after.keys() - before.keys():
-            await self._try(files.removexattr(ino, name, caller=caller))
-        for name in sorted(before, key=lambda name: name == acl.ACCESS):
-            if after.get(name) != before[name]:
-                await self._try(files.setxattr(ino, name, before[name], caller=caller))
+        await self._copy_xattrs(wanted, ino, keeps_acl=keeps_acl)
         existing = await files.getattr(ino)
         mode = wanted.mode
         if existing.uid != wanted.uid:  # it would run with the rights of the caller
@@ -155,6 +151,47 @@ class EntryCopier:
                 mtime_ns=wanted.mtime_ns,
                 caller=caller,
             )
+
+    async def _copy_xattrs(self, wanted: Attr, ino: int, *, keeps_acl: bool) -> None:
+        files, caller = self._files, self._caller
+        before, after = await self.xattrs(wanted.ino), await self.xattrs(ino)
+        if stat.S_ISDIR(wanted.mode):
+            before, after = bucket_settings.without(before), bucket_settings.without(after)
+        if keeps_acl:
+            before.pop(acl.ACCESS, None)
+            after.pop(acl.ACCESS, None)
+        if S3_METADATA_XATTR in before:
+            await files.client.commit(ino)
+            before[S3_METADATA_XATTR] = rebind_etag(
+                before[S3_METADATA_XATTR], wanted, await files.getattr(ino)
+            )
+        for name in after.keys() - before.keys():
+            await self._try(files.removexattr(ino, name, caller=caller))
+        for name in sorted(before, key=lambda name: name == acl.ACCESS):
+            if after.get(name) != before[name]:
+                await self._try(files.setxattr(ino, name, before[name], caller=caller))
+
+    async def _keeps_s3_acl(self, source: int, target: int) -> bool:
+        """Return whether a directory's permissions must stay because S3 manages them.
+
+        That is so if its S3 ACL was replaced, or is a public one that `chmod` may have closed.
+        """
+        record = await self._files.find_xattr(target, bucket_settings.ACL)
+        if record is None:
+            return False
+        if record != await self._files.find_xattr(source, bucket_settings.ACL):
+            return True
+        return identity(source) == identity(target) and bucket_settings.is_public(record)
+
+    async def settings(self, directory: int) -> dict[bytes, bytes]:
+        """Return a directory's S3 bucket settings, whoever the caller is."""
+        files = self._files
+        names = sorted(await files.listxattr(directory))
+        return {
+            name: await files.getxattr(directory, name)
+            for name in names
+            if name.startswith(bucket_settings.PREFIX)
+        }
 
     async def flags(self, wanted: Attr, ino: int) -> None:
         """Copy the immutable and append-only flags to an inode; no flag is ever cleared."""

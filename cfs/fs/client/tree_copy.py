@@ -17,10 +17,12 @@ overwritten in place. Files that still do not fit are deferred to a second pass,
 and truncations have freed their space.
 
 A restore sets the immutable and append-only flags last, and clears none. A protected inode in the
-target is skipped if it matches the source; otherwise the restore stops and reports its path.
+target is skipped if it matches the source; otherwise the restore stops and reports its path. Files
+under Object Lock are counted and left as they are, because no user could clear the way.
 
 Annexes are copied with their directories. They are closed to users, so a user's job works in an
-annex as root, and only if the user owns both the source and the target directory.
+annex as root, and only if the user owns both the source and the target directory. S3 bucket
+settings are given only to directories that the job creates (`bucket_settings`).
 
 Progress is durable only after `Files.sync`: capture the cursor before the sync and save it
 afterwards.
@@ -40,9 +42,11 @@ from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError, Refused
 from cfs.core.ids import ROOT_INO
+from cfs.fs.client import bucket_settings
 from cfs.fs.client.entry_copier import EntryCopier, alike, flagged, untouched
 from cfs.fs.client.files import Files
 from cfs.fs.client.listing import Listed
+from cfs.fs.client.names import RENAME_NOREPLACE
 from cfs.fs.client.numbers import SNAPSHOT_BIT, identity
 from cfs.net.tasks import run_all
 
@@ -100,6 +104,8 @@ class CopyProgress(msgspec.Struct, array_like=True):
     unchanged: int = 0
     size: int = 0
     """Total size of the copied files in bytes."""
+    locked: int = 0
+    """The files that differ from the source, but stay because of Object Lock."""
 
     @property
     def entries(self) -> int:
@@ -191,6 +197,9 @@ class TreeCopy:
             await self._file(Listed(name, source, 0, 0, attr), parent)
             return
         if not attr.nlink:  # in the trash, and empty: `parent` has taken its place
+            target = await self._files.getattr(parent)
+            if self._entries.owns(target) and not await self._entries.settings(parent):
+                await self._configure(parent, await self._settings_of(attr))
             await self._finish(attr, parent)
             return
         if source < SNAPSHOT_BIT:
@@ -291,14 +300,12 @@ class TreeCopy:
             entries.find(parent, listed.name) if listed.name else entries.attr(parent)
         )
         if existing is not None and not stat.S_ISDIR(existing.mode):
-            self.cursor.done.removed += await self._entries.remove(parent, listed.name, existing)
+            if not await self._remove_unlocked(parent, listed.name, existing, hidden=False):
+                return
             existing = None
         stage = _CLEAN
         if existing is None:
-            owner = self._caller or Caller()
-            existing = await self._files.mkdir(
-                parent, listed.name, 0o700, uid=owner.uid, gid=owner.gid, caller=self._caller
-            )
+            existing = await self._make_directory(listed, parent)
             self.cursor.done.directories += 1
             stage = _FILES
         else:
@@ -314,6 +321,29 @@ class TreeCopy:
             )
         )
         self._unvisited.append([])
+
+    async def _make_directory(self, listed: Listed, parent: int) -> Attr:
+        """Create the copy of a directory. A bucket has its settings before it has its name."""
+        files, caller = self._files, self._caller
+        owner, source = caller or Caller(), await self._entries.entry_attr(listed)
+        settings = await self._settings_of(source) if source is not None else {}
+        name = self._temporary_name() if settings else listed.name
+        made = await files.mkdir(parent, name, 0o700, uid=owner.uid, gid=owner.gid, caller=caller)
+        if settings:
+            adapt = bucket_settings.recreated if self._restore else bucket_settings.cloned
+            await self._configure(made.ino, adapt(settings))
+            await files.rename(parent, name, parent, listed.name, RENAME_NOREPLACE, caller=caller)
+        return made
+
+    async def _settings_of(self, source: Attr) -> dict[bytes, bytes]:
+        """Return the S3 settings that a copy may get: a user only restores the user's own."""
+        if self._caller is not None and not (self._restore and self._entries.owns(source)):
+            return {}
+        return await self._entries.settings(source.ino)
+
+    async def _configure(self, directory: int, settings: dict[bytes, bytes]) -> None:
+        for name, value in settings.items():
+            await self._files.setxattr(directory, name, value)
 
     async def _clean(self, frame: DirectoryFrame, *, everything: bool) -> None:
         """Remove stale temporary files from a target directory of a tree copy.
@@ -338,12 +368,35 @@ class TreeCopy:
 
     async def _remove_entry(self, frame: DirectoryFrame, listed: Listed) -> None:
         existing = await self._entries.entry_attr(listed)
-        if listed.name != ANNEX:
-            self.cursor.done.removed += await self._entries.remove(
-                frame.target, listed.name, existing
-            )
-        elif await self._owns(frame):
-            await EntryCopier(self._files, None).remove(frame.target, ANNEX, existing)
+        if existing is not None and (listed.name != ANNEX or await self._owns(frame)):
+            await self._remove_unlocked(frame.target, listed.name, existing, hidden=frame.in_annex)
+
+    async def _remove_unlocked(self, parent: int, name: bytes, top: Attr, *, hidden: bool) -> bool:
+        """Remove an entry recursively, except for locked files; return whether it is gone.
+
+        Only annexes and anchored directories can hold locked files.
+        """
+        done, hidden = self.cursor.done, hidden or name == ANNEX
+        entries = EntryCopier(self._files, None) if hidden else self._entries
+        if self._files.retention.is_locked(top):
+            done.locked += 1
+            return False
+        anchored = top.protection is not None and top.protection.anchored
+        emptied, cookie = True, 0
+        while stat.S_ISDIR(top.mode) and (hidden or anchored):
+            if not (page := await entries.page(top.ino, cookie)):
+                break
+            cookie = page[-1].cookie
+            for listed in page:
+                attr = await entries.entry_attr(listed)
+                if attr is not None and (listed.name != ANNEX or entries.owns(top)):
+                    emptied &= await self._remove_unlocked(
+                        top.ino, listed.name, attr, hidden=hidden
+                    )
+        if emptied:
+            removed = await entries.remove(parent, name, top)
+            done.removed += 0 if hidden else removed
+        return emptied
 
     def _is_leftover(self, name: bytes) -> bool:
         """Return whether a name is a temporary file of an abandoned attempt."""
@@ -456,8 +509,8 @@ class TreeCopy:
         done = self.cursor.done
         existing = await self._entries.find(parent, name)
         if existing is not None and stat.S_IFMT(existing.mode) != stat.S_IFMT(wanted.mode):
-            removed = await self._entries.remove(parent, name, existing)
-            done.removed += removed
+            if not await self._remove_unlocked(parent, name, existing, hidden=False):
+                return
             existing = None
         if existing is not None and self._same(wanted, existing):
             done.unchanged += 1
@@ -466,6 +519,9 @@ class TreeCopy:
             return
         if await self._is_protected(wanted, parent, existing):
             done.unchanged += 1
+            return
+        if existing is not None and self._files.retention.is_locked(existing):
+            done.locked += 1
             return
         size = wanted.size if stat.S_ISREG(wanted.mode) else 0
         await self._pace(RECORD_BYTES + size // DATA_PER_METADATA_BYTE)
@@ -594,7 +650,7 @@ class TreeCopy:
         files, caller = self._files, self._caller
         ino = await self._copy_of(wanted)
         if not ino and self._restore and (original := await self._entries.original(wanted)):
-            ino = original.ino
+            ino = 0 if files.retention.is_locked(original) else original.ino  # it cannot be linked
         if not ino or (existing is not None and existing.ino == ino):
             return bool(ino)
         first_name = name if existing is None else self._temporary_name()

@@ -20,6 +20,7 @@ from cfs.core.errors import CfsError, FsError, NotFound, Refused
 from cfs.core.meta.records import Inode
 from cfs.fs.backup.contents import Contents, Restored
 from cfs.fs.backup.store import gather
+from cfs.fs.client import bucket_settings
 from cfs.fs.client.annexes import S3_METADATA_XATTR, rebind_etag
 from cfs.fs.client.files import Files
 from cfs.fs.client.names import RENAME_NOREPLACE
@@ -169,6 +170,8 @@ class PathRestore:
             await files.client.commit(copy)
             copied = await files.getattr(copy)
             xattrs[S3_METADATA_XATTR] = rebind_etag(metadata, inode.attr(ino), copied)
+        if stat.S_ISDIR(inode.mode):
+            xattrs = bucket_settings.recreated(xattrs)
         permissions = Permissions(stat.S_IMODE(inode.mode), inode.uid, inode.gid, xattrs)
         await copying.set_permissions(files, copy, permissions)
         await files.setattr(copy, atime_ns=inode.atime_ns, mtime_ns=inode.mtime_ns)

@@ -8,25 +8,33 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import os
 import stat
 from collections.abc import Iterator
 from pathlib import Path
 
+from cfs.fs.client import bucket_settings
 from cfs.fs.trash.calls import FileCalls, Node
 
 ACCESS_ACL = "system.posix_acl_access"
 _SEARCH_BY_OTHERS = stat.S_IXGRP | stat.S_IXOTH
 
 
-def copy_attributes(calls: FileCalls, former: Path, directory: int) -> None:
+def copy_attributes(
+    calls: FileCalls, former: Path, directory: int, *, outdated: bool = False
+) -> None:
     """Copy the owner, extended attributes, ACLs, times and mode to an open directory.
 
     The permission bits come last, so a directory that was closed stays closed until all else is in
     place. An ordinary user's directory stays the user's, and is closed to a group it did not have.
+    If `former` may be `outdated`, an S3 bucket comes back closed to the public.
     """
     original = calls.stat(former)
     mode = stat.S_IMODE(original.st_mode)
     attributes = {name: calls.getxattr(former, name) for name in calls.listxattr(former)}
+    if outdated:
+        encoded = {os.fsencode(name): value for name, value in attributes.items()}
+        attributes = {os.fsdecode(n): v for n, v in bucket_settings.recreated(encoded).items()}
     acl = attributes.pop(ACCESS_ACL, None)
     for owner in ((original.st_uid, -1), (-1, original.st_gid)):
         with _if_permitted(calls):

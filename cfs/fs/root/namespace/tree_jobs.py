@@ -2,7 +2,7 @@
 
     spec    source, parent, name, path, restore, remove, caller (uid, gid, groups; none: root)
     cursor  `cfs.fs.client.tree_copy.Cursor`
-    result  files, bytes, directories, removed, unchanged
+    result  files, bytes, directories, removed, unchanged; locked, if there are such files
 
 The root leader does the work as a client of its own cluster, with the permissions of the requesting
 user. Any user can start such a job through a mount (`cfs.fs.gateway.fuse.kernel.controls`) and
@@ -27,7 +27,7 @@ from cfs.core.api.cluster import Role
 from cfs.core.api.meta import Caller
 from cfs.core.api.trees import CloneTree, ControlJob, GetJob
 from cfs.core.errors import CfsError, FsError, Malformed, NotFound, Refused, Unavailable
-from cfs.core.root.records import JobRecord
+from cfs.core.root.records import JobRecord, JobState
 from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import SNAPSHOT_BIT, slot_of, slot_of_epoch
 from cfs.fs.client.trash import TRASH
@@ -187,6 +187,7 @@ class TreeJobs:
             "directories": done.directories,
             "removed": done.removed,
             "unchanged": done.unchanged,
+            **({"locked": done.locked} if done.locked else {}),
         }
 
     @staticmethod
@@ -255,6 +256,9 @@ class TreeJobs:
         for job in self._jobs.active(_kind(spec)):
             if _spec(job.spec) == spec:  # a retry after a lost reply, or a request to reattach
                 return root.AdminReply(value={"id": job.number})
+            same_work = job.key == _key({"parent": spec.parent, "name": spec.name})
+            if same_work and job.state == JobState.FAILED and _is_owned_by(job, caller):
+                await self._jobs.control(job.number, state=JobState.CANCELLED)
         by = context.peer.name + (f", user {caller.uid}" if caller is not None else "")
         if request.started_by and context.peer.role == Role.ADMIN:
             by = request.started_by

@@ -28,6 +28,7 @@ import structlog
 from cfs.core.api.locking import OFFSET_MAX, LockKind
 from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError
+from cfs.fs.client import bucket_settings
 from cfs.fs.client.entry_copier import EntryCopier
 from cfs.fs.client.names import RENAME_EXCHANGE, RENAME_NOREPLACE
 from cfs.fs.client.numbers import identity
@@ -219,7 +220,10 @@ class Installer:
             await _require_unprotected(base, path, old, target, in_place=in_place)
             if in_place and old is not None and new is not None:
                 after = await copying.permissions_for(source, new, self._files, target.ino)
-                steps.append(Step(path, target.ino, (await base.permissions(old), after)))
+                before = await base.permissions(old)
+                if is_directory(old):
+                    after = _keeping_bucket_closed(before, after)
+                steps.append(Step(path, target.ino, (before, after)))
             elif old is not None and identity(old.project) == identity(old.ino):
                 raise _Obstacle(f"the directory {spelled(path)} has a quota, which would be lost")
             else:
@@ -454,6 +458,14 @@ async def _require_unprotected(
         async for below, attr in base.walk(old, path):
             if attr.protection is not None:
                 raise _Obstacle(f"{spelled(below)} is protected by chattr or Object Lock")
+
+
+def _keeping_bucket_closed(live: Permissions, other: Permissions) -> Permissions:
+    """Return another site's permissions for a directory, without what would open its bucket."""
+    settings = bucket_settings.merged(bucket_settings.of(live.xattrs), other.xattrs)
+    same_acl = live.xattrs.get(bucket_settings.ACL) == other.xattrs.get(bucket_settings.ACL)
+    rights = other if same_acl else live
+    return msgspec.structs.replace(rights, xattrs=bucket_settings.without(rights.xattrs) | settings)
 
 
 def _swaps(steps: list[Step]) -> list[Step]:

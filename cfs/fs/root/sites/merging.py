@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError, Refused
+from cfs.fs.client import bucket_settings
 from cfs.fs.client.entry_copier import EntryCopier
 from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import identity, live_ino, snapshot_ino
@@ -257,6 +258,27 @@ class Merging:
                 ]
             else:
                 entries += await self._protect(unit.changes)
+            entries += await self._unmerged_bucket_settings(unit.changes)
+        return entries
+
+    async def _unmerged_bucket_settings(self, changes: Sequence[Change]) -> list[Entry]:
+        """Return conflict entries for the old primary's S3 settings that are not in effect here."""
+        entries: list[Entry] = []
+        for path, old, new in changes:
+            if old is None or new is None or not (is_directory(old) and is_directory(new)):
+                continue
+            theirs = (await self._old_primary.permissions(new)).xattrs
+            changed = bucket_settings.differing(
+                (await self._common.permissions(old)).xattrs, theirs
+            )
+            if changed and (live := await self._live.find(path)) is not None:
+                ours = (await self._live.permissions(live)).xattrs
+                if names := [n for n in bucket_settings.differing(ours, theirs) if n in changed]:
+                    reason = (
+                        f"the old primary changed these S3 settings: {', '.join(names)}; if you "
+                        "want that here, change them through S3"
+                    )
+                    entries.append(Entry(path=b"bucket:" + path, change=SETTING, reason=reason))
         return entries
 
     async def _protect(self, merged: Sequence[Change]) -> list[Entry]:

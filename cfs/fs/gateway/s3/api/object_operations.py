@@ -18,7 +18,6 @@ from cfs.fs.gateway.s3.objects.metadata import (
     PARTS_MAX,
     XATTR,
     ObjectMetadata,
-    read_metadata,
     size_of,
 )
 from cfs.fs.gateway.s3.objects.new_objects import NewObject, deferred
@@ -139,9 +138,9 @@ class ObjectOperations:
                 if error.name == "NoSuchKey":
                     error.headers = marker_header(await self.versions.newest(bucket, key))
                 raise
-            return file, await read_metadata(self.files, file.attr)
+            return file, await self.versions.metadata(bucket, key, file)
         file = await self.versions.find(bucket, key, version)
-        metadata = await read_metadata(self.files, file.attr)
+        metadata = await self.versions.metadata(bucket, key, file)
         if metadata.deleted:
             refusal = S3Error("MethodNotAllowed", "this version is a delete marker")
             refusal.headers = marker_header(metadata)

@@ -276,9 +276,11 @@ def _following(uploads: list[Upload], marker: bytes, after: str) -> list[Upload]
     """Return the multipart uploads after an S3 listing's key marker and upload id marker."""
     if not marker:
         return uploads
-    ids = [upload.id for upload in uploads if upload.key == marker]
-    listed = set(ids[: ids.index(after) + 1]) if after in ids else set() if after else set(ids)
-    return [upload for upload in uploads if upload.key >= marker and upload.id not in listed]
+    return [
+        upload
+        for upload in uploads
+        if upload.key > marker or (upload.key == marker and after and upload.id > after)
+    ]
 
 
 def _page(

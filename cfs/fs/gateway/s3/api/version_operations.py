@@ -9,15 +9,25 @@ from cfs.core.api.meta import Attr
 from cfs.core.meta import access
 from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations, encoding_of, listing_options
 from cfs.fs.gateway.s3.objects.listing import CONCURRENCY, KEYS_MAX, Entry, Lister, ListQuery, Page
-from cfs.fs.gateway.s3.objects.metadata import concealed, listed_metadata, size_of
+from cfs.fs.gateway.s3.objects.metadata import concealed, derived_id, listed_metadata, size_of
 from cfs.fs.gateway.s3.objects.tree import Bucket
-from cfs.fs.gateway.s3.objects.versions import NULL, Version, VersionEntry, Versions
+from cfs.fs.gateway.s3.objects.versions import (
+    NULL,
+    Version,
+    VersionEntry,
+    Versions,
+    is_taken,
+    position_of,
+)
 from cfs.fs.gateway.s3.protocol.conditions import xml_date
 from cfs.fs.gateway.s3.protocol.documents import Content
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.request import S3Request, xml
 from cfs.net.http.message import Response
 from cfs.net.tasks import run_all
+
+_END = "~"
+"""A position after that of every version."""
 
 
 class VersionOperations:
@@ -55,7 +65,7 @@ class VersionOperations:
                 ("NextKeyMarker", encode(last if isinstance(last, bytes) else last.key))
             )
             if isinstance(last, Version):
-                elements.append(("NextVersionIdMarker", last.id))
+                elements.append(("NextVersionIdMarker", last.position))
         for version in page:
             if isinstance(version, bytes):
                 elements.append(("CommonPrefixes", [("Prefix", encode(version))]))
@@ -68,7 +78,7 @@ class VersionOperations:
     ) -> tuple[list[Version | bytes], bool]:
         """Return at least a page of sorted versions and common prefixes, and whether more follow.
 
-        `after` is the id of the version at which the previous page ended.
+        `after` is the position or the id of the version at which the previous page ended.
         """
         results: list[Version | bytes] = []
         if after and query.after.startswith(query.prefix) and query.limit:
@@ -113,11 +123,11 @@ class VersionOperations:
     async def _load_names(self, bucket: Bucket, history: _History) -> None:
         if history.has_older:
             entry = history.entry
-            names = await self._versions.names(bucket, history.key, entry.attr.ino if entry else 0)
-            # a snapshot restore may have made a copy of a noncurrent version current
-            history.names = [
-                version for version in names if entry is None or version.id != entry.metadata.id
-            ]
+            history.names = await self._versions.names(
+                bucket, history.key, entry.attr.ino if entry else 0
+            )
+            if entry is not None and is_taken(history.names, entry.attr.ino, entry.metadata):
+                entry.metadata.id = derived_id(entry.attr)
 
     async def _describe(self, limit: int, history: _History) -> None:
         while history.names and (count := limit - len(history.older)) > 0:
@@ -125,20 +135,22 @@ class VersionOperations:
             history.older += await self._versions.described(history.key, names)
 
     async def _rest_of(self, bucket: Bucket, key: bytes, after: str, limit: int) -> list[Version]:
-        """Return an S3 key's versions after a listing marker; all if that version was deleted."""
+        """Return an S3 key's versions after a listing marker, which may have been deleted."""
         page = await self._lister.page(bucket, ListQuery(prefix=key, limit=1, versions=True))
         history = next((version for version in _histories(page) if version.key == key), None)
         if history is None:
             return []
         await self._load_names(bucket, history)
-        ids = [version.id for version in history.names]
-        is_current = history.entry is not None and (history.entry.metadata.id or NULL) == after
-        if not is_current and after not in ids:
-            await self._describe(limit, history)
-            return _redacted(bucket, history.all())
-        del history.names[: 0 if is_current else ids.index(after) + 1]
+        current = history.all()
+        if current and after in {current[0].id, current[0].position}:
+            history.entry, history.has_newer = None, True
+        else:
+            if after == NULL:  # a client's own marker; its position is unknown once it is deleted
+                nulls = (entry.name.decode() for entry in history.names if entry.id == NULL)
+                after = max(nulls, default=_END)
+            history.skip(after)
         await self._describe(limit, history)
-        return _redacted(bucket, history.older, await self._versions.newest_file(bucket, key))
+        return _redacted(bucket, history.all(), await self._versions.newest_file(bucket, key))
 
 
 @dataclass(slots=True)
@@ -152,15 +164,30 @@ class _History:
     names: list[VersionEntry] = field(default_factory=list)
     """The directory entries of noncurrent object versions that are not loaded yet."""
     older: list[Version] = field(default_factory=list)
+    has_newer: bool = False
+    """Whether an earlier page has listed a version that still exists."""
+
+    def skip(self, position: str) -> None:
+        """Leave out the versions up to a position."""
+        names = [entry for entry in self.names if entry.name.decode() > position]
+        self.has_newer, self.names = len(names) < len(self.names), names
+        entry = self.entry
+        if entry is not None and (
+            self.has_newer or position_of(entry.attr, entry.metadata.id) <= position
+        ):
+            self.entry, self.has_newer = None, True
 
     def all(self) -> list[Version]:
         """Return the versions of an S3 key that a listing has read so far, newest first."""
         versions = list(self.older)
         if (entry := self.entry) is not None:
-            versions.insert(
-                0, Version(self.key, entry.metadata.id or NULL, entry.attr, entry.metadata)
-            )
-        return [version._replace(latest=not at) for at, version in enumerate(versions)]
+            attr, metadata = entry.attr, entry.metadata
+            position = position_of(attr, metadata.id)
+            versions.insert(0, Version(self.key, metadata.id or NULL, attr, metadata, position))
+        return [
+            version._replace(latest=not at and not self.has_newer)
+            for at, version in enumerate(versions)
+        ]
 
 
 def _histories(page: Page) -> list[_History]:

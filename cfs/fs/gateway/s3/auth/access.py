@@ -1,6 +1,6 @@
 """Caches the cluster's S3 access keys and bucket definitions for a few seconds.
 
-An unknown key triggers an immediate refresh, so a new key works as soon as its command returns. A
+An unknown key waits for the next reload, so a new key works as soon as its command returns. A
 removed key keeps working for at most `REFRESH_S`. While the root leader is unreachable, the cached
 table stays in use.
 
@@ -47,6 +47,8 @@ class AccessTable:
         self._current: dict[str, Key] = {}
         self._keys: dict[str, Key] = {}
         self._fetched_at = float("-inf")
+        self._begun = self._loaded = 0
+        """The numbers of the last reload that was begun, and of the last one that succeeded."""
         self._fetching = trio.Lock()
 
     def key(self, access: str) -> Key | None:
@@ -76,18 +78,21 @@ class AccessTable:
         )
 
     async def refresh(self) -> None:
-        """Reload the S3 access keys and bucket definitions, unless they were just loaded.
+        """Return once the table is as new as this call; concurrent calls share one reload.
 
         Raises CfsError.
         """
+        wanted = self._begun + 1
         async with self._fetching:
-            if trio.current_time() < self._fetched_at + REFRESH_MIN_S:
+            if self._loaded >= wanted:
                 return
+            await trio.sleep_until(self._fetched_at + REFRESH_MIN_S)
+            self._begun += 1
             table = await self._fetch()
             if table is None:
                 raise Refused(
                     "the root leader runs a version of cfs without S3: upgrade the metadata nodes"
                 )
-            self._fetched_at = trio.current_time()
+            self._fetched_at, self._loaded = trio.current_time(), self._begun
             self.table, self._current = table, {}
             self._keys = {key.access: key for key in table.keys}

@@ -40,6 +40,11 @@ class Admitted(Bucket):
     """
 
     @property
+    def is_owner_enforced(self) -> bool:
+        """Whether the bucket's owner owns what other users store in it."""
+        return self.settings.ownership == ENFORCED
+
+    @property
     def has_acls(self) -> bool:
         """Whether S3 ACLs are enabled for the bucket."""
         return not self.legacy and self.settings.ownership != ENFORCED

@@ -23,6 +23,7 @@ from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta.access import READ, SEARCH, WRITE, may_enter, permits
+from cfs.fs.client.bucket_settings import PREFIX
 from cfs.fs.gateway.s3.auth import actions, grants, guests, policy
 from cfs.fs.gateway.s3.auth.admitted import ABSENT, Admitted
 from cfs.fs.gateway.s3.auth.grants import Grants
@@ -31,7 +32,7 @@ from cfs.fs.gateway.s3.auth.policy_conditions import Values
 from cfs.fs.gateway.s3.auth.publication import is_published
 from cfs.fs.gateway.s3.auth.users import key_of_user, names_of, uid_of
 from cfs.fs.gateway.s3.objects.buckets import Buckets, principal_of
-from cfs.fs.gateway.s3.objects.settings import PREFIX, read_settings
+from cfs.fs.gateway.s3.objects.settings import read_settings
 from cfs.fs.gateway.s3.objects.tree import GATEWAY, ObjectFile, Principal, Tree, retry_on_enoent
 from cfs.fs.gateway.s3.objects.versions import Versions
 from cfs.fs.gateway.s3.protocol.errors import S3Error

@@ -30,9 +30,10 @@ from cfs.core.meta import acl as posix
 from cfs.core.meta.access import READ as R
 from cfs.core.meta.access import SEARCH as X
 from cfs.core.meta.access import WRITE as W
+from cfs.fs.client import bucket_settings
 from cfs.fs.client.files import Files
 
-XATTR = b"trusted.s3.acl"
+XATTR = bucket_settings.ACL
 READ, WRITE, READ_ACP, WRITE_ACP, FULL = "READ", "WRITE", "READ_ACP", "WRITE_ACP", "FULL_CONTROL"
 BITS = {READ: R, WRITE: W, READ_ACP: 0, WRITE_ACP: 0, FULL: R | W}
 OWNER = "owner"

@@ -2,12 +2,13 @@
 
 The record names the inode and data version that it describes. If a program has since changed the
 file, or copied the attribute to another file, the stored ETag and checksums are ignored. The file
-then gets a synthetic ETag that no client mistakes for an MD5. From feature level 4, mounts do not
-see the attribute (`cfs.fs.client.annexes`).
+then gets a synthetic ETag that no client mistakes for an MD5, and a version id of its own
+(`derived_id`). From feature level 4, mounts do not see the attribute (`cfs.fs.client.annexes`).
 """
 
 from __future__ import annotations
 
+import hashlib
 import stat
 import zlib
 
@@ -29,6 +30,8 @@ FOLDER = b"user.s3.folder"
 See `folders`.
 """
 PARTS_MAX = 10_000
+DERIVED_ID_CHARACTERS = 32
+_TIME_MAX = (1 << 64) - 1
 _LENGTH_BYTES = 5
 """Bytes per packed big-endian part length; a part is at most 5 GiB."""
 
@@ -110,10 +113,22 @@ async def read_metadata(files: Files, attr: Attr) -> ObjectMetadata:
 
 
 def decode_metadata(attr: Attr, value: bytes | None) -> ObjectMetadata:
-    """Decode a file's S3 metadata, discarding an outdated ETag and checksums.
+    """Decode a file's S3 metadata, replacing an outdated ETag, checksums and version id.
 
     `value` is None if the file has no metadata attribute.
     """
+    metadata = stored_metadata(value)
+    if not _describes(metadata, attr):
+        metadata.id = metadata.id and derived_id(attr)
+    elif _is_consistent(metadata, attr):
+        return metadata
+    metadata.etag, metadata.version = _plain_etag(attr), 0
+    metadata.checksum, metadata.parts, metadata.part_sums, metadata.composite = {}, [], {}, False
+    return metadata
+
+
+def stored_metadata(value: bytes | None) -> ObjectMetadata:
+    """Decode a metadata attribute without checking that it describes its file."""
     try:
         metadata = _DECODER.decode(value) if value else ObjectMetadata()
         if metadata.packed_parts:
@@ -122,11 +137,21 @@ def decode_metadata(attr: Attr, value: bytes | None) -> ObjectMetadata:
         metadata = ObjectMetadata()
     if metadata.id and not is_word(metadata.id):
         metadata.id = ""
-    if _describes(metadata, attr) and _is_consistent(metadata, attr):
-        return metadata
-    metadata.etag, metadata.version = _plain_etag(attr), 0
-    metadata.checksum, metadata.parts, metadata.part_sums, metadata.composite = {}, [], {}, False
     return metadata
+
+
+def newest_first(time_ns: int) -> str:
+    """Return the 16 characters with which a version id begins: a later time sorts first."""
+    return f"{_TIME_MAX - max(time_ns, 0):016x}"
+
+
+def derived_id(attr: Attr) -> str:
+    """Return the version id of a file that cannot have the id it was stored with.
+
+    It depends on the inode and its data version, so it never names other bytes.
+    """
+    digest = hashlib.blake2b(b"%d %d" % (attr.ino, attr.data_version), digest_size=8)
+    return newest_first(attr.btime_ns) + digest.hexdigest()
 
 
 def _describes(metadata: ObjectMetadata, attr: Attr) -> bool:

@@ -15,8 +15,9 @@ from typing import NamedTuple, TypeVar
 
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
-from cfs.core.meta import access, protection
+from cfs.core.meta import access, acl, protection
 from cfs.fs.client.files import Files
+from cfs.fs.client.inodes.xattr_names import acl_xattr
 from cfs.fs.client.names import RENAME_NOREPLACE
 from cfs.fs.gateway.s3.objects import folders, keys
 from cfs.fs.gateway.s3.objects.unfinished import Unfinished
@@ -50,6 +51,11 @@ class Bucket:
     name: str
     ino: int
     principal: Principal
+
+    @property
+    def is_owner_enforced(self) -> bool:
+        """Whether the bucket's owner owns what other users store in it."""
+        return False
 
 
 GATEWAY = Principal(0, 0, None)
@@ -133,7 +139,8 @@ class Routes:
             name, attr = await self.step(parent, part, principal)
             if attr is None and make and keys.is_part(name):
                 await self._will_add(route, principal)
-                attr = await self.enter(parent, name, principal)
+                model = route.guard if _is_for_owner(bucket, route) else None
+                attr = await self.enter(parent, name, principal, model=model)
             if attr is None or not stat.S_ISDIR(attr.mode):
                 break
             route.directories.append(attr)
@@ -188,16 +195,20 @@ class Routes:
         *,
         mode: int = 0o777,
         marked: bool = True,
+        model: Attr | None = None,
     ) -> Attr:
-        """Look up a directory entry, creating a directory if it is missing. Raises ENOENT."""
+        """Look up a directory entry, creating a directory if it is missing. Raises ENOENT.
+
+        A new directory is given to the owner of `model`.
+        """
         for _ in range(TRIES):
             attr = await self.child(parent, name, principal)
             if attr is not None:
                 return attr
             with suppress_errno(errno.EEXIST):
-                return await (self._make_marked if marked else self._make)(
-                    parent, name, principal, mode
-                )
+                if marked:
+                    return await self._make_marked(parent, name, principal, mode, model)
+                return await self._make(parent, name, principal, mode)
         raise S3Error(
             "ServiceUnavailable", f"directory {name!r} keeps being created and removed; try again"
         )
@@ -213,18 +224,35 @@ class Routes:
             caller=principal.caller,
         )
 
-    async def _make_marked(self, parent: int, name: bytes, principal: Principal, mode: int) -> Attr:
+    async def _make_marked(
+        self, parent: int, name: bytes, principal: Principal, mode: int, model: Attr | None
+    ) -> Attr:
         """Create the directory for an S3 key prefix without it appearing as a folder object.
 
         It is marked before it gets its name.
         """
         async with self._unfinished.name(parent, is_directory=True) as unfinished:
             attr = await self._make(parent, unfinished, principal, mode)
+            if model is not None:
+                attr = await self._give(attr, model, principal)
             await folders.mark_made(self.files, attr)
+            caller = principal.caller if model is None else None  # `mkdir` has checked the writer
             await self.files.rename(
-                parent, unfinished, parent, name, RENAME_NOREPLACE, caller=principal.caller
+                parent, unfinished, parent, name, RENAME_NOREPLACE, caller=caller
             )
         return attr
+
+    async def _give(self, attr: Attr, model: Attr, writer: Principal) -> Attr:
+        """Give a new directory to the owner of `model`, where the writer keeps the same access."""
+        files = self.files
+        attr = await files.setattr(attr.ino, uid=model.uid, gid=model.gid)
+        if writer.caller is None:
+            return attr
+        if model.acl:
+            await files.setxattr(attr.ino, acl.ACCESS, acl_xattr(model, acl.ACCESS))
+        elif attr.acl:
+            await files.removexattr(attr.ino, acl.ACCESS)
+        return await files.setattr(attr.ino, mode=stat.S_IMODE(model.mode))
 
     async def is_vacant(self, attr: Attr) -> bool:
         """Return whether a directory is empty, after removing abandoned temporary entries."""
@@ -243,6 +271,16 @@ class Routes:
         except FsError:
             return False
         return True
+
+
+def _is_for_owner(bucket: Bucket, route: Route) -> bool:
+    """Return whether a directory that another user makes for a key goes to the bucket's owner.
+
+    The owner could otherwise neither add nor delete objects under its prefix.
+    """
+    owner, writer = route.directories[0].uid, bucket.principal
+    foreign = writer.uid != owner == route.guard.uid
+    return foreign and (writer.caller is None or bucket.is_owner_enforced)
 
 
 async def retry_on_enoent(work: Callable[[], Awaitable[_T]]) -> _T:

@@ -3,7 +3,8 @@
     trusted.s3.NAME   a field of `Settings`
 
 Each setting has its own attribute, so concurrent changes to different settings both persist. A
-setting can grant access, so only root can set it on a mount (`trusted.`).
+setting can grant access, so only root can set it on a mount (`trusted.`). Clones, restores and
+failback follow the rules of `cfs.fs.client.bucket_settings`.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from cfs.core.api.meta import Caller
 from cfs.core.errors import Corrupt
 from cfs.core.formats import UNREADABLE
 from cfs.core.meta import access
+from cfs.fs.client.bucket_settings import PREFIX
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.objects.tree import Bucket
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 
-PREFIX = b"trusted.s3."
 XATTR_BYTES_MAX = 64 << 10
 DAY_MS = 86_400_000
 

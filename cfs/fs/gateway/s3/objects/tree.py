@@ -44,8 +44,8 @@ class Location(NamedTuple):
     """The owner of the new file."""
     caller: Caller | None
     """The credentials used to modify the directory that holds an S3 object's file."""
-    keep: Callable[[Attr], Awaitable[None]] | None = None
-    """Callback that preserves the replaced object as a version before it is unlinked."""
+    keep: Callable[[Attr | None], Awaitable[None]] | None = None
+    """Callback that preserves the replaced object, if any, as a version before it is unlinked."""
     route: Route | None = None
     """The directories on the path of the S3 key that is being stored.
 

@@ -149,7 +149,7 @@ class Uploads:
     async def begin(self, bucket: Bucket, key: bytes, record: Record) -> str:
         """Start a multipart upload and return its id. Raises AccessDenied."""
         await self._tree.check_writable(bucket, key)
-        upload = self._entropy.random_bytes(ID_CHARACTERS // 2).hex()
+        upload = f"{self._files.client.clock.time_ns():016x}{self._entropy.random_bytes(8).hex()}"
         record.uid = bucket.principal.uid
 
         async def make() -> None:
@@ -182,7 +182,7 @@ class Uploads:
     async def all(self, bucket: Bucket) -> list[Upload]:
         """List the requester's own multipart uploads and those whose keys it could list.
 
-        The result is sorted by key and age.
+        The result is sorted by key and id, which begins with the time of the upload's start.
         """
         by_id: dict[str, Upload] = {}
 
@@ -197,7 +197,7 @@ class Uploads:
                 entries = [] if ino is None else await self._tree.entries(ino)
                 named = [(area, name.decode(), item) for name, item, _ in entries if name.isascii()]
                 await run_all(read, named, at_once=CONCURRENCY)
-        return sorted(by_id.values(), key=lambda item: (item.key, item.directory.btime_ns, item.id))
+        return sorted(by_id.values(), key=lambda item: (item.key, item.id))
 
     async def _may_see(self, bucket: Bucket, upload: Upload) -> bool:
         if upload.is_of(bucket.principal):

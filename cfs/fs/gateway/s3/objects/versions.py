@@ -7,6 +7,10 @@ begin with an inverted timestamp, so the newest sorts first. Files written throu
 objects stored before versioning was enabled, have the id `null`. A deletion leaves a delete marker,
 an empty version flagged as such.
 
+An id names one content. A file that a program has changed has a new one (`metadata.derived_id`).
+So has a current file whose id belongs to another file here: a copy that a restore made of a
+noncurrent version, or a second `null` version. A name here only gives a version its position.
+
 Any number of requests may work on one key. Each removes exactly the inode that it looked up, and
 retries if another request has moved or removed it. A link here is removed only when its version is
 deleted, because a request that is about to replace the object relies on it. A version that becomes
@@ -21,7 +25,7 @@ from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import NamedTuple
 
@@ -32,13 +36,17 @@ from cfs.fs.client.description import describe
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.objects import keys
 from cfs.fs.gateway.s3.objects.metadata import (
+    DERIVED_ID_CHARACTERS,
     EMPTY,
     XATTR,
     ObjectMetadata,
     decode_metadata,
+    derived_id,
     is_word,
     key_digest,
+    newest_first,
     read_metadata,
+    stored_metadata,
 )
 from cfs.fs.gateway.s3.objects.relocation import Relocation
 from cfs.fs.gateway.s3.objects.settings import read_settings
@@ -61,7 +69,6 @@ from cfs.net.ports import Entropy, WallClock
 
 NULL = "null"
 ENABLED, SUSPENDED = "Enabled", "Suspended"
-_TIME_MAX = (1 << 64) - 1
 
 Condition = Callable[[ObjectFile], Awaitable[None]]
 """Callback that raises unless an S3 object's file may be deleted."""
@@ -74,6 +81,8 @@ class Version(NamedTuple):
     id: str
     attr: Attr
     metadata: ObjectMetadata
+    position: str
+    """A text by which the versions of a key sort, newest first; a listing continues after it."""
     latest: bool = False
 
 
@@ -85,12 +94,29 @@ class VersionEntry(NamedTuple):
     parent: int
     caller: Caller | None
     """The credentials used to modify the directory that holds a noncurrent S3 object version."""
+    surplus: bool = False
+    """Whether an older entry is named `null` too, as earlier releases allowed."""
 
     @property
     def id(self) -> str:
-        """The S3 version id of this object version."""
+        """The S3 version id that the file had when it became noncurrent."""
         text = self.name.decode()
         return NULL if text.endswith(NULL) else text
+
+    def id_of(self, attr: Attr, metadata: ObjectMetadata) -> str:
+        """Return the S3 version id that the entry's file has now."""
+        return derived_id(attr) if self.surplus else metadata.id or self.id
+
+
+def is_taken(kept: Iterable[VersionEntry], ino: int, metadata: ObjectMetadata) -> bool:
+    """Return whether the id of a key's current file belongs to one of its noncurrent versions."""
+    claimed = metadata.id or NULL
+    return any(entry.id == claimed and entry.ino != ino and not entry.surplus for entry in kept)
+
+
+def position_of(attr: Attr, version: str) -> str:
+    """Return the name under which a current version would be kept."""
+    return version or newest_first(attr.mtime_ns) + NULL
 
 
 class Versions:
@@ -107,7 +133,7 @@ class Versions:
 
     def new_id(self) -> str:
         """Return a new S3 object version id, which sorts before all earlier ones."""
-        return f"{_TIME_MAX - self._clock.time_ns():016x}{self._entropy.random_bytes(4).hex()}"
+        return newest_first(self._clock.time_ns()) + self._entropy.random_bytes(4).hex()
 
     async def begin(self, bucket: Bucket, key: bytes, metadata: ObjectMetadata) -> Destination:
         """Assign a new S3 object's version id and return where the object will be stored.
@@ -118,8 +144,11 @@ class Versions:
         metadata.id = self.new_id() if versioning == ENABLED else ""
         metadata.key, metadata.upload = key_digest(bucket.name, key), ""
 
-        async def keep(attr: Attr) -> None:
-            await self._keep(bucket, key, attr, versioning)
+        async def keep(attr: Attr | None) -> None:
+            if attr is not None:
+                await self._keep(bucket, key, attr, versioning)
+            elif versioning == SUSPENDED:
+                await self._remove_null(bucket, key)
 
         async def find() -> Location:
             location = await self._tree.prepare_location(bucket, key)
@@ -135,17 +164,56 @@ class Versions:
 
         While versioning is suspended, no `null` version is kept.
         """
-        version = (await read_metadata(self._files, attr)).id
+        version = await self._settle_id(bucket, key, attr)
         if versioning == SUSPENDED:
             await self._remove_null(bucket, key)
             if not version:
                 return
         if not version and any(entry.ino == attr.ino for entry in await self._kept(bucket, key)):
             return  # already linked, under an earlier mtime
-        name = version or f"{_TIME_MAX - attr.mtime_ns:016x}{NULL}"
         directory, _ = await self._enter(bucket, key)
         with suppress_errno(errno.EEXIST):
-            await self._files.link(attr.ino, directory, name.encode())
+            await self._files.link(attr.ino, directory, position_of(attr, version).encode())
+
+    async def _settle_id(self, bucket: Bucket, key: bytes, attr: Attr) -> str:
+        """Return the id stored with a current file, after replacing one that another file has.
+
+        The stored id counts even if it is outdated: it briefly is while an object is being stored.
+        """
+        if not stat.S_ISREG(attr.mode):
+            return ""
+        stored = stored_metadata(await self._files.find_xattr(attr.ino, XATTR))
+        if await self._is_taken(bucket, key, attr, stored):
+            stored.id = derived_id(attr)
+            await self._files.setxattr(attr.ino, XATTR, stored.encoded())
+        return stored.id
+
+    async def _is_taken(
+        self, bucket: Bucket, key: bytes, attr: Attr, metadata: ObjectMetadata
+    ) -> bool:
+        if metadata.id:
+            return await self._has(bucket, key, metadata.id, besides=attr.ino)
+        return is_taken(await self._kept(bucket, key), attr.ino, metadata)
+
+    async def _has(self, bucket: Bucket, key: bytes, version: str, besides: int = 0) -> bool:
+        """Return whether a noncurrent version has a name, without listing the key's versions."""
+        areas = self._tree.areas
+        async for area, rest in areas.on(bucket, await self._tree.route(bucket, key)):
+            names = [keys.NONCURRENT, *keys.encode_hidden(rest), version.encode()]
+            if (attr := await areas.find(area, names)) is not None and attr.ino != besides:
+                return True
+        return False
+
+    async def metadata(self, bucket: Bucket, key: bytes, file: ObjectFile) -> ObjectMetadata:
+        """Read the metadata of an object or version, with the id that the key's listing shows."""
+        metadata = await read_metadata(self._files, file.attr)
+        if (
+            metadata.id
+            and not file.older
+            and await self._is_taken(bucket, key, file.attr, metadata)
+        ):
+            metadata.id = derived_id(file.attr)
+        return metadata
 
     async def _enter(self, bucket: Bucket, key: bytes) -> tuple[int, Caller | None]:
         """Return the directory for an S3 key's noncurrent versions, and credentials to write it."""
@@ -188,26 +256,35 @@ class Versions:
     async def _lookup(self, bucket: Bucket, key: bytes, version: str) -> ObjectFile | None:
         """Look up an S3 object version by its id.
 
-        The current version is checked first, so that one becoming noncurrent is not missed.
+        The current version is checked first, so that one becoming noncurrent is not missed. If two
+        files claim the id, it is the noncurrent one's.
         """
-        return await self._current(bucket, key, version) or await self._older(bucket, key, version)
+        current = await self._current(bucket, key, version)
+        if current is not None and version != NULL and not await self._has(bucket, key, version):
+            return current
+        older = await self._older(bucket, key, version)
+        return (
+            current if older is None or (current and current.attr.ino == older.attr.ino) else older
+        )
 
     async def _current(self, bucket: Bucket, key: bytes, version: str) -> ObjectFile | None:
         file = await self._tree.lookup(bucket, key)
         with suppress_errno(errno.ENOENT):
-            if file and ((await read_metadata(self._files, file.attr)).id or NULL) == version:
-                return file
+            if file is not None:
+                claimed = (await read_metadata(self._files, file.attr)).id or NULL
+                return file if version in {claimed, derived_id(file.attr)} else None
         return None
 
     async def _older(self, bucket: Bucket, key: bytes, version: str) -> ObjectFile | None:
-        for entry in await self._kept(bucket, key):
-            if entry.id == version:
-                with suppress_errno(errno.ENOENT):
-                    attr, dentry = (
-                        await self._files.getattr(entry.ino),
-                        DirEntry(entry.parent, entry.name),
-                    )
-                    return ObjectFile(dentry, attr, entry.caller, hidden=True, older=True)
+        kept = await self._kept(bucket, key)
+        named = [entry for entry in kept if entry.id == version]
+        renamed = kept if len(version) == DERIVED_ID_CHARACTERS else []
+        for entries in (named, renamed):
+            for found in await self.described(key, entries):
+                if version in {found.id, derived_id(found.attr)}:
+                    entry = next(entry for entry in entries if entry.ino == found.attr.ino)
+                    dentry = DirEntry(entry.parent, entry.name)
+                    return ObjectFile(dentry, found.attr, entry.caller, hidden=True, older=True)
         return None
 
     async def _kept(self, bucket: Bucket, key: bytes) -> list[VersionEntry]:
@@ -225,7 +302,12 @@ class Versions:
                     for name, ino, is_directory in await tree.entries(directory)
                     if not is_directory and is_word(name.decode("latin-1"))
                 ]
-        return sorted(entries, key=lambda entry: entry.name)
+        entries.sort(key=lambda entry: entry.name)
+        nulls = [entry.ino for entry in entries if entry.id == NULL]
+        return [
+            entry._replace(surplus=True) if entry.id == NULL and entry.ino != nulls[-1] else entry
+            for entry in entries
+        ]
 
     async def newest(self, bucket: Bucket, key: bytes) -> ObjectMetadata | None:
         """Return the metadata of an S3 key's newest noncurrent version or delete marker, if any."""
@@ -250,9 +332,12 @@ class Versions:
         """Load the attributes and metadata of versions, omitting any deleted meanwhile."""
         by_inode = await describe(self._files, [entry.ino for entry in kept], XATTR)
         return [
-            Version(key, entry.id, by_inode[entry.ino].attr, decode_metadata(*by_inode[entry.ino]))
+            Version(key, entry.id_of(attr, metadata), attr, metadata, entry.name.decode())
             for entry in kept
             if entry.ino in by_inode
+            for attr, metadata in [
+                (by_inode[entry.ino].attr, decode_metadata(*by_inode[entry.ino]))
+            ]
         ]
 
     # --- removing
@@ -329,6 +414,9 @@ class Versions:
                     await condition(file)
                 await self._check_unlocked(file.attr.ino)
                 marker = (await read_metadata(self._files, file.attr)).deleted
+                if file.older and (current := await self._tree.lookup(bucket, key)):
+                    with suppress_errno(errno.ENOENT):  # or it would inherit the id
+                        await self._settle_id(bucket, key, current.attr)
                 await self._promote_previous(bucket, key, file)
                 await self._unlink_all(bucket, key, file.attr.ino)
         await retry_on_enoent(lambda: self._restore(bucket, key))

@@ -223,6 +223,8 @@ class Writer:
         Raises _Moved.
         """
         if existing is None:
+            if location.keep is not None:
+                await location.keep(None)
             await self._link(location, ino, location.name)
             return
         async with self._unfinished.name(location.parent) as name:
@@ -244,7 +246,7 @@ class Writer:
         replaces = -1 if not conditional else 0 if existing is None else existing.ino
         flags = RENAME_NOREPLACE if conditional and existing is None else 0
         try:
-            if location.keep is not None and existing is not None:
+            if location.keep is not None:
                 await location.keep(existing)
             await self._files.rename(
                 location.parent,

@@ -99,8 +99,8 @@ def test_a_directory_with_only_a_folder_key_can_be_renamed_over(s3, served, buck
 
 
 def test_rmdir_spares_what_the_user_may_not_remove(s3, served, bucket) -> None:
-    Mount(served, bucket).chown("", ANN)
     s3.put_object(Bucket=bucket, Key="d//x", Body=b"root's")
+    Mount(served, bucket).chown("", ANN)
     with pytest.raises(FsError) as refusal:
         Mount(served, bucket, ANN).remove("d")
     assert (refusal.value.errno, keys_of(s3, bucket)) == (errno.ENOTEMPTY, ["d//x"])

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.objects.metadata import ObjectMetadata, read_metadata
-from cfs.fs.gateway.s3.objects.settings import write_setting
+from cfs.fs.gateway.s3.objects.settings import (
+    LockConfiguration,
+    PublicAccessBlock,
+    Settings,
+    read_settings,
+    write_setting,
+)
 from cfs.fs.gateway.s3.objects.tree import GATEWAY, Bucket, Tree
-from cfs.fs.gateway.s3.objects.versions import ENABLED, Versions
+from cfs.fs.gateway.s3.objects.versions import ENABLED, SUSPENDED, Versions
 from cfs.fs.gateway.s3.objects.writing import Writer
 from cfs.fs.root.sites.merge_plan import Options
 from cfs.net.system import SystemEntropy, TrioThreads
@@ -60,5 +67,35 @@ def test_versions_unusual_keys_and_etags_are_merged() -> None:
             assert await site_b.etags(key) == await site_a.etags(key)
         assert await site_b.etags(b"d//x") == ["third", "second", "common"]
         assert await other.etags(b"d/./y") == ["here"]
+
+    with_sites(scenario, level=4)
+
+
+@pytest.mark.parametrize("both_changed", [False, True])
+def test_a_merge_adopts_only_bucket_settings_that_protect(*, both_changed: bool) -> None:
+    closed = PublicAccessBlock(configured=True, restrict=True)
+
+    async def scenario(sites: Sites) -> None:
+        bucket = Bucket("b", (await sites.first.make_directories("/b")).ino, GATEWAY)
+        await write_setting(sites.first, bucket, "block", closed)
+        await sites.diverge()
+        await trio.sleep(1)
+        opened = PublicAccessBlock(configured=True, block_acls=True)
+        for name, value in (("block", opened), ("policy", "{}"), ("tags", {"a": "b"})):
+            await write_setting(sites.a, bucket, name, value)
+        await write_setting(sites.a, bucket, "versioning", SUSPENDED if both_changed else ENABLED)
+        if both_changed:
+            await write_setting(sites.b, bucket, "versioning", ENABLED)
+            await write_setting(sites.b, bucket, "lock", LockConfiguration())
+        conflicts = await sites.merge(Options(merge=True))
+        assert "block, policy" in conflicts[b"bucket:/b"].reason
+        if both_changed:
+            await sites.apply(b"/b")
+        assert await read_settings(sites.b, bucket.ino) == Settings(
+            block=PublicAccessBlock(configured=True, restrict=True, block_acls=True),
+            versioning=ENABLED,
+            lock=LockConfiguration() if both_changed else None,
+            tags={"a": "b"},
+        )
 
     with_sites(scenario, level=4)

@@ -149,3 +149,41 @@ def test_a_sticky_directory_guards_the_newest_version_only(s3, served, bucket):
     ann.delete_object(**target, VersionId=anns)
     assert code_of(ann.delete_object, **target, VersionId=roots) == "AccessDenied"
     assert s3.get_object(**target)["Body"].read() == b"2"
+
+
+@pytest.mark.parametrize("size", [1, 8 * MIB], ids=["small", "large"])
+def test_an_object_replaces_a_null_delete_marker(s3, bucket, size):
+    target = {"Bucket": bucket, "Key": "a"}
+    set_versioning(s3, bucket, "Suspended")
+    s3.delete_object(**target)
+    s3.put_object(**target, Body=bytes(size))
+    assert versions_of(s3, bucket) == [("a", "null", True, False)]
+
+
+@pytest.mark.parametrize(("size", "kept"), [(1, 0), (2, 0), (2, 1), (3, 2), (4, 3)])
+def test_a_listing_continues_after_a_deleted_version(s3, bucket, size, kept):
+    target = {"Bucket": bucket, "Key": "a"}
+    s3.put_object(**target)
+    set_versioning(s3, bucket)
+    ids = [s3.put_object(**target)["VersionId"] for _ in range(2)]
+    set_versioning(s3, bucket, "Suspended")
+    s3.put_object(**target)
+    set_versioning(s3, bucket)
+    ids += ["null", *(s3.put_object(**target)["VersionId"] for _ in range(3))]
+    seen = []
+    pages = s3.get_paginator("list_object_versions")
+    for page in pages.paginate(Bucket=bucket, PaginationConfig={"PageSize": size}):
+        for version in page["Versions"]:
+            seen.append(version["VersionId"])
+            if len(seen) > kept:
+                s3.delete_object(**target, VersionId=version["VersionId"])
+    assert seen == ids[::-1]
+    assert {version for _, version, *_ in versions_of(s3, bucket)} == set(seen[:kept])
+
+
+def test_a_listing_of_uploads_continues_after_an_aborted_one(s3, bucket):
+    target = {"Bucket": bucket, "Key": "a"}
+    ids = [s3.create_multipart_upload(**target)["UploadId"] for _ in range(4)]
+    s3.abort_multipart_upload(**target, UploadId=ids[1])
+    rest = s3.list_multipart_uploads(Bucket=bucket, KeyMarker="a", UploadIdMarker=ids[1])
+    assert [upload["UploadId"] for upload in rest["Uploads"]] == ids[2:]
